@@ -89,12 +89,12 @@ def main() -> None:
     options.add_argument("--messages", type=int, default=1_000_000)
     count = options.parse_args().messages
 
-    from jobs.dispatch import dispatch_store
-    from jobs.launch.run import Run
-    from jobs.launch.session import session
-    from pipelines.broker_files.queue_files import UNIT_BYTES
-    from pipelines.export.index import HEADER, ITEM, SLOT_BYTES
-    from schemas import COMMITLOG, CONSUME_QUEUE, MESSAGE_INDEX
+    from commitlake.jobs.dispatch import dispatch_store
+    from commitlake.jobs.launch.run import Run
+    from commitlake.jobs.launch.session import session
+    from commitlake.pipelines.broker_files.queue_files import UNIT_BYTES
+    from commitlake.pipelines.export.index import HEADER, ITEM, SLOT_BYTES
+    from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, MESSAGE_INDEX
 
     spark = session("bytes benchmark")
     with tempfile.TemporaryDirectory() as work:

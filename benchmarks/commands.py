@@ -22,13 +22,13 @@ sys.path.insert(0, str(PROJECT))
 
 from benchmarks.figures import keep  # noqa: E402
 
-COMMITLAKE = [sys.executable, "-c", "from jobs.launch.cli import main; main()"]
+COMMITLAKE = [sys.executable, "-c", "from commitlake.jobs.launch.cli import main; main()"]
 # What a command cannot do without: a session, and one Delta table read.
 PLAIN = """
-from jobs.launch.session import session
+from commitlake.jobs.launch.session import session
 print(session("plain", {small}, {small}, False).read.format("delta").load({table!r}).count())
 """
-OPTIMIZING = "import jobs.launch.size_of_work as work; work.is_small = work.is_moderate = lambda *_: False; "
+OPTIMIZING = "import commitlake.jobs.launch.size_of_work as work; work.is_small = work.is_moderate = lambda *_: False; "
 
 
 def main() -> None:

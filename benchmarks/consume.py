@@ -39,22 +39,22 @@ def main() -> None:
     options.add_argument("--warm-ups", type=int, default=3)
     asked = options.parse_args()
 
-    from jobs.consume import consume_as
-    from jobs.dispatch import dispatch_store
-    from jobs.launch.run import Run
-    from jobs.launch.session import session
-    from pipelines.consume.options import Options
-    from pipelines.consume.subscriptions import Selection, Subscription, plan_subscribe
-    from pipelines.retry.send_back import plan_group
-    from pipelines.store.commit import commit
-    from pipelines.store.create import make_store
-    from pipelines.store.store import Store
-    from pipelines.store.topics import TopicConfig, plan_create_topic
+    from commitlake.jobs.consume import consume_as
+    from commitlake.jobs.dispatch import dispatch_store
+    from commitlake.jobs.launch.run import Run
+    from commitlake.jobs.launch.session import session
+    from commitlake.pipelines.admin.create import make_store
+    from commitlake.pipelines.consume.options import Options
+    from commitlake.pipelines.consume.subscriptions import Selection, Subscription, plan_subscribe
+    from commitlake.pipelines.metadata.topics import TopicConfig, plan_create_topic
+    from commitlake.pipelines.retry.send_back import plan_group
+    from commitlake.pipelines.store.commit import commit
+    from commitlake.pipelines.store.store import Store
 
     spark = session("consume benchmark")
     listeners = tempfile.mkdtemp()
     (Path(listeners) / "bench_listener.py").write_text(
-        "import hashlib\n\nfrom pipelines.consume import ConsumeStatus\n\n\n"
+        "import hashlib\n\nfrom commitlake.pipelines.consume import ConsumeStatus\n\n\n"
         "def accept(messages):\n    return ConsumeStatus.CONSUME_SUCCESS\n\n\n"
         "def read(message):\n    hashlib.sha256(message.body).digest()\n    message.properties.get('KEYS')\n"
         "    return ConsumeStatus.CONSUME_SUCCESS\n"

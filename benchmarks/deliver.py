@@ -19,11 +19,11 @@ from pathlib import Path
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
-from jobs.deliver import deliver_due
-from jobs.dispatch import dispatch_store
-from jobs.launch.run import Run
-from jobs.launch.session import session
-from pipelines.store.store import Store
+from commitlake.jobs.deliver import deliver_due
+from commitlake.jobs.dispatch import dispatch_store
+from commitlake.jobs.launch.run import Run
+from commitlake.jobs.launch.session import session
+from commitlake.pipelines.store.store import Store
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 from benchmarks.figures import keep

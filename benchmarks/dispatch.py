@@ -33,7 +33,7 @@ def log_rows(spark: Any, first: int, end: int, append_seq: int, is_hot: bool, se
     """Messages [first, end) of the log, as rows of `commitlog`."""
     from pyspark.sql import functions as F
 
-    from schemas import COMMITLOG
+    from commitlake.schemas import COMMITLOG
 
     number, queues = F.col("id"), TOPICS * QUEUES
     # The hot queue takes nine of ten messages; the tenth goes to all queues in turn.
@@ -83,10 +83,10 @@ def log_rows(spark: Any, first: int, end: int, append_seq: int, is_hot: bool, se
 
 def append(store: Any, messages: int, appends: int, is_hot: bool, before: int = 0) -> None:
     """Put `messages` into the log in N `appends`, and update the queues' bounds as a put does."""
-    from pipelines.store.commit import commit
-    from pipelines.store.head import bounds_write, read_head
-    from pipelines.store.plan import Plan
-    from schemas import COMMITLOG
+    from commitlake.pipelines.store.commit import commit
+    from commitlake.pipelines.store.head import bounds_write, read_head
+    from commitlake.pipelines.store.plan import Plan
+    from commitlake.schemas import COMMITLOG
 
     size = messages // appends
     for first in range(before, before + size * appends, size):
@@ -120,12 +120,12 @@ def write_naively(log: Any, directory: str) -> None:
 def bench_speed(spark: Any, work: Path, messages: int, is_hot: bool, rounds: int) -> None:
     from pyspark.sql import DataFrame
 
-    from pipelines.dispatch.entries import consume_queue_entries, message_index_entries
-    from pipelines.dispatch.follow import derived_rows, plan_dispatch, survey
-    from pipelines.store.commit import commit
-    from pipelines.store.create import make_store
-    from pipelines.store.store import Store
-    from schemas import CONSUME_QUEUE, MESSAGE_INDEX
+    from commitlake.pipelines.admin.create import make_store
+    from commitlake.pipelines.dispatch.entries import consume_queue_entries, message_index_entries
+    from commitlake.pipelines.dispatch.follow import derived_rows, plan_dispatch, survey
+    from commitlake.pipelines.store.commit import commit
+    from commitlake.pipelines.store.store import Store
+    from commitlake.schemas import CONSUME_QUEUE, MESSAGE_INDEX
 
     print(f"\n{messages:,} messages, {'90 % in one queue' if is_hot else '160 even queues'}")
 
@@ -225,10 +225,10 @@ def bench_files(store: Any, dispatches: int) -> None:
 
     from pyspark.sql import functions as F
 
-    from pipelines.dispatch.follow import plan_dispatch
-    from pipelines.dispatch.runs import plan_merge, runs_of
-    from pipelines.store.commit import commit
-    from schemas import CONSUME_QUEUE, DERIVED, MESSAGE_INDEX
+    from commitlake.pipelines.dispatch.follow import plan_dispatch
+    from commitlake.pipelines.dispatch.runs import plan_merge, runs_of
+    from commitlake.pipelines.store.commit import commit
+    from commitlake.schemas import CONSUME_QUEUE, DERIVED, MESSAGE_INDEX
 
     size = 1_600
     seconds = []
@@ -272,9 +272,9 @@ def main() -> None:
     options.add_argument("--rounds", type=int, default=7)
     options.add_argument("--dispatches", type=int, default=100)
     asked = options.parse_args()
-    from jobs.launch.session import session
-    from pipelines.store.create import make_store
-    from pipelines.store.store import Store
+    from commitlake.jobs.launch.session import session
+    from commitlake.pipelines.admin.create import make_store
+    from commitlake.pipelines.store.store import Store
 
     spark = session("dispatch benchmark")
     with tempfile.TemporaryDirectory() as work:

@@ -60,7 +60,7 @@ def main() -> None:
     options.add_argument("--share", type=float, default=1, help="of each size, for a quick try")
     asked = options.parse_args()
 
-    from jobs.launch.session import session
+    from commitlake.jobs.launch.session import session
 
     spark = session("growth benchmark")
     with tempfile.TemporaryDirectory() as work:
@@ -78,8 +78,8 @@ def main() -> None:
 
 def build(spark: Any, path: Path, size: Size) -> Any:
     """A store of a size, put and dispatched by the jobs' own code."""
-    from pipelines.consume.offsets import Reached, plan_commit
-    from pipelines.store.commit import commit
+    from commitlake.pipelines.consume.offsets import Reached, plan_commit
+    from commitlake.pipelines.store.commit import commit
 
     store = new_store(spark, path, size)
     fill(store, size)
@@ -91,10 +91,10 @@ def build(spark: Any, path: Path, size: Size) -> Any:
 
 def new_store(spark: Any, path: Path, size: Size) -> Any:
     """A store with topics, and without a message."""
-    from pipelines.store.commit import commit
-    from pipelines.store.create import make_store
-    from pipelines.store.store import Store
-    from pipelines.store.topics import TopicConfig, plan_make_topics
+    from commitlake.pipelines.admin.create import make_store
+    from commitlake.pipelines.metadata.topics import TopicConfig, plan_make_topics
+    from commitlake.pipelines.store.commit import commit
+    from commitlake.pipelines.store.store import Store
 
     segment_bytes = 1024**3 if size.segments == 1 else size.rows * RECORD_BYTES // size.segments
     store = make_store(Store(spark, str(path)), {"mappedFileSizeCommitLog": str(segment_bytes)})
@@ -105,9 +105,9 @@ def new_store(spark: Any, path: Path, size: Size) -> Any:
 
 def fill(store: Any, size: Size) -> None:
     """Put the messages of a size into a store, and dispatch them."""
-    from jobs.dispatch import dispatch_store
-    from jobs.launch.run import Run
-    from pipelines.produce.put_input import PutOptions, put_input
+    from commitlake.jobs.dispatch import dispatch_store
+    from commitlake.jobs.launch.run import Run
+    from commitlake.pipelines.produce.put_input import PutOptions, put_input
 
     path = Path(store.uri)
     run, each = Run("put_messages", store.uri, NOW_MS, quiet=True), size.rows // size.appends
@@ -138,14 +138,14 @@ def topic_name(number: int) -> str:
 
 def measure(store: Any, size: Size, rounds: int) -> dict[str, float]:
     """Figure -> its value in a store: seconds, files, bytes."""
-    from jobs.deliver import deliver_due
-    from jobs.dispatch import dispatch_store
-    from jobs.launch.run import Run
-    from pipelines.consume.offsets import Reached, plan_commit
-    from pipelines.produce.put_input import PutOptions, put_input
-    from pipelines.reports.lookup import messages_by_key
-    from pipelines.reports.pull import pull
-    from pipelines.store.commit import commit
+    from commitlake.jobs.deliver import deliver_due
+    from commitlake.jobs.dispatch import dispatch_store
+    from commitlake.jobs.launch.run import Run
+    from commitlake.pipelines.consume.offsets import Reached, plan_commit
+    from commitlake.pipelines.produce.put_input import PutOptions, put_input
+    from commitlake.pipelines.query.lookup import messages_by_key
+    from commitlake.pipelines.query.pull import pull
+    from commitlake.pipelines.store.commit import commit
 
     run, path = Run("run_cycle", store.uri, NOW_MS, quiet=True), Path(store.uri)
 

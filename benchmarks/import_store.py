@@ -115,13 +115,13 @@ def main() -> None:
 
 
 def bench(work: Path, log_bytes: int, segment_bytes: int, rounds: int, warm_ups: int) -> None:
-    from jobs.launch.session import session
-    from pipelines.broker_files.broker_log import BrokerLog
-    from pipelines.broker_files.directory import BrokerDirectory
-    from pipelines.broker_files.import_log import read_rows, waits
-    from pipelines.rocketmq.settings import Settings
-    from pipelines.store.create import make_store
-    from pipelines.store.store import Store
+    from commitlake.jobs.launch.session import session
+    from commitlake.pipelines.admin.create import make_store
+    from commitlake.pipelines.broker_files.broker_log import BrokerLog
+    from commitlake.pipelines.broker_files.directory import BrokerDirectory
+    from commitlake.pipelines.broker_files.import_log import read_rows, waits
+    from commitlake.pipelines.rocketmq.settings import Settings
+    from commitlake.pipelines.store.store import Store
 
     broker = work / "broker"
     messages = write_log(broker, log_bytes, segment_bytes)
@@ -180,8 +180,8 @@ def bench(work: Path, log_bytes: int, segment_bytes: int, rounds: int, warm_ups:
 
 
 def run_import(store: Path, broker: Path, messages: int) -> None:
-    from jobs.import_store import import_store
-    from jobs.launch.job import main as run_job
+    from commitlake.jobs.import_store import import_store
+    from commitlake.jobs.launch.job import main as run_job
 
     result = store.parent / f"{store.name}.json"
     arguments = ["--store", str(store), "--from", str(broker), "--quiet", "--result-path", str(result)]

@@ -30,16 +30,16 @@ def main() -> None:
     options.add_argument("--rounds", type=int, default=7)
     asked = options.parse_args()
 
-    from jobs.dispatch import dispatch_store
-    from jobs.launch.run import Run
-    from jobs.launch.session import session
-    from pipelines.reports.lookup import messages_by_key, messages_by_keys, read_keys
-    from pipelines.reports.pull import pull
-    from pipelines.store.commit import commit
-    from pipelines.store.create import make_store
-    from pipelines.store.store import Store
-    from pipelines.store.topics import TopicConfig, plan_make_topics
-    from pipelines.views.read import read_view
+    from commitlake.jobs.dispatch import dispatch_store
+    from commitlake.jobs.launch.run import Run
+    from commitlake.jobs.launch.session import session
+    from commitlake.pipelines.admin.create import make_store
+    from commitlake.pipelines.metadata.topics import TopicConfig, plan_make_topics
+    from commitlake.pipelines.query.lookup import messages_by_key, messages_by_keys, read_keys
+    from commitlake.pipelines.query.pull import pull
+    from commitlake.pipelines.store.commit import commit
+    from commitlake.pipelines.store.store import Store
+    from commitlake.pipelines.views.read import read_view
 
     spark = session("lookups benchmark")
     with tempfile.TemporaryDirectory() as work:

@@ -43,7 +43,7 @@ def main() -> None:
     asked = options.parse_args()
     sizes = [int(each) for each in asked.segments.split(",")]
 
-    from jobs.launch.session import session
+    from commitlake.jobs.launch.session import session
 
     spark = session("past benchmark")
     with tempfile.TemporaryDirectory() as work:
@@ -62,12 +62,12 @@ def with_past(spark: Any, path: Path, segments: int, like: Any) -> Any:
 
     like  a store whose files have statistics to begin from
     """
-    from pipelines.store.commit import commit
-    from pipelines.store.head import LogHead, bounds_write
-    from pipelines.store.plan import Plan
-    from pipelines.store.progress import progress_write
-    from pipelines.store.store import Store
-    from schemas import COMMITLOG, CONSUME_QUEUE, DERIVED, MESSAGE_INDEX
+    from commitlake.pipelines.store.commit import commit
+    from commitlake.pipelines.store.head import LogHead, bounds_write
+    from commitlake.pipelines.store.plan import Plan
+    from commitlake.pipelines.store.progress import progress_write
+    from commitlake.pipelines.store.store import Store
+    from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, DERIVED, MESSAGE_INDEX
 
     store = new_store(spark, path, SMALL)
     rows, queues = segments * ROWS_OF_A_SEGMENT, TOPICS * QUEUES
@@ -167,7 +167,7 @@ def index_files(segments: int, rows: int, like: Mapping[str, Any]) -> Iterator[d
 
 def link_index(table: Path, files: Iterator[dict[str, Any]], like: Any) -> None:
     """Have the files of an index be there, as names of a small one."""
-    from schemas import MESSAGE_INDEX
+    from commitlake.schemas import MESSAGE_INDEX
 
     (small, *_) = Path(like.path(MESSAGE_INDEX)).glob("*.parquet")
     for number, file in enumerate(files):

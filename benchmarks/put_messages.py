@@ -20,14 +20,14 @@ from pathlib import Path
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from jobs.launch.run import Run
-from jobs.launch.session import session
-from pipelines.produce.put_input import PutOptions, put_input
-from pipelines.store.commit import commit
-from pipelines.store.create import PLAIN_DELTA, make_store
-from pipelines.store.store import Store
-from pipelines.store.topics import TopicConfig, plan_first_topics, plan_make_topics
-from schemas import COMMITLOG
+from commitlake.jobs.launch.run import Run
+from commitlake.jobs.launch.session import session
+from commitlake.pipelines.admin.create import PLAIN_DELTA, make_store
+from commitlake.pipelines.metadata.topics import TopicConfig, plan_first_topics, plan_make_topics
+from commitlake.pipelines.produce.put_input import PutOptions, put_input
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import COMMITLOG
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 from benchmarks.figures import keep

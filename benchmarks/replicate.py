@@ -41,10 +41,10 @@ def main() -> None:
 def bench(work: Path, messages: int, rounds: int) -> None:
     from pyspark.sql import functions as F
 
-    from jobs.launch.cli import run as commitlake
-    from jobs.launch.session import session
-    from pipelines.store.store import Store
-    from schemas import COMMITLOG
+    from commitlake.jobs.launch.cli import run as commitlake
+    from commitlake.jobs.launch.session import session
+    from commitlake.pipelines.store.store import Store
+    from commitlake.schemas import COMMITLOG
 
     def job(*arguments: object) -> None:
         try:

@@ -19,23 +19,23 @@ sys.path.insert(0, str(PROJECT))
 from benchmarks.commands import expect_done, run, timed  # noqa: E402
 from benchmarks.figures import keep  # noqa: E402
 
-NOTHING = "from jobs.launch.session import session; session('nothing').range(1).count()"
+NOTHING = "from commitlake.jobs.launch.session import session; session('nothing').range(1).count()"
 MAKE = """
 from pathlib import Path
 from benchmarks.put_messages import messages
-from jobs.launch.session import session
+from commitlake.jobs.launch.session import session
 made = messages(session("input"), {count}, False)
 # Topics are made by the put, with four queues.
 made.withColumn("queue_id", made.queue_id % 4).write.parquet({to!r})
 """
 # What a user would write without a message store: the rows are finished, and appended to a table partitioned alike.
 FINISH = """
-from jobs.launch.session import session
+from commitlake.jobs.launch.session import session
 log = session("finish").read.format("delta").load({log!r})
 log.orderBy("physical_offset").write.parquet({to!r})
 """
 PLAIN = """
-from jobs.launch.session import session
+from commitlake.jobs.launch.session import session
 spark = session("plain", runs_users_code=False)
 rows = spark.read.parquet({finished!r})
 rows.write.format("delta").partitionBy("segment").mode("append").save({to!r})

@@ -4,10 +4,10 @@ from typing import Annotated, Any
 
 import typer
 
-from jobs.launch.job import job, main
-from jobs.launch.run import Run
-from pipelines.store.backup import Backup
-from schemas import TABLES
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.admin.backup import Backup
+from commitlake.schemas import TABLES
 
 
 @job

@@ -8,18 +8,18 @@ import typer
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from jobs.end_transactions import end_by_states
-from jobs.launch.job import job, main
-from jobs.launch.run import Run
-from pipelines.errors import BadInput
-from pipelines.log.copies import warn_of_no_copy
-from pipelines.log.python_code import load_function
-from pipelines.store.commit_in_parts import commit_in_parts
-from pipelines.store.role import expect_master
-from pipelines.transaction.check import answers, plan_check
-from pipelines.transaction.halves import CHECK
-from pipelines.transaction.requests import read_outcomes, states_by_outcomes
-from schemas import COMMITLOG
+from commitlake.jobs.end_transactions import end_by_states
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.log.copies import warn_of_no_copy
+from commitlake.pipelines.plugins.loading import load_function
+from commitlake.pipelines.store.commit_in_parts import commit_in_parts
+from commitlake.pipelines.store.role import expect_master
+from commitlake.pipelines.transaction.check import answers, plan_check
+from commitlake.pipelines.transaction.halves import CHECK
+from commitlake.pipelines.transaction.requests import read_outcomes, states_by_outcomes
+from commitlake.schemas import COMMITLOG
 
 Checker = Annotated[
     str | None,

@@ -5,13 +5,13 @@ from typing import Annotated, Any
 
 import typer
 
-from jobs.launch.job import job, main
-from jobs.launch.options import ReplicaOption
-from jobs.launch.run import Run
-from pipelines.consume.group_run import read_as_group
-from pipelines.consume.options import From, Model, Options, ReadFrom, configured_queues, rooms_of
-from pipelines.consume.source import copies_for
-from pipelines.produce.put_traces import expect_trace_topic, put_traces
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.options import ReplicaOption
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.consume.group_run import read_as_group
+from commitlake.pipelines.consume.options import From, Model, Options, ReadFrom, configured_queues, rooms_of
+from commitlake.pipelines.consume.source import copies_for
+from commitlake.pipelines.produce.put_traces import expect_trace_topic, put_traces
 
 
 @job

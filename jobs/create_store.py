@@ -5,19 +5,19 @@ from typing import Annotated, Any
 
 import typer
 
-from jobs.launch.job import job, main
-from jobs.launch.options import assigned
-from jobs.launch.run import Run
-from pipelines.errors import BadInput
-from pipelines.rocketmq.broker_conf import read_broker_conf
-from pipelines.rocketmq.settings import Settings
-from pipelines.store.create import make_store, make_tables
-from pipelines.store.groups import plan_first_groups
-from pipelines.store.plan import Plan
-from pipelines.store.role import is_slave
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.store import Store
-from pipelines.store.topics import plan_first_topics
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.options import assigned
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.admin.create import make_store, make_tables
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.metadata.groups import plan_first_groups
+from commitlake.pipelines.metadata.topics import plan_first_topics
+from commitlake.pipelines.rocketmq.broker_conf import read_broker_conf
+from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.role import is_slave
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import Store
 
 
 @job

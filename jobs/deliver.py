@@ -3,12 +3,12 @@
 from collections.abc import Mapping
 from typing import Any
 
-from jobs.launch.job import job, main
-from jobs.launch.run import Run
-from pipelines.delay.deliver import next_due_ms, plan_deliver
-from pipelines.log.copies import warn_of_no_copy
-from pipelines.store.commit_in_parts import commit_in_parts
-from pipelines.store.role import expect_master
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.delay.deliver import next_due_ms, plan_deliver
+from commitlake.pipelines.log.copies import warn_of_no_copy
+from commitlake.pipelines.store.commit_in_parts import commit_in_parts
+from commitlake.pipelines.store.role import expect_master
 
 
 @job

@@ -5,13 +5,13 @@ from typing import Annotated, Any
 
 import typer
 
-from jobs.launch.job import job, main
-from jobs.launch.run import Run
-from pipelines.dispatch.follow import plan_dispatch
-from pipelines.dispatch.runs import FAN_IN, plan_merge
-from pipelines.errors import TableMissing
-from pipelines.store.create import make_tables
-from schemas import CONSUME_QUEUE, DERIVED, MESSAGE_INDEX
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.admin.create import make_tables
+from commitlake.pipelines.dispatch.follow import plan_dispatch
+from commitlake.pipelines.dispatch.runs import FAN_IN, plan_merge
+from commitlake.pipelines.errors import TableMissing
+from commitlake.schemas import CONSUME_QUEUE, DERIVED, MESSAGE_INDEX
 
 
 @job

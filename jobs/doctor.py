@@ -11,19 +11,19 @@ from typing import Annotated, Any
 
 import typer
 
-from jobs.launch.command_line import EXIT_FAILED
-from jobs.launch.job import job_for_any_store, main
-from jobs.launch.output import Output, terminal
-from jobs.launch.printable import printable
-from jobs.launch.run import Run
-from jobs.launch.spark_settings import CLASSES, PROJECT, SETTINGS_FILE, read_settings
-from pipelines.errors import StoreError
-from pipelines.health.check import Check, Verdict, bad, looked_at, ok
-from pipelines.health.machine import SET_UP, machine_looks
-from pipelines.health.session import session_looks
-from pipelines.health.store import store_looks, tables
-from pipelines.store.store import Store
-from pipelines.uris import local_path
+from commitlake.jobs.launch.command_line import EXIT_FAILED
+from commitlake.jobs.launch.job import job_for_any_store, main
+from commitlake.jobs.launch.output import Output, terminal
+from commitlake.jobs.launch.printable import printable
+from commitlake.jobs.launch.run import Run
+from commitlake.jobs.launch.spark_settings import CLASSES, PROJECT, SETTINGS_FILE, read_settings
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.health.check import Check, Verdict, bad, looked_at, ok
+from commitlake.pipelines.health.machine import SET_UP, machine_looks
+from commitlake.pipelines.health.session import session_looks
+from commitlake.pipelines.health.store import store_looks, tables
+from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.uris import local_path
 
 STYLES = {Verdict.ok: "green", Verdict.warn: "yellow", Verdict.bad: "bold red"}
 NAME_WIDTH = 16

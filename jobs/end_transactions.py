@@ -8,15 +8,15 @@ import typer
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from jobs.launch.job import job, main
-from jobs.launch.run import Run
-from pipelines.log.requests import with_rows
-from pipelines.store.commit_in_parts import commit_in_parts
-from pipelines.store.role import expect_master
-from pipelines.transaction.check import answers
-from pipelines.transaction.end import plan_end
-from pipelines.transaction.requests import open_halves_of, read_end_requests, requests_by_states
-from pipelines.transaction.state import TransactionState
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.inputs.requests import with_rows
+from commitlake.pipelines.store.commit_in_parts import commit_in_parts
+from commitlake.pipelines.store.role import expect_master
+from commitlake.pipelines.transaction.check import answers
+from commitlake.pipelines.transaction.end import plan_end
+from commitlake.pipelines.transaction.requests import open_halves_of, read_end_requests, requests_by_states
+from commitlake.pipelines.transaction.state import TransactionState
 
 
 @job

@@ -5,12 +5,12 @@ from typing import Annotated, Any
 
 import typer
 
-from jobs.launch.job import job, main
-from jobs.launch.run import Run
-from pipelines.errors import BadInput
-from pipelines.export.export import Export
-from pipelines.export.rows import Part, write_rows
-from pipelines.rocketmq.names import LIGHT_PREFIX
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.export.export import Export
+from commitlake.pipelines.export.rows import Part, write_rows
+from commitlake.pipelines.rocketmq.names import LIGHT_PREFIX
 
 
 class Format(StrEnum):

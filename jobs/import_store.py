@@ -6,16 +6,22 @@ from typing import Annotated, Any
 
 import typer
 
-from jobs.launch.job import job, main
-from jobs.launch.listings import told_without_effect
-from jobs.launch.run import Run
-from pipelines.broker_files.broker_config import BrokerConfig
-from pipelines.broker_files.broker_log import BrokerLog
-from pipelines.broker_files.directory import BrokerDirectory
-from pipelines.broker_files.export_note import SETTINGS_FILE, read_export_note
-from pipelines.broker_files.import_log import BrokerStore, groups_further_on, import_next, plan_broker_state
-from pipelines.broker_files.left_behind import left_behind
-from pipelines.broker_files.losses import (
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.listings import told_without_effect
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.admin.create import make_store
+from commitlake.pipelines.broker_files.broker_config import BrokerConfig
+from commitlake.pipelines.broker_files.broker_log import BrokerLog
+from commitlake.pipelines.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.broker_files.export_note import SETTINGS_FILE, read_export_note
+from commitlake.pipelines.broker_files.import_log import (
+    BrokerStore,
+    groups_further_on,
+    import_next,
+    plan_broker_state,
+)
+from commitlake.pipelines.broker_files.left_behind import left_behind
+from commitlake.pipelines.broker_files.losses import (
     damage_stepped_over,
     light_queues,
     names_refused,
@@ -24,14 +30,13 @@ from pipelines.broker_files.losses import (
     queues_begun_again,
     topic_complaints,
 )
-from pipelines.broker_files.store_settings import recovery_settings, settings_of
-from pipelines.consume.offsets import plan_import_offsets
-from pipelines.errors import BadInput
-from pipelines.rocketmq.broker_conf import read_broker_conf
-from pipelines.rocketmq.settings import Settings
-from pipelines.store.create import make_store
-from pipelines.store.role import SLAVE, expect_master, without_role
-from pipelines.store.store import Store
+from commitlake.pipelines.broker_files.store_settings import recovery_settings, settings_of
+from commitlake.pipelines.consume.offsets import plan_import_offsets
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.rocketmq.broker_conf import read_broker_conf
+from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.store.role import SLAVE, expect_master, without_role
+from commitlake.pipelines.store.store import Store
 
 From = Annotated[str, typer.Option("--from", metavar="DIR", help="The broker's storePathRootDir.")]
 BrokerConf = Annotated[

@@ -5,17 +5,17 @@ from typing import Annotated, Any
 
 import typer
 
-from jobs.launch.job import job, main
-from jobs.launch.run import Run
-from pipelines.dispatch.runs import mergeable, plan_merge, runs_of
-from pipelines.errors import BadInput
-from pipelines.expiry.expire import expire, would_expire
-from pipelines.expiry.retention import is_delete_hour
-from pipelines.spark_internals.delta_log import is_delta_table
-from pipelines.store.replicas import plan_forget, read_slaves
-from pipelines.store.role import expect_master
-from pipelines.store.upkeep import checkpoint, pack, vacuum
-from schemas import DERIVED, TABLES, Table
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.admin.upkeep import checkpoint, pack, vacuum
+from commitlake.pipelines.dispatch.runs import mergeable, plan_merge, runs_of
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.expiry.expire import expire, would_expire
+from commitlake.pipelines.expiry.retention import is_delete_hour
+from commitlake.pipelines.spark_internals.delta_log import is_delta_table
+from commitlake.pipelines.store.replicas import plan_forget, read_slaves
+from commitlake.pipelines.store.role import expect_master
+from commitlake.schemas import DERIVED, TABLES, Table
 
 # A --now further ahead of the machine's clock is taken for a typing error: by it the whole log but its last segment is old.
 MOST_AHEAD_MS = 31 * 24 * 3_600_000

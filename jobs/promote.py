@@ -4,11 +4,11 @@ from typing import Annotated, Any
 
 import typer
 
-from jobs.launch.job import job, main
-from jobs.launch.run import Run
-from pipelines.errors import BadInput
-from pipelines.replicate.promote import promote_slave
-from pipelines.store.store import Store
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.replicate.promote import promote_slave
+from commitlake.pipelines.store.store import Store
 
 
 @job

@@ -4,18 +4,18 @@ from typing import Annotated, Any
 
 import typer
 
-from jobs.end_transactions import roll_back_halves, run_local_transactions
-from jobs.launch.job import job, main
-from jobs.launch.run import Run
-from pipelines.errors import BadInput
-from pipelines.log.append_ids import expect_batch_id
-from pipelines.log.python_code import load_function, load_hook
-from pipelines.produce.put_input import PutOptions, put_input
-from pipelines.produce.put_traces import expect_trace_topic, trace_batch
-from pipelines.produce.send_status import SendStatus
-from pipelines.reports.page.words import duration
-from pipelines.rocketmq.compression import Codec
-from pipelines.store.head import read_head
+from commitlake.jobs.end_transactions import roll_back_halves, run_local_transactions
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.formatting import duration
+from commitlake.pipelines.log.append_ids import expect_batch_id
+from commitlake.pipelines.plugins.loading import load_function, load_hook
+from commitlake.pipelines.produce.put_input import PutOptions, put_input
+from commitlake.pipelines.produce.put_traces import expect_trace_topic, trace_batch
+from commitlake.pipelines.produce.send_status import SendStatus
+from commitlake.pipelines.rocketmq.compression import Codec
+from commitlake.pipelines.store.head import read_head
 
 Format = Annotated[str, typer.Option("--format", help="jsonl, parquet, delta or csv.")]
 BatchId = Annotated[

@@ -4,17 +4,17 @@ from typing import Annotated, Any
 
 import typer
 
-from jobs.launch.job import job, main
-from jobs.launch.options import ReplicaOption
-from jobs.launch.output import Output, Shown, readable_messages, show
-from jobs.launch.run import Run
-from pipelines.errors import BadInput
-from pipelines.reports.answer import Answer, cut
-from pipelines.reports.copies import copy_to_query
-from pipelines.reports.questions import NOT_MESSAGES, BoundaryOption, Kind, Question
-from pipelines.store.past import epoch_ms
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.store import Store
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.options import ReplicaOption
+from commitlake.jobs.launch.output import Output, Shown, readable_messages, show
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.election.replicas import copy_to_query
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.query.questions import NOT_MESSAGES, BoundaryOption, Kind, Question
+from commitlake.pipelines.store.past import epoch_ms
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.views.answer import Answer, cut
 
 
 @job

@@ -6,18 +6,18 @@ from typing import Annotated, Any
 import typer
 from pyspark.sql import functions as F
 
-from jobs.launch.job import job, main
-from jobs.launch.output import show
-from jobs.launch.run import Run
-from pipelines.errors import BadInput
-from pipelines.log.claims import unclaimed
-from pipelines.reports.answer import MOST_ROWS
-from pipelines.retry.redrive import id_of, matched, plan_redrive, still_parked
-from pipelines.retry.redrive_topics import expect_no_own_topic, topics_of
-from pipelines.store.commit_in_parts import commit_in_parts
-from pipelines.store.role import expect_master
-from pipelines.store.topics import plan_make_topics
-from pipelines.views.read_only_sql import spark_faults
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.output import show
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.log.claims import unclaimed
+from commitlake.pipelines.metadata.topics import plan_make_topics
+from commitlake.pipelines.retry.redrive import id_of, matched, plan_redrive, still_parked
+from commitlake.pipelines.retry.redrive_topics import expect_no_own_topic, topics_of
+from commitlake.pipelines.store.commit_in_parts import commit_in_parts
+from commitlake.pipelines.store.role import expect_master
+from commitlake.pipelines.views.answer import MOST_ROWS
+from commitlake.pipelines.views.read_only_sql import spark_faults
 
 SAMPLE_ROWS = 10
 

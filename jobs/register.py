@@ -5,11 +5,11 @@ from typing import Annotated, Any
 
 import typer
 
-from jobs.launch.job import job, main
-from jobs.launch.run import Run
-from jobs.launch.spark_settings import WAREHOUSE
-from pipelines.errors import BadInput
-from pipelines.store.catalog import register_store
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.run import Run
+from commitlake.jobs.launch.spark_settings import WAREHOUSE
+from commitlake.pipelines.admin.catalog import register_store
+from commitlake.pipelines.errors import BadInput
 
 
 @job

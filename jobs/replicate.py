@@ -4,10 +4,10 @@ from typing import Annotated, Any
 
 import typer
 
-from jobs.launch.job import job, main
-from jobs.launch.run import Run
-from pipelines.replicate.follow import Following, follow, join_master, settings_apart
-from pipelines.store.store import Store
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.replicate.follow import Following, follow, join_master, settings_apart
+from commitlake.pipelines.store.store import Store
 
 
 @job

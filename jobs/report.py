@@ -8,14 +8,14 @@ from typing import Annotated, Any
 
 import typer
 
-from jobs.launch.failures import first_line
-from jobs.launch.job import job, main
-from jobs.launch.live_page import LivePage
-from jobs.launch.options import ReplicaOption
-from jobs.launch.run import Run
-from pipelines.errors import BadInput
-from pipelines.reports.copies import copy_to_query
-from pipelines.store.store import Store
+from commitlake.jobs.launch.failures import first_line
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.live_page import LivePage
+from commitlake.jobs.launch.options import ReplicaOption
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.election.replicas import copy_to_query
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.store.store import Store
 
 
 @job
@@ -49,15 +49,15 @@ def report(
 
 def _prepare_page() -> None:
     """Import the libraries of charts and tables, and pack those that the page has in it."""
-    from pipelines.reports.page.render import prepare
+    from commitlake.pipelines.reports.page.render import prepare
 
     prepare()
 
 
 def _page(store: Store, now_ms: int, version: str | None = None) -> str:
     # Imported here: help and refusals do not need them.
-    from pipelines.reports.page.overview import overview
-    from pipelines.reports.page.render import render
+    from commitlake.pipelines.reports.page.overview import overview
+    from commitlake.pipelines.reports.page.render import render
 
     return render(overview(store.snapshot(), now_ms), version)
 

@@ -6,17 +6,17 @@ from typing import Annotated, Any
 
 import typer
 
-from jobs.launch.job import job, main
-from jobs.launch.run import Run
-from pipelines.consume.offsets import Queue, plan_reset, read_offsets
-from pipelines.errors import BadInput
-from pipelines.reports.offset_by_time import offset_by_time
-from pipelines.reports.queues import Queue as Bounds
-from pipelines.reports.queues import expect_topic, read_queues
-from pipelines.rocketmq.names import group_name_complaint
-from pipelines.store.role import expect_master
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.topics import read_topics
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.consume.offsets import Queue, plan_reset, read_offsets
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.metadata.topics import read_topics
+from commitlake.pipelines.query.offset_by_time import offset_by_time
+from commitlake.pipelines.query.queues import Queue as Bounds
+from commitlake.pipelines.query.queues import expect_topic, read_queues
+from commitlake.pipelines.rocketmq.names import group_name_complaint
+from commitlake.pipelines.store.role import expect_master
+from commitlake.pipelines.store.snapshot import Snapshot
 
 QUEUES_LISTED = 50
 

@@ -6,20 +6,20 @@ from typing import Annotated, Any
 
 import typer
 
-from jobs.check_transactions import Checker, Outcomes, check_halves, who_is_asked
-from jobs.deliver import deliver_due
-from jobs.dispatch import dispatch_store
-from jobs.end_transactions import carry_out
-from jobs.launch.job import job, main
-from jobs.launch.run import Run
-from jobs.launch.ticks import expect_sense, repeat
-from jobs.put_messages import BatchId, ForceClock, Format, OnBad, expect_clock_near
-from pipelines.log.append_ids import expect_batch_id
-from pipelines.produce.put_input import PutOptions, put_input
-from pipelines.store.role import expect_master
-from pipelines.store.snapshot import Snapshot
-from pipelines.transaction.requests import read_end_requests
-from schemas import COMMITLOG
+from commitlake.jobs.check_transactions import Checker, Outcomes, check_halves, who_is_asked
+from commitlake.jobs.deliver import deliver_due
+from commitlake.jobs.dispatch import dispatch_store
+from commitlake.jobs.end_transactions import carry_out
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.run import Run
+from commitlake.jobs.launch.ticks import expect_sense, repeat
+from commitlake.jobs.put_messages import BatchId, ForceClock, Format, OnBad, expect_clock_near
+from commitlake.pipelines.log.append_ids import expect_batch_id
+from commitlake.pipelines.produce.put_input import PutOptions, put_input
+from commitlake.pipelines.store.role import expect_master
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.transaction.requests import read_end_requests
+from commitlake.schemas import COMMITLOG
 
 # A step that ends or checks transactions: from the last append before the first round to its counts.
 Settle = Callable[[int], dict[str, Any]]

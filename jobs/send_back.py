@@ -6,11 +6,11 @@ from typing import Annotated, Any
 import typer
 from pyspark.sql import DataFrame
 
-from jobs.launch.job import job, main
-from jobs.launch.run import Run
-from pipelines.log.append_ids import expect_batch_id
-from pipelines.log.requests import read_requests, refuse_missing, refuse_parked, with_rows
-from pipelines.retry.send_back import (
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.inputs.requests import read_requests, refuse_missing, refuse_parked, with_rows
+from commitlake.pipelines.log.append_ids import expect_batch_id
+from commitlake.pipelines.retry.send_back import (
     REQUEST_COLUMNS,
     SENT_BACK_COUNTS,
     expect_sending_back,
@@ -21,8 +21,8 @@ from pipelines.retry.send_back import (
     plan_send_back,
     warn_of_given_up,
 )
-from pipelines.store.commit_in_parts import commit_in_parts
-from pipelines.store.role import expect_master
+from commitlake.pipelines.store.commit_in_parts import commit_in_parts
+from commitlake.pipelines.store.role import expect_master
 
 
 @job

@@ -5,15 +5,15 @@ from typing import Annotated, Any
 
 import typer
 
-from jobs.launch.job import job, main
-from jobs.launch.listings import list_settings
-from jobs.launch.options import assigned
-from jobs.launch.output import Output
-from jobs.launch.run import Run
-from pipelines.errors import BadInput
-from pipelines.rocketmq.settings import Settings
-from pipelines.store.change_settings import plan_change
-from pipelines.store.role import settings_now
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.listings import list_settings
+from commitlake.jobs.launch.options import assigned
+from commitlake.jobs.launch.output import Output
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.admin.change_settings import plan_change
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.store.role import settings_now
 
 
 class Action(StrEnum):

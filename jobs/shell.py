@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from jobs.launch.cli import JOBS, application
-from jobs.launch.cli import run as run_command
-from jobs.launch.job import job_for_any_store, main
-from jobs.launch.run import Run
-from pipelines.errors import BadInput
+from commitlake.jobs.launch.cli import JOBS, application
+from commitlake.jobs.launch.cli import run as run_command
+from commitlake.jobs.launch.job import job_for_any_store, main
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.errors import BadInput
 
 if TYPE_CHECKING:
     from prompt_toolkit.history import History

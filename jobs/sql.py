@@ -4,15 +4,15 @@ from typing import Annotated, Any
 
 import typer
 
-from jobs.launch.job import job, main
-from jobs.launch.options import ReplicaOption
-from jobs.launch.output import SqlOutput, show
-from jobs.launch.run import Run
-from jobs.launch.time_limit import time_limit
-from pipelines.reports.copies import copy_to_query
-from pipelines.store.past import epoch_ms
-from pipelines.store.store import Store
-from pipelines.views.read_only_sql import QuerySession, expect_query, spark_faults
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.options import ReplicaOption
+from commitlake.jobs.launch.output import SqlOutput, show
+from commitlake.jobs.launch.run import Run
+from commitlake.jobs.launch.time_limit import time_limit
+from commitlake.pipelines.election.replicas import copy_to_query
+from commitlake.pipelines.store.past import epoch_ms
+from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.views.read_only_sql import QuerySession, expect_query, spark_faults
 
 # Rows shown without --limit: some pages of a terminal, and a bound on what a program gets by accident.
 ROWS_SHOWN = {SqlOutput.table: 1_000, SqlOutput.json: 1_000_000, SqlOutput.csv: 1_000_000}

@@ -5,15 +5,21 @@ from typing import Annotated, Any
 
 import typer
 
-from jobs.launch.job import job, main
-from jobs.launch.run import Run
-from pipelines.consume.class_pages import find_class_filter, plan_upload
-from pipelines.consume.subscriptions import CLASS, TAG, Subscription, expect_subscription, plan_subscribe
-from pipelines.errors import BadInput
-from pipelines.filter.class_filters import UploadedClass, expect_uploads
-from pipelines.reports.queues import expect_topic
-from pipelines.retry.send_back import group_config, plan_group
-from pipelines.store.role import expect_master
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.consume.class_pages import find_class_filter, plan_upload
+from commitlake.pipelines.consume.subscriptions import (
+    CLASS,
+    TAG,
+    Subscription,
+    expect_subscription,
+    plan_subscribe,
+)
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.filter.class_filters import UploadedClass, expect_uploads
+from commitlake.pipelines.query.queues import expect_topic
+from commitlake.pipelines.retry.send_back import group_config, plan_group
+from commitlake.pipelines.store.role import expect_master
 
 
 @job

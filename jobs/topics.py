@@ -7,13 +7,12 @@ from typing import Annotated, Any
 
 import typer
 
-from jobs.launch.job import job, main
-from jobs.launch.listings import list_groups, list_topics, told_without_effect
-from jobs.launch.output import Output
-from jobs.launch.run import Run
-from pipelines.errors import BadInput
-from pipelines.rocketmq.names import RETRY_PREFIX
-from pipelines.store.groups import (
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.listings import list_groups, list_topics, told_without_effect
+from commitlake.jobs.launch.output import Output
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.metadata.groups import (
     Groups,
     SubscriptionGroupConfig,
     plan_create_group,
@@ -21,11 +20,7 @@ from pipelines.store.groups import (
     plan_update_group,
     read_groups,
 )
-from pipelines.store.head import head_as_found
-from pipelines.store.plan import Plan
-from pipelines.store.role import expect_master
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.topics import (
+from commitlake.pipelines.metadata.topics import (
     TopicConfig,
     Topics,
     altered_attributes,
@@ -35,6 +30,11 @@ from pipelines.store.topics import (
     plan_update_topic,
     read_topics,
 )
+from commitlake.pipelines.rocketmq.names import RETRY_PREFIX
+from commitlake.pipelines.store.head import head_as_found
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.role import expect_master
+from commitlake.pipelines.store.snapshot import Snapshot
 
 
 class Action(StrEnum):

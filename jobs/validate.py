@@ -10,15 +10,17 @@ from typing import Annotated, Any
 import typer
 from pyspark.sql import DataFrame
 
-from jobs.dispatch import dispatch_store
-from jobs.launch.command_line import EXIT_BROKEN_PROMISE
-from jobs.launch.findings import show_findings
-from jobs.launch.job import job, main
-from jobs.launch.output import Output
-from jobs.launch.run import Run
-from jobs.send_back import send_requests
-from pipelines.errors import BadInput
-from pipelines.quality.content import (
+from commitlake.jobs.dispatch import dispatch_store
+from commitlake.jobs.launch.command_line import EXIT_BROKEN_PROMISE
+from commitlake.jobs.launch.findings import show_findings
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.output import Output
+from commitlake.jobs.launch.run import Run
+from commitlake.jobs.send_back import send_requests
+from commitlake.pipelines.admin.create import make_tables
+from commitlake.pipelines.admin.damaged import DamagedTable, damaged_tables, is_a_store
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.quality.content import (
     content_check,
     expectations_named,
     failed_messages,
@@ -26,7 +28,7 @@ from pipelines.quality.content import (
     plan_quarantine,
     send_back_requests,
 )
-from pipelines.quality.damage import (
+from commitlake.pipelines.quality.damage import (
     WOULD_LOSE,
     cut_damaged_files,
     damage_left,
@@ -35,18 +37,16 @@ from pipelines.quality.damage import (
     losses_found,
     repair_files,
 )
-from pipelines.quality.expectations import Finding, Validator, load
-from pipelines.quality.promise import Check, at_least
-from pipelines.quality.repair import repair_broken
-from pipelines.quality.scope import Scope, scopes_of
-from pipelines.quality.suites import SUITES, chosen_suites
-from pipelines.quality.validation import plan_record, validate_suites
-from pipelines.reports.queues import expect_topic
-from pipelines.store.create import make_tables
-from pipelines.store.damaged import DamagedTable, damaged_tables, is_a_store
-from pipelines.store.store import Store
-from pipelines.views.read_only_sql import spark_faults
-from schemas import REJECTED_MESSAGES
+from commitlake.pipelines.quality.expectations import Finding, Validator, load
+from commitlake.pipelines.quality.invariant import Check, at_least
+from commitlake.pipelines.quality.repair import repair_broken
+from commitlake.pipelines.quality.scope import Scope, scopes_of
+from commitlake.pipelines.quality.suites import SUITES, chosen_suites
+from commitlake.pipelines.quality.validation import plan_record, validate_suites
+from commitlake.pipelines.query.queues import expect_topic
+from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.views.read_only_sql import spark_faults
+from commitlake.schemas import REJECTED_MESSAGES
 
 # How many broken promises the run's last sentence names.
 PROMISES_TOLD = 3

@@ -4,7 +4,7 @@ import posixpath
 import re
 from urllib.parse import urlsplit
 
-from pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput
 
 # Matches the part of an authority before the @. abfss://CONTAINER@ACCOUNT and hdfs://USER@HOST hold no secret.
 _USER = re.compile(r"\A([A-Za-z][A-Za-z0-9+.-]*://)[^/@]*@")

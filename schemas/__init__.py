@@ -1,30 +1,30 @@
 """The tables of a store: one file each, with the columns, their meaning, and the key."""
 
-from schemas.claims import CLAIMS
-from schemas.commitlog import COMMITLOG
-from schemas.consume_queue import CONSUME_QUEUE
-from schemas.consumer_offsets import CONSUMER_OFFSETS
-from schemas.cut_rows import CUT_ROWS
-from schemas.cuts import CUTS
-from schemas.epochs import EPOCHS
-from schemas.filter_classes import FILTER_CLASSES
-from schemas.floors import FLOORS
-from schemas.holes import HOLES
-from schemas.in_flight import IN_FLIGHT
-from schemas.job_runs import JOB_RUNS
-from schemas.message_index import MESSAGE_INDEX
-from schemas.parked import PARKED
-from schemas.progress import PROGRESS
-from schemas.queue_bounds import QUEUE_BOUNDS
-from schemas.queue_locks import QUEUE_LOCKS
-from schemas.rejected_messages import REJECTED_MESSAGES
-from schemas.replicas import REPLICAS
-from schemas.store_settings import STORE_SETTINGS
-from schemas.subscription_groups import SUBSCRIPTION_GROUPS
-from schemas.subscriptions import SUBSCRIPTIONS
-from schemas.table import Table
-from schemas.topics import TOPICS
-from schemas.validations import VALIDATIONS
+from commitlake.schemas.claims import CLAIMS
+from commitlake.schemas.commitlog import COMMITLOG
+from commitlake.schemas.consume_queue import CONSUME_QUEUE
+from commitlake.schemas.consumer_offsets import CONSUMER_OFFSETS
+from commitlake.schemas.cut_rows import CUT_ROWS
+from commitlake.schemas.cuts import CUTS
+from commitlake.schemas.epochs import EPOCHS
+from commitlake.schemas.filter_classes import FILTER_CLASSES
+from commitlake.schemas.floors import FLOORS
+from commitlake.schemas.holes import HOLES
+from commitlake.schemas.in_flight import IN_FLIGHT
+from commitlake.schemas.job_runs import JOB_RUNS
+from commitlake.schemas.message_index import MESSAGE_INDEX
+from commitlake.schemas.parked import PARKED
+from commitlake.schemas.progress import PROGRESS
+from commitlake.schemas.queue_bounds import QUEUE_BOUNDS
+from commitlake.schemas.queue_locks import QUEUE_LOCKS
+from commitlake.schemas.rejected_messages import REJECTED_MESSAGES
+from commitlake.schemas.replicas import REPLICAS
+from commitlake.schemas.store_settings import STORE_SETTINGS
+from commitlake.schemas.subscription_groups import SUBSCRIPTION_GROUPS
+from commitlake.schemas.subscriptions import SUBSCRIPTIONS
+from commitlake.schemas.table import Table
+from commitlake.schemas.topics import TOPICS
+from commitlake.schemas.validations import VALIDATIONS
 
 # These tables are derived from the log: after they are dropped, `dispatch --rebuild` makes equal ones.
 DERIVED = (CONSUME_QUEUE, MESSAGE_INDEX, PARKED, CLAIMS)

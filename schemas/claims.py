@@ -1,6 +1,6 @@
 """Claims: which rows have been settled, retried or redriven, and by which row."""
 
-from schemas.table import Table, columns
+from commitlake.schemas.table import Table, columns
 
 CLAIMS = Table(
     "claims",

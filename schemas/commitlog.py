@@ -1,6 +1,6 @@
 """The commit log: the truth about messages."""
 
-from schemas.table import Table, columns
+from commitlake.schemas.table import Table, columns
 
 COMMITLOG = Table(
     "commitlog",

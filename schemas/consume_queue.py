@@ -1,6 +1,6 @@
 """Consume queues: where each queue's messages lie in the log."""
 
-from schemas.table import Table, columns
+from commitlake.schemas.table import Table, columns
 
 CONSUME_QUEUE = Table(
     "consume_queue",

@@ -1,6 +1,6 @@
 """Consumer offsets: how far each group has read each queue."""
 
-from schemas.table import Table, columns
+from commitlake.schemas.table import Table, columns
 
 CONSUMER_OFFSETS = Table(
     "consumer_offsets",

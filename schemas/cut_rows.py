@@ -2,8 +2,8 @@
 
 from pyspark.sql import types as t
 
-from schemas.commitlog import COMMITLOG
-from schemas.table import Table
+from commitlake.schemas.commitlog import COMMITLOG
+from commitlake.schemas.table import Table
 
 CUT_ROWS = Table(
     "cut_rows",

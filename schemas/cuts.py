@@ -1,6 +1,6 @@
 """Cuts: where the log was cut."""
 
-from schemas.table import Table, columns
+from commitlake.schemas.table import Table, columns
 
 CUTS = Table(
     "cuts",

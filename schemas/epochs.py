@@ -1,6 +1,6 @@
 """Epochs: who was master from which offset on."""
 
-from schemas.table import Table, columns
+from commitlake.schemas.table import Table, columns
 
 EPOCHS = Table(
     "epochs",

@@ -1,6 +1,6 @@
 """Class filters that were uploaded."""
 
-from schemas.table import Table, columns
+from commitlake.schemas.table import Table, columns
 
 FILTER_CLASSES = Table(
     "filter_classes",

@@ -1,6 +1,6 @@
 """Floors: how far an imported broker had come."""
 
-from schemas.table import Table, columns
+from commitlake.schemas.table import Table, columns
 
 FLOORS = Table(
     "floors",

@@ -1,6 +1,6 @@
 """Holes: parts of the log whose rows are lost."""
 
-from schemas.table import Table, columns
+from commitlake.schemas.table import Table, columns
 
 HOLES = Table(
     "holes",

@@ -1,6 +1,6 @@
 """Orderly messages that are being tried again."""
 
-from schemas.table import Table, columns
+from commitlake.schemas.table import Table, columns
 
 IN_FLIGHT = Table(
     "in_flight",

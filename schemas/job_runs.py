@@ -1,6 +1,6 @@
 """Job runs: when each ran, and its result."""
 
-from schemas.table import Table, columns
+from commitlake.schemas.table import Table, columns
 
 JOB_RUNS = Table(
     "job_runs",

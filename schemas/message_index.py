@@ -1,6 +1,6 @@
 """The key index: messages by unique key and by the words of KEYS."""
 
-from schemas.table import Table, columns
+from commitlake.schemas.table import Table, columns
 
 MESSAGE_INDEX = Table(
     "message_index",

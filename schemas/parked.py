@@ -1,6 +1,6 @@
 """Parked messages: they wait for their time or for a decision."""
 
-from schemas.table import Table, columns
+from commitlake.schemas.table import Table, columns
 
 PARKED = Table(
     "parked",

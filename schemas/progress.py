@@ -1,6 +1,6 @@
 """Progress: a cache of how far each follower of the log has come, each row with its proof."""
 
-from schemas.table import Table, columns
+from commitlake.schemas.table import Table, columns
 
 PROGRESS = Table(
     "progress",

@@ -1,6 +1,6 @@
 """Bounds of the queues: with the appends since, the head of the log."""
 
-from schemas.table import Table, columns
+from commitlake.schemas.table import Table, columns
 
 # The log itself as a row of the table: a topic cannot have an empty name.
 LOG_TOPIC = ""

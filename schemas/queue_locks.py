@@ -1,6 +1,6 @@
 """Queue locks: which job run of a group reads a queue."""
 
-from schemas.table import Table, columns
+from commitlake.schemas.table import Table, columns
 
 QUEUE_LOCKS = Table(
     "queue_locks",

@@ -1,6 +1,6 @@
 """Rejected messages: rows of an input that a put could not store."""
 
-from schemas.table import Table, columns
+from commitlake.schemas.table import Table, columns
 
 REJECTED_MESSAGES = Table(
     "rejected_messages",

@@ -1,6 +1,6 @@
 """Replicas of the store."""
 
-from schemas.table import Table, columns
+from commitlake.schemas.table import Table, columns
 
 REPLICAS = Table(
     "replicas",

@@ -1,6 +1,6 @@
 """Settings of the store, by their broker.conf names."""
 
-from schemas.table import Table, columns
+from commitlake.schemas.table import Table, columns
 
 STORE_SETTINGS = Table(
     "store_settings",

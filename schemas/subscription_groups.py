@@ -1,6 +1,6 @@
 """Consumer groups: RocketMQ's SubscriptionGroupConfig."""
 
-from schemas.table import Table, columns
+from commitlake.schemas.table import Table, columns
 
 SUBSCRIPTION_GROUPS = Table(
     "subscription_groups",

@@ -1,6 +1,6 @@
 """Subscriptions: the filter of each group for each topic."""
 
-from schemas.table import Table, columns
+from commitlake.schemas.table import Table, columns
 
 SUBSCRIPTIONS = Table(
     "subscriptions",

@@ -1,6 +1,6 @@
 """Topics: RocketMQ's TopicConfig."""
 
-from schemas.table import Table, columns
+from commitlake.schemas.table import Table, columns
 
 TOPICS = Table(
     "topics",

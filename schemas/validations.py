@@ -1,6 +1,6 @@
 """Validations: which promises were checked, and how many rows broke them."""
 
-from schemas.table import Table, columns
+from commitlake.schemas.table import Table, columns
 
 VALIDATIONS = Table(
     "validations",

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from share_classes import end_jvm
 
-from jobs.launch.cli import run
+from commitlake.jobs.launch.cli import run
 
 PROJECT = Path(__file__).resolve().parent.parent
 DEMO = PROJECT / "demo"

@@ -3,7 +3,7 @@
 import sys
 from pathlib import Path
 
-from schemas import TABLES, Table
+from commitlake.schemas import TABLES, Table
 
 PAGE = Path(__file__).resolve().parent.parent / "docs" / "tables.md"
 BEGIN, END = "<!-- columns of {}: from schemas/ -->", "<!-- end -->"

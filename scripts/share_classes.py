@@ -10,7 +10,7 @@ from pyspark.sql import SparkSession
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from jobs.launch.cli import run as commitlake
+from commitlake.jobs.launch.cli import run as commitlake
 
 NOW_MS = 1_700_000_000_000
 # The JVM takes about 10 s to write the classes it has loaded.

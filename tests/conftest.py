@@ -17,13 +17,13 @@ from unittest.mock import patch
 import pytest
 from pyspark.sql import SparkSession
 
-from jobs.launch.spark_settings import SETTINGS_FILE, read_settings
-from pipelines.broker_files import survey
-from pipelines.produce import inputs
-from pipelines.store.commit import commit
-from pipelines.store.plan import Plan
-from pipelines.store.store import Store
-from schemas import STORE_SETTINGS
+from commitlake.jobs.launch.spark_settings import SETTINGS_FILE, read_settings
+from commitlake.pipelines.broker_files import survey
+from commitlake.pipelines.inputs import messages as inputs
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import STORE_SETTINGS
 
 PROJECT = Path(__file__).parent.parent
 # Of Spark's settings those about how it runs a query.
@@ -65,7 +65,7 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
 
 @pytest.fixture(scope="session")
 def spark() -> SparkSession:
-    from jobs.launch.session import session
+    from commitlake.jobs.launch.session import session
 
     with pytest.MonkeyPatch.context() as patch:
         patch.delenv(JAVA_OPTIONS)  # this JVM lives as long as the suite
@@ -283,7 +283,7 @@ def run_job(arguments: list[str]) -> JobRun:
     import contextlib
     import io
 
-    from jobs.launch.cli import run
+    from commitlake.jobs.launch.cli import run
 
     out, err = io.StringIO(), io.StringIO()
     exit_status = 0
@@ -314,7 +314,7 @@ def life(
     from tests.life import Life
 
     # The record of each run is a commit of its own, which only warns where it fails, and no part of a life.
-    monkeypatch.setattr("jobs.launch.job.record_run", lambda *_: None)
+    monkeypatch.setattr("commitlake.jobs.launch.job.record_run", lambda *_: None)
 
     return lambda **settings: Life(commitlake, new_store(**settings), tmp_path)
 

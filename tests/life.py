@@ -5,12 +5,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from pipelines.store.commit import commit
-from pipelines.store.head import read_head
-from pipelines.store.plan import Plan
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.store import Store
-from schemas import COMMITLOG, FLOORS
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.head import read_head
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import COMMITLOG, FLOORS
 from tests.conftest import JobRun, write_jsonl
 from tests.model.log import Message, read_properties, record_size, slots_taken
 

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 import typer
 
-from jobs.launch.cli import JOBS, application
-from pipelines.store.snapshot import app_id
-from pipelines.store.store import Store
-from pipelines.views.read_only_sql import QuerySession
-from schemas import TABLES, Table
+from commitlake.jobs.launch.cli import JOBS, application
+from commitlake.pipelines.store.snapshot import app_id
+from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.views.read_only_sql import QuerySession
+from commitlake.schemas import TABLES, Table
 
 PROJECT = Path(__file__).parent.parent
 

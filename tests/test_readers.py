@@ -10,8 +10,8 @@ import nbformat
 import pytest
 from nbclient import NotebookClient
 
-from pipelines.store.store import Store
-from schemas import COMMITLOG
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import COMMITLOG
 from tests.conftest import PROJECT, JobRun, write_jsonl
 
 pytestmark = pytest.mark.slow

@@ -2,9 +2,9 @@
 
 import pytest
 
-from pipelines.errors import BadInput
-from pipelines.store.lock import is_same_directory
-from pipelines.uris import expect_no_secret, without_user
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.store.lock import is_same_directory
+from commitlake.pipelines.uris import expect_no_secret, without_user
 
 pytestmark = pytest.mark.quick
 

@@ -7,9 +7,9 @@ from typing import Any
 import typer
 from typer.core import TyperGroup
 
-from jobs.launch.command_line import end_interrupted, open_what_is_closed, run_app, summary
-from jobs.launch.examples import epilog
-from jobs.launch.head_start import start_java
+from commitlake.jobs.launch.command_line import end_interrupted, open_what_is_closed, run_app, summary
+from commitlake.jobs.launch.examples import epilog
+from commitlake.jobs.launch.head_start import start_java
 
 # In the order a newcomer meets them.
 JOBS = (
@@ -68,7 +68,7 @@ def application() -> typer.Typer:
 
 
 def _loaded(name: str) -> Any:
-    return _command(name, getattr(import_module(f"jobs.{name}"), name), help=None)
+    return _command(name, getattr(import_module(f"commitlake.jobs.{name}"), name), help=None)
 
 
 def _described(name: str) -> Any:

@@ -14,8 +14,8 @@ from urllib.parse import urlparse
 import typer
 import typer.exceptions
 
-from jobs.launch.printable import printable
-from pipelines.uris import without_user
+from commitlake.jobs.launch.printable import printable
+from commitlake.pipelines.uris import without_user
 
 JOBS_FOLDER = Path(__file__).resolve().parent.parent
 EXIT_DONE, EXIT_FAILED, EXIT_BAD_INPUT, EXIT_BROKEN_PROMISE = 0, 1, 2, 3

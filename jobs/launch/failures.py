@@ -5,10 +5,10 @@ import sys
 import traceback
 from pathlib import Path
 
-from jobs.launch.printable import printable
-from jobs.launch.spark_settings import PROJECT
-from pipelines.errors import StoreError
-from pipelines.spark_internals.jvm import is_java_failure
+from commitlake.jobs.launch.printable import printable
+from commitlake.jobs.launch.spark_settings import PROJECT
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.spark_internals.jvm import is_java_failure
 
 
 def explain(text: str, debug: bool) -> None:

@@ -8,9 +8,9 @@ from rich import box
 from rich.table import Table
 from rich.text import Text
 
-from jobs.launch.output import Output, terminal
-from jobs.launch.printable import printable
-from pipelines.quality.expectations import Finding
+from commitlake.jobs.launch.output import Output, terminal
+from commitlake.jobs.launch.printable import printable
+from commitlake.pipelines.quality.expectations import Finding
 
 # How many complaints of a broken promise the table shows; `validations` keeps more of them.
 COMPLAINTS_SHOWN = 5

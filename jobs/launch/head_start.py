@@ -5,10 +5,10 @@ import shutil
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 
-from jobs.launch.size_of_work import Work, typed
-from jobs.launch.spark_settings import settings_of_work, variables_of_java
-from pipelines.errors import StoreError
-from pipelines.spark_internals.jvm_start import StartedJvm
+from commitlake.jobs.launch.size_of_work import Work, typed
+from commitlake.jobs.launch.spark_settings import settings_of_work, variables_of_java
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.spark_internals.jvm_start import StartedJvm
 
 # doctor looks for Java first.
 WITHOUT = frozenset(("doctor",))

@@ -24,7 +24,7 @@ from urllib.parse import urlparse
 
 import typer
 
-from jobs.launch.command_line import (
+from commitlake.jobs.launch.command_line import (
     EXIT_BAD_INPUT,
     EXIT_BROKEN_PROMISE,
     EXIT_DONE,
@@ -36,20 +36,20 @@ from jobs.launch.command_line import (
     result_line,
     run_app,
 )
-from jobs.launch.examples import epilog
-from jobs.launch.failures import explain, first_line
-from jobs.launch.head_start import work_begun
-from jobs.launch.run import Run
-from jobs.launch.size_of_work import Work
-from pipelines.errors import BadInput, StoreError
-from pipelines.rocketmq.times import FIRST_MS, LAST_MS
-from pipelines.spark_internals.arrow import frame_of
-from pipelines.spark_internals.files import hadoop_path
-from pipelines.store.commit import commit
-from pipelines.store.damaged import damage_in_words, damaged_tables
-from pipelines.store.plan import Plan
-from pipelines.store.store import Store
-from schemas import JOB_RUNS
+from commitlake.jobs.launch.examples import epilog
+from commitlake.jobs.launch.failures import explain, first_line
+from commitlake.jobs.launch.head_start import work_begun
+from commitlake.jobs.launch.run import Run
+from commitlake.jobs.launch.size_of_work import Work
+from commitlake.pipelines.admin.damaged import damage_in_words, damaged_tables
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.rocketmq.times import FIRST_MS, LAST_MS
+from commitlake.pipelines.spark_internals.arrow import frame_of
+from commitlake.pipelines.spark_internals.files import hadoop_path
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import JOB_RUNS
 
 log = logging.getLogger("commitlake")
 

@@ -7,12 +7,12 @@ from typing import Any
 
 from rich.table import Table
 
-from jobs.launch.output import Output, terminal
-from jobs.launch.printable import printable
-from pipelines.rocketmq.setting_names import OLD_SPELLINGS
-from pipelines.rocketmq.settings import KNOWN_NAMES, OF_AN_IMPORT, SETTINGS, Settings
-from pipelines.store.groups import SubscriptionGroupConfig
-from pipelines.store.topics import TopicConfig, is_system_topic, permission_letters
+from commitlake.jobs.launch.output import Output, terminal
+from commitlake.jobs.launch.printable import printable
+from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig
+from commitlake.pipelines.metadata.topics import TopicConfig, is_system_topic, permission_letters
+from commitlake.pipelines.rocketmq.setting_names import OLD_SPELLINGS
+from commitlake.pipelines.rocketmq.settings import KNOWN_NAMES, OF_AN_IMPORT, SETTINGS, Settings
 
 # Of those that have a setting without effect.
 NAMES_TOLD = 5

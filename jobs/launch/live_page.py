@@ -5,7 +5,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import TracebackType
 from typing import Self
 
-from pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput
 
 LOOPBACK = "127.0.0.1"
 # The host names that are answered. Under another name a page of another site could have the browser fetch this one.

@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-from pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput
 
 ReplicaOption = Annotated[
     str | None,

@@ -23,9 +23,9 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from jobs.launch.command_line import leave
-from jobs.launch.printable import printable
-from pipelines.views.text import base64_text
+from commitlake.jobs.launch.command_line import leave
+from commitlake.jobs.launch.printable import printable
+from commitlake.pipelines.views.text import base64_text
 
 
 class Output(StrEnum):

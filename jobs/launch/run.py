@@ -15,16 +15,16 @@ from types import FrameType
 from pyspark.sql import SparkSession
 from rich.console import Console
 
-from jobs.launch.command_line import EXIT_DONE
-from jobs.launch.failures import explain
-from jobs.launch.printable import printable
-from jobs.launch.progress_bar import progress_bar
-from jobs.launch.session import session
-from jobs.launch.size_of_work import Work
-from pipelines.store.commit import Committed, commit
-from pipelines.store.plan import Plan
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.store import Store
+from commitlake.jobs.launch.command_line import EXIT_DONE
+from commitlake.jobs.launch.failures import explain
+from commitlake.jobs.launch.printable import printable
+from commitlake.jobs.launch.progress_bar import progress_bar
+from commitlake.jobs.launch.session import session
+from commitlake.jobs.launch.size_of_work import Work
+from commitlake.pipelines.store.commit import Committed, commit
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import Store
 
 
 @dataclass

@@ -9,11 +9,11 @@ from contextlib import contextmanager
 from pyspark.errors import PySparkRuntimeError
 from pyspark.sql import SparkSession
 
-from jobs.launch.head_start import java_taken
-from jobs.launch.spark_settings import settings_of_small, settings_of_work, variables_of_java
-from pipelines.broker_files.data_source import RocketmqStore
-from pipelines.errors import StoreError
-from pipelines.spark_internals.jvm import (
+from commitlake.jobs.launch.head_start import java_taken
+from commitlake.jobs.launch.spark_settings import settings_of_small, settings_of_work, variables_of_java
+from commitlake.pipelines.broker_files.data_source import RocketmqStore
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.spark_internals.jvm import (
     forget_property_sources,
     is_running,
     leave_pandas_out,

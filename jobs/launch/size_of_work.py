@@ -13,7 +13,7 @@ from itertools import accumulate, chain
 from pathlib import Path
 from typing import Any
 
-from pipelines.uris import local_path
+from commitlake.pipelines.uris import local_path
 
 # Bytes of messages on which it makes no difference.
 SMALL_BYTES = 16 * 1024 * 1024

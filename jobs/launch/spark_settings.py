@@ -6,7 +6,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from pipelines.errors import StoreError
+from commitlake.pipelines.errors import StoreError
 
 PROJECT = Path(__file__).resolve().parents[2]
 SETTINGS_FILE = PROJECT / "spark-conf" / "local.conf"

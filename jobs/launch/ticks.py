@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TypeVar
 
-from jobs.launch.run import Run
-from pipelines.errors import BadInput
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.errors import BadInput
 
 
 def expect_sense(every: float | None, lasting: float | None) -> None:

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 from pyspark.sql import SparkSession
 
-from pipelines.errors import StoreError
+from commitlake.pipelines.errors import StoreError
 
 # A query has several Spark jobs, and one may begin just after another was cancelled.
 SECONDS_BETWEEN_TRIES = 0.5

@@ -25,10 +25,12 @@ from typing import Any, TypeVar
 
 from pyspark.sql.types import BooleanType, DataType, IntegerType, LongType, MapType
 
-from pipelines.broker_files.directory import BrokerDirectory
-from pipelines.broker_files.export_note import read_export_note
-from pipelines.errors import BadInput, in_words
-from pipelines.rocketmq.names import (
+from commitlake.pipelines.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.broker_files.export_note import read_export_note
+from commitlake.pipelines.errors import BadInput, in_words
+from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig
+from commitlake.pipelines.metadata.topics import TopicConfig, queue_count_complaint
+from commitlake.pipelines.rocketmq.names import (
     HALF_TOPIC,
     LIGHT_PREFIX,
     OP_TOPIC,
@@ -39,11 +41,9 @@ from pipelines.rocketmq.names import (
     is_system_topic,
     topic_name_complaint,
 )
-from pipelines.rocketmq.settings import INT_MAX, LONG_MAX, Settings
-from pipelines.store.floors import OF_AN_EXPORT
-from pipelines.store.groups import SubscriptionGroupConfig
-from pipelines.store.topics import TopicConfig, queue_count_complaint
-from schemas import SUBSCRIPTION_GROUPS, TOPICS, Table
+from commitlake.pipelines.rocketmq.settings import INT_MAX, LONG_MAX, Settings
+from commitlake.pipelines.store.floors import OF_AN_EXPORT
+from commitlake.schemas import SUBSCRIPTION_GROUPS, TOPICS, Table
 
 CONFIG = "config"
 

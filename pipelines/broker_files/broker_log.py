@@ -7,14 +7,14 @@ from itertools import pairwise
 
 from pyspark.sql import SparkSession
 
-from pipelines.broker_files.chain import Checks, RecordChain, Skipped
-from pipelines.broker_files.directory import BrokerDirectory
-from pipelines.broker_files.queue_bounds import QueueBounds, queue_names, read_queue_bounds
-from pipelines.broker_files.recovery import ABORT, LogEnd, RecoveryRules, first_recovered, log_end
-from pipelines.broker_files.rows import Piece
-from pipelines.broker_files.segments import Segment, read_segments
-from pipelines.broker_files.survey import Survey, SurveyTask, survey_segments
-from pipelines.store.plan import Planned
+from commitlake.pipelines.broker_files.chain import Checks, RecordChain, Skipped
+from commitlake.pipelines.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.broker_files.queue_bounds import QueueBounds, queue_names, read_queue_bounds
+from commitlake.pipelines.broker_files.recovery import ABORT, LogEnd, RecoveryRules, first_recovered, log_end
+from commitlake.pipelines.broker_files.rows import Piece
+from commitlake.pipelines.broker_files.segments import Segment, read_segments
+from commitlake.pipelines.broker_files.survey import Survey, SurveyTask, survey_segments
+from commitlake.pipelines.store.plan import Planned
 
 # Bytes of a split: some seconds of work for a task, and a file of a few dozen megabytes in the table.
 PIECE_BYTES = 64 * 1024 * 1024

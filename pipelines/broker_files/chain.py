@@ -7,10 +7,17 @@ from dataclasses import dataclass, replace
 import numpy as np
 import pyarrow as pa
 
-from pipelines.broker_files.entries import entry_bytes, walk_entries
-from pipelines.broker_files.records import Fields, Walked, located_records, read_fields, walk, wrong_crc
-from pipelines.broker_files.segments import Segment
-from pipelines.errors import StoreError
+from commitlake.pipelines.broker_files.entries import entry_bytes, walk_entries
+from commitlake.pipelines.broker_files.records import (
+    Fields,
+    Walked,
+    located_records,
+    read_fields,
+    walk,
+    wrong_crc,
+)
+from commitlake.pipelines.broker_files.segments import Segment
+from commitlake.pipelines.errors import StoreError
 
 # Bytes of a piece: large enough that object stores read at full speed, small enough that a task can hold a few.
 PIECE_BYTES = 8 * 1024 * 1024

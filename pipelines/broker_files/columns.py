@@ -8,9 +8,9 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from pipelines.broker_files.due import DueTimes
-from pipelines.broker_files.records import BORN_HOST_AT, Fields, bodies, properties, topics
-from pipelines.rocketmq.flags import BORN_HOST_IPV6, STORE_HOST_IPV6
+from commitlake.pipelines.broker_files.due import DueTimes
+from commitlake.pipelines.broker_files.records import BORN_HOST_AT, Fields, bodies, properties, topics
+from commitlake.pipelines.rocketmq.flags import BORN_HOST_IPV6, STORE_HOST_IPV6
 
 # The columns of `commitlog` that a record holds, and those for where it lies; all others are the same in one append.
 SCHEMA = pa.schema(

@@ -29,11 +29,11 @@ from pyspark.sql.datasource import (
 from pyspark.sql.pandas.types import from_arrow_schema
 from pyspark.sql.types import StructType
 
-from pipelines.broker_files.columns import SCHEMA, LogColumns
-from pipelines.broker_files.directory import BrokerDirectory
-from pipelines.broker_files.rows import Piece, piece_rows
-from pipelines.broker_files.segments import read_segments
-from pipelines.errors import BadInput
+from commitlake.pipelines.broker_files.columns import SCHEMA, LogColumns
+from commitlake.pipelines.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.broker_files.rows import Piece, piece_rows
+from commitlake.pipelines.broker_files.segments import read_segments
+from commitlake.pipelines.errors import BadInput
 
 LAST_OFFSET = 2**63 - 1
 SEGMENT_SIZE = "mappedFileSizeCommitLog"

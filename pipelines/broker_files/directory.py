@@ -8,8 +8,8 @@ from urllib.parse import urlparse
 import pyarrow as pa
 from pyarrow import fs
 
-from pipelines.errors import BadInput, StoreError
-from pipelines.uris import expect_no_secret
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.uris import expect_no_secret
 
 # Hadoop's schemes of file systems -> Arrow's, where they differ.
 ARROW_SCHEMES = {"s3a": "s3", "s3n": "s3"}

@@ -12,13 +12,13 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.broker_files.directory import BrokerDirectory
-from pipelines.broker_files.queue_files import EXT_ADDRESS_BELOW, QueueEntries
-from pipelines.broker_files.records import Fields
-from pipelines.log.park import UNKNOWN_LEVEL_MS
-from pipelines.rocketmq.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
-from pipelines.rocketmq.queue_slots import whole_numbers
-from pipelines.rocketmq.times import LAST_MS
+from commitlake.pipelines.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.broker_files.queue_files import EXT_ADDRESS_BELOW, QueueEntries
+from commitlake.pipelines.broker_files.records import Fields
+from commitlake.pipelines.log.park import UNKNOWN_LEVEL_MS
+from commitlake.pipelines.rocketmq.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
+from commitlake.pipelines.rocketmq.queue_slots import whole_numbers
+from commitlake.pipelines.rocketmq.times import LAST_MS
 
 Longs = npt.NDArray[np.int64]
 # (due times, epoch milliseconds; whether the row has one)

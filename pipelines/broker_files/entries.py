@@ -7,10 +7,10 @@ there are 48 bytes that no row takes.
 import struct
 from collections.abc import Mapping
 
-from pipelines.broker_files.directory import BrokerDirectory
-from pipelines.broker_files.records import LEAST_RECORD_BYTES, MESSAGE_MAGICS, Walked
-from pipelines.errors import BadInput
-from pipelines.rocketmq.record import BLANK_BYTES, ENTRY_HEADER_BYTES
+from commitlake.pipelines.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.broker_files.records import LEAST_RECORD_BYTES, MESSAGE_MAGICS, Walked
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.rocketmq.record import BLANK_BYTES, ENTRY_HEADER_BYTES
 
 DIRECTORY_PREFIX = "dledger-"
 CHECKPOINT = "checkpoint"

@@ -8,9 +8,9 @@ import re
 from collections.abc import Callable, Collection
 from typing import Any
 
-from pipelines.broker_files.directory import BrokerDirectory
-from pipelines.errors import BadInput, in_words
-from pipelines.rocketmq.settings import LONG_MAX
+from commitlake.pipelines.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.errors import BadInput, in_words
+from commitlake.pipelines.rocketmq.settings import LONG_MAX
 
 NOTE = "commitlake-export.json"
 # Files under way, until an export is complete: a broker does not start with a file among its own whose name it cannot read.

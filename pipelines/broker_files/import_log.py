@@ -10,26 +10,26 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.pandas.types import from_arrow_schema
 
-from pipelines.broker_files.broker_config import BrokerConfig, QueueOfGroup, floor_queue
-from pipelines.broker_files.broker_log import BrokerLog
-from pipelines.broker_files.columns import SCHEMA_WITH_DUE_TIMES, LogColumns
-from pipelines.broker_files.directory import BrokerDirectory
-from pipelines.broker_files.due import DueTimes, Waits
-from pipelines.broker_files.rows import Piece, piece_rows
-from pipelines.broker_files.survey import are_short
-from pipelines.errors import BadInput
-from pipelines.log.append import append_columns, head_after
-from pipelines.log.one_row import last_row
-from pipelines.log.whole_import import can_import
-from pipelines.rocketmq.settings import Settings
-from pipelines.store.commit import Committed
-from pipelines.store.floors import IMPORT_PREFIX, LOG_OF_FLOORS
-from pipelines.store.head import LogHead, Queue, bounds_write, read_head
-from pipelines.store.plan import Plan, Write
-from pipelines.store.small_tables import write_if_changed
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.topics import first_topics
-from schemas import (
+from commitlake.pipelines.broker_files.broker_config import BrokerConfig, QueueOfGroup, floor_queue
+from commitlake.pipelines.broker_files.broker_log import BrokerLog
+from commitlake.pipelines.broker_files.columns import SCHEMA_WITH_DUE_TIMES, LogColumns
+from commitlake.pipelines.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.broker_files.due import DueTimes, Waits
+from commitlake.pipelines.broker_files.rows import Piece, piece_rows
+from commitlake.pipelines.broker_files.survey import are_short
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.log.append import append_columns, head_after
+from commitlake.pipelines.log.one_row import last_row
+from commitlake.pipelines.log.whole_import import can_import
+from commitlake.pipelines.metadata.topics import first_topics
+from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.store.commit import Committed
+from commitlake.pipelines.store.floors import IMPORT_PREFIX, LOG_OF_FLOORS
+from commitlake.pipelines.store.head import LogHead, Queue, bounds_write, read_head
+from commitlake.pipelines.store.plan import Plan, Write
+from commitlake.pipelines.store.small_tables import write_if_changed
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import (
     COMMITLOG,
     CONSUMER_OFFSETS,
     FLOORS,

@@ -4,11 +4,11 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from pipelines.broker_files.directory import BrokerDirectory
-from pipelines.broker_files.export_note import UNDER_WAY
-from pipelines.broker_files.queue_bounds import names_of_kind
-from pipelines.broker_files.queue_files import CONSUME_QUEUE
-from pipelines.broker_files.segments import (
+from commitlake.pipelines.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.broker_files.export_note import UNDER_WAY
+from commitlake.pipelines.broker_files.queue_bounds import names_of_kind
+from commitlake.pipelines.broker_files.queue_files import CONSUME_QUEUE
+from commitlake.pipelines.broker_files.segments import (
     COMMITLOG,
     LOG_PATHS,
     READ_ONLY_PATHS,

@@ -2,16 +2,16 @@
 
 from collections.abc import Iterator, Sequence
 
-from pipelines.broker_files.broker_log import BrokerLog
-from pipelines.broker_files.import_log import BrokerStore
-from pipelines.rocketmq.names import (
+from commitlake.pipelines.broker_files.broker_log import BrokerLog
+from commitlake.pipelines.broker_files.import_log import BrokerStore
+from commitlake.pipelines.rocketmq.names import (
     LIGHT_PREFIX,
     REVIVE_GROUP,
     REVIVE_PREFIX,
     is_system_topic,
     topic_name_complaint,
 )
-from pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.rocketmq.settings import Settings
 
 # Sentences of one kind at most: damaged parts, offsets that are set back, names that are refused.
 LISTED = 20

@@ -9,8 +9,8 @@ import numpy.typing as npt
 import pyarrow as pa
 from pyspark.sql import SparkSession
 
-from pipelines.broker_files.directory import BrokerDirectory, FileEntry
-from pipelines.broker_files.queue_files import (
+from commitlake.pipelines.broker_files.directory import BrokerDirectory, FileEntry
+from commitlake.pipelines.broker_files.queue_files import (
     BATCH_CONSUME_QUEUE,
     BATCH_UNIT,
     CONSUME_QUEUE,
@@ -18,7 +18,7 @@ from pipelines.broker_files.queue_files import (
     file_units,
     queue_files,
 )
-from pipelines.rocketmq.settings import INT_MAX, LONG_MAX
+from commitlake.pipelines.rocketmq.settings import INT_MAX, LONG_MAX
 
 _QUEUE = re.compile(r"[0-9]{1,10}")
 # A broker that starts reads at most this many of a queue's last files.

@@ -12,8 +12,8 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from pipelines.rocketmq.flags import BORN_HOST_IPV6, STORE_HOST_IPV6
-from pipelines.rocketmq.record import BLANK_BYTES, FIXED_BYTES, IPV6_EXTRA_BYTES
+from commitlake.pipelines.rocketmq.flags import BORN_HOST_IPV6, STORE_HOST_IPV6
+from commitlake.pipelines.rocketmq.record import BLANK_BYTES, FIXED_BYTES, IPV6_EXTRA_BYTES
 
 MESSAGE_V1 = 0xDAA320A7
 MESSAGE_V2 = 0xDAA320AB

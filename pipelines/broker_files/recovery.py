@@ -8,10 +8,10 @@ import struct
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from pipelines.broker_files.chain import Checks, RecordChain
-from pipelines.broker_files.directory import BrokerDirectory
-from pipelines.broker_files.segments import Segment
-from pipelines.broker_files.survey import Survey
+from commitlake.pipelines.broker_files.chain import Checks, RecordChain
+from commitlake.pipelines.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.broker_files.segments import Segment
+from commitlake.pipelines.broker_files.survey import Survey
 
 ABORT = "abort"
 CHECKPOINT = "checkpoint"

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 import pyarrow as pa
 from pyspark.sql.datasource import InputPartition
 
-from pipelines.broker_files.chain import RecordChain
-from pipelines.broker_files.columns import LogColumns
-from pipelines.broker_files.directory import BrokerDirectory
-from pipelines.broker_files.segments import Segment
-from pipelines.errors import StoreError
+from commitlake.pipelines.broker_files.chain import RecordChain
+from commitlake.pipelines.broker_files.columns import LogColumns
+from commitlake.pipelines.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.broker_files.segments import Segment
+from commitlake.pipelines.errors import StoreError
 
 
 @dataclass(frozen=True)

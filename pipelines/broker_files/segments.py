@@ -5,11 +5,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-from pipelines.broker_files.directory import BrokerDirectory, FileEntry
-from pipelines.broker_files.entries import group_directory, read_committed_index
-from pipelines.errors import BadInput
-from pipelines.rocketmq.record import ENTRY_HEADER_BYTES
-from pipelines.rocketmq.settings import LONG_MAX, SETTINGS
+from commitlake.pipelines.broker_files.directory import BrokerDirectory, FileEntry
+from commitlake.pipelines.broker_files.entries import group_directory, read_committed_index
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.rocketmq.record import ENTRY_HEADER_BYTES
+from commitlake.pipelines.rocketmq.settings import LONG_MAX, SETTINGS
 
 COMMITLOG = "commitlog"
 LOG_PATHS, READ_ONLY_PATHS = "storePathCommitLog", "readOnlyCommitLogStorePaths"

@@ -2,12 +2,12 @@
 
 from collections.abc import Mapping
 
-from pipelines.broker_files.directory import BrokerDirectory
-from pipelines.broker_files.queue_bounds import names_of_kind
-from pipelines.broker_files.queue_files import CONSUME_QUEUE, queue_files
-from pipelines.broker_files.segments import read_segments
-from pipelines.errors import BadInput
-from pipelines.rocketmq.settings import OF_AN_IMPORT, Settings
+from commitlake.pipelines.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.broker_files.queue_bounds import names_of_kind
+from commitlake.pipelines.broker_files.queue_files import CONSUME_QUEUE, queue_files
+from commitlake.pipelines.broker_files.segments import read_segments
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.rocketmq.settings import OF_AN_IMPORT, Settings
 
 
 def settings_of(directory: BrokerDirectory, conf: Mapping[str, str]) -> dict[str, str]:

@@ -8,15 +8,15 @@ import numpy as np
 import pyarrow as pa
 from pyspark.sql import SparkSession
 
-from pipelines.broker_files.chain import Checks, RecordChain, Skipped, is_zero_from
-from pipelines.broker_files.columns import text
-from pipelines.broker_files.directory import BrokerDirectory
-from pipelines.broker_files.records import Fields, ends_in_zero, properties, topics
-from pipelines.broker_files.rows import Piece
-from pipelines.broker_files.segments import Segment
-from pipelines.rocketmq.flags import INNER_BATCH
-from pipelines.rocketmq.queue_slots import records_with_queue_slot, slots_of_batches
-from pipelines.rocketmq.times import LAST_MS
+from commitlake.pipelines.broker_files.chain import Checks, RecordChain, Skipped, is_zero_from
+from commitlake.pipelines.broker_files.columns import text
+from commitlake.pipelines.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.broker_files.records import Fields, ends_in_zero, properties, topics
+from commitlake.pipelines.broker_files.rows import Piece
+from commitlake.pipelines.broker_files.segments import Segment
+from commitlake.pipelines.rocketmq.flags import INNER_BATCH
+from commitlake.pipelines.rocketmq.queue_slots import records_with_queue_slot, slots_of_batches
+from commitlake.pipelines.rocketmq.times import LAST_MS
 
 # As much of a log is read on the driver: Python workers of executors take two seconds to start.
 BYTES_ON_THE_DRIVER = 4 * 1024 * 1024

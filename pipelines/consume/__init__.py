@@ -1,7 +1,7 @@
 """Reading as a consumer group: who reads which queue, what a listener says, how far each has come."""
 
-from pipelines.consume.allocation import allocate
-from pipelines.consume.status import ConsumeStatus
-from pipelines.log.message import Message
+from commitlake.pipelines.consume.allocation import allocate
+from commitlake.pipelines.consume.status import ConsumeStatus
+from commitlake.pipelines.log.message import Message
 
 __all__ = ["ConsumeStatus", "Message", "allocate"]

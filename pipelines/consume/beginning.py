@@ -9,14 +9,14 @@ sources are not handed over again.
 
 from collections.abc import Mapping, Sequence
 
-from pipelines.consume.offsets import Offset, Queue, claimed_generation
-from pipelines.consume.options import From, Options, ReadFrom
-from pipelines.consume.shares import queues_of, retries_of
-from pipelines.consume.subscriptions import Selection
-from pipelines.reports.offset_by_time import offset_by_time
-from pipelines.reports.queues import Queue as Bounds
-from pipelines.store.snapshot import Snapshot
-from schemas import CLAIMS, COMMITLOG, PROGRESS
+from commitlake.pipelines.consume.offsets import Offset, Queue, claimed_generation
+from commitlake.pipelines.consume.options import From, Options, ReadFrom
+from commitlake.pipelines.consume.shares import queues_of, retries_of
+from commitlake.pipelines.consume.subscriptions import Selection
+from commitlake.pipelines.query.offset_by_time import offset_by_time
+from commitlake.pipelines.query.queues import Queue as Bounds
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import CLAIMS, COMMITLOG, PROGRESS
 
 
 def first_offset(

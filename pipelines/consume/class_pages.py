@@ -11,19 +11,19 @@ import numpy as np
 import pyarrow as pa
 from pyspark.sql import functions as F
 
-from pipelines.consume.pages import Page, Part
-from pipelines.errors import BadInput
-from pipelines.filter.class_filters import (
+from commitlake.pipelines.consume.pages import Page, Part
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.filter.class_filters import (
     ClassFilter,
     UploadedClass,
     expect_uploads,
     load_class_filter,
     verdicts,
 )
-from pipelines.store.plan import Plan
-from pipelines.store.small_tables import write_if_changed
-from pipelines.store.snapshot import Snapshot
-from schemas import FILTER_CLASSES
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.small_tables import write_if_changed
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import FILTER_CLASSES
 
 # Messages of one pull of a RocketMQ client (2.5).
 PULL_BATCH_SIZE = 32

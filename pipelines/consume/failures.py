@@ -9,12 +9,12 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import functions as F
 
-from pipelines.consume.offsets import read_offsets
-from pipelines.consume.pages import Part
-from pipelines.retry.send_back import SentTo, decided, plan_send_back
-from pipelines.store.groups import SubscriptionGroupConfig
-from pipelines.store.plan import Plan
-from pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.consume.offsets import read_offsets
+from commitlake.pipelines.consume.pages import Part
+from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig
+from commitlake.pipelines.retry.send_back import SentTo, decided, plan_send_back
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.snapshot import Snapshot
 
 
 def plan_failures(

@@ -5,18 +5,18 @@ from collections.abc import Callable, Sequence
 
 from pyspark.sql import DataFrame
 
-from pipelines.consume.held_queues import HeldQueues
-from pipelines.consume.joining import Joined, join
-from pipelines.consume.listening import Listener, takes_a_dataframe
-from pipelines.consume.options import Options
-from pipelines.consume.reader import Counts, Reader
-from pipelines.consume.shares import shares
-from pipelines.consume.subscriptions import Selection
-from pipelines.errors import BadInput
-from pipelines.log.python_code import load_function, load_hook
-from pipelines.rocketmq.names import retry_topic
-from pipelines.store.store import Store
-from pipelines.store.work import Work
+from commitlake.pipelines.consume.held_queues import HeldQueues
+from commitlake.pipelines.consume.joining import Joined, join
+from commitlake.pipelines.consume.listening import Listener, takes_a_dataframe
+from commitlake.pipelines.consume.options import Options
+from commitlake.pipelines.consume.reader import Counts, Reader
+from commitlake.pipelines.consume.shares import shares
+from commitlake.pipelines.consume.subscriptions import Selection
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.plugins.loading import load_function, load_hook
+from commitlake.pipelines.rocketmq.names import retry_topic
+from commitlake.pipelines.store.context import Work
+from commitlake.pipelines.store.store import Store
 
 
 def read_as_group(

@@ -7,8 +7,9 @@ from collections.abc import Collection, Mapping
 from datetime import UTC, datetime
 from functools import partial
 
-from pipelines.consume.offsets import Queue
-from pipelines.consume.queue_locks import (
+from commitlake.pipelines.admin.create import make_table
+from commitlake.pipelines.consume.offsets import Queue
+from commitlake.pipelines.consume.queue_locks import (
     LOCK_MS,
     RENEWED_AFTER_SECONDS,
     Lock,
@@ -18,11 +19,10 @@ from pipelines.consume.queue_locks import (
     plan_unlock,
     renew,
 )
-from pipelines.spark_internals.process import process_of
-from pipelines.store.commit import commit
-from pipelines.store.create import make_table
-from pipelines.store.work import Work
-from schemas import QUEUE_LOCKS
+from commitlake.pipelines.spark_internals.process import process_of
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.context import Work
+from commitlake.schemas import QUEUE_LOCKS
 
 log = logging.getLogger("commitlake")
 

@@ -3,9 +3,9 @@
 import dataclasses
 from collections.abc import Mapping, Sequence
 
-from pipelines.consume.class_pages import find_class_filter
-from pipelines.consume.options import Options
-from pipelines.consume.subscriptions import (
+from commitlake.pipelines.consume.class_pages import find_class_filter
+from commitlake.pipelines.consume.options import Options
+from commitlake.pipelines.consume.subscriptions import (
     CLASS,
     TAG,
     Subscription,
@@ -13,17 +13,17 @@ from pipelines.consume.subscriptions import (
     plan_subscribe,
     read_subscriptions,
 )
-from pipelines.errors import BadInput
-from pipelines.filter.class_filters import ClassFilter
-from pipelines.reports.queues import expect_topic
-from pipelines.retry.send_back import expect_retries_writable, group_config, plan_group
-from pipelines.rocketmq.names import retry_topic
-from pipelines.rocketmq.settings import INT_MAX
-from pipelines.store.groups import SubscriptionGroupConfig, read_groups
-from pipelines.store.permissions import expect_readable
-from pipelines.store.role import is_slave
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.work import Work
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.filter.class_filters import ClassFilter
+from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig, read_groups
+from commitlake.pipelines.metadata.permissions import expect_readable
+from commitlake.pipelines.query.queues import expect_topic
+from commitlake.pipelines.retry.send_back import expect_retries_writable, group_config, plan_group
+from commitlake.pipelines.rocketmq.names import retry_topic
+from commitlake.pipelines.rocketmq.settings import INT_MAX
+from commitlake.pipelines.store.context import Work
+from commitlake.pipelines.store.role import is_slave
+from commitlake.pipelines.store.snapshot import Snapshot
 
 
 @dataclasses.dataclass(frozen=True)

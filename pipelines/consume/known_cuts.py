@@ -5,10 +5,10 @@ from dataclasses import dataclass
 
 from pyspark.sql import Row
 
-from pipelines.errors import StoreError, TableMissing
-from pipelines.store.head import head_as_found
-from pipelines.store.snapshot import Snapshot
-from schemas import COMMITLOG, CUTS
+from commitlake.pipelines.errors import StoreError, TableMissing
+from commitlake.pipelines.store.head import head_as_found
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG, CUTS
 
 
 @dataclass(frozen=True)

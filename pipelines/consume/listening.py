@@ -23,14 +23,14 @@ import pyarrow.compute as pc
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.consume.offsets import Queue
-from pipelines.consume.pages import Page
-from pipelines.consume.status import ALL, ConsumeContext, ConsumeMessageContext, ConsumeStatus
-from pipelines.errors import BadInput, StoreError
-from pipelines.log.message import Columns, StoredMessage, message_columns
-from pipelines.log.python_code import expect_no_control_c, text_of
-from pipelines.rocketmq.settings import INT_MAX, MAX_UNPACKED_BYTES
-from pipelines.views.read import as_messages
+from commitlake.pipelines.consume.offsets import Queue
+from commitlake.pipelines.consume.pages import Page
+from commitlake.pipelines.consume.status import ALL, ConsumeContext, ConsumeMessageContext, ConsumeStatus
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.log.message import Columns, StoredMessage, message_columns
+from commitlake.pipelines.plugins.loading import expect_no_control_c, text_of
+from commitlake.pipelines.rocketmq.settings import INT_MAX, MAX_UNPACKED_BYTES
+from commitlake.pipelines.views.read import as_messages
 
 # A row a batch, with only `handed`: how many messages were handed over; and a row a failed message, with the other columns.
 OUTCOMES = (

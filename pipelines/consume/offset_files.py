@@ -15,8 +15,8 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from pipelines.broker_files.broker_config import parse_fastjson
-from pipelines.errors import BadInput, in_words
+from commitlake.pipelines.broker_files.broker_config import parse_fastjson
+from commitlake.pipelines.errors import BadInput, in_words
 
 # (topic, broker name, queue id)
 MessageQueue = tuple[str, str, int]

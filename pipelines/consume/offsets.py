@@ -13,12 +13,12 @@ from typing import Any
 from pyspark.sql import Row
 from pyspark.sql import functions as F
 
-from pipelines.log.claims import claims_taken
-from pipelines.retry.send_back import claim_prefix
-from pipelines.spark_internals.arrow import frame_of
-from pipelines.store.plan import Plan, Write
-from pipelines.store.snapshot import Snapshot
-from schemas import CONSUMER_OFFSETS, IN_FLIGHT, Table
+from commitlake.pipelines.log.claims import claims_taken
+from commitlake.pipelines.retry.send_back import claim_prefix
+from commitlake.pipelines.spark_internals.arrow import frame_of
+from commitlake.pipelines.store.plan import Plan, Write
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import CONSUMER_OFFSETS, IN_FLIGHT, Table
 
 Queue = tuple[str, int]  # (topic, queue_id)
 Waiting = tuple[int, int, int]  # queue offset of a message, how often it has been tried, due time (epoch ms)

@@ -6,9 +6,9 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 
-from pipelines.errors import BadInput
-from pipelines.rocketmq.names import TRACE_TOPIC
-from pipelines.store.groups import SubscriptionGroupConfig
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig
+from commitlake.pipelines.rocketmq.names import TRACE_TOPIC
 
 
 class Model(StrEnum):

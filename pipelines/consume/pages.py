@@ -13,16 +13,16 @@ import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.consume.offsets import Queue
-from pipelines.consume.subscriptions import Selection
-from pipelines.dispatch.entries import has_queue_entry
-from pipelines.log.claims import Span, claims_taken, joined_spans, lies_in, spans_of_offsets
-from pipelines.reports.answer import cut
-from pipelines.retry.send_back import claim_of, claim_prefix
-from pipelines.spark_internals.catalyst import number_at, search
-from pipelines.store.progress import followed_rows
-from pipelines.store.snapshot import Snapshot
-from schemas import COMMITLOG, CONSUME_QUEUE
+from commitlake.pipelines.consume.offsets import Queue
+from commitlake.pipelines.consume.subscriptions import Selection
+from commitlake.pipelines.dispatch.entries import has_queue_entry
+from commitlake.pipelines.log.claims import Span, claims_taken, joined_spans, lies_in, spans_of_offsets
+from commitlake.pipelines.retry.send_back import claim_of, claim_prefix
+from commitlake.pipelines.spark_internals.catalyst import number_at, search
+from commitlake.pipelines.store.progress import followed_rows
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.views.answer import cut
+from commitlake.schemas import COMMITLOG, CONSUME_QUEUE
 
 # Messages of a run's first page. Progress is recorded after each page, so a run after a killed one hands over at most a
 # page again.

@@ -12,13 +12,13 @@ that read on this machine alone and is gone.
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 
-from pipelines.consume.offsets import Queue, keyed_write
-from pipelines.spark_internals.files import hadoop_path
-from pipelines.spark_internals.process import is_gone
-from pipelines.store.plan import Plan
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.store import Store
-from schemas import QUEUE_LOCKS
+from commitlake.pipelines.consume.offsets import Queue, keyed_write
+from commitlake.pipelines.spark_internals.files import hadoop_path
+from commitlake.pipelines.spark_internals.process import is_gone
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import QUEUE_LOCKS
 
 # A lock lasts as long as a broker's (rebalance.lockMaxLiveTime) and is renewed as often as by a client (lockInterval).
 LOCK_MS = 60_000

@@ -11,21 +11,21 @@ import pyarrow.compute as pc
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.consume.beginning import begun_together, first_offset, only_looks_at
-from pipelines.consume.class_pages import FilteredPage, filtered_by_class
-from pipelines.consume.failures import plan_failures
-from pipelines.consume.held_queues import HeldQueues
-from pipelines.consume.known_cuts import KnownCuts
-from pipelines.consume.listening import (
+from commitlake.pipelines.consume.beginning import begun_together, first_offset, only_looks_at
+from commitlake.pipelines.consume.class_pages import FilteredPage, filtered_by_class
+from commitlake.pipelines.consume.failures import plan_failures
+from commitlake.pipelines.consume.held_queues import HeldQueues
+from commitlake.pipelines.consume.known_cuts import KnownCuts
+from commitlake.pipelines.consume.listening import (
     Listener,
     handed_over,
     handed_over_as_dataframe,
     handed_over_in_order,
     takes_a_dataframe,
 )
-from pipelines.consume.offset_files import read_offsets as read_offsets_file
-from pipelines.consume.offset_files import write_offsets as write_offsets_file
-from pipelines.consume.offsets import (
+from commitlake.pipelines.consume.offset_files import read_offsets as read_offsets_file
+from commitlake.pipelines.consume.offset_files import write_offsets as write_offsets_file
+from commitlake.pipelines.consume.offsets import (
     Offset,
     Queue,
     Reached,
@@ -35,8 +35,8 @@ from pipelines.consume.offsets import (
     read_in_flight,
     read_offsets,
 )
-from pipelines.consume.options import From, Options, ReadFrom
-from pipelines.consume.pages import (
+from commitlake.pipelines.consume.options import From, Options, ReadFrom
+from commitlake.pipelines.consume.pages import (
     ENTRIES_OF_A_PAGE,
     MESSAGES_OF_A_PAGE,
     Page,
@@ -46,29 +46,29 @@ from pipelines.consume.pages import (
     read_page,
     size_after,
 )
-from pipelines.consume.queue_locks import CLOCKS_APART_MS
-from pipelines.consume.subscriptions import Selection
-from pipelines.errors import BadInput, in_words
-from pipelines.filter.class_filters import ClassFilter
-from pipelines.log.append_ids import TRACE_PREFIX
-from pipelines.produce.trace import traces_of_consumption
-from pipelines.reports.copies import expect_follows
-from pipelines.reports.queues import Queue as Bounds
-from pipelines.reports.queues import read_queues
-from pipelines.retry.send_back import SENT_BACK_COUNTS, plan_group_topics, warn_of_given_up
-from pipelines.spark_internals.arrow import unweighed
-from pipelines.store.commit import Committed
-from pipelines.store.commit_in_parts import commit_in_parts
-from pipelines.store.floors import read_floors
-from pipelines.store.groups import SubscriptionGroupConfig
-from pipelines.store.head import read_head
-from pipelines.store.holes import lost_in_queue
-from pipelines.store.plan import Plan
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.store import Store
-from pipelines.store.work import Work
-from pipelines.views.read import as_messages
-from schemas import CONSUMER_OFFSETS
+from commitlake.pipelines.consume.queue_locks import CLOCKS_APART_MS
+from commitlake.pipelines.consume.subscriptions import Selection
+from commitlake.pipelines.election.replicas import expect_follows
+from commitlake.pipelines.errors import BadInput, in_words
+from commitlake.pipelines.filter.class_filters import ClassFilter
+from commitlake.pipelines.log.append_ids import TRACE_PREFIX
+from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig
+from commitlake.pipelines.produce.trace import traces_of_consumption
+from commitlake.pipelines.query.queues import Queue as Bounds
+from commitlake.pipelines.query.queues import read_queues
+from commitlake.pipelines.retry.send_back import SENT_BACK_COUNTS, plan_group_topics, warn_of_given_up
+from commitlake.pipelines.spark_internals.arrow import unweighed
+from commitlake.pipelines.store.commit import Committed
+from commitlake.pipelines.store.commit_in_parts import commit_in_parts
+from commitlake.pipelines.store.context import Work
+from commitlake.pipelines.store.floors import read_floors
+from commitlake.pipelines.store.head import read_head
+from commitlake.pipelines.store.holes import lost_in_queue
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.views.read import as_messages
+from commitlake.schemas import CONSUMER_OFFSETS
 
 # How long an orderly queue waits before it hands over a failed message again.
 SUSPEND_MS = 1_000

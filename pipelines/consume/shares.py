@@ -2,15 +2,15 @@
 
 from collections.abc import Sequence
 
-from pipelines.consume.allocation import allocate
-from pipelines.consume.offsets import Queue
-from pipelines.consume.options import Options
-from pipelines.errors import BadInput
-from pipelines.rocketmq.names import retry_topic
-from pipelines.store.head import read_head
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.topics import read_topics
-from pipelines.store.work import Work
+from commitlake.pipelines.consume.allocation import allocate
+from commitlake.pipelines.consume.offsets import Queue
+from commitlake.pipelines.consume.options import Options
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.metadata.topics import read_topics
+from commitlake.pipelines.rocketmq.names import retry_topic
+from commitlake.pipelines.store.context import Work
+from commitlake.pipelines.store.head import read_head
+from commitlake.pipelines.store.snapshot import Snapshot
 
 
 def shares(run: Work, options: Options, topic: str) -> list[tuple[str, list[Queue]]]:

@@ -10,18 +10,24 @@ from dataclasses import dataclass
 
 from pyspark.sql import functions as F
 
-from pipelines.consume.offsets import read_offsets
-from pipelines.errors import BadInput
-from pipelines.reports.copies import AUTO, allows_consumers, first_that_serves, master_store, named_copy
-from pipelines.rocketmq.names import RETRY_PREFIX
-from pipelines.store.groups import SubscriptionGroupConfig, read_groups
-from pipelines.store.head import head_as_found
-from pipelines.store.progress import followed_rows
-from pipelines.store.replicas import MASTERS_ID, Replica, read_slaves
-from pipelines.store.role import settings_now
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.store import Store
-from schemas import CONSUME_QUEUE
+from commitlake.pipelines.consume.offsets import read_offsets
+from commitlake.pipelines.election.replicas import (
+    AUTO,
+    allows_consumers,
+    first_that_serves,
+    master_store,
+    named_copy,
+)
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig, read_groups
+from commitlake.pipelines.rocketmq.names import RETRY_PREFIX
+from commitlake.pipelines.store.head import head_as_found
+from commitlake.pipelines.store.progress import followed_rows
+from commitlake.pipelines.store.replicas import MASTERS_ID, Replica, read_slaves
+from commitlake.pipelines.store.role import settings_now
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import CONSUME_QUEUE
 
 
 @dataclass(frozen=True)

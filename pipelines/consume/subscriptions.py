@@ -9,17 +9,17 @@ from functools import cached_property
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
-from pipelines.errors import BadInput
-from pipelines.filter import FilterSyntaxError
-from pipelines.filter.sql92 import condition_of
-from pipelines.filter.sql92_parse import Node, parse
-from pipelines.filter.tags import TagFilter
-from pipelines.rocketmq.properties import property_value
-from pipelines.rocketmq.settings import Settings
-from pipelines.store.plan import Plan
-from pipelines.store.small_tables import write_if_changed
-from pipelines.store.snapshot import Snapshot
-from schemas import SUBSCRIPTIONS
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.filter import FilterSyntaxError
+from commitlake.pipelines.filter.sql92 import condition_of
+from commitlake.pipelines.filter.sql92_parse import Node, parse
+from commitlake.pipelines.filter.tags import TagFilter
+from commitlake.pipelines.rocketmq.properties import property_value
+from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.small_tables import write_if_changed
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import SUBSCRIPTIONS
 
 TAG, SQL92, CLASS = "TAG", "SQL92", "CLASS"
 TYPES = (TAG, SQL92, CLASS)

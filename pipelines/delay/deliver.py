@@ -14,11 +14,18 @@ import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.delay.level_lists import levels_of, rest_of
-from pipelines.dispatch.entries import message_index_entries
-from pipelines.log.claims import SETTLE, lies_in, spans_of, spans_of_offsets, unclaimed, unclaimed_of_many
-from pipelines.log.copies import COPIES_OF_AN_APPEND, copies_of, plan_copies
-from pipelines.log.park import (
+from commitlake.pipelines.delay.level_lists import levels_of, rest_of
+from commitlake.pipelines.dispatch.entries import message_index_entries
+from commitlake.pipelines.log.claims import (
+    SETTLE,
+    lies_in,
+    spans_of,
+    spans_of_offsets,
+    unclaimed,
+    unclaimed_of_many,
+)
+from commitlake.pipelines.log.copies import COPIES_OF_AN_APPEND, copies_of, plan_copies
+from commitlake.pipelines.log.park import (
     LEVEL_LIST,
     clamped_level,
     delayed_properties,
@@ -27,17 +34,17 @@ from pipelines.log.park import (
     parked_rows,
     real_place,
 )
-from pipelines.rocketmq.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
-from pipelines.rocketmq.properties import NAME_END, property_value, without
-from pipelines.rocketmq.record import property_pair
-from pipelines.rocketmq.times import FARTHEST_MS, within_reach
-from pipelines.store.floors import IMPORT_PREFIX, OF_AN_EXPORT, read_floors
-from pipelines.store.head import read_head
-from pipelines.store.plan import Plan
-from pipelines.store.progress import Seen, covered, followed_rows, seen_by, seen_write
-from pipelines.store.snapshot import Snapshot
-from pipelines.views.waiting import RETURNED_BY_BROKER, RETURNED_COLUMNS, is_returned_sql
-from schemas import COMMITLOG, MESSAGE_INDEX, PROGRESS
+from commitlake.pipelines.rocketmq.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
+from commitlake.pipelines.rocketmq.properties import NAME_END, property_value, without
+from commitlake.pipelines.rocketmq.record import property_pair
+from commitlake.pipelines.rocketmq.times import FARTHEST_MS, within_reach
+from commitlake.pipelines.store.floors import IMPORT_PREFIX, OF_AN_EXPORT, read_floors
+from commitlake.pipelines.store.head import read_head
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.progress import Seen, covered, followed_rows, seen_by, seen_write
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.views.waiting import RETURNED_BY_BROKER, RETURNED_COLUMNS, is_returned_sql
+from commitlake.schemas import COMMITLOG, MESSAGE_INDEX, PROGRESS
 
 # The job's row in `progress`: of the appends up to `append_seq`, all that was due at `clock_ms` is settled.
 FOLLOWER = "deliver"

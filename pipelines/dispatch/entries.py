@@ -5,13 +5,13 @@ from collections.abc import Sequence
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.log.park import level_delay_ms
-from pipelines.rocketmq.flags import COMMITTED, PLAIN, ROLLED_BACK, TRANSACTION_BITS
-from pipelines.rocketmq.hashing import java_hash
-from pipelines.rocketmq.names import SCHEDULE_TOPIC
-from pipelines.rocketmq.properties import property_value
-from pipelines.rocketmq.times import within_reach
-from schemas import CONSUME_QUEUE, MESSAGE_INDEX
+from commitlake.pipelines.log.park import level_delay_ms
+from commitlake.pipelines.rocketmq.flags import COMMITTED, PLAIN, ROLLED_BACK, TRANSACTION_BITS
+from commitlake.pipelines.rocketmq.hashing import java_hash
+from commitlake.pipelines.rocketmq.names import SCHEDULE_TOPIC
+from commitlake.pipelines.rocketmq.properties import property_value
+from commitlake.pipelines.rocketmq.times import within_reach
+from commitlake.schemas import CONSUME_QUEUE, MESSAGE_INDEX
 
 
 def has_queue_entry() -> Column:

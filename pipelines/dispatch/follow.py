@@ -10,29 +10,29 @@ from dataclasses import dataclass
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.dispatch.entries import (
+from commitlake.pipelines.dispatch.entries import (
     consume_queue_entries,
     has_queue_entry,
     is_indexed,
     message_index_entries,
 )
-from pipelines.dispatch.layout import (
+from commitlake.pipelines.dispatch.layout import (
     compile_for,
     in_format_for,
     in_hash_order,
     in_order_of,
     in_queue_order,
 )
-from pipelines.errors import HeadMoved
-from pipelines.log.claims import claims_of
-from pipelines.log.park import parked_messages
-from pipelines.store.beside import beside
-from pipelines.store.head import read_head
-from pipelines.store.plan import Plan, Planned, Write
-from pipelines.store.progress import Followed, followed_by, greatest_append, progress_write
-from pipelines.store.replicas import confirm_offset
-from pipelines.store.snapshot import Snapshot
-from schemas import (
+from commitlake.pipelines.errors import HeadMoved
+from commitlake.pipelines.log.claims import claims_of
+from commitlake.pipelines.log.park import parked_messages
+from commitlake.pipelines.store.head import read_head
+from commitlake.pipelines.store.plan import Plan, Planned, Write
+from commitlake.pipelines.store.progress import Followed, followed_by, greatest_append, progress_write
+from commitlake.pipelines.store.replicas import confirm_offset
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.threads import beside
+from commitlake.schemas import (
     COMMITLOG,
     CONSUME_QUEUE,
     DERIVED,

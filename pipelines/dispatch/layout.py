@@ -12,9 +12,9 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql import types as t
 
-from pipelines.spark_internals.arrow import frame_of
-from pipelines.spark_internals.sessions import cloned, compile_plans, moved
-from schemas import CLAIMS, CONSUME_QUEUE, MESSAGE_INDEX, PARKED, Table
+from commitlake.pipelines.spark_internals.arrow import frame_of
+from commitlake.pipelines.spark_internals.sessions import cloned, compile_plans, moved
+from commitlake.schemas import CLAIMS, CONSUME_QUEUE, MESSAGE_INDEX, PARKED, Table
 
 # Enough files for every core to write one, few enough that a billion rows stay a thousand files of about 20 MB.
 ROWS_PER_FILE = 1_000_000

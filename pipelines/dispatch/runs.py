@@ -13,11 +13,11 @@ from typing import Any
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.dispatch.layout import arranged
-from pipelines.store.plan import Plan, Planned
-from pipelines.store.progress import covered
-from pipelines.store.snapshot import Snapshot
-from schemas import Table
+from commitlake.pipelines.dispatch.layout import arranged
+from commitlake.pipelines.store.plan import Plan, Planned
+from commitlake.pipelines.store.progress import covered
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import Table
 
 # Dispatch merges when at least this many sorted runs become one; fewer are not worth the time of a job run.
 FAN_IN = 8

@@ -16,22 +16,30 @@ from typing import Any
 
 from pyspark.sql import functions as F
 
-from pipelines.dispatch.entries import consume_queue_entries
-from pipelines.dispatch.layout import arranged
-from pipelines.dispatch.runs import joined_runs, parts_of
-from pipelines.expiry.owed import count_owed, next_owed, plan_rolls
-from pipelines.expiry.retention import Expiring, expiring
-from pipelines.log.copies import COPIES_OF_AN_APPEND
-from pipelines.store.commit_in_parts import commit_in_parts
-from pipelines.store.cut import is_append_only, set_append_only, take_out
-from pipelines.store.head import LogHead, Queue, bounds_write, read_head
-from pipelines.store.plan import Plan, Planned
-from pipelines.store.planned import expect_whole
-from pipelines.store.progress import covered, followed_rows
-from pipelines.store.role import is_slave
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.work import Work
-from schemas import COMMITLOG, CONSUME_QUEUE, CONSUMER_OFFSETS, DERIVED, PROGRESS, QUEUE_BOUNDS, Table
+from commitlake.pipelines.admin.cut import is_append_only, set_append_only, take_out
+from commitlake.pipelines.dispatch.entries import consume_queue_entries
+from commitlake.pipelines.dispatch.layout import arranged
+from commitlake.pipelines.dispatch.runs import joined_runs, parts_of
+from commitlake.pipelines.expiry.pending import count_owed, next_owed, plan_rolls
+from commitlake.pipelines.expiry.retention import Expiring, expiring
+from commitlake.pipelines.log.copies import COPIES_OF_AN_APPEND
+from commitlake.pipelines.store.commit_in_parts import commit_in_parts
+from commitlake.pipelines.store.context import Work
+from commitlake.pipelines.store.head import LogHead, Queue, bounds_write, read_head
+from commitlake.pipelines.store.plan import Plan, Planned
+from commitlake.pipelines.store.planned import expect_whole
+from commitlake.pipelines.store.progress import covered, followed_rows
+from commitlake.pipelines.store.role import is_slave
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import (
+    COMMITLOG,
+    CONSUME_QUEUE,
+    CONSUMER_OFFSETS,
+    DERIVED,
+    PROGRESS,
+    QUEUE_BOUNDS,
+    Table,
+)
 
 # A sorted run of more rows, some of which expire, is sorted again only when a quarter of it has expired: else a run of many
 # days would be written again every day. Until then its expired rows stay, and no reader goes there.

@@ -10,14 +10,14 @@ from zoneinfo import ZoneInfo
 from pyspark.sql import Column, DataFrame, Row
 from pyspark.sql import functions as F
 
-from pipelines.log.claims import claims_taken
-from pipelines.rocketmq.settings import Settings
-from pipelines.rocketmq.times import LAST_MS
-from pipelines.store.progress import covered, followed_rows
-from pipelines.store.replicas import read_slaves
-from pipelines.store.role import is_slave
-from pipelines.store.snapshot import Snapshot
-from schemas import COMMITLOG, CONSUME_QUEUE, DERIVED
+from commitlake.pipelines.log.claims import claims_taken
+from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.rocketmq.times import LAST_MS
+from commitlake.pipelines.store.progress import covered, followed_rows
+from commitlake.pipelines.store.replicas import read_slaves
+from commitlake.pipelines.store.role import is_slave
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, DERIVED
 
 HOUR_MS = 3_600_000
 

@@ -8,16 +8,16 @@ from typing import Any
 
 from pyspark.sql import functions as F
 
-from pipelines.broker_files.broker_config import CONFIG, parse_fastjson
-from pipelines.export.settled import Settled
-from pipelines.rocketmq.names import HALF_TOPIC, LIGHT_PREFIX, OP_TOPIC, TRANSACTION_GROUP
-from pipelines.rocketmq.settings import OF_AN_IMPORT, OF_ANOTHER_STORE
-from pipelines.store.groups import SubscriptionGroupConfig, read_groups
-from pipelines.store.head import LogHead
-from pipelines.store.role import settings_now, without_role
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.topics import TopicConfig, first_topics, read_topics
-from schemas import CONSUMER_OFFSETS, SUBSCRIPTIONS
+from commitlake.pipelines.broker_files.broker_config import CONFIG, parse_fastjson
+from commitlake.pipelines.export.settled import Settled
+from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig, read_groups
+from commitlake.pipelines.metadata.topics import TopicConfig, first_topics, read_topics
+from commitlake.pipelines.rocketmq.names import HALF_TOPIC, LIGHT_PREFIX, OP_TOPIC, TRANSACTION_GROUP
+from commitlake.pipelines.rocketmq.settings import OF_AN_IMPORT, OF_ANOTHER_STORE
+from commitlake.pipelines.store.head import LogHead
+from commitlake.pipelines.store.role import settings_now, without_role
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import CONSUMER_OFFSETS, SUBSCRIPTIONS
 
 CHECKPOINT, CHECKPOINT_BYTES = "checkpoint", 4_096
 OFFSET_FILES = (f"{CONFIG}/consumerOffset.json", f"{CONFIG}/lmqConsumerOffset.json")

@@ -13,12 +13,12 @@ from urllib.parse import unquote, urlsplit
 from pyarrow import fs
 from pyspark.sql import SparkSession
 
-from pipelines.broker_files.directory import BrokerDirectory, resolved
-from pipelines.broker_files.export_note import UNDER_WAY
-from pipelines.errors import BadInput, StoreError
-from pipelines.spark_internals.files import locked_by_jvm
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.store import absolute
+from commitlake.pipelines.broker_files.directory import BrokerDirectory, resolved
+from commitlake.pipelines.broker_files.export_note import UNDER_WAY
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.spark_internals.files import locked_by_jvm
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import absolute
 
 # A broker that runs holds a lock on this file of its directory.
 LOCK = "lock"

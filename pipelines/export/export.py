@@ -11,10 +11,11 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from functools import cached_property
 from typing import Any
 
-from pipelines.broker_files.export_note import NOTE, SETTINGS_FILE, UNDER_WAY, parsed_note
-from pipelines.broker_files.queue_files import CONSUME_QUEUE as QUEUES
-from pipelines.errors import BadInput, StoreError
-from pipelines.export.config import (
+from commitlake.pipelines.admin.backup import SPEAK_OF_THE_LOG
+from commitlake.pipelines.broker_files.export_note import NOTE, SETTINGS_FILE, UNDER_WAY, parsed_note
+from commitlake.pipelines.broker_files.queue_files import CONSUME_QUEUE as QUEUES
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.export.config import (
     CHECKPOINT,
     OFFSET_FILES,
     broker_conf,
@@ -23,19 +24,18 @@ from pipelines.export.config import (
     offsets_digest,
     subscriptions_by_tag,
 )
-from pipelines.export.directory import LOCK, ExportDirectory, expect_apart, held
-from pipelines.export.index import KnownIndex, write_index
-from pipelines.export.queues import topics_without_files, write_queues
-from pipelines.export.segments import gap, segment_path, write_segments
-from pipelines.export.settled import Settled, read_settled
-from pipelines.export.timer import write_timer
-from pipelines.log.one_row import last_row
-from pipelines.log.whole_import import expect_exportable
-from pipelines.store.backup import SPEAK_OF_THE_LOG
-from pipelines.store.head import read_head
-from pipelines.store.holes import holes_of_log, lost_at
-from pipelines.store.store import Store
-from schemas import COMMITLOG, CUTS
+from commitlake.pipelines.export.directory import LOCK, ExportDirectory, expect_apart, held
+from commitlake.pipelines.export.index import KnownIndex, write_index
+from commitlake.pipelines.export.queues import topics_without_files, write_queues
+from commitlake.pipelines.export.segments import gap, segment_path, write_segments
+from commitlake.pipelines.export.settled import Settled, read_settled
+from commitlake.pipelines.export.timer import write_timer
+from commitlake.pipelines.log.one_row import last_row
+from commitlake.pipelines.log.whole_import import expect_exportable
+from commitlake.pipelines.store.head import read_head
+from commitlake.pipelines.store.holes import holes_of_log, lost_at
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import COMMITLOG, CUTS
 
 ABORT = "abort"
 

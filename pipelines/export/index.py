@@ -13,15 +13,15 @@ import pyarrow as pa
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.broker_files.export_note import UNDER_WAY
-from pipelines.dispatch.entries import numbered_index_entries
-from pipelines.export.directory import ExportDirectory
-from pipelines.export.segments import task_count
-from pipelines.rocketmq.settings import INT_MAX, Settings
-from pipelines.rocketmq.times import LAST_MS
-from pipelines.spark_internals.arrow import frame_of
-from pipelines.store.snapshot import Snapshot
-from schemas import COMMITLOG
+from commitlake.pipelines.broker_files.export_note import UNDER_WAY
+from commitlake.pipelines.dispatch.entries import numbered_index_entries
+from commitlake.pipelines.export.directory import ExportDirectory
+from commitlake.pipelines.export.segments import task_count
+from commitlake.pipelines.rocketmq.settings import INT_MAX, Settings
+from commitlake.pipelines.rocketmq.times import LAST_MS
+from commitlake.pipelines.spark_internals.arrow import frame_of
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG
 
 HEADER = np.dtype(
     [

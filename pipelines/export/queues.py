@@ -10,24 +10,24 @@ import pyarrow as pa
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.broker_files.queue_files import CONSUME_QUEUE as QUEUES
-from pipelines.broker_files.queue_files import UNIT, UNIT_BYTES
-from pipelines.delay.deliver import is_too_far, log_time_ms
-from pipelines.dispatch.entries import consume_queue_entries
-from pipelines.errors import BadInput
-from pipelines.export.directory import ExportDirectory
-from pipelines.rocketmq.names import LIGHT_PREFIX
-from pipelines.rocketmq.record import FIXED_BYTES
-from pipelines.rocketmq.settings import INT_MAX, LONG_MAX
-from pipelines.rocketmq.times import within_reach
-from pipelines.spark_internals.arrow import frame_of
-from pipelines.store.floors import read_floors
-from pipelines.store.head import LogHead
-from pipelines.store.progress import covered, followed_rows
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.topics import read_topics
-from schemas import COMMITLOG, CONSUME_QUEUE
-from schemas.queue_bounds import LOG_TOPIC
+from commitlake.pipelines.broker_files.queue_files import CONSUME_QUEUE as QUEUES
+from commitlake.pipelines.broker_files.queue_files import UNIT, UNIT_BYTES
+from commitlake.pipelines.delay.deliver import is_too_far, log_time_ms
+from commitlake.pipelines.dispatch.entries import consume_queue_entries
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.export.directory import ExportDirectory
+from commitlake.pipelines.metadata.topics import read_topics
+from commitlake.pipelines.rocketmq.names import LIGHT_PREFIX
+from commitlake.pipelines.rocketmq.record import FIXED_BYTES
+from commitlake.pipelines.rocketmq.settings import INT_MAX, LONG_MAX
+from commitlake.pipelines.rocketmq.times import within_reach
+from commitlake.pipelines.spark_internals.arrow import frame_of
+from commitlake.pipelines.store.floors import read_floors
+from commitlake.pipelines.store.head import LogHead
+from commitlake.pipelines.store.progress import covered, followed_rows
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG, CONSUME_QUEUE
+from commitlake.schemas.queue_bounds import LOG_TOPIC
 
 # What a broker puts where a queue has no entry: before the first of a queue that does not begin at 0 (4.2).
 FILLER = np.array([(0, INT_MAX, 0)], UNIT)

@@ -8,9 +8,9 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from pipelines.errors import StoreError
-from pipelines.rocketmq.properties import LONGEST
-from pipelines.rocketmq.record import BLANK_BYTES
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.rocketmq.properties import LONGEST
+from commitlake.pipelines.rocketmq.record import BLANK_BYTES
 
 V1_MAGIC, V2_MAGIC, BLANK_MAGIC = 0xDAA320A7, 0xDAA320AB, 0xCBD43194
 

@@ -6,19 +6,19 @@ from dataclasses import dataclass
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.broker_files.directory import FileEntry
-from pipelines.broker_files.export_note import UNDER_WAY
-from pipelines.errors import BadInput
-from pipelines.export.directory import ExportDirectory, expect_apart, held
-from pipelines.retry.redrive import DROPPED
-from pipelines.rocketmq.flags import TRANSACTION_BITS
-from pipelines.rocketmq.names import SEND_FORBIDDEN
-from pipelines.rocketmq.properties import without
-from pipelines.rocketmq.settings import LONG_MAX
-from pipelines.store.snapshot import Snapshot
-from pipelines.uris import literal_path
-from pipelines.views.text import base64_text
-from schemas import COMMITLOG
+from commitlake.pipelines.broker_files.directory import FileEntry
+from commitlake.pipelines.broker_files.export_note import UNDER_WAY
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.export.directory import ExportDirectory, expect_apart, held
+from commitlake.pipelines.retry.redrive import DROPPED
+from commitlake.pipelines.rocketmq.flags import TRANSACTION_BITS
+from commitlake.pipelines.rocketmq.names import SEND_FORBIDDEN
+from commitlake.pipelines.rocketmq.properties import without
+from commitlake.pipelines.rocketmq.settings import LONG_MAX
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.uris import literal_path
+from commitlake.pipelines.views.text import base64_text
+from commitlake.schemas import COMMITLOG
 
 # There while rows are written: a directory without it is somebody else's.
 BEGUN = "_commitlake-rows"

@@ -15,14 +15,14 @@ import pyarrow.parquet as pq
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.broker_files.directory import resolved
-from pipelines.errors import StoreError
-from pipelines.export.directory import ExportDirectory
-from pipelines.export.record_bytes import COLUMNS, blank_record, record_bytes
-from pipelines.rocketmq.record import ENTRY_HEADER_BYTES
-from pipelines.store.head import LogHead
-from pipelines.store.snapshot import Snapshot
-from schemas import COMMITLOG
+from commitlake.pipelines.broker_files.directory import resolved
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.export.directory import ExportDirectory
+from commitlake.pipelines.export.record_bytes import COLUMNS, blank_record, record_bytes
+from commitlake.pipelines.rocketmq.record import ENTRY_HEADER_BYTES
+from commitlake.pipelines.store.head import LogHead
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG
 
 # Decoded at once in a task.
 BATCH_BYTES = 16 * 1024 * 1024

@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.log.park import LEVEL_LIST, level_delay_ms
-from pipelines.rocketmq.names import HALF_TOPIC, OP_TOPIC, SCHEDULE_TOPIC
-from pipelines.rocketmq.times import within_reach
-from pipelines.store.head import LogHead
-from pipelines.store.snapshot import Snapshot
-from pipelines.views.read import Reading
-from schemas import COMMITLOG
+from commitlake.pipelines.log.park import LEVEL_LIST, level_delay_ms
+from commitlake.pipelines.rocketmq.names import HALF_TOPIC, OP_TOPIC, SCHEDULE_TOPIC
+from commitlake.pipelines.rocketmq.times import within_reach
+from commitlake.pipelines.store.head import LogHead
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.views.read import Reading
+from commitlake.schemas import COMMITLOG
 
 
 @dataclass(frozen=True)

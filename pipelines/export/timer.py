@@ -15,16 +15,16 @@ import pyarrow as pa
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.broker_files.broker_config import CONFIG
-from pipelines.export.directory import ExportDirectory
-from pipelines.export.record_bytes import BLANK_MAGIC
-from pipelines.rocketmq.hashing import java_hash
-from pipelines.rocketmq.names import TIMER_TOPIC
-from pipelines.rocketmq.settings import LONG_MAX
-from pipelines.store.head import LogHead
-from pipelines.store.snapshot import Snapshot
-from pipelines.views.read import Reading
-from schemas import COMMITLOG
+from commitlake.pipelines.broker_files.broker_config import CONFIG
+from commitlake.pipelines.export.directory import ExportDirectory
+from commitlake.pipelines.export.record_bytes import BLANK_MAGIC
+from commitlake.pipelines.rocketmq.hashing import java_hash
+from commitlake.pipelines.rocketmq.names import TIMER_TOPIC
+from commitlake.pipelines.rocketmq.settings import LONG_MAX
+from commitlake.pipelines.store.head import LogHead
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.views.read import Reading
+from commitlake.schemas import COMMITLOG
 
 UNIT = np.dtype(
     [

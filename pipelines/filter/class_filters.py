@@ -18,11 +18,11 @@ import pyarrow as pa
 from pyspark import cloudpickle
 from pyspark.sql import DataFrame
 
-from pipelines.errors import BadInput
-from pipelines.log.message import Message, message_columns, messages_of
-from pipelines.log.python_code import expect_no_control_c, load_function, text_of
-from pipelines.rocketmq.compression import BodyTooLarge
-from pipelines.rocketmq.settings import MAX_UNPACKED_BYTES, Settings
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.log.message import Message, message_columns, messages_of
+from commitlake.pipelines.plugins.loading import expect_no_control_c, load_function, text_of
+from commitlake.pipelines.rocketmq.compression import BodyTooLarge
+from commitlake.pipelines.rocketmq.settings import MAX_UNPACKED_BYTES, Settings
 
 ERROR_CHARS = 300
 

@@ -1,6 +1,6 @@
 """The error for a filter's text."""
 
-from pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput
 
 
 class FilterSyntaxError(BadInput):

@@ -13,7 +13,7 @@ from functools import cache, partial
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
-from pipelines.filter.sql92_parse import (
+from commitlake.pipelines.filter.sql92_parse import (
     AllOf,
     AnyOf,
     Equal,

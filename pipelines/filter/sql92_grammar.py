@@ -10,7 +10,7 @@ from functools import cache
 from lark import Lark, Token, Tree
 from lark.exceptions import UnexpectedCharacters, UnexpectedToken
 
-from pipelines.filter.errors import FilterSyntaxError
+from commitlake.pipelines.filter.errors import FilterSyntaxError
 
 # Terminals in capitals stay in the tree, texts in quotes do not. Keywords are read as NAME; _keyword changes their type.
 GRAMMAR = r"""

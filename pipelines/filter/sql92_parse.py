@@ -5,8 +5,8 @@ from dataclasses import dataclass, fields
 from lark import Token, Transformer, v_args
 from lark.exceptions import VisitError
 
-from pipelines.filter.errors import FilterSyntaxError
-from pipelines.filter.sql92_grammar import read_tree, refused
+from commitlake.pipelines.filter.errors import FilterSyntaxError
+from commitlake.pipelines.filter.sql92_grammar import read_tree, refused
 
 LONG_MAX = 2**63 - 1
 # Levels of nested nodes: from about 150 on, int or boolean columns alike, Catalyst's recursion overflows the JVM's stack.

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
-from pipelines.filter.errors import FilterSyntaxError
-from pipelines.rocketmq.hashing import java_hash_of
+from commitlake.pipelines.filter.errors import FilterSyntaxError
+from commitlake.pipelines.rocketmq.hashing import java_hash_of
 
 ALL = "*"
 SEPARATOR = "||"

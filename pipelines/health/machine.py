@@ -16,7 +16,7 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from rich.filesize import decimal
 
-from pipelines.health.check import Check, Look, bad, ok, warn
+from commitlake.pipelines.health.check import Check, Look, bad, ok, warn
 
 LEAST_JAVA = 17
 PYTHON = (3, 11)

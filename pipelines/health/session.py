@@ -8,9 +8,9 @@ from pathlib import Path
 import pyarrow as pa
 from pyspark.sql import SparkSession
 
-from pipelines.health.check import Check, Look, bad, ok, warn
-from pipelines.health.machine import SET_UP
-from pipelines.spark_internals.process import has_mapped
+from commitlake.pipelines.health.check import Check, Look, bad, ok, warn
+from commitlake.pipelines.health.machine import SET_UP
+from commitlake.pipelines.spark_internals.process import has_mapped
 
 ROWS = 100
 

@@ -10,21 +10,21 @@ from pathlib import Path
 from pyspark.sql import Row
 from pyspark.sql import functions as F
 
-from pipelines.errors import BadInput
-from pipelines.health.check import Check, Look, bad, ok, warn
-from pipelines.reports.page.words import moment, plural
-from pipelines.spark_internals.delta_log import is_delta_table
-from pipelines.spark_internals.files import hadoop_path
-from pipelines.store.create import PLAIN_DELTA
-from pipelines.store.damaged import damaged_tables
-from pipelines.store.lock import LOCK_FILE
-from pipelines.store.progress import covered
-from pipelines.store.snapshot import remedy_for_missing
-from pipelines.store.sql_text import delta_table
-from pipelines.store.store import Store
-from pipelines.uris import local_path
-from schemas import COMMITLOG, DERIVED, JOB_RUNS, PROGRESS, TABLES, Table
-from schemas.job_runs import WRITE_ELSEWHERE, is_missed
+from commitlake.pipelines.admin.create import PLAIN_DELTA
+from commitlake.pipelines.admin.damaged import damaged_tables
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.formatting import moment, plural
+from commitlake.pipelines.health.check import Check, Look, bad, ok, warn
+from commitlake.pipelines.spark_internals.delta_log import is_delta_table
+from commitlake.pipelines.spark_internals.files import hadoop_path
+from commitlake.pipelines.store.lock import LOCK_FILE
+from commitlake.pipelines.store.progress import covered
+from commitlake.pipelines.store.snapshot import remedy_for_missing
+from commitlake.pipelines.store.sql_text import delta_table
+from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.uris import local_path
+from commitlake.schemas import COMMITLOG, DERIVED, JOB_RUNS, PROGRESS, TABLES, Table
+from commitlake.schemas.job_runs import WRITE_ELSEWHERE, is_missed
 
 STAGING = "_staging"
 

@@ -9,13 +9,13 @@ from dataclasses import replace
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.rocketmq.times import FARTHEST_MS
-from pipelines.spark_internals.catalyst import runtime_literal
-from pipelines.store.head import APPENDS_BETWEEN_BOUNDS, LogHead, Queue, bounds_write
-from pipelines.store.plan import Planned, Write
-from pipelines.store.replicas import acks_within_log
-from pipelines.store.snapshot import Snapshot
-from schemas import COMMITLOG
+from commitlake.pipelines.rocketmq.times import FARTHEST_MS
+from commitlake.pipelines.spark_internals.catalyst import runtime_literal
+from commitlake.pipelines.store.head import APPENDS_BETWEEN_BOUNDS, LogHead, Queue, bounds_write
+from commitlake.pipelines.store.plan import Planned, Write
+from commitlake.pipelines.store.replicas import acks_within_log
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG
 
 # Rows of one append from which on it writes queue_bounds too: the next head would have to read too many.
 ROWS_BETWEEN_BOUNDS = 100_000

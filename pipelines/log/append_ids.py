@@ -9,8 +9,8 @@ import re
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
-from pipelines.errors import BadInput
-from pipelines.store.floors import IMPORT_PREFIX
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.store.floors import IMPORT_PREFIX
 
 # Batch ids of puts of trace messages begin with this; each is named after what it traces.
 TRACE_PREFIX = "trace:"

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from pipelines.rocketmq.names import RETRY_PREFIX
-from pipelines.rocketmq.record import WIRE_FIXED_BYTES
+from commitlake.pipelines.rocketmq.names import RETRY_PREFIX
+from commitlake.pipelines.rocketmq.record import WIRE_FIXED_BYTES
 
 
 class Unit(NamedTuple):

@@ -12,10 +12,10 @@ import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.spark_internals.catalyst import search
-from pipelines.store.progress import covered, followed_rows
-from pipelines.store.snapshot import Snapshot
-from schemas import CLAIMS, COMMITLOG
+from commitlake.pipelines.spark_internals.catalyst import search
+from commitlake.pipelines.store.progress import covered, followed_rows
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import CLAIMS, COMMITLOG
 
 # The copy that claims `settle` settles its source: delivers, ends or replaces it. An op mark of a commit claims `mark`.
 SETTLE = "settle"

@@ -14,20 +14,26 @@ import pyarrow as pa
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.errors import StoreError
-from pipelines.log.append import append_writes, head_after, log_rows
-from pipelines.log.claims import Span, lies_in, spans_of_offsets
-from pipelines.log.decisions import joined, with_decisions
-from pipelines.log.place import rolls, running_offsets, taken_before
-from pipelines.log.whole_import import expect_whole_import
-from pipelines.rocketmq.flags import BORN_HOST_IPV6, STORE_HOST_IPV6
-from pipelines.rocketmq.queue_slots import slots_taken
-from pipelines.rocketmq.record import BLANK_BYTES, FIXED_BYTES, IPV6_EXTRA_BYTES, body_crc, v2_bytes
-from pipelines.store.head import LogHead, read_head
-from pipelines.store.plan import Planned, Write
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.work import Work
-from schemas import COMMITLOG
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.log.append import append_writes, head_after, log_rows
+from commitlake.pipelines.log.claims import Span, lies_in, spans_of_offsets
+from commitlake.pipelines.log.decisions import joined, with_decisions
+from commitlake.pipelines.log.place import rolls, running_offsets, taken_before
+from commitlake.pipelines.log.whole_import import expect_whole_import
+from commitlake.pipelines.rocketmq.flags import BORN_HOST_IPV6, STORE_HOST_IPV6
+from commitlake.pipelines.rocketmq.queue_slots import slots_taken
+from commitlake.pipelines.rocketmq.record import (
+    BLANK_BYTES,
+    FIXED_BYTES,
+    IPV6_EXTRA_BYTES,
+    body_crc,
+    v2_bytes,
+)
+from commitlake.pipelines.store.context import Work
+from commitlake.pipelines.store.head import LogHead, read_head
+from commitlake.pipelines.store.plan import Planned, Write
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG
 
 # The most copies of one append: a few bytes of each are on the driver, and a lost race plans all of them again.
 COPIES_OF_AN_APPEND = 1_000_000

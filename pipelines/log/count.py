@@ -17,9 +17,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import DataFrame
 
-from pipelines.log.batches import Unit, units_of
-from pipelines.rocketmq.names import belongs_to_group
-from pipelines.rocketmq.settings import LONG_MAX
+from commitlake.pipelines.log.batches import Unit, units_of
+from commitlake.pipelines.rocketmq.names import belongs_to_group
+from commitlake.pipelines.rocketmq.settings import LONG_MAX
 
 SplitId = tuple[int, int]  # (hash of the file's name, where it starts in the file, bytes)
 Queue = tuple[str, int]

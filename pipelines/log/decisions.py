@@ -7,7 +7,7 @@ import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.spark_internals.catalyst import number_at, search
+from commitlake.pipelines.spark_internals.catalyst import number_at, search
 
 # The most different texts that are written into a plan.
 TEXTS_OF_A_PLAN = 100

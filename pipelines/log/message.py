@@ -9,9 +9,9 @@ import pyarrow as pa
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
-from pipelines.rocketmq.compression import unpacked
-from pipelines.rocketmq.message_ids import message_id_of
-from pipelines.rocketmq.settings import INT_MAX, MAX_UNPACKED_BYTES
+from commitlake.pipelines.rocketmq.compression import unpacked
+from commitlake.pipelines.rocketmq.message_ids import message_id_of
+from commitlake.pipelines.rocketmq.settings import INT_MAX, MAX_UNPACKED_BYTES
 
 
 @dataclass(frozen=True)

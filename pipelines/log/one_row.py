@@ -5,12 +5,12 @@ from collections.abc import Callable
 from pyspark.sql import Column, Row
 from pyspark.sql import functions as F
 
-from pipelines.rocketmq.settings import LONG_MAX
-from pipelines.store.head import head_as_found
-from pipelines.store.holes import hole_at
-from pipelines.store.role import settings_now
-from pipelines.store.snapshot import Snapshot
-from schemas import COMMITLOG
+from commitlake.pipelines.rocketmq.settings import LONG_MAX
+from commitlake.pipelines.store.head import head_as_found
+from commitlake.pipelines.store.holes import hole_at
+from commitlake.pipelines.store.role import settings_now
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG
 
 # What tells a record from another at the same offset.
 SAME = (

@@ -9,13 +9,13 @@ from collections.abc import Sequence
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.rocketmq.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
-from pipelines.rocketmq.properties import property_value, without
-from pipelines.rocketmq.record import property_pair
-from pipelines.rocketmq.times import FARTHEST_MS, within_reach
-from pipelines.store.progress import covered, followed_rows
-from pipelines.store.snapshot import Snapshot
-from schemas import COMMITLOG, PARKED
+from commitlake.pipelines.rocketmq.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
+from commitlake.pipelines.rocketmq.properties import property_value, without
+from commitlake.pipelines.rocketmq.record import property_pair
+from commitlake.pipelines.rocketmq.times import FARTHEST_MS, within_reach
+from commitlake.pipelines.store.progress import covered, followed_rows
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG, PARKED
 
 # Properties: the levels still to wait for, and the time of day that they were made from.
 LEVEL_LIST, TIME_OF_DAY = "TIMING-LIST", "TIMING"

@@ -12,13 +12,19 @@ import numpy as np
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.errors import StoreError
-from pipelines.log.append import head_after
-from pipelines.log.count import CountedSplit, Queue, SplitId, further_digits
-from pipelines.rocketmq.record import BLANK_BYTES
-from pipelines.spark_internals.catalyst import number_at, number_of, off_counter, running_counter, search
-from pipelines.store.head import LogHead
-from pipelines.store.plan import Planned
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.log.append import head_after
+from commitlake.pipelines.log.count import CountedSplit, Queue, SplitId, further_digits
+from commitlake.pipelines.rocketmq.record import BLANK_BYTES
+from commitlake.pipelines.spark_internals.catalyst import (
+    number_at,
+    number_of,
+    off_counter,
+    running_counter,
+    search,
+)
+from commitlake.pipelines.store.head import LogHead
+from commitlake.pipelines.store.plan import Planned
 
 
 class Counted(NamedTuple):

@@ -2,11 +2,11 @@
 
 from pyspark.sql import functions as F
 
-from pipelines.log.one_row import SAME
-from pipelines.store.head import head_as_found
-from pipelines.store.holes import holes_of_log
-from pipelines.store.snapshot import Snapshot
-from schemas import COMMITLOG, CUT_ROWS, CUTS, QUEUE_BOUNDS
+from commitlake.pipelines.log.one_row import SAME
+from commitlake.pipelines.store.head import head_as_found
+from commitlake.pipelines.store.holes import holes_of_log
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG, CUT_ROWS, CUTS, QUEUE_BOUNDS
 
 
 def unfinished(at: Snapshot) -> int | None:

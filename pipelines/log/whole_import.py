@@ -2,12 +2,12 @@
 
 from pyspark.sql import functions as F
 
-from pipelines.errors import BadInput, StoreError
-from pipelines.log.one_row import last_row
-from pipelines.store.floors import IMPORT_PREFIX, LOG_OF_FLOORS, read_floors
-from pipelines.store.holes import lost_at
-from pipelines.store.snapshot import Snapshot
-from schemas import COMMITLOG
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.log.one_row import last_row
+from commitlake.pipelines.store.floors import IMPORT_PREFIX, LOG_OF_FLOORS, read_floors
+from commitlake.pipelines.store.holes import lost_at
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG
 
 
 def can_import(at: Snapshot, end: int) -> bool:

@@ -9,17 +9,17 @@ from functools import reduce
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.errors import BadInput
-from pipelines.log.numbers import may_be_whole, whole_number
-from pipelines.produce.complaints import AcceptRules, complaints_of
-from pipelines.produce.divert import may_divert, with_diversion
-from pipelines.produce.inputs import Input
-from pipelines.rocketmq.compression import SYS_FLAG_BITS, compressed
-from pipelines.rocketmq.flags import COMPRESSED, MULTI_TAGS
-from pipelines.rocketmq.hashing import java_hash
-from pipelines.rocketmq.names import DEAD_LETTER_PREFIX, RETRY_PREFIX
-from pipelines.rocketmq.properties import property_value
-from pipelines.rocketmq.record import (
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.inputs.messages import Input
+from commitlake.pipelines.inputs.numbers import may_be_whole, whole_number
+from commitlake.pipelines.produce.divert import may_divert, with_diversion
+from commitlake.pipelines.produce.violations import AcceptRules, complaints_of
+from commitlake.pipelines.rocketmq.compression import SYS_FLAG_BITS, compressed
+from commitlake.pipelines.rocketmq.flags import COMPRESSED, MULTI_TAGS
+from commitlake.pipelines.rocketmq.hashing import java_hash
+from commitlake.pipelines.rocketmq.names import DEAD_LETTER_PREFIX, RETRY_PREFIX
+from commitlake.pipelines.rocketmq.properties import property_value
+from commitlake.pipelines.rocketmq.record import (
     UNIQUE_KEY_HEX_DIGITS,
     UNIQUE_KEY_PROPERTY_BYTES,
     property_pair,

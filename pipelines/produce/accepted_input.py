@@ -6,12 +6,12 @@ from functools import cached_property
 
 from pyspark.sql import DataFrame, SparkSession
 
-from pipelines.produce.accept import accepted, with_typed_columns
-from pipelines.produce.complaints import AcceptRules
-from pipelines.produce.divert import may_divert
-from pipelines.produce.inputs import ALL_FILES, Input
-from pipelines.spark_internals.arrow import BYTES_OF_A_BATCH, NO_LIMIT
-from pipelines.spark_internals.sessions import cloned
+from commitlake.pipelines.inputs.messages import ALL_FILES, Input
+from commitlake.pipelines.produce.accept import accepted, with_typed_columns
+from commitlake.pipelines.produce.divert import may_divert
+from commitlake.pipelines.produce.violations import AcceptRules
+from commitlake.pipelines.spark_internals.arrow import BYTES_OF_A_BATCH, NO_LIMIT
+from commitlake.pipelines.spark_internals.sessions import cloned
 
 # Nearly unique columns: Parquet would build a dictionary for each file and throw it away.
 UNIQUE_COLUMNS = ("physical_offset", "properties", "body", "body_crc")

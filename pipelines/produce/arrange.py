@@ -12,15 +12,15 @@ import numpy as np
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
-from pipelines.log.count import ARRIVAL_OF_NONE, ROWS_OF_A_SAMPLE, CountedSplit
-from pipelines.log.place import input_row, last_not_above
-from pipelines.produce.accept import with_typed_columns
-from pipelines.produce.accepted_input import AcceptedInput
-from pipelines.produce.complaints import AcceptRules
-from pipelines.produce.counted_input import CountedInput
-from pipelines.produce.inputs import staged_input
-from pipelines.produce.selectors import Selector, with_selected_queues
-from pipelines.spark_internals.catalyst import search
+from commitlake.pipelines.inputs.messages import staged_input
+from commitlake.pipelines.log.count import ARRIVAL_OF_NONE, ROWS_OF_A_SAMPLE, CountedSplit
+from commitlake.pipelines.log.place import input_row, last_not_above
+from commitlake.pipelines.produce.accept import with_typed_columns
+from commitlake.pipelines.produce.accepted_input import AcceptedInput
+from commitlake.pipelines.produce.counted_input import CountedInput
+from commitlake.pipelines.produce.selectors import Selector, with_selected_queues
+from commitlake.pipelines.produce.violations import AcceptRules
+from commitlake.pipelines.spark_internals.catalyst import search
 
 # Bytes of the input, compressed as it is, for each file of the copy: a task sorts them, and later reads them as one split.
 FILE_BYTES = 128 * 1024**2

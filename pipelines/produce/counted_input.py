@@ -7,14 +7,14 @@ from itertools import accumulate, pairwise
 
 from pyspark.sql import DataFrame
 
-from pipelines.errors import BadInput
-from pipelines.log.count import CountedSplit, CountRules, counted_splits
-from pipelines.log.place import Placement, is_placed, place, with_places
-from pipelines.produce.accepted_input import AcceptedInput
-from pipelines.produce.inputs import Input, refusing_other_headers
-from pipelines.produce.put_topics import PutTopics
-from pipelines.rocketmq.record import BLANK_BYTES
-from pipelines.store.head import LogHead
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.inputs.messages import Input, refusing_other_headers
+from commitlake.pipelines.log.count import CountedSplit, CountRules, counted_splits
+from commitlake.pipelines.log.place import Placement, is_placed, place, with_places
+from commitlake.pipelines.produce.accepted_input import AcceptedInput
+from commitlake.pipelines.produce.put_topics import PutTopics
+from commitlake.pipelines.rocketmq.record import BLANK_BYTES
+from commitlake.pipelines.store.head import LogHead
 
 # Bytes of records in one append: about ten seconds, for which the lock is held and which a lost race costs.
 APPEND_BYTES = 2 * 1024**3

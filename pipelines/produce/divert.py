@@ -10,8 +10,15 @@ from functools import reduce
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.delay.level_lists import TIME_OF_DAY_PATTERN, levels_of, list_until, rest_of, seconds_until
-from pipelines.log.park import (
+from commitlake.pipelines.delay.level_lists import (
+    TIME_OF_DAY_PATTERN,
+    levels_of,
+    list_until,
+    rest_of,
+    seconds_until,
+)
+from commitlake.pipelines.inputs.messages import Input
+from commitlake.pipelines.log.park import (
     LEVEL_LIST,
     LEVEL_REPLACES,
     TIME_OF_DAY,
@@ -23,12 +30,11 @@ from pipelines.log.park import (
     level_pairs,
     timer_out_ms,
 )
-from pipelines.produce.inputs import Input
-from pipelines.rocketmq.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
-from pipelines.rocketmq.properties import PROPERTY_END, property_value, without
-from pipelines.rocketmq.record import property_pair
-from pipelines.rocketmq.settings import Settings
-from pipelines.rocketmq.times import FIRST_MS, LAST_MS, within_reach
+from commitlake.pipelines.rocketmq.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
+from commitlake.pipelines.rocketmq.properties import PROPERTY_END, property_value, without
+from commitlake.pipelines.rocketmq.record import property_pair
+from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.rocketmq.times import FIRST_MS, LAST_MS, within_reach
 
 DIVERTING_COLUMNS = (
     "delay_level", "delay_ms", "deliver_at_ms", "deliver_at_time", "deliver_through", "cancel_unique_key", "transaction",

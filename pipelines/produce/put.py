@@ -10,25 +10,25 @@ from dataclasses import dataclass, replace
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.errors import BadInput
-from pipelines.log.append import append_writes, log_rows
-from pipelines.log.append_ids import is_put_by
-from pipelines.log.count import CountedSplit
-from pipelines.log.park import is_parking_topic, real_place
-from pipelines.log.place import Placement
-from pipelines.log.whole_import import expect_whole_import
-from pipelines.produce.accept import final_properties
-from pipelines.produce.counted_input import CountedInput
-from pipelines.produce.divert import GAINED_BY_PARKING, may_divert
-from pipelines.produce.put_topics import PutTopics
-from pipelines.rocketmq.properties import without
-from pipelines.rocketmq.record import body_crc
-from pipelines.spark_internals.catalyst import runtime_literal
-from pipelines.store.head import EMPTY_HEAD, LogHead, read_head
-from pipelines.store.plan import Plan
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.topics import read_topics
-from schemas import COMMITLOG, QUEUE_BOUNDS
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.log.append import append_writes, log_rows
+from commitlake.pipelines.log.append_ids import is_put_by
+from commitlake.pipelines.log.count import CountedSplit
+from commitlake.pipelines.log.park import is_parking_topic, real_place
+from commitlake.pipelines.log.place import Placement
+from commitlake.pipelines.log.whole_import import expect_whole_import
+from commitlake.pipelines.metadata.topics import read_topics
+from commitlake.pipelines.produce.accept import final_properties
+from commitlake.pipelines.produce.counted_input import CountedInput
+from commitlake.pipelines.produce.divert import GAINED_BY_PARKING, may_divert
+from commitlake.pipelines.produce.put_topics import PutTopics
+from commitlake.pipelines.rocketmq.properties import without
+from commitlake.pipelines.rocketmq.record import body_crc
+from commitlake.pipelines.spark_internals.catalyst import runtime_literal
+from commitlake.pipelines.store.head import EMPTY_HEAD, LogHead, read_head
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG, QUEUE_BOUNDS
 
 # Half-open range of input_rows.
 InputRows = tuple[int, int]

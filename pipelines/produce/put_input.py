@@ -9,31 +9,31 @@ from typing import Any
 
 from pyspark.sql import functions as F
 
-from pipelines.errors import BadInput, StoreError
-from pipelines.log.append_ids import is_put_by
-from pipelines.log.place import off_count
-from pipelines.log.python_code import load_function
-from pipelines.produce.accepted_input import AcceptedInput
-from pipelines.produce.arrange import arrange
-from pipelines.produce.complaints import AcceptRules
-from pipelines.produce.counted_input import CountedInput, count_for, count_input, overrun_queues
-from pipelines.produce.inputs import freeze
-from pipelines.produce.put import Found, Put, QueuesChanged, end_of, find
-from pipelines.produce.put_topics import PutTopics
-from pipelines.produce.quarantine import first_bad_rows, plan_quarantine
-from pipelines.produce.send_hooks import tell_after, tell_before
-from pipelines.produce.send_status import await_replicas
-from pipelines.retry.send_back import plan_group
-from pipelines.rocketmq.compression import Codec
-from pipelines.store.beside import beside
-from pipelines.store.groups import read_groups
-from pipelines.store.head import read_head
-from pipelines.store.permissions import expect_store_writable
-from pipelines.store.replicas import expect_enough_copies
-from pipelines.store.role import expect_master
-from pipelines.store.topics import plan_make_topics, read_topics
-from pipelines.store.work import Work
-from schemas import COMMITLOG, QUEUE_BOUNDS
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.inputs.messages import freeze
+from commitlake.pipelines.log.append_ids import is_put_by
+from commitlake.pipelines.log.place import off_count
+from commitlake.pipelines.metadata.groups import read_groups
+from commitlake.pipelines.metadata.permissions import expect_store_writable
+from commitlake.pipelines.metadata.topics import plan_make_topics, read_topics
+from commitlake.pipelines.plugins.loading import load_function
+from commitlake.pipelines.produce.accepted_input import AcceptedInput
+from commitlake.pipelines.produce.arrange import arrange
+from commitlake.pipelines.produce.counted_input import CountedInput, count_for, count_input, overrun_queues
+from commitlake.pipelines.produce.put import Found, Put, QueuesChanged, end_of, find
+from commitlake.pipelines.produce.put_topics import PutTopics
+from commitlake.pipelines.produce.quarantine import first_bad_rows, plan_quarantine
+from commitlake.pipelines.produce.send_hooks import tell_after, tell_before
+from commitlake.pipelines.produce.send_status import await_replicas
+from commitlake.pipelines.produce.violations import AcceptRules
+from commitlake.pipelines.retry.send_back import plan_group
+from commitlake.pipelines.rocketmq.compression import Codec
+from commitlake.pipelines.store.context import Work
+from commitlake.pipelines.store.head import read_head
+from commitlake.pipelines.store.replicas import expect_enough_copies
+from commitlake.pipelines.store.role import expect_master
+from commitlake.pipelines.store.threads import beside
+from commitlake.schemas import COMMITLOG, QUEUE_BOUNDS
 
 BAD_ROWS_LISTED = 20
 

@@ -4,10 +4,15 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 
-from pipelines.log.count import QueueNums
-from pipelines.rocketmq.names import group_name_complaint, group_of_retry_topic
-from pipelines.rocketmq.settings import Settings
-from pipelines.store.topics import TopicConfig, default_topic, no_queues_complaint, topic_made_on_the_fly
+from commitlake.pipelines.log.count import QueueNums
+from commitlake.pipelines.metadata.topics import (
+    TopicConfig,
+    default_topic,
+    no_queues_complaint,
+    topic_made_on_the_fly,
+)
+from commitlake.pipelines.rocketmq.names import group_name_complaint, group_of_retry_topic
+from commitlake.pipelines.rocketmq.settings import Settings
 
 
 @dataclass(frozen=True)

@@ -2,17 +2,17 @@
 
 from pyspark.sql import DataFrame
 
-from pipelines.errors import BadInput
-from pipelines.log.append_ids import TRACE_PREFIX, is_put_by
-from pipelines.produce.put_input import PutOptions, put_input
-from pipelines.produce.trace import traces_of_sends
-from pipelines.rocketmq.names import TRACE_TOPIC
-from pipelines.store.permissions import expect_store_writable
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.topics import TopicConfig, plan_make_topics, read_topics
-from pipelines.store.work import Work
-from pipelines.views.read import as_messages
-from schemas import COMMITLOG
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.log.append_ids import TRACE_PREFIX, is_put_by
+from commitlake.pipelines.metadata.permissions import expect_store_writable
+from commitlake.pipelines.metadata.topics import TopicConfig, plan_make_topics, read_topics
+from commitlake.pipelines.produce.put_input import PutOptions, put_input
+from commitlake.pipelines.produce.trace import traces_of_sends
+from commitlake.pipelines.rocketmq.names import TRACE_TOPIC
+from commitlake.pipelines.store.context import Work
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.views.read import as_messages
+from commitlake.schemas import COMMITLOG
 
 
 def expect_trace_topic(at: Snapshot) -> None:

@@ -6,14 +6,14 @@ from typing import NamedTuple
 
 from pyspark.sql import functions as F
 
-from pipelines.errors import BadInput
-from pipelines.log.count import CountedSplit
-from pipelines.log.place import input_row
-from pipelines.produce.counted_input import CountedInput
-from pipelines.store.head import EMPTY_HEAD
-from pipelines.store.plan import Plan
-from pipelines.store.snapshot import Snapshot
-from schemas import REJECTED_MESSAGES
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.log.count import CountedSplit
+from commitlake.pipelines.log.place import input_row
+from commitlake.pipelines.produce.counted_input import CountedInput
+from commitlake.pipelines.store.head import EMPTY_HEAD
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import REJECTED_MESSAGES
 
 
 class BadRow(NamedTuple):

@@ -11,10 +11,10 @@ import pyarrow as pa
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.log.message import Message, read_properties
-from pipelines.log.python_code import expect_no_control_c, text_of
-from pipelines.produce.accept import given_body
-from pipelines.spark_internals.arrow import over_columns
+from commitlake.pipelines.log.message import Message, read_properties
+from commitlake.pipelines.plugins.loading import expect_no_control_c, text_of
+from commitlake.pipelines.produce.accept import given_body
+from commitlake.pipelines.spark_internals.arrow import over_columns
 
 Selector = Callable[[list[int], Message, Any], int]
 

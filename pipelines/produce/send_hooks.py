@@ -13,8 +13,8 @@ import pyarrow as pa
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.log.message import Message, message_columns, messages_of
-from pipelines.produce.selectors import given_columns, given_message
+from commitlake.pipelines.log.message import Message, message_columns, messages_of
+from commitlake.pipelines.produce.selectors import given_columns, given_message
 
 
 @dataclass(frozen=True)

@@ -5,10 +5,10 @@ from enum import StrEnum
 
 from tenacity import RetryError, Retrying, retry_if_result, stop_after_delay, wait_fixed
 
-from pipelines.store.replicas import is_acknowledged, read_slaves
-from pipelines.store.role import settings_now
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.work import Work
+from commitlake.pipelines.store.context import Work
+from commitlake.pipelines.store.replicas import is_acknowledged, read_slaves
+from commitlake.pipelines.store.role import settings_now
+from commitlake.pipelines.store.snapshot import Snapshot
 
 # How long to wait until the table of replicas is read again: a slave's report is a commit, a second or so.
 SECONDS_BETWEEN_LOOKS = 0.25

@@ -11,7 +11,7 @@ The message id in a record is the message's UNIQ_KEY, or its offset id where it 
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.rocketmq.names import DEFAULT_PRODUCER, TRACE_TOPIC
+from commitlake.pipelines.rocketmq.names import DEFAULT_PRODUCER, TRACE_TOPIC
 
 # The region that clients without one of their own write.
 REGION = "DefaultRegion"

@@ -2,13 +2,13 @@
 
 from pyspark.sql import functions as F
 
-from pipelines.quality.promise import Check, Promise, check
-from pipelines.spark_internals.arrow import frame_of
-from pipelines.store.cut import APPEND_ONLY as PROPERTY
-from pipelines.store.cut import is_append_only
-from pipelines.store.planned import damage_of, lost_in_words
-from pipelines.store.snapshot import Snapshot
-from schemas import COMMITLOG
+from commitlake.pipelines.admin.cut import APPEND_ONLY as PROPERTY
+from commitlake.pipelines.admin.cut import is_append_only
+from commitlake.pipelines.quality.invariant import Check, Promise, check
+from commitlake.pipelines.spark_internals.arrow import frame_of
+from commitlake.pipelines.store.planned import damage_of, lost_in_words
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG
 
 PLANNED = Promise("planned", "the last append holds what was planned", "critical")
 APPEND_ONLY = Promise("append_only", "rows are added to the log and never taken out", "warning")

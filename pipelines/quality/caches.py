@@ -4,13 +4,13 @@ from dataclasses import replace
 
 from pyspark.sql import functions as F
 
-from pipelines.errors import StoreError
-from pipelines.log.unfinished_cut import unfinished
-from pipelines.quality.promise import Check, Promise, check, complaint
-from pipelines.quality.scope import Scope
-from pipelines.rocketmq.settings import Settings
-from pipelines.spark_internals.arrow import frame_of
-from pipelines.store.head import (
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.log.unfinished_cut import unfinished
+from commitlake.pipelines.quality.invariant import Check, Promise, check, complaint
+from commitlake.pipelines.quality.scope import Scope
+from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.spark_internals.arrow import frame_of
+from commitlake.pipelines.store.head import (
     LogHead,
     Queue,
     bounds_of,
@@ -19,15 +19,15 @@ from pipelines.store.head import (
     half_cut,
     head_as_found,
 )
-from pipelines.store.holes import holes_of_log, lost_ends
-from pipelines.store.plan import Plan
-from pipelines.store.planned import expect_no_rows_lost
-from pipelines.store.progress import progress_rows, progress_write
-from pipelines.store.role import is_slave
-from pipelines.store.snapshot import Snapshot
-from pipelines.transaction.halves import has_imports
-from schemas import COMMITLOG, DERIVED, PROGRESS, QUEUE_BOUNDS
-from schemas.queue_bounds import LOG_BOUNDS_QUEUE, LOG_CLOCK_QUEUE, LOG_TOPIC
+from commitlake.pipelines.store.holes import holes_of_log, lost_ends
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.planned import expect_no_rows_lost
+from commitlake.pipelines.store.progress import progress_rows, progress_write
+from commitlake.pipelines.store.role import is_slave
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.transaction.halves import has_imports
+from commitlake.schemas import COMMITLOG, DERIVED, PROGRESS, QUEUE_BOUNDS
+from commitlake.schemas.queue_bounds import LOG_BOUNDS_QUEUE, LOG_CLOCK_QUEUE, LOG_TOPIC
 
 AS_OF = Promise("as_of", "queue_bounds is as of one append, which the log has", "critical")
 ENDS = Promise("ends", "queue_bounds ends each queue where its messages end", "critical")

@@ -7,15 +7,15 @@ from pyspark.errors import AnalysisException
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.errors import BadInput
-from pipelines.log.python_code import load_function, text_of
-from pipelines.quality.expectations import Validator
-from pipelines.quality.promise import Check, Promise, check, complaint, record
-from pipelines.store.plan import Plan
-from pipelines.store.snapshot import Snapshot
-from pipelines.views.read import read_view
-from pipelines.views.text import base64_text
-from schemas import REJECTED_MESSAGES
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.plugins.loading import load_function, text_of
+from commitlake.pipelines.quality.expectations import Validator
+from commitlake.pipelines.quality.invariant import Check, Promise, check, complaint, record
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.views.read import read_view
+from commitlake.pipelines.views.text import base64_text
+from commitlake.schemas import REJECTED_MESSAGES
 
 OPTION = "--expectations"
 # Delay levels of a send-back (docs/rocketmq/delay-retry-transaction.md 4.3): by the ladder of retries, or given up.

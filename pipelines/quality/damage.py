@@ -11,27 +11,27 @@ from typing import Any
 from pyspark.sql import DataFrame, Window
 from pyspark.sql import functions as F
 
-from pipelines.errors import StoreError
-from pipelines.quality.caches import plan_bounds
-from pipelines.quality.expectations import COMPLAINTS_KEPT, Finding
-from pipelines.quality.promise import Promise
-from pipelines.reports.page.words import moment
-from pipelines.spark_internals.arrow import frame_of
-from pipelines.spark_internals.delta_files import TableFiles, forget_logs, take_out
-from pipelines.spark_internals.delta_log import DeltaSnapshot
-from pipelines.store.commit import commit
-from pipelines.store.create import make_again, make_tables
-from pipelines.store.cut_out import LostFiles, cut_out, cut_out_last_append
-from pipelines.store.damaged import NEEDED, REBUILT, SET_ASIDE, DamagedTable, damaged_tables
-from pipelines.store.epochs import LOG_BEGINS
-from pipelines.store.holes import holes_of_log, lost_ends
-from pipelines.store.lock import under_lock
-from pipelines.store.plan import Plan
-from pipelines.store.snapshot import Snapshot, app_id
-from pipelines.store.sql_text import quoted_name, text_literal
-from pipelines.store.store import Store
-from pipelines.store.work import Work
-from schemas import (
+from commitlake.pipelines.admin.create import make_again, make_tables
+from commitlake.pipelines.admin.cut_out import LostFiles, cut_out, cut_out_last_append
+from commitlake.pipelines.admin.damaged import NEEDED, REBUILT, SET_ASIDE, DamagedTable, damaged_tables
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.formatting import moment
+from commitlake.pipelines.quality.caches import plan_bounds
+from commitlake.pipelines.quality.expectations import COMPLAINTS_KEPT, Finding
+from commitlake.pipelines.quality.invariant import Promise
+from commitlake.pipelines.spark_internals.arrow import frame_of
+from commitlake.pipelines.spark_internals.delta_files import TableFiles, forget_logs, take_out
+from commitlake.pipelines.spark_internals.delta_log import DeltaSnapshot
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.context import Work
+from commitlake.pipelines.store.epochs import LOG_BEGINS
+from commitlake.pipelines.store.holes import holes_of_log, lost_ends
+from commitlake.pipelines.store.lock import under_lock
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.snapshot import Snapshot, app_id
+from commitlake.pipelines.store.sql_text import quoted_name, text_literal
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import (
     COMMITLOG,
     CONSUME_QUEUE,
     CONSUMER_OFFSETS,
@@ -43,7 +43,7 @@ from schemas import (
     TABLES,
     Table,
 )
-from schemas.queue_bounds import LOG_BOUNDS_QUEUE, LOG_TOPIC
+from commitlake.schemas.queue_bounds import LOG_BOUNDS_QUEUE, LOG_TOPIC
 
 SUITE = "files"
 FILES = Promise("files", "each table has the files that its log names, as long as they were", "critical")

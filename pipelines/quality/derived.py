@@ -7,16 +7,16 @@ from typing import Any
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.dispatch.entries import consume_queue_entries, message_index_entries
-from pipelines.log.claims import claims_of
-from pipelines.log.park import parked_messages
-from pipelines.quality.promise import Check, Promise, Severity, check
-from pipelines.quality.scope import Scope
-from pipelines.rocketmq.settings import Settings
-from pipelines.store.head import head_as_found
-from pipelines.store.progress import covered, followed_rows
-from pipelines.store.snapshot import Snapshot
-from schemas import CLAIMS, COMMITLOG, CONSUME_QUEUE, MESSAGE_INDEX, PARKED, Table
+from commitlake.pipelines.dispatch.entries import consume_queue_entries, message_index_entries
+from commitlake.pipelines.log.claims import claims_of
+from commitlake.pipelines.log.park import parked_messages
+from commitlake.pipelines.quality.invariant import Check, Promise, Severity, check
+from commitlake.pipelines.quality.scope import Scope
+from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.store.head import head_as_found
+from commitlake.pipelines.store.progress import covered, followed_rows
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import CLAIMS, COMMITLOG, CONSUME_QUEUE, MESSAGE_INDEX, PARKED, Table
 
 
 @dataclass(frozen=True)

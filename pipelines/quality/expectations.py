@@ -14,8 +14,8 @@ from typing import Any
 from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
 
-from pipelines.errors import BadInput
-from pipelines.quality.promise import Check, Promise
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.quality.invariant import Check, Promise
 
 # Read when it is imported: nothing is sent anywhere.
 os.environ["GX_ANALYTICS_ENABLED"] = "false"
@@ -36,7 +36,7 @@ class Finding:
 
 def load() -> None:
     """Load Great Expectations, which takes two seconds: a Validator made later finds it loaded."""
-    import pipelines.quality.expect_no_complaint  # noqa: F401
+    import commitlake.pipelines.quality.expect_no_violation  # noqa: F401
 
 
 class Validator:
@@ -47,7 +47,7 @@ class Validator:
         from great_expectations.data_context.types.base import ProgressBarsConfig
         from great_expectations.expectations.metadata_types import FailureSeverity
 
-        from pipelines.quality.expect_no_complaint import ExpectNoComplaint
+        from commitlake.pipelines.quality.expect_no_violation import ExpectNoComplaint
 
         # When imported it sets a level of its own, and tells of each directory it makes.
         logging.getLogger("great_expectations").setLevel(logging.ERROR)

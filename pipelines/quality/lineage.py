@@ -6,19 +6,19 @@ from operator import or_
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
-from pipelines.log.claims import MARK, SETTLE, lies_in, spans_of
-from pipelines.log.park import is_parking_topic, level_delay_ms
-from pipelines.quality.promise import Check, Promise, check, complaint, record
-from pipelines.quality.scope import Scope
-from pipelines.rocketmq.names import SCHEDULE_TOPIC, TIMER_TOPIC
-from pipelines.rocketmq.properties import property_value
-from pipelines.rocketmq.settings import Settings
-from pipelines.rocketmq.times import within_reach
-from pipelines.store.floors import IMPORT_PREFIX
-from pipelines.store.head import head_as_found
-from pipelines.store.holes import is_in_a_hole
-from pipelines.store.snapshot import Snapshot
-from schemas import COMMITLOG
+from commitlake.pipelines.log.claims import MARK, SETTLE, lies_in, spans_of
+from commitlake.pipelines.log.park import is_parking_topic, level_delay_ms
+from commitlake.pipelines.quality.invariant import Check, Promise, check, complaint, record
+from commitlake.pipelines.quality.scope import Scope
+from commitlake.pipelines.rocketmq.names import SCHEDULE_TOPIC, TIMER_TOPIC
+from commitlake.pipelines.rocketmq.properties import property_value
+from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.rocketmq.times import within_reach
+from commitlake.pipelines.store.floors import IMPORT_PREFIX
+from commitlake.pipelines.store.head import head_as_found
+from commitlake.pipelines.store.holes import is_in_a_hole
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG
 
 DUE = Promise("due", "each parked message says when it is due", "critical")
 NOT_DUE = Promise("not_due", "no message waits but in a parking topic", "warning")

@@ -3,19 +3,19 @@
 from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
 
-from pipelines.dispatch.entries import consume_queue_entries, has_queue_entry
-from pipelines.log.copies import record_bytes
-from pipelines.quality.promise import Check, Promise, check, complaint, record
-from pipelines.quality.scope import Scope
-from pipelines.rocketmq.flags import BORN_HOST_IPV6, INNER_BATCH, STORE_HOST_IPV6
-from pipelines.rocketmq.queue_slots import next_in_queue
-from pipelines.rocketmq.record import BLANK_BYTES, ENTRY_HEADER_BYTES, body_crc, is_ipv6
-from pipelines.rocketmq.settings import Settings
-from pipelines.store.head import head_as_found
-from pipelines.store.holes import is_in_a_hole, touches_a_hole
-from pipelines.store.progress import covered, followed_rows
-from pipelines.store.snapshot import Snapshot
-from schemas import COMMITLOG, CONSUME_QUEUE, QUEUE_BOUNDS
+from commitlake.pipelines.dispatch.entries import consume_queue_entries, has_queue_entry
+from commitlake.pipelines.log.copies import record_bytes
+from commitlake.pipelines.quality.invariant import Check, Promise, check, complaint, record
+from commitlake.pipelines.quality.scope import Scope
+from commitlake.pipelines.rocketmq.flags import BORN_HOST_IPV6, INNER_BATCH, STORE_HOST_IPV6
+from commitlake.pipelines.rocketmq.queue_slots import next_in_queue
+from commitlake.pipelines.rocketmq.record import BLANK_BYTES, ENTRY_HEADER_BYTES, body_crc, is_ipv6
+from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.store.head import head_as_found
+from commitlake.pipelines.store.holes import is_in_a_hole, touches_a_hole
+from commitlake.pipelines.store.progress import covered, followed_rows
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, QUEUE_BOUNDS
 
 WHOLE = Promise("whole", "each record has all that a record has", "critical")
 IN_SEGMENT = Promise("in_segment", "each record lies in the segment its offset says", "critical")

@@ -3,18 +3,18 @@
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from pipelines.quality.appends import APPEND_ONLY, PLANNED
-from pipelines.quality.caches import AHEAD, AS_OF, BEGINS, ENDS, plan_bounds, plan_followers
-from pipelines.quality.expectations import Finding
-from pipelines.quality.validation import DERIVED_PROMISES
-from pipelines.store.cut import cut_damaged_append, set_append_only
-from pipelines.store.holes import holes_without_rows
-from pipelines.store.plan import Plan
-from pipelines.store.planned import damage_of
-from pipelines.store.progress import covered, plan_void
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.work import Work
-from schemas import DERIVED, HOLES
+from commitlake.pipelines.admin.cut import cut_damaged_append, set_append_only
+from commitlake.pipelines.quality.appends import APPEND_ONLY, PLANNED
+from commitlake.pipelines.quality.caches import AHEAD, AS_OF, BEGINS, ENDS, plan_bounds, plan_followers
+from commitlake.pipelines.quality.expectations import Finding
+from commitlake.pipelines.quality.validation import DERIVED_PROMISES
+from commitlake.pipelines.store.context import Work
+from commitlake.pipelines.store.holes import holes_without_rows
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.planned import damage_of
+from commitlake.pipelines.store.progress import covered, plan_void
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import DERIVED, HOLES
 
 
 def repair_broken(run: Work, findings: Sequence[Finding], dispatch: Callable[..., Any]) -> bool:

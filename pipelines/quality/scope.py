@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.errors import BadInput
-from pipelines.store.snapshot import Snapshot
-from schemas import COMMITLOG, VALIDATIONS
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG, VALIDATIONS
 
 
 @dataclass(frozen=True)

@@ -6,13 +6,13 @@ from functools import reduce
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.errors import BadInput
-from pipelines.quality.promise import Check, Promise, check, complaint
-from pipelines.rocketmq.settings import Settings
-from pipelines.spark_internals.arrow import frame_of
-from pipelines.store.head import bounds_of, head_as_found
-from pipelines.store.snapshot import Snapshot
-from schemas import (
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.quality.invariant import Check, Promise, check, complaint
+from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.spark_internals.arrow import frame_of
+from commitlake.pipelines.store.head import bounds_of, head_as_found
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import (
     COMMITLOG,
     CONSUMER_OFFSETS,
     CUTS,

@@ -3,13 +3,13 @@
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from pipelines.errors import BadInput
-from pipelines.quality import appends, caches, lineage, records, state
-from pipelines.quality.derived import derived_checks, derived_promises
-from pipelines.quality.promise import Check, Promise
-from pipelines.quality.scope import Scope
-from pipelines.rocketmq.settings import Settings
-from pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.quality import appends, caches, lineage, records, state
+from commitlake.pipelines.quality.derived import derived_checks, derived_promises
+from commitlake.pipelines.quality.invariant import Check, Promise
+from commitlake.pipelines.quality.scope import Scope
+from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.store.snapshot import Snapshot
 
 MakeCheck = Callable[[Snapshot, Scope, Settings], Check]
 

@@ -4,15 +4,15 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from pyspark.sql import functions as F
 
-from pipelines.quality.derived import DERIVED_TABLES
-from pipelines.quality.expectations import Finding, Validator
-from pipelines.quality.scope import Scope
-from pipelines.quality.state import usable_settings
-from pipelines.quality.suites import SUITES
-from pipelines.spark_internals.arrow import frame_of
-from pipelines.store.plan import Plan
-from pipelines.store.snapshot import Snapshot
-from schemas import (
+from commitlake.pipelines.quality.derived import DERIVED_TABLES
+from commitlake.pipelines.quality.expectations import Finding, Validator
+from commitlake.pipelines.quality.scope import Scope
+from commitlake.pipelines.quality.state import usable_settings
+from commitlake.pipelines.quality.suites import SUITES
+from commitlake.pipelines.spark_internals.arrow import frame_of
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import (
     COMMITLOG,
     CONSUMER_OFFSETS,
     DERIVED,

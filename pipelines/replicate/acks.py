@@ -7,17 +7,17 @@ from collections.abc import Mapping
 from dataclasses import asdict, replace
 from typing import Any
 
-from pipelines.errors import BadInput
-from pipelines.reports.copies import AUTO, MASTER
-from pipelines.store.head import head_as_found, read_head
-from pipelines.store.lock import is_same_directory
-from pipelines.store.plan import Plan, Write
-from pipelines.store.replicas import MASTERS_ID, Replica, confirm_offset, is_in_sync, read_replicas
-from pipelines.store.role import NO_MASTER, SLAVE, is_slave, settings_now
-from pipelines.store.small_tables import write_if_changed
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.store import Store
-from schemas import REPLICAS
+from commitlake.pipelines.election.replicas import AUTO, MASTER
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.store.head import head_as_found, read_head
+from commitlake.pipelines.store.lock import is_same_directory
+from commitlake.pipelines.store.plan import Plan, Write
+from commitlake.pipelines.store.replicas import MASTERS_ID, Replica, confirm_offset, is_in_sync, read_replicas
+from commitlake.pipelines.store.role import NO_MASTER, SLAVE, is_slave, settings_now
+from commitlake.pipelines.store.small_tables import write_if_changed
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import REPLICAS
 
 # A slave that has nothing new reports so often, milliseconds, as RocketMQ's slaves send heartbeats.
 HEARTBEAT_MS = 60_000

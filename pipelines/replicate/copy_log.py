@@ -16,22 +16,22 @@ from typing import Any
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.errors import BadInput, StoreError
-from pipelines.log.append import append_columns, head_after
-from pipelines.log.copies import record_bytes
-from pipelines.log.one_row import last_row
-from pipelines.replicate.master import Master
-from pipelines.rocketmq.flags import INNER_BATCH
-from pipelines.rocketmq.queue_slots import has_queue_slot
-from pipelines.rocketmq.record import body_crc
-from pipelines.rocketmq.times import LAST_MS
-from pipelines.store.floors import IMPORT_PREFIX
-from pipelines.store.head import LogHead, Queue, bounds_of, bounds_write, has_begun, read_head
-from pipelines.store.holes import holes_of_log
-from pipelines.store.plan import Plan, Planned
-from pipelines.store.snapshot import Snapshot
-from schemas import COMMITLOG
-from schemas.queue_bounds import LOG_TOPIC
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.log.append import append_columns, head_after
+from commitlake.pipelines.log.copies import record_bytes
+from commitlake.pipelines.log.one_row import last_row
+from commitlake.pipelines.replicate.master import Master
+from commitlake.pipelines.rocketmq.flags import INNER_BATCH
+from commitlake.pipelines.rocketmq.queue_slots import has_queue_slot
+from commitlake.pipelines.rocketmq.record import body_crc
+from commitlake.pipelines.rocketmq.times import LAST_MS
+from commitlake.pipelines.store.floors import IMPORT_PREFIX
+from commitlake.pipelines.store.head import LogHead, Queue, bounds_of, bounds_write, has_begun, read_head
+from commitlake.pipelines.store.holes import holes_of_log
+from commitlake.pipelines.store.plan import Plan, Planned
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG
+from commitlake.schemas.queue_bounds import LOG_TOPIC
 
 # Bytes of one commit, unless one append of the master has more: at most this much is repeated after a run was killed.
 PART_BYTES = 1024 * 1024 * 1024

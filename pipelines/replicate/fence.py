@@ -1,10 +1,10 @@
 """Fence a log: an append or a cut of it that was planned before is planned again, and finds that the role has changed."""
 
-from pipelines.spark_internals.arrow import frame_of
-from pipelines.store.plan import Plan, Planned
-from pipelines.store.planned import expect_whole
-from pipelines.store.snapshot import Snapshot
-from schemas import COMMITLOG, CUTS
+from commitlake.pipelines.spark_internals.arrow import frame_of
+from commitlake.pipelines.store.plan import Plan, Planned
+from commitlake.pipelines.store.planned import expect_whole
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG, CUTS
 
 
 def plan_fence(at: Snapshot, master_uri: str) -> Plan:

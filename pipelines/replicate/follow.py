@@ -5,27 +5,33 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from pipelines.errors import BadInput
-from pipelines.replicate import copy_log
-from pipelines.replicate.acks import plan_ack, plan_first_ack, plan_set, replica_id_of
-from pipelines.replicate.copy_log import as_the_master_has_it, next_part, plan_copy, plan_start, start_of
-from pipelines.replicate.fence import plan_fence_of_whole
-from pipelines.replicate.join import expect_joins, plan_role, settings_of_slave
-from pipelines.replicate.master import Master, open_master
-from pipelines.replicate.metadata import offset_planners, plan_epochs, plan_metadata
-from pipelines.replicate.truncate import cut_not_reported, finish_truncation, truncate
-from pipelines.store.beside import beside
-from pipelines.store.commit import commit
-from pipelines.store.commit_in_parts import commit_in_parts
-from pipelines.store.create import make_store, make_tables
-from pipelines.store.head import has_begun, head_as_found
-from pipelines.store.holes import holes_of_log, joined
-from pipelines.store.plan import Plan
-from pipelines.store.replicas import has_followed
-from pipelines.store.role import follows, is_slave, master_of, settings_now
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.store import Store
-from pipelines.store.work import Work
+from commitlake.pipelines.admin.create import make_store, make_tables
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.replicate import copy_log
+from commitlake.pipelines.replicate.acks import plan_ack, plan_first_ack, plan_set, replica_id_of
+from commitlake.pipelines.replicate.copy_log import (
+    as_the_master_has_it,
+    next_part,
+    plan_copy,
+    plan_start,
+    start_of,
+)
+from commitlake.pipelines.replicate.fence import plan_fence_of_whole
+from commitlake.pipelines.replicate.join import expect_joins, plan_role, settings_of_slave
+from commitlake.pipelines.replicate.master import Master, open_master
+from commitlake.pipelines.replicate.metadata import offset_planners, plan_epochs, plan_metadata
+from commitlake.pipelines.replicate.truncate import cut_not_reported, finish_truncation, truncate
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.commit_in_parts import commit_in_parts
+from commitlake.pipelines.store.context import Work
+from commitlake.pipelines.store.head import has_begun, head_as_found
+from commitlake.pipelines.store.holes import holes_of_log, joined
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.replicas import has_followed
+from commitlake.pipelines.store.role import follows, is_slave, master_of, settings_now
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.store.threads import beside
 
 
 @dataclass(frozen=True)

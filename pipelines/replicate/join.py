@@ -5,21 +5,21 @@ from typing import Any
 
 from pyspark.sql import functions as F
 
-from pipelines.errors import BadInput, StoreError
-from pipelines.log.one_row import begin_apart, last_row, record_apart
-from pipelines.replicate.acks import before_the_role
-from pipelines.replicate.master import Master, queues_from, rows_from
-from pipelines.rocketmq.settings import LONG_MAX, Settings
-from pipelines.store.epochs import LOG_BEGINS, Epoch, Epochs, consistent_point, read_epochs
-from pipelines.store.head import has_begun, head_as_found
-from pipelines.store.holes import holes_of_log
-from pipelines.store.lock import is_same_directory
-from pipelines.store.plan import Plan
-from pipelines.store.replicas import read_replicas
-from pipelines.store.role import SLAVE, follows, settings_now, without_role
-from pipelines.store.small_tables import whole_table_write
-from pipelines.store.snapshot import Snapshot
-from schemas import COMMITLOG, CUTS, STORE_SETTINGS
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.log.one_row import begin_apart, last_row, record_apart
+from commitlake.pipelines.replicate.acks import before_the_role
+from commitlake.pipelines.replicate.master import Master, queues_from, rows_from
+from commitlake.pipelines.rocketmq.settings import LONG_MAX, Settings
+from commitlake.pipelines.store.epochs import LOG_BEGINS, Epoch, Epochs, consistent_point, read_epochs
+from commitlake.pipelines.store.head import has_begun, head_as_found
+from commitlake.pipelines.store.holes import holes_of_log
+from commitlake.pipelines.store.lock import is_same_directory
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.replicas import read_replicas
+from commitlake.pipelines.store.role import SLAVE, follows, settings_now, without_role
+from commitlake.pipelines.store.small_tables import whole_table_write
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG, CUTS, STORE_SETTINGS
 
 
 def settings_of_slave(master: Master, replica_id: str) -> dict[str, str]:

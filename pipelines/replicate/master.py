@@ -6,15 +6,15 @@ from dataclasses import dataclass
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.errors import BadInput, StoreError
-from pipelines.store.epochs import Epochs, read_epochs
-from pipelines.store.head import LogHead, Queue, bounds_of, read_head
-from pipelines.store.lock import is_inside, is_same_directory
-from pipelines.store.role import is_slave, master_of, settings_now
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.store import Store
-from schemas import COMMITLOG, CONSUMER_OFFSETS
-from schemas.queue_bounds import LOG_TOPIC
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.store.epochs import Epochs, read_epochs
+from commitlake.pipelines.store.head import LogHead, Queue, bounds_of, read_head
+from commitlake.pipelines.store.lock import is_inside, is_same_directory
+from commitlake.pipelines.store.role import is_slave, master_of, settings_now
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS
+from commitlake.schemas.queue_bounds import LOG_TOPIC
 
 
 @dataclass(frozen=True)

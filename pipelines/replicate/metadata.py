@@ -12,13 +12,13 @@ from typing import Any
 
 from pyspark.sql import Row
 
-from pipelines.consume.offsets import keyed_write
-from pipelines.replicate.master import Master
-from pipelines.store.epochs import read_epochs
-from pipelines.store.plan import Plan, Write
-from pipelines.store.small_tables import whole_table_write, write_if_changed
-from pipelines.store.snapshot import Snapshot
-from schemas import (
+from commitlake.pipelines.consume.offsets import keyed_write
+from commitlake.pipelines.replicate.master import Master
+from commitlake.pipelines.store.epochs import read_epochs
+from commitlake.pipelines.store.plan import Plan, Write
+from commitlake.pipelines.store.small_tables import whole_table_write, write_if_changed
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import (
     CONSUMER_OFFSETS,
     EPOCHS,
     FILTER_CLASSES,

@@ -10,19 +10,20 @@ Who promotes two slaves of one master at once finds that the old master follows 
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 
-from pipelines.errors import BadInput, in_words
-from pipelines.log.one_row import last_row, record_apart
-from pipelines.replicate.acks import before_the_role
-from pipelines.replicate.fence import plan_fence_of_whole
-from pipelines.replicate.join import expect_compared, joining_point
-from pipelines.replicate.master import Master
-from pipelines.replicate.truncate import finish_truncation
-from pipelines.reports.copies import open_copy
-from pipelines.rocketmq.settings import SETTINGS
-from pipelines.store.commit import commit
-from pipelines.store.create import make_table
-from pipelines.store.cut import cut_damaged_append
-from pipelines.store.epochs import (
+from commitlake.pipelines.admin.create import make_table
+from commitlake.pipelines.admin.cut import cut_damaged_append
+from commitlake.pipelines.election.replicas import open_copy
+from commitlake.pipelines.errors import BadInput, in_words
+from commitlake.pipelines.log.one_row import last_row, record_apart
+from commitlake.pipelines.replicate.acks import before_the_role
+from commitlake.pipelines.replicate.fence import plan_fence_of_whole
+from commitlake.pipelines.replicate.join import expect_compared, joining_point
+from commitlake.pipelines.replicate.master import Master
+from commitlake.pipelines.replicate.truncate import finish_truncation
+from commitlake.pipelines.rocketmq.settings import SETTINGS
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.context import Work
+from commitlake.pipelines.store.epochs import (
     FIRST_EPOCH,
     MOST_CHOSEN,
     Epoch,
@@ -30,17 +31,24 @@ from pipelines.store.epochs import (
     read_epochs,
     with_promotion,
 )
-from pipelines.store.head import head_as_found, read_head
-from pipelines.store.holes import holes_of_log
-from pipelines.store.lock import is_same_directory
-from pipelines.store.plan import Plan
-from pipelines.store.replicas import MASTERS_ID, has_followed, read_replicas
-from pipelines.store.role import NO_MASTER, SLAVE, expect_master, follows, is_slave, master_of, settings_now
-from pipelines.store.small_tables import whole_table_write, write_if_changed
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.store import Store
-from pipelines.store.work import Work
-from schemas import CUT_ROWS, CUTS, EPOCHS, REPLICAS, STORE_SETTINGS
+from commitlake.pipelines.store.head import head_as_found, read_head
+from commitlake.pipelines.store.holes import holes_of_log
+from commitlake.pipelines.store.lock import is_same_directory
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.replicas import MASTERS_ID, has_followed, read_replicas
+from commitlake.pipelines.store.role import (
+    NO_MASTER,
+    SLAVE,
+    expect_master,
+    follows,
+    is_slave,
+    master_of,
+    settings_now,
+)
+from commitlake.pipelines.store.small_tables import whole_table_write, write_if_changed
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import CUT_ROWS, CUTS, EPOCHS, REPLICAS, STORE_SETTINGS
 
 
 @dataclass(frozen=True)

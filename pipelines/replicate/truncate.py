@@ -15,25 +15,25 @@ from functools import partial
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.consume.offsets import keyed_write
-from pipelines.log.one_row import last_row, record_apart
-from pipelines.log.unfinished_cut import unfinished
-from pipelines.replicate.master import Master
-from pipelines.rocketmq.queue_slots import has_queue_slot
-from pipelines.store.commit import commit
-from pipelines.store.cut import plan_record_cut, take_out
-from pipelines.store.epochs import epochs_before, read_epochs
-from pipelines.store.groups import read_groups
-from pipelines.store.head import LogHead, Queue, bounds_write, head_as_found
-from pipelines.store.holes import ends_in_holes, holes_before
-from pipelines.store.plan import Plan, Write
-from pipelines.store.progress import plan_void
-from pipelines.store.replicas import MASTERS_ID, acks_up_to, read_replicas
-from pipelines.store.role import expect_role
-from pipelines.store.small_tables import whole_table_write, write_if_changed
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.store import Store
-from schemas import COMMITLOG, CONSUMER_OFFSETS, CUTS, DERIVED, EPOCHS, HOLES, IN_FLIGHT, REPLICAS
+from commitlake.pipelines.admin.cut import plan_record_cut, take_out
+from commitlake.pipelines.consume.offsets import keyed_write
+from commitlake.pipelines.log.one_row import last_row, record_apart
+from commitlake.pipelines.log.unfinished_cut import unfinished
+from commitlake.pipelines.metadata.groups import read_groups
+from commitlake.pipelines.replicate.master import Master
+from commitlake.pipelines.rocketmq.queue_slots import has_queue_slot
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.epochs import epochs_before, read_epochs
+from commitlake.pipelines.store.head import LogHead, Queue, bounds_write, head_as_found
+from commitlake.pipelines.store.holes import ends_in_holes, holes_before
+from commitlake.pipelines.store.plan import Plan, Write
+from commitlake.pipelines.store.progress import plan_void
+from commitlake.pipelines.store.replicas import MASTERS_ID, acks_up_to, read_replicas
+from commitlake.pipelines.store.role import expect_role
+from commitlake.pipelines.store.small_tables import whole_table_write, write_if_changed
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, CUTS, DERIVED, EPOCHS, HOLES, IN_FLIGHT, REPLICAS
 
 # Marks a cut that no run has reported yet. It stands in place of the time of the slave's last success, which the next one
 # writes.

@@ -10,20 +10,26 @@ from pyspark.errors import AnalysisException, ParseException
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.errors import BadInput
-from pipelines.log.claims import spans_of, unclaimed
-from pipelines.log.copies import COPIES_OF_AN_APPEND, copies_of, plan_copies
-from pipelines.log.park import LEVEL_LIST, is_parking_topic
-from pipelines.rocketmq.flags import TRANSACTION_BITS
-from pipelines.rocketmq.names import DISCARD_TOPIC, HALF_TOPIC, RETRY_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
-from pipelines.rocketmq.properties import property_value, without
-from pipelines.rocketmq.record import with_store_host_bit
-from pipelines.rocketmq.settings import Settings
-from pipelines.store.plan import Plan
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.topics import TopicConfig
-from pipelines.views.read import read_view
-from pipelines.views.read_only_sql import expect_predicate
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.log.claims import spans_of, unclaimed
+from commitlake.pipelines.log.copies import COPIES_OF_AN_APPEND, copies_of, plan_copies
+from commitlake.pipelines.log.park import LEVEL_LIST, is_parking_topic
+from commitlake.pipelines.metadata.topics import TopicConfig
+from commitlake.pipelines.rocketmq.flags import TRANSACTION_BITS
+from commitlake.pipelines.rocketmq.names import (
+    DISCARD_TOPIC,
+    HALF_TOPIC,
+    RETRY_PREFIX,
+    SCHEDULE_TOPIC,
+    TIMER_TOPIC,
+)
+from commitlake.pipelines.rocketmq.properties import property_value, without
+from commitlake.pipelines.rocketmq.record import with_store_host_bit
+from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.views.read import read_view
+from commitlake.pipelines.views.read_only_sql import expect_predicate
 
 REDRIVE = "redrive"
 # Properties that direct the delay or the transaction of the earlier message, and must not act again.

@@ -2,17 +2,17 @@
 
 from collections.abc import Set
 
-from pipelines.errors import BadInput
-from pipelines.rocketmq.names import SEND_FORBIDDEN, topic_name_complaint
-from pipelines.store.permissions import expect_store_writable
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.topics import (
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.metadata.permissions import expect_store_writable
+from commitlake.pipelines.metadata.topics import (
     TopicConfig,
     default_topic,
     no_queues_complaint,
     read_topics,
     topic_made_on_the_fly,
 )
+from commitlake.pipelines.rocketmq.names import SEND_FORBIDDEN, topic_name_complaint
+from commitlake.pipelines.store.snapshot import Snapshot
 
 
 def expect_no_own_topic(names: Set[str]) -> None:

@@ -16,22 +16,27 @@ import pyarrow as pa
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.errors import BadInput, StoreError
-from pipelines.log.claims import spans_of, unclaimed
-from pipelines.log.copies import COPIES_OF_AN_APPEND, copies_of, plan_copies, warn_of_no_copy
-from pipelines.log.park import clamped_level, delayed_properties, level_delay_ms
-from pipelines.rocketmq.message_ids import message_id
-from pipelines.rocketmq.names import SCHEDULE_TOPIC, dead_letter_topic, retry_topic
-from pipelines.rocketmq.properties import property_value, without
-from pipelines.rocketmq.record import property_pair, with_store_host_bit
-from pipelines.rocketmq.settings import INT_MAX, Settings
-from pipelines.store.groups import SubscriptionGroupConfig, plan_create_group, read_groups, with_group_created
-from pipelines.store.permissions import store_writing_complaint, topic_writing_complaint
-from pipelines.store.plan import Plan
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.topics import plan_retry_topics, read_topics
-from pipelines.store.work import Work
-from schemas import CONSUMER_OFFSETS
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.log.claims import spans_of, unclaimed
+from commitlake.pipelines.log.copies import COPIES_OF_AN_APPEND, copies_of, plan_copies, warn_of_no_copy
+from commitlake.pipelines.log.park import clamped_level, delayed_properties, level_delay_ms
+from commitlake.pipelines.metadata.groups import (
+    SubscriptionGroupConfig,
+    plan_create_group,
+    read_groups,
+    with_group_created,
+)
+from commitlake.pipelines.metadata.permissions import store_writing_complaint, topic_writing_complaint
+from commitlake.pipelines.metadata.topics import plan_retry_topics, read_topics
+from commitlake.pipelines.rocketmq.message_ids import message_id
+from commitlake.pipelines.rocketmq.names import SCHEDULE_TOPIC, dead_letter_topic, retry_topic
+from commitlake.pipelines.rocketmq.properties import property_value, without
+from commitlake.pipelines.rocketmq.record import property_pair, with_store_host_bit
+from commitlake.pipelines.rocketmq.settings import INT_MAX, Settings
+from commitlake.pipelines.store.context import Work
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import CONSUMER_OFFSETS
 
 RETRY, DEAD_LETTER = "retry", "dead_letter"
 # The first retry waits as level 3 of the ladder does, the next as level 4, and so on (4.5).

@@ -2,8 +2,8 @@
 
 from pyspark.sql import SparkSession
 
-from pipelines.errors import BadInput
-from pipelines.spark_internals.java_properties import java_properties
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.spark_internals.java_properties import java_properties
 
 
 def read_broker_conf(spark: SparkSession, text: str, file: str) -> dict[str, str]:

@@ -8,8 +8,8 @@ import lz4.frame
 import pyarrow as pa
 from pyspark.sql import Column
 
-from pipelines.rocketmq.flags import COMPRESSED, LZ4, ZLIB, ZSTD
-from pipelines.spark_internals.arrow import over_columns
+from commitlake.pipelines.rocketmq.flags import COMPRESSED, LZ4, ZLIB, ZSTD
+from commitlake.pipelines.spark_internals.arrow import over_columns
 
 LEVEL = 5
 

@@ -8,7 +8,7 @@ into the code that reads the rows, which it does not do with a lambda of SQL.
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
-from pipelines.spark_internals.catalyst import hive_hash, is_ascii, string_hash
+from commitlake.pipelines.spark_internals.catalyst import hive_hash, is_ascii, string_hash
 
 
 def java_hash(text: Column) -> Column:

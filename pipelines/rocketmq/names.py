@@ -2,7 +2,7 @@
 
 import re
 
-from pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.rocketmq.settings import Settings
 
 RETRY_PREFIX = "%RETRY%"
 DEAD_LETTER_PREFIX = "%DLQ%"

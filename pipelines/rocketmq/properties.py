@@ -7,7 +7,7 @@ A piece between two 0x02 counts when its first 0x01 has a name before it and a v
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
-from pipelines.spark_internals.catalyst import after_last, occurrences, parts_between
+from commitlake.pipelines.spark_internals.catalyst import after_last, occurrences, parts_between
 
 NAME_END, PROPERTY_END = "\x01", "\x02"
 # The most bytes of a properties string: its length is stored in two of them.

@@ -14,9 +14,9 @@ import pyarrow.compute as pc
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
-from pipelines.rocketmq.flags import COMMITTED, INNER_BATCH, PLAIN, TRANSACTION_BITS
-from pipelines.rocketmq.settings import CONSUME_QUEUE_UNIT_BYTES, LONG_MAX
-from schemas.queue_bounds import LOG_TOPIC
+from commitlake.pipelines.rocketmq.flags import COMMITTED, INNER_BATCH, PLAIN, TRANSACTION_BITS
+from commitlake.pipelines.rocketmq.settings import CONSUME_QUEUE_UNIT_BYTES, LONG_MAX
+from commitlake.schemas.queue_bounds import LOG_TOPIC
 
 MOST_IN_A_BATCH = 2**15 - 1
 HAVE_A_SLOT = (PLAIN, COMMITTED)

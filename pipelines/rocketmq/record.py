@@ -3,7 +3,7 @@
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
-from pipelines.rocketmq.flags import BORN_HOST_IPV6, STORE_HOST_IPV6
+from commitlake.pipelines.rocketmq.flags import BORN_HOST_IPV6, STORE_HOST_IPV6
 
 NAME_SEPARATOR = "\x01"
 PROPERTY_SEPARATOR = "\x02"

@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import Any
 
-from pipelines.errors import BadInput
-from pipelines.rocketmq.setting_names import OLD_SPELLINGS, ROCKETMQ_NAMES, SECRET_NAMES
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.rocketmq.setting_names import OLD_SPELLINGS, ROCKETMQ_NAMES, SECRET_NAMES
 
 INT_MAX = 2**31 - 1
 LONG_MAX = 2**63 - 1

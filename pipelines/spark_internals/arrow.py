@@ -10,7 +10,7 @@ from pyspark.sql import functions as F
 from pyspark.sql.pandas.types import to_arrow_schema
 from pyspark.sql.types import StructType, _make_type_verifier
 
-from pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput
 
 _arrow_udf: Any = F.arrow_udf
 

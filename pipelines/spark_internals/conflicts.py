@@ -4,7 +4,7 @@ from typing import Any
 
 from delta import exceptions
 
-from pipelines.spark_internals.jvm import is_java, java_causes
+from commitlake.pipelines.spark_internals.jvm import is_java, java_causes
 
 # In Java the first is the base class of the others; in Python none is a subclass of another.
 CONFLICTS = (

@@ -17,11 +17,17 @@ from urllib.parse import quote, unquote
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from pipelines.spark_internals.conflicts import is_conflict
-from pipelines.spark_internals.delta_log import NOT_BELOW, DeltaSnapshot, DeltaTable, ListedFile, commit_file
-from pipelines.spark_internals.files import hadoop_path
-from pipelines.spark_internals.jvm import is_java, java_session, jvm
-from pipelines.uris import literal_path
+from commitlake.pipelines.spark_internals.conflicts import is_conflict
+from commitlake.pipelines.spark_internals.delta_log import (
+    NOT_BELOW,
+    DeltaSnapshot,
+    DeltaTable,
+    ListedFile,
+    commit_file,
+)
+from commitlake.pipelines.spark_internals.files import hadoop_path
+from commitlake.pipelines.spark_internals.jvm import is_java, java_session, jvm
+from commitlake.pipelines.uris import literal_path
 
 _COMMIT = re.compile(r"(\d{20})\.json")
 _CHECKSUM = re.compile(r"(\d{20})\.crc")

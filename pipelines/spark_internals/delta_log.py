@@ -18,11 +18,11 @@ from urllib.parse import quote, unquote
 import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 
-from pipelines.spark_internals.files import hadoop_path
-from pipelines.spark_internals.jvm import java_causes, java_session, jvm
-from pipelines.spark_internals.lost_rows import LostRows, loses_rows
-from pipelines.spark_internals.replacement import Replaced, replace_rows
-from pipelines.spark_internals.snapshot_state import forget_state, put_files, put_state
+from commitlake.pipelines.spark_internals.files import hadoop_path
+from commitlake.pipelines.spark_internals.jvm import java_causes, java_session, jvm
+from commitlake.pipelines.spark_internals.lost_rows import LostRows, loses_rows
+from commitlake.pipelines.spark_internals.replacement import Replaced, replace_rows
+from commitlake.pipelines.spark_internals.snapshot_state import forget_state, put_files, put_state
 
 # The parts of a file's statistics that have a value for each column.
 _BOUNDS = ("minValues", "maxValues")

@@ -15,8 +15,8 @@ from py4j.protocol import Py4JJavaError
 from pyspark.errors import IllegalArgumentException
 from pyspark.sql import SparkSession
 
-from pipelines.errors import BadInput
-from pipelines.spark_internals.jvm import innermost_text, java_session, jvm
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.spark_internals.jvm import innermost_text, java_session, jvm
 
 # A commit, whose end is waited for, takes tens of milliseconds; a try takes a fraction of one.
 SECONDS_BETWEEN_TRIES = 0.01

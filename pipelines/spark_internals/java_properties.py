@@ -6,7 +6,7 @@
 from pyspark.errors import IllegalArgumentException
 from pyspark.sql import SparkSession
 
-from pipelines.spark_internals.jvm import jvm
+from commitlake.pipelines.spark_internals.jvm import jvm
 
 
 def java_properties(spark: SparkSession, text: str) -> dict[str, str]:

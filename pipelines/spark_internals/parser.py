@@ -13,7 +13,7 @@ from typing import Any
 from py4j.java_gateway import JavaObject
 from pyspark.sql import SparkSession
 
-from pipelines.spark_internals.jvm import is_java, java_causes, java_session, jvm
+from commitlake.pipelines.spark_internals.jvm import is_java, java_causes, java_session, jvm
 
 _CATALYST = "org.apache.spark.sql.catalyst."
 _EXPRESSIONS = f"{_CATALYST}expressions."

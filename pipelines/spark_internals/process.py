@@ -10,7 +10,7 @@ from pathlib import Path
 
 from pyspark.sql import SparkSession
 
-from pipelines.spark_internals.jvm import jvm
+from commitlake.pipelines.spark_internals.jvm import jvm
 
 _PROC = Path("/proc")
 

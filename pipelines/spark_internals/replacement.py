@@ -12,9 +12,9 @@ from typing import Any
 
 from pyspark.sql import DataFrame
 
-from pipelines.errors import StoreError
-from pipelines.spark_internals.jvm import java_session, jvm
-from pipelines.spark_internals.snapshot_state import is_known
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.spark_internals.jvm import java_session, jvm
+from commitlake.pipelines.spark_internals.snapshot_state import is_known
 
 
 @dataclass(frozen=True)

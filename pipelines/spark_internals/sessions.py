@@ -2,7 +2,7 @@
 
 from pyspark.sql import DataFrame, SparkSession
 
-from pipelines.spark_internals.jvm import java_session, jvm
+from commitlake.pipelines.spark_internals.jvm import java_session, jvm
 
 _CODE_OF_PLANS, _CODE_OF_EXPRESSIONS = "spark.sql.codegen.wholeStage", "spark.sql.codegen.factoryMode"
 

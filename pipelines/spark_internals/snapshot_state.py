@@ -12,7 +12,7 @@ from typing import Any
 
 from pyspark.sql import SparkSession
 
-from pipelines.spark_internals.jvm import java_session
+from commitlake.pipelines.spark_internals.jvm import java_session
 
 # The version of which Snapshot's fields are known, and the bits that say that a lazy value was found.
 _DELTA_READ, _STATE_FOUND, _FILES_FOUND = "4.4.0", 1 << 20, 1 << 4

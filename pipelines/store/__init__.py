@@ -1,5 +1,5 @@
 """All the tables of a store, read as of one version, and the one place that writes them."""
 
-from pipelines.store.store import Store
+from commitlake.pipelines.store.store import Store
 
 __all__ = ["Store"]

@@ -20,17 +20,17 @@ from tenacity import (
     wait_random_exponential,
 )
 
-from pipelines.errors import HeadMoved, StoreError
-from pipelines.spark_internals.conflicts import is_conflict
-from pipelines.spark_internals.delta_log import CommitInfo, DeltaSnapshot, commit_file
-from pipelines.store.beside import beside
-from pipelines.store.lock import under_lock
-from pipelines.store.plan import Plan, Write
-from pipelines.store.planned import expect_as_planned, expect_no_rows_lost_by, with_plan
-from pipelines.store.role import expect_role
-from pipelines.store.snapshot import Snapshot, app_id
-from pipelines.store.store import Store
-from schemas import COMMITLOG
+from commitlake.pipelines.errors import HeadMoved, StoreError
+from commitlake.pipelines.spark_internals.conflicts import is_conflict
+from commitlake.pipelines.spark_internals.delta_log import CommitInfo, DeltaSnapshot, commit_file
+from commitlake.pipelines.store.lock import under_lock
+from commitlake.pipelines.store.plan import Plan, Write
+from commitlake.pipelines.store.planned import expect_as_planned, expect_no_rows_lost_by, with_plan
+from commitlake.pipelines.store.role import expect_role
+from commitlake.pipelines.store.snapshot import Snapshot, app_id
+from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.store.threads import beside
+from commitlake.schemas import COMMITLOG
 
 log = logging.getLogger(__name__)
 

@@ -4,9 +4,9 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from pipelines.store.commit import Committed
-from pipelines.store.plan import Plan
-from pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.commit import Committed
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.snapshot import Snapshot
 
 
 def commit_in_parts(
@@ -18,7 +18,7 @@ def commit_in_parts(
 ) -> dict[str, Any]:
     """Commit part after part. Returns the result of the last part, with the counts `added_up` summed over all parts.
 
-    commit      writes a plan, as `pipelines.store.commit.commit` does for a store
+    commit      writes a plan, as `commitlake.pipelines.store.commit.commit` does for a store
     plan_part   from a snapshot, and from what the part before it left (None for the first), to the plan of the next part
     added_up    names of counts in a part's result
     left        name of the value in a part's result that says whether, or where, more is left; a false value: nothing

@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-from pipelines.errors import BadInput
-from pipelines.rocketmq.settings import INT_MAX
-from pipelines.store.snapshot import Snapshot
-from schemas import EPOCHS
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.rocketmq.settings import INT_MAX
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import EPOCHS
 
 LOG_BEGINS = 0
 

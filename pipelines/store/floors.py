@@ -2,8 +2,8 @@
 
 from collections.abc import Mapping
 
-from pipelines.store.snapshot import Snapshot
-from schemas import FLOORS
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import FLOORS
 
 # An append id of an import begins with this; the bytes of the broker's log that it holds follow.
 IMPORT_PREFIX = "import:"

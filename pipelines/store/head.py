@@ -10,18 +10,18 @@ from dataclasses import dataclass, field
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.errors import StoreError
-from pipelines.rocketmq.queue_slots import has_queue_slot, next_in_queue
-from pipelines.rocketmq.times import LAST_MS
-from pipelines.store.floors import read_floors
-from pipelines.store.holes import holes_of_log
-from pipelines.store.plan import Write
-from pipelines.store.planned import expect_no_rows_lost, expect_whole
-from pipelines.store.small_tables import whole_table_write
-from pipelines.store.snapshot import Snapshot, app_id
-from pipelines.store.sql_text import delta_table
-from schemas import COMMITLOG, CUTS, QUEUE_BOUNDS
-from schemas.queue_bounds import LOG_BOUNDS_QUEUE, LOG_CLOCK_QUEUE, LOG_TOPIC
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.rocketmq.queue_slots import has_queue_slot, next_in_queue
+from commitlake.pipelines.rocketmq.times import LAST_MS
+from commitlake.pipelines.store.floors import read_floors
+from commitlake.pipelines.store.holes import holes_of_log
+from commitlake.pipelines.store.plan import Write
+from commitlake.pipelines.store.planned import expect_no_rows_lost, expect_whole
+from commitlake.pipelines.store.small_tables import whole_table_write
+from commitlake.pipelines.store.snapshot import Snapshot, app_id
+from commitlake.pipelines.store.sql_text import delta_table
+from commitlake.schemas import COMMITLOG, CUTS, QUEUE_BOUNDS
+from commitlake.schemas.queue_bounds import LOG_BOUNDS_QUEUE, LOG_CLOCK_QUEUE, LOG_TOPIC
 
 Queue = tuple[str, int]
 

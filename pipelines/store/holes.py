@@ -9,9 +9,9 @@ from collections.abc import Callable, Mapping, Sequence
 from pyspark.sql import Column, DataFrame, Row
 from pyspark.sql import functions as F
 
-from pipelines.errors import TableMissing
-from pipelines.store.snapshot import Snapshot
-from schemas import COMMITLOG, HOLES, QUEUE_BOUNDS
+from commitlake.pipelines.errors import TableMissing
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG, HOLES, QUEUE_BOUNDS
 
 
 def holes_of_log(at: Snapshot) -> Sequence[Row]:

@@ -20,9 +20,9 @@ from typing import TypeVar
 from pyspark.sql import SparkSession
 from pyspark.util import InheritableThread
 
-from pipelines.spark_internals.files import locked_by_jvm
-from pipelines.spark_internals.sessions import make_active
-from pipelines.uris import local_path, one_spelling
+from commitlake.pipelines.spark_internals.files import locked_by_jvm
+from commitlake.pipelines.spark_internals.sessions import make_active
+from commitlake.pipelines.uris import local_path, one_spelling
 
 log = logging.getLogger(__name__)
 

@@ -2,10 +2,10 @@
 
 from pyspark.sql import SparkSession
 
-from pipelines.errors import BadInput
-from pipelines.rocketmq.times import FIRST_MS, LAST_MS
-from pipelines.spark_internals.arrow import frame_of
-from pipelines.spark_internals.sessions import cloned
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.rocketmq.times import FIRST_MS, LAST_MS
+from commitlake.pipelines.spark_internals.arrow import frame_of
+from commitlake.pipelines.spark_internals.sessions import cloned
 
 # Up to four digits are a year; more than a long has are no number that anybody means.
 MILLISECONDS_DIGITS = range(5, 20)

@@ -6,7 +6,7 @@ from typing import Any
 
 from pyspark.sql import DataFrame
 
-from schemas import Table
+from commitlake.schemas import Table
 
 
 @dataclass(frozen=True)

@@ -13,14 +13,14 @@ from typing import Any
 
 from pyspark.sql import functions as F
 
-from pipelines.errors import StoreError
-from pipelines.spark_internals.delta_log import AddedRows, CommitInfo, DeltaSnapshot
-from pipelines.spark_internals.lost_rows import LostRows
-from pipelines.store.plan import Planned, Write
-from pipelines.store.snapshot import Snapshot, app_id
-from pipelines.store.sql_text import delta_table
-from pipelines.store.store import Store
-from schemas import COMMITLOG, DERIVED
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.spark_internals.delta_log import AddedRows, CommitInfo, DeltaSnapshot
+from commitlake.pipelines.spark_internals.lost_rows import LostRows
+from commitlake.pipelines.store.plan import Planned, Write
+from commitlake.pipelines.store.snapshot import Snapshot, app_id
+from commitlake.pipelines.store.sql_text import delta_table
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import COMMITLOG, DERIVED
 
 
 @dataclass(frozen=True)

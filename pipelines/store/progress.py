@@ -21,12 +21,12 @@ from dataclasses import dataclass
 from pyspark.sql import DataFrame, Row
 from pyspark.sql import functions as F
 
-from pipelines.errors import StoreError
-from pipelines.store.plan import Plan, Write
-from pipelines.store.planned import has_lost_rows
-from pipelines.store.small_tables import whole_table_write
-from pipelines.store.snapshot import Snapshot
-from schemas import COMMITLOG, DERIVED, PROGRESS, Table
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.store.plan import Plan, Write
+from commitlake.pipelines.store.planned import has_lost_rows
+from commitlake.pipelines.store.small_tables import whole_table_write
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG, DERIVED, PROGRESS, Table
 
 # Up to version 0.1 a job's clock was a row of its own, `JOB:clock_ms`, with the clock in `append_seq`.
 CLOCK_ROW_SUFFIX = ":clock_ms"

@@ -7,14 +7,14 @@ run: so it knows the others when the master is gone.
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from pipelines.errors import StoreError
-from pipelines.store.head import head_as_found
-from pipelines.store.lock import is_same_directory
-from pipelines.store.plan import Plan, Write
-from pipelines.store.role import NO_MASTER, is_slave, settings_now
-from pipelines.store.small_tables import write_if_changed
-from pipelines.store.snapshot import Snapshot
-from schemas import REPLICAS
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.store.head import head_as_found
+from commitlake.pipelines.store.lock import is_same_directory
+from commitlake.pipelines.store.plan import Plan, Write
+from commitlake.pipelines.store.role import NO_MASTER, is_slave, settings_now
+from commitlake.pipelines.store.small_tables import write_if_changed
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import REPLICAS
 
 MASTERS_ID = "0"
 

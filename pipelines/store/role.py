@@ -6,12 +6,12 @@ is made a slave while it plans an append must not make that append.
 
 from collections.abc import Mapping
 
-from pipelines.errors import BadInput
-from pipelines.rocketmq.settings import Settings
-from pipelines.store.lock import is_same_directory
-from pipelines.store.plan import Plan, Write
-from pipelines.store.snapshot import Snapshot
-from schemas import (
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.store.lock import is_same_directory
+from commitlake.pipelines.store.plan import Plan, Write
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import (
     COMMITLOG,
     FILTER_CLASSES,
     FLOORS,

@@ -4,10 +4,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
-from pipelines.spark_internals.arrow import frame_of
-from pipelines.store.plan import Write
-from pipelines.store.snapshot import Snapshot
-from schemas import Table
+from commitlake.pipelines.spark_internals.arrow import frame_of
+from commitlake.pipelines.store.plan import Write
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import Table
 
 
 def write_if_changed(

@@ -12,17 +12,17 @@ from pyspark.sql import DataFrame, Row, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import StringType, StructType
 
-from pipelines.errors import TableMissing
-from pipelines.rocketmq.settings import Settings
-from pipelines.spark_internals.arrow import frame_of
-from pipelines.spark_internals.delta_log import DeltaSnapshot, DeltaTable, ListedFile
-from pipelines.spark_internals.files import read_bytes
-from pipelines.spark_internals.lost_rows import LostRows
-from pipelines.store.cache import StoreCache
-from pipelines.store.plan import Planned, Write
-from pipelines.store.sql_text import quoted_name, text_literal
-from pipelines.uris import literal_path
-from schemas import DERIVED, PROGRESS, Table
+from commitlake.pipelines.errors import TableMissing
+from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.spark_internals.arrow import frame_of
+from commitlake.pipelines.spark_internals.delta_log import DeltaSnapshot, DeltaTable, ListedFile
+from commitlake.pipelines.spark_internals.files import read_bytes
+from commitlake.pipelines.spark_internals.lost_rows import LostRows
+from commitlake.pipelines.store.cache import StoreCache
+from commitlake.pipelines.store.plan import Planned, Write
+from commitlake.pipelines.store.sql_text import quoted_name, text_literal
+from commitlake.pipelines.uris import literal_path
+from commitlake.schemas import DERIVED, PROGRESS, Table
 
 T = TypeVar("T")
 

@@ -5,16 +5,16 @@ from functools import cached_property
 
 from pyspark.sql import DataFrame, SparkSession
 
-from pipelines.errors import BadInput, StoreError
-from pipelines.rocketmq.settings import Settings
-from pipelines.spark_internals.delta_log import DeltaTable, is_delta_table
-from pipelines.spark_internals.files import default_scheme, hadoop_path
-from pipelines.store.cache import StoreCache
-from pipelines.store.past import epoch_ms
-from pipelines.store.snapshot import Snapshot
-from pipelines.uris import expect_no_secret, local_path
-from pipelines.views.read import VIEWS, read_view
-from schemas import COMMITLOG, STORE_SETTINGS, TABLES_BY_NAME, Table
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.spark_internals.delta_log import DeltaTable, is_delta_table
+from commitlake.pipelines.spark_internals.files import default_scheme, hadoop_path
+from commitlake.pipelines.store.cache import StoreCache
+from commitlake.pipelines.store.past import epoch_ms
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.uris import expect_no_secret, local_path
+from commitlake.pipelines.views.read import VIEWS, read_view
+from commitlake.schemas import COMMITLOG, STORE_SETTINGS, TABLES_BY_NAME, Table
 
 # The file in which a backup records its status and versions, in its directory.
 BACKUP_FILE = "_backup.json"

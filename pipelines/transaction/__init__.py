@@ -1,5 +1,5 @@
 """Half messages: held until their producer commits, rolls back, or does not answer."""
 
-from pipelines.transaction.state import TransactionState
+from commitlake.pipelines.transaction.state import TransactionState
 
 __all__ = ["TransactionState"]

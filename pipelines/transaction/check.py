@@ -15,22 +15,22 @@ import pyarrow as pa
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.log.claims import SETTLE, lies_in, spans_of, unclaimed
-from pipelines.log.copies import COPIES_OF_AN_APPEND, copies_of, plan_copies
-from pipelines.log.message import Message, StoredMessage, message_columns, messages_of
-from pipelines.log.park import immunity_seconds, parked_messages
-from pipelines.log.python_code import expect_no_control_c
-from pipelines.rocketmq.names import DISCARD_TOPIC, HALF_TOPIC
-from pipelines.rocketmq.properties import property_value, without
-from pipelines.rocketmq.record import property_pair
-from pipelines.rocketmq.settings import MAX_UNPACKED_BYTES
-from pipelines.store.head import read_head
-from pipelines.store.plan import Plan
-from pipelines.store.progress import Seen, seen_by, seen_write
-from pipelines.store.snapshot import Snapshot
-from pipelines.transaction.halves import CHECK, DISCARD, halves, has_imports, settled_before_import
-from pipelines.transaction.state import TransactionState
-from schemas import COMMITLOG, PROGRESS
+from commitlake.pipelines.log.claims import SETTLE, lies_in, spans_of, unclaimed
+from commitlake.pipelines.log.copies import COPIES_OF_AN_APPEND, copies_of, plan_copies
+from commitlake.pipelines.log.message import Message, StoredMessage, message_columns, messages_of
+from commitlake.pipelines.log.park import immunity_seconds, parked_messages
+from commitlake.pipelines.plugins.loading import expect_no_control_c
+from commitlake.pipelines.rocketmq.names import DISCARD_TOPIC, HALF_TOPIC
+from commitlake.pipelines.rocketmq.properties import property_value, without
+from commitlake.pipelines.rocketmq.record import property_pair
+from commitlake.pipelines.rocketmq.settings import MAX_UNPACKED_BYTES
+from commitlake.pipelines.store.head import read_head
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.progress import Seen, seen_by, seen_write
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.transaction.halves import CHECK, DISCARD, halves, has_imports, settled_before_import
+from commitlake.pipelines.transaction.state import TransactionState
+from commitlake.schemas import COMMITLOG, PROGRESS
 
 Checker = Callable[[Message], TransactionState | None]
 

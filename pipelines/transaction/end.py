@@ -10,18 +10,18 @@ import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame, Window, WindowSpec
 from pyspark.sql import functions as F
 
-from pipelines.log.claims import MARK, SETTLE, lies_in, spans_of
-from pipelines.log.copies import COPIES_OF_AN_APPEND, copies_of, kept_body_bytes, plan_copies
-from pipelines.log.park import immunity_ms, immunity_seconds, real_place
-from pipelines.log.requests import missing_message
-from pipelines.rocketmq.flags import BORN_HOST_IPV6, COMMITTED, STORE_HOST_IPV6, TRANSACTION_BITS
-from pipelines.rocketmq.names import HALF_TOPIC, OP_TOPIC
-from pipelines.rocketmq.properties import property_value
-from pipelines.rocketmq.settings import Settings
-from pipelines.rocketmq.times import FARTHEST_MS
-from pipelines.store.plan import Plan
-from pipelines.store.snapshot import Snapshot
-from pipelines.transaction.halves import (
+from commitlake.pipelines.inputs.requests import missing_message
+from commitlake.pipelines.log.claims import MARK, SETTLE, lies_in, spans_of
+from commitlake.pipelines.log.copies import COPIES_OF_AN_APPEND, copies_of, kept_body_bytes, plan_copies
+from commitlake.pipelines.log.park import immunity_ms, immunity_seconds, real_place
+from commitlake.pipelines.rocketmq.flags import BORN_HOST_IPV6, COMMITTED, STORE_HOST_IPV6, TRANSACTION_BITS
+from commitlake.pipelines.rocketmq.names import HALF_TOPIC, OP_TOPIC
+from commitlake.pipelines.rocketmq.properties import property_value
+from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.rocketmq.times import FARTHEST_MS
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.transaction.halves import (
     COMMIT,
     ROLLBACK,
     halves,

@@ -7,13 +7,13 @@ settling the one before. All share the origin_offset, and the newest stands for 
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.log.claims import SETTLE, claims_taken
-from pipelines.log.park import parked_rows
-from pipelines.rocketmq.flags import COMMITTED, TRANSACTION_BITS
-from pipelines.rocketmq.names import OP_TOPIC
-from pipelines.store.floors import IMPORT_PREFIX, read_floors
-from pipelines.store.snapshot import Snapshot
-from schemas import COMMITLOG
+from commitlake.pipelines.log.claims import SETTLE, claims_taken
+from commitlake.pipelines.log.park import parked_rows
+from commitlake.pipelines.rocketmq.flags import COMMITTED, TRANSACTION_BITS
+from commitlake.pipelines.rocketmq.names import OP_TOPIC
+from commitlake.pipelines.store.floors import IMPORT_PREFIX, read_floors
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG
 
 # Purposes of the rows that settle a half or a copy of it.
 COMMIT, ROLLBACK, CHECK, ROLL, DISCARD = "commit", "rollback", "check", "roll", "discard"

@@ -8,16 +8,16 @@ import pyarrow as pa
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from pipelines.log.append_ids import is_put_by
-from pipelines.log.requests import read_requests, refuse
-from pipelines.rocketmq.message_ids import message_id
-from pipelines.rocketmq.names import HALF_TOPIC
-from pipelines.rocketmq.properties import property_value
-from pipelines.store.snapshot import Snapshot
-from pipelines.transaction.end import REQUEST_COLUMNS
-from pipelines.transaction.halves import COMMIT, DISCARD, ROLLBACK, settling_claims
-from pipelines.transaction.state import TransactionState
-from schemas import COMMITLOG
+from commitlake.pipelines.inputs.requests import read_requests, refuse
+from commitlake.pipelines.log.append_ids import is_put_by
+from commitlake.pipelines.rocketmq.message_ids import message_id
+from commitlake.pipelines.rocketmq.names import HALF_TOPIC
+from commitlake.pipelines.rocketmq.properties import property_value
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.transaction.end import REQUEST_COLUMNS
+from commitlake.pipelines.transaction.halves import COMMIT, DISCARD, ROLLBACK, settling_claims
+from commitlake.pipelines.transaction.state import TransactionState
+from commitlake.schemas import COMMITLOG
 
 STATES = tuple(state.value for state in TransactionState)
 OUTCOME_COLUMNS = {

@@ -1,7 +1,7 @@
 """The views of consumer groups: how far they have read, and what they failed on."""
 
-from pipelines.rocketmq.names import DEAD_LETTER_PREFIX, RETRY_PREFIX
-from pipelines.views.view import View
+from commitlake.pipelines.rocketmq.names import DEAD_LETTER_PREFIX, RETRY_PREFIX
+from commitlake.pipelines.views.view import View
 
 
 def _copies_for_group(name: str, comment: str, prefix: str) -> View:

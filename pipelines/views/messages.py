@@ -2,10 +2,10 @@
 
 from collections.abc import Mapping
 
-from pipelines.rocketmq.message_ids import message_id_sql
-from pipelines.rocketmq.times import timestamp_sql
-from pipelines.views.view import View
-from schemas import COMMITLOG
+from commitlake.pipelines.rocketmq.message_ids import message_id_sql
+from commitlake.pipelines.rocketmq.times import timestamp_sql
+from commitlake.pipelines.views.view import View
+from commitlake.schemas import COMMITLOG
 
 # A name ends at the next 0x01, a value at the next 0x02; pieces without a name or a value are dropped, and of
 # a name that comes twice the last value counts (docs/rocketmq/store.md 1.8).

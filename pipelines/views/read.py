@@ -6,12 +6,12 @@ from typing import Any, Protocol
 
 from pyspark.sql import DataFrame
 
-from pipelines.views.groups import CONSUMER_PROGRESS, DEAD_LETTERS, RETRIES
-from pipelines.views.messages import MESSAGE_LINEAGE, MESSAGES
-from pipelines.views.topics import TOPIC_STATUS
-from pipelines.views.view import View
-from pipelines.views.waiting import HALF_MESSAGES, SCHEDULED_MESSAGES
-from schemas import TABLES_BY_NAME, Table
+from commitlake.pipelines.views.groups import CONSUMER_PROGRESS, DEAD_LETTERS, RETRIES
+from commitlake.pipelines.views.messages import MESSAGE_LINEAGE, MESSAGES
+from commitlake.pipelines.views.topics import TOPIC_STATUS
+from commitlake.pipelines.views.view import View
+from commitlake.pipelines.views.waiting import HALF_MESSAGES, SCHEDULED_MESSAGES
+from commitlake.schemas import TABLES_BY_NAME, Table
 
 # A view comes after those it reads.
 VIEWS: Mapping[str, View] = {

@@ -17,12 +17,17 @@ from pyspark.errors import (
 )
 from pyspark.sql import DataFrame, SparkSession
 
-from pipelines.errors import BadInput
-from pipelines.spark_internals.jvm import spark_errors
-from pipelines.spark_internals.parser import DoesMore, is_too_deep, reads_of_expression, reads_of_query
-from pipelines.spark_internals.sessions import cloned, moved
-from pipelines.views.read import VIEWS, Readable, Reading
-from schemas import TABLES
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.spark_internals.jvm import spark_errors
+from commitlake.pipelines.spark_internals.parser import (
+    DoesMore,
+    is_too_deep,
+    reads_of_expression,
+    reads_of_query,
+)
+from commitlake.pipelines.spark_internals.sessions import cloned, moved
+from commitlake.pipelines.views.read import VIEWS, Readable, Reading
+from commitlake.schemas import TABLES
 
 # Spark raises these for a query that is wrong, or that meets a value it cannot take.
 FAULTS_OF_A_QUERY = (

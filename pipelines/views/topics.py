@@ -1,7 +1,7 @@
 """The view of topics: where their queues begin and end."""
 
-from pipelines.rocketmq.times import timestamp_sql
-from pipelines.views.view import View
+from commitlake.pipelines.rocketmq.times import timestamp_sql
+from commitlake.pipelines.views.view import View
 
 # A queue ends where dispatch has got to: at the first message that waits for dispatch; else at the offset it goes on from
 # (docs/rocketmq/store.md 7.1). This is what queue_bounds says, also where rows have expired, or what the rows since say: an

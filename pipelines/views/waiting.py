@@ -1,8 +1,8 @@
 """The views of messages that wait: `scheduled_messages` for their time, `half_messages` for their transaction's end."""
 
-from pipelines.rocketmq.names import HALF_TOPIC, OP_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
-from pipelines.rocketmq.times import timestamp_sql
-from pipelines.views.view import View
+from commitlake.pipelines.rocketmq.names import HALF_TOPIC, OP_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
+from commitlake.pipelines.rocketmq.times import timestamp_sql
+from commitlake.pipelines.views.view import View
 
 _REAL_QUEUE = """
     properties['REAL_TOPIC'] AS real_topic,

@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from pipelines.broker_files.broker_config import BrokerConfig, parse_fastjson
-from pipelines.broker_files.directory import BrokerDirectory
-from pipelines.broker_files.export_note import NOTE
-from pipelines.errors import BadInput
-from pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.broker_files.broker_config import BrokerConfig, parse_fastjson
+from commitlake.pipelines.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.broker_files.export_note import NOTE
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.rocketmq.settings import Settings
 
 
 @pytest.fixture

@@ -9,10 +9,10 @@ from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.datasource import EqualTo, GreaterThan, LessThanOrEqual
 
-from pipelines.broker_files.columns import SCHEMA
-from pipelines.broker_files.data_source import Range, RocketmqStoreReader
-from pipelines.rocketmq.properties import properties_map
-from pipelines.store.store import Store
+from commitlake.pipelines.broker_files.columns import SCHEMA
+from commitlake.pipelines.broker_files.data_source import Range, RocketmqStoreReader
+from commitlake.pipelines.rocketmq.properties import properties_map
+from commitlake.pipelines.store.store import Store
 
 FORMAT = "rocketmq_store"
 

@@ -9,18 +9,18 @@ from pathlib import Path
 
 import pytest
 
-from pipelines.broker_files.broker_config import BrokerConfig
-from pipelines.broker_files.broker_log import BrokerLog
-from pipelines.broker_files.directory import BrokerDirectory
-from pipelines.broker_files.import_log import BrokerStore, import_next, plan_broker_state
-from pipelines.spark_internals.delta_files import forget_logs
-from pipelines.store.commit import commit
-from pipelines.store.create import make_again
-from pipelines.store.head import LogHead, bounds_write, read_head
-from pipelines.store.plan import Plan
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.store import Store
-from schemas import COMMITLOG, CONSUMER_OFFSETS, QUEUE_BOUNDS
+from commitlake.pipelines.admin.create import make_again
+from commitlake.pipelines.broker_files.broker_config import BrokerConfig
+from commitlake.pipelines.broker_files.broker_log import BrokerLog
+from commitlake.pipelines.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.broker_files.import_log import BrokerStore, import_next, plan_broker_state
+from commitlake.pipelines.spark_internals.delta_files import forget_logs
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.head import LogHead, bounds_write, read_head
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, QUEUE_BOUNDS
 from tests.conftest import JobRun
 from tests.model.records import Record, place, write_commitlog, write_queue
 
@@ -296,7 +296,7 @@ def test_a_file_that_changes_between_the_look_and_the_reading_stops_the_import(
     changed = bytearray(sound)
     changed[small_log(10)[9].physical_offset % SEGMENT_BYTES + 4] ^= 0xFF
     with monkeypatch.context() as meanwhile:
-        meanwhile.setattr("jobs.import_store.tell_end", lambda run, log: file.write_bytes(changed))
+        meanwhile.setattr("commitlake.jobs.import_store.tell_end", lambda run, log: file.write_bytes(changed))
         stopped = commitlake("import_store", "--store", store.uri, "--from", broker, "--quiet")
     assert stopped.exit_status == 1
     (told,) = stopped.stderr.splitlines()
@@ -333,7 +333,7 @@ def test_a_file_that_goes_away_while_it_is_read_stops_the_import_with_a_sentence
     def change(run: object, log: object) -> None:
         first.unlink() if what == "delete" else first.write_bytes(sound[:300])
 
-    monkeypatch.setattr("jobs.import_store.tell_end", change)
+    monkeypatch.setattr("commitlake.jobs.import_store.tell_end", change)
     stopped = commitlake("import_store", "--store", store.uri, "--from", broker, "--quiet")
     assert stopped.exit_status == 1
     (told,) = stopped.stderr.splitlines()

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from pipelines.broker_files.directory import BrokerDirectory
-from pipelines.broker_files.export_note import UNDER_WAY
-from pipelines.broker_files.left_behind import left_behind
+from commitlake.pipelines.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.broker_files.export_note import UNDER_WAY
+from commitlake.pipelines.broker_files.left_behind import left_behind
 
 
 @pytest.mark.quick

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from pipelines.consume import allocate
-from pipelines.errors import BadInput
+from commitlake.pipelines.consume import allocate
+from commitlake.pipelines.errors import BadInput
 
 pytestmark = pytest.mark.quick
 

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 from pyspark.sql import Row
 
-from pipelines.consume import group_run, reader
-from pipelines.consume.pages import Page
-from pipelines.reports.consumers import consumer_status
-from schemas import CONSUMER_OFFSETS
+from commitlake.pipelines.consume import group_run, reader
+from commitlake.pipelines.consume.pages import Page
+from commitlake.pipelines.query.consumers import consumer_status
+from commitlake.schemas import CONSUMER_OFFSETS
 from tests.consume.listeners import Listeners
 from tests.life import SCHEDULE, B, Life
 

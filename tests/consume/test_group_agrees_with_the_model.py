@@ -13,10 +13,10 @@ from unittest.mock import patch
 
 import pytest
 
-from pipelines.consume import allocate
-from pipelines.consume.failures import plan_send_back
-from pipelines.consume.reader import Reader
-from pipelines.delay.deliver import plan_deliver
+from commitlake.pipelines.consume import allocate
+from commitlake.pipelines.consume.failures import plan_send_back
+from commitlake.pipelines.consume.reader import Reader
+from commitlake.pipelines.delay.deliver import plan_deliver
 from tests.consume.listeners import Listeners
 from tests.life import B, Life
 from tests.model.group import LADDER_MS, RETRY, GroupModel
@@ -77,7 +77,7 @@ class History:
         self.note(f"deliver at {clock - B}, {limit} an append")
 
         def from_the_store() -> None:
-            with patch("jobs.deliver.plan_deliver", partial(plan_deliver, limit=limit)):
+            with patch("commitlake.jobs.deliver.plan_deliver", partial(plan_deliver, limit=limit)):
                 self.store.deliver(clock)
 
         return from_the_store, lambda: self.model.deliver(clock)
@@ -116,7 +116,7 @@ class History:
             self.store.job("dispatch", clock)
             with ExitStack() as stack:
                 few = partial(plan_send_back, limit=limit)
-                stack.enter_context(patch("pipelines.consume.failures.plan_send_back", few))
+                stack.enter_context(patch("commitlake.pipelines.consume.failures.plan_send_back", few))
                 seen = stack.enter_context(overtaken(lambda moment: do(moment, 0)))
                 name = self.listeners.name("by_number")
                 run = self.store.job("consume", clock, *options, name, *arguments)

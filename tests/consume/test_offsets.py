@@ -2,7 +2,7 @@
 
 import pytest
 
-from pipelines.consume.offsets import (
+from commitlake.pipelines.consume.offsets import (
     Offset,
     Queue,
     Reached,
@@ -13,9 +13,9 @@ from pipelines.consume.offsets import (
     read_in_flight,
     read_offsets,
 )
-from pipelines.store.commit import commit
-from pipelines.store.plan import Plan
-from pipelines.store.store import Store
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.store import Store
 from tests.life import B
 
 FIRST, SECOND, OTHER = ("T", 0), ("T", 1), ("U", 0)

@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
-from pipelines.consume.offsets import Reached, plan_commit, plan_import_offsets
-from pipelines.consume.queue_locks import CLOCKS_APART_MS
-from pipelines.store.commit import commit
-from pipelines.store.head import bounds_write, read_head
-from pipelines.store.plan import Plan
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.store import Store
-from schemas import CONSUMER_OFFSETS, FLOORS, Table
+from commitlake.pipelines.consume.offsets import Reached, plan_commit, plan_import_offsets
+from commitlake.pipelines.consume.queue_locks import CLOCKS_APART_MS
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.head import bounds_write, read_head
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import CONSUMER_OFFSETS, FLOORS, Table
 from tests.consume.listeners import Listeners
 from tests.consume.test_consume import consume, fill, offsets
 from tests.life import B, Life

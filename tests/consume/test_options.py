@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
-from pipelines.consume.options import From, Model, Options
-from pipelines.errors import BadInput
-from pipelines.store.groups import SubscriptionGroupConfig
+from commitlake.pipelines.consume.options import From, Model, Options
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig
 
 pytestmark = pytest.mark.quick
 

@@ -4,11 +4,11 @@ import pyarrow as pa
 import pytest
 from pyspark.sql import SparkSession
 
-from pipelines.consume.pages import Page, Part, cut_to, next_parts, read_page, size_after
-from pipelines.consume.subscriptions import Selection, Subscription
-from pipelines.dispatch.follow import plan_dispatch
-from pipelines.store.commit import commit
-from pipelines.store.store import Store
+from commitlake.pipelines.consume.pages import Page, Part, cut_to, next_parts, read_page, size_after
+from commitlake.pipelines.consume.subscriptions import Selection, Subscription
+from commitlake.pipelines.dispatch.follow import plan_dispatch
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.store import Store
 from tests.dispatch.log_rows import append, properties
 
 A, C, D = ("T", 0), ("T", 1), ("U", 0)

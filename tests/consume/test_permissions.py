@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from schemas import COMMITLOG, CONSUMER_OFFSETS, SUBSCRIPTION_GROUPS, TOPICS, Table
+from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, SUBSCRIPTION_GROUPS, TOPICS, Table
 from tests.consume.listeners import Listeners
 from tests.life import B, Life, raw
 

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from jobs.consume import consume_as
-from jobs.launch.run import Run
-from pipelines.consume import held_queues, reader
-from pipelines.consume.offsets import (
+from commitlake.jobs.consume import consume_as
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.consume import held_queues, reader
+from commitlake.pipelines.consume.offsets import (
     Queue,
     Reached,
     plan_commit,
@@ -24,8 +24,8 @@ from pipelines.consume.offsets import (
     read_in_flight,
     read_offsets,
 )
-from pipelines.consume.options import Options
-from pipelines.consume.queue_locks import (
+from commitlake.pipelines.consume.options import Options
+from commitlake.pipelines.consume.queue_locks import (
     CLOCKS_APART_MS,
     LOCK_MS,
     Lock,
@@ -37,12 +37,12 @@ from pipelines.consume.queue_locks import (
     renew,
     renewed_until,
 )
-from pipelines.spark_internals.process import is_gone, process_of
-from pipelines.store.commit import commit
-from pipelines.store.plan import Plan
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.store import Store
-from schemas import QUEUE_LOCKS
+from commitlake.pipelines.spark_internals.process import is_gone, process_of
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import QUEUE_LOCKS
 from tests.life import B, Life
 from tests.store.earlier_versions import forget_tables
 
@@ -174,7 +174,7 @@ def test_names_of_a_broker_are_values_and_not_sql(store: Store) -> None:
 LISTENER = """
 import json, time
 from pathlib import Path
-from pipelines.consume import ConsumeStatus
+from commitlake.pipelines.consume import ConsumeStatus
 
 DIRECTORY = Path({directory!r})
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from pipelines.store.store import Store
+from commitlake.pipelines.store.store import Store
 from tests.conftest import JobRun, write_jsonl
 
 PROJECT = Path(__file__).parents[2]
@@ -53,8 +53,8 @@ class Airflow:
 
 # The user's own, which the jobs of DAGs import.
 MODULE = """
-from pipelines.consume import ConsumeStatus
-from pipelines.transaction import TransactionState
+from commitlake.pipelines.consume import ConsumeStatus
+from commitlake.pipelines.transaction import TransactionState
 
 def check(message):
     return TransactionState.ROLLBACK

@@ -14,7 +14,7 @@ import jinja2
 import pytest
 import typer
 
-from jobs.launch.cli import JOBS
+from commitlake.jobs.launch.cli import JOBS
 
 DAGS = Path(__file__).parents[2] / "dags"
 FILES = [*sorted(DAGS.glob("*.py")), DAGS / "my_group.py.example"]
@@ -55,7 +55,7 @@ def test_a_dag_file_knows_jobs_by_name_only(file: Path) -> None:
 def test_a_job_and_its_options_are_there(job: str, options: list[str]) -> None:
     assert job in JOBS
     alone = typer.Typer(add_completion=False)
-    alone.command()(getattr(import_module(f"jobs.{job}"), job))
+    alone.command()(getattr(import_module(f"commitlake.jobs.{job}"), job))
     known = {name for parameter in typer.main.get_command(alone).params for name in parameter.opts}
     assert {"--store", "--result-path", *options} <= known
 

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from jobs import deliver
-from jobs.launch.run import Run
-from pipelines.delay import deliver as module
-from pipelines.delay.deliver import plan_deliver
-from pipelines.store.plan import Plan
-from pipelines.store.progress import Seen, seen_by
-from schemas import PROGRESS
+from commitlake.jobs import deliver
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.delay import deliver as module
+from commitlake.pipelines.delay.deliver import plan_deliver
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.progress import Seen, seen_by
+from commitlake.schemas import PROGRESS
 from tests.life import HALF, SCHEDULE, WHEEL, B, Life, place, raw
 from tests.model.log import read_properties
 from tests.races import killed_before_writing

@@ -10,13 +10,13 @@ import pytest
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from pipelines.delay.deliver import delivered_copies
-from pipelines.retry.send_back import sent_back_copies
-from pipelines.rocketmq.settings import Settings
-from pipelines.store.groups import SubscriptionGroupConfig
-from pipelines.store.store import Store
-from pipelines.transaction.check import checked_copies
-from pipelines.transaction.end import ending_rows
+from commitlake.pipelines.delay.deliver import delivered_copies
+from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig
+from commitlake.pipelines.retry.send_back import sent_back_copies
+from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.transaction.check import checked_copies
+from commitlake.pipelines.transaction.end import ending_rows
 from tests.conftest import JobRun
 from tests.life import DISCARDED, HALF, SCHEDULE, WHEEL
 from tests.model.log import read_properties

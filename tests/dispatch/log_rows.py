@@ -4,10 +4,10 @@ from typing import Any
 
 from pyspark.sql import DataFrame, SparkSession
 
-from pipelines.store.commit import commit
-from pipelines.store.plan import Plan
-from pipelines.store.store import Store
-from schemas import COMMITLOG
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import COMMITLOG
 
 PLAIN: dict[str, Any] = {
     "segment": 0,

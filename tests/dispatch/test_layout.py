@@ -13,21 +13,21 @@ from deltalake import DeltaTable
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
-from pipelines.dispatch import layout
-from pipelines.dispatch.follow import plan_dispatch
-from pipelines.dispatch.layout import (
+from commitlake.pipelines.dispatch import layout
+from commitlake.pipelines.dispatch.follow import plan_dispatch
+from commitlake.pipelines.dispatch.layout import (
     PARQUET_OF_MANY_ROWS,
     QueueSpan,
     file_count,
     in_hash_order,
     queue_spans,
 )
-from pipelines.dispatch.runs import plan_merge
-from pipelines.rocketmq.names import SCHEDULE_TOPIC
-from pipelines.spark_internals.sessions import cloned
-from pipelines.store.commit import commit
-from pipelines.store.store import Store
-from schemas import CONSUME_QUEUE, DERIVED, MESSAGE_INDEX
+from commitlake.pipelines.dispatch.runs import plan_merge
+from commitlake.pipelines.rocketmq.names import SCHEDULE_TOPIC
+from commitlake.pipelines.spark_internals.sessions import cloned
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import CONSUME_QUEUE, DERIVED, MESSAGE_INDEX
 from tests.dispatch.log_rows import append, log_rows, properties
 
 # How Parquet calls an encoding that keeps what a number differs from the one before it.

@@ -4,12 +4,20 @@ from collections.abc import Callable
 
 import pytest
 
-from pipelines.dispatch.follow import plan_dispatch
-from pipelines.dispatch.runs import FAN_IN, Run, joined_runs, mergeable, parts_of, plan_merge, runs_of
-from pipelines.store.commit import commit
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.store import Store
-from schemas import CONSUME_QUEUE, MESSAGE_INDEX
+from commitlake.pipelines.dispatch.follow import plan_dispatch
+from commitlake.pipelines.dispatch.runs import (
+    FAN_IN,
+    Run,
+    joined_runs,
+    mergeable,
+    parts_of,
+    plan_merge,
+    runs_of,
+)
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import CONSUME_QUEUE, MESSAGE_INDEX
 from tests.conftest import JobRun
 from tests.dispatch.log_rows import append, properties
 

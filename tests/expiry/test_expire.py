@@ -10,26 +10,26 @@ import pytest
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from jobs.maintain import hours_kept
-from pipelines.dispatch.follow import plan_dispatch
-from pipelines.errors import StoreError
-from pipelines.expiry import expire
-from pipelines.expiry.expire import plan_expiry, plan_leave_log
-from pipelines.expiry.owed import next_owed, rolled_copies
-from pipelines.log import append
-from pipelines.log.park import parked_rows
-from pipelines.produce import counted_input, put, put_input
-from pipelines.quality.caches import plan_bounds
-from pipelines.replicate.acks import plan_ack, plan_first_ack
-from pipelines.rocketmq.settings import Settings
-from pipelines.store.commit import commit
-from pipelines.store.cut import is_append_only, take_out
-from pipelines.store.head import LogHead, bounds_write, read_head
-from pipelines.store.plan import Plan
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.sql_text import delta_table
-from pipelines.store.store import Store
-from schemas import CLAIMS, DERIVED, PARKED, QUEUE_BOUNDS
+from commitlake.jobs.maintain import hours_kept
+from commitlake.pipelines.admin.cut import is_append_only, take_out
+from commitlake.pipelines.dispatch.follow import plan_dispatch
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.expiry import expire
+from commitlake.pipelines.expiry.expire import plan_expiry, plan_leave_log
+from commitlake.pipelines.expiry.pending import next_owed, rolled_copies
+from commitlake.pipelines.log import append
+from commitlake.pipelines.log.park import parked_rows
+from commitlake.pipelines.produce import counted_input, put, put_input
+from commitlake.pipelines.quality.caches import plan_bounds
+from commitlake.pipelines.replicate.acks import plan_ack, plan_first_ack
+from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.head import LogHead, bounds_write, read_head
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.sql_text import delta_table
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import CLAIMS, DERIVED, PARKED, QUEUE_BOUNDS
 from tests.broker_files.conftest import GOLDEN_CONF
 from tests.conftest import JobRun, write_jsonl
 from tests.life import SCHEDULE, WHEEL, B, Life, raw
@@ -338,7 +338,7 @@ def test_a_page_of_rows_that_the_log_does_not_have_hides_nothing_that_is_owed(
         moved = {"physical_offset": F.explode(F.array(F.lit(1), F.lit(2))), "due_ms": F.lit(B)}
         return rows.unionByName(rows.withColumns(moved))
 
-    with mock.patch("pipelines.expiry.owed.parked_rows", ahead_of_the_log):
+    with mock.patch("commitlake.pipelines.expiry.pending.parked_rows", ahead_of_the_log):
         found = next_owed(one.store.snapshot(), SEGMENT, limit=2)
     assert found.column("source_offset").to_pylist() == [timer.physical_offset]
 

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from pipelines.errors import BadInput, StoreError
-from pipelines.expiry.expire import plan_expiry
-from pipelines.export.export import Export
-from pipelines.store.commit import commit
-from pipelines.store.floors import LOG_OF_FLOORS
-from pipelines.store.store import Store
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.expiry.expire import plan_expiry
+from commitlake.pipelines.export.export import Export
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.floors import LOG_OF_FLOORS
+from commitlake.pipelines.store.store import Store
 from tests.consume.listeners import Listeners
 from tests.expiry.test_expire import HOUR, SETTINGS, messages
 from tests.life import SCHEDULE, B, Life, raw

@@ -7,19 +7,19 @@ from pathlib import Path
 import pytest
 from pyspark.sql import DataFrame, SparkSession
 
-from pipelines.consume.class_pages import find_class_filter, plan_upload
-from pipelines.errors import BadInput
-from pipelines.filter.class_filters import (
+from commitlake.pipelines.consume.class_pages import find_class_filter, plan_upload
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.filter.class_filters import (
     UploadedClass,
     expect_uploads,
     load_class_filter,
     source_crc,
     verdicts,
 )
-from pipelines.rocketmq.settings import Settings
-from pipelines.store.commit import commit
-from pipelines.store.store import Store
-from schemas import COMMITLOG
+from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import COMMITLOG
 
 SOURCE = """
 from __future__ import annotations

@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 import pytest
 
-from pipelines.filter import FilterSyntaxError
-from pipelines.filter.sql92_parse import (
+from commitlake.pipelines.filter import FilterSyntaxError
+from commitlake.pipelines.filter.sql92_parse import (
     MOST_LEVELS,
     AllOf,
     Equal,

@@ -10,17 +10,17 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from jobs.launch.spark_settings import CLASSES
-from pipelines.health import machine
-from pipelines.health.check import Verdict, looked_at
-from pipelines.health.session import class_archive
-from pipelines.health.store import dispatch, job_runs, leftovers, tables, writing
-from pipelines.store.commit import commit
-from pipelines.store.create import make_tables
-from pipelines.store.lock import under_lock
-from pipelines.store.plan import Plan
-from pipelines.store.store import Store
-from schemas import CLAIMS, COMMITLOG, EPOCHS, JOB_RUNS, TOPICS
+from commitlake.jobs.launch.spark_settings import CLASSES
+from commitlake.pipelines.admin.create import make_tables
+from commitlake.pipelines.health import machine
+from commitlake.pipelines.health.check import Verdict, looked_at
+from commitlake.pipelines.health.session import class_archive
+from commitlake.pipelines.health.store import dispatch, job_runs, leftovers, tables, writing
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.lock import under_lock
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import CLAIMS, COMMITLOG, EPOCHS, JOB_RUNS, TOPICS
 from tests.conftest import JobRun, run_job
 from tests.life import B, Life
 

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from pipelines.store.store import Store
+from commitlake.pipelines.store.store import Store
 from tests.reports.golden import cases
 
 

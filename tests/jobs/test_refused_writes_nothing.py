@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from pipelines.rocketmq.names import TRACE_TOPIC
-from pipelines.store.commit import commit
-from pipelines.store.store import Store
-from pipelines.store.topics import TopicConfig, plan_make_topics
-from schemas import TABLES
+from commitlake.pipelines.metadata.topics import TopicConfig, plan_make_topics
+from commitlake.pipelines.rocketmq.names import TRACE_TOPIC
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import TABLES
 from tests.conftest import JobRun, run_job, write_jsonl
 from tests.life import B
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from schemas import TABLES
+from commitlake.schemas import TABLES
 from tests.conftest import PROJECT
 
 

@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from jobs import check_transactions
-from jobs.launch.run import Run
-from jobs.run_cycle import _rounds
-from pipelines.produce.put_input import put_input
-from pipelines.transaction.check import plan_check
+from commitlake.jobs import check_transactions
+from commitlake.jobs.launch.run import Run
+from commitlake.jobs.run_cycle import _rounds
+from commitlake.pipelines.produce.put_input import put_input
+from commitlake.pipelines.transaction.check import plan_check
 from tests.life import HALF, SCHEDULE, B, Life, place
 
 
@@ -53,7 +53,7 @@ def test_rounds_go_on_by_a_clock_that_goes_on(
 
 
 ANSWERS = """
-from pipelines.transaction import TransactionState
+from commitlake.pipelines.transaction import TransactionState
 
 def by_body(message):
     return {b"commit": TransactionState.COMMIT, b"rollback": TransactionState.ROLLBACK}.get(message.body)
@@ -110,7 +110,7 @@ def test_ends_that_change_after_their_check_are_carried_out_as_checked(
         ends.write_text(ends.read_text().replace("COMMIT", "COMMITTED"))
         return put_input(*of_put)
 
-    monkeypatch.setattr("jobs.run_cycle.put_input", put_while_the_producer_writes)
+    monkeypatch.setattr("commitlake.jobs.run_cycle.put_input", put_while_the_producer_writes)
     source = store.input({"topic": "T", "body": "put first"})
     found = store.job("run_cycle", B + 1_000, "--input", source, "--ends", ends).result
     assert found["end_transactions"] == {"committed": 1, "rolled_back": 0, "refused": 0}
@@ -130,7 +130,9 @@ def test_each_tick_of_a_session_checks_an_open_half_once(
     half = {"topic": "T", "transaction": True, "producer_group": "p", "born_timestamp": B}
     store.put(B, *[{**half, "unique_key": key} for key in ("h1", "h2")])
     monkeypatch.setattr(Run, "now_ms", property(lambda _: next(clock)))
-    monkeypatch.setattr("jobs.run_cycle.repeat", lambda run, every, lasting, tick: [tick(), tick()])
+    monkeypatch.setattr(
+        "commitlake.jobs.run_cycle.repeat", lambda run, every, lasting, tick: [tick(), tick()]
+    )
     ticks = ("--until-quiet", "--every", 1, "--checker", "answers_of_ticks:unknown")
     found = store.job("run_cycle", B, *ticks).result
     assert (found["ticks"], found["rounds"]) == (2, 4)
@@ -151,7 +153,7 @@ def test_a_session_runs_many_rounds(life: Callable[..., Life], monkeypatch: pyte
             os.kill(os.getpid(), signal.SIGTERM)
         return _rounds(*of_tick)
 
-    monkeypatch.setattr("jobs.run_cycle._rounds", a_tick)
+    monkeypatch.setattr("commitlake.jobs.run_cycle._rounds", a_tick)
     source = store.input({"topic": "T", "body": "b", "delay_level": 1})
     run = store.commitlake(
         "run_cycle", "--store", store.store.uri, "--input", source, "--every", 0.5, "--for", 120, "--quiet"
@@ -175,7 +177,7 @@ def test_the_next_round_goes_by_a_setting_that_was_changed(
         store.job("settings", B, "set", "transactionCheckMax=3")
         return 1
 
-    monkeypatch.setattr("jobs.run_cycle._rounds", a_round)
+    monkeypatch.setattr("commitlake.jobs.run_cycle._rounds", a_round)
     store.job("run_cycle", B, "--every", 0.1, "--for", 4)
     assert seen[:2] == [15, 3]
 
@@ -195,7 +197,7 @@ def test_a_session_of_rounds_ends_when_it_is_told_to(
             threading.Timer(0.3, os.kill, (os.getpid(), sent)).start()
         return 1
 
-    monkeypatch.setattr("jobs.run_cycle._rounds", a_round)
+    monkeypatch.setattr("commitlake.jobs.run_cycle._rounds", a_round)
     before = signal.getsignal(signal.SIGTERM)
     run = store.commitlake("run_cycle", "--store", store.store.uri, "--every", 600)
     assert run.exit_status == 0, run.stderr

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from schemas import STORE_SETTINGS
+from commitlake.schemas import STORE_SETTINGS
 from tests.conftest import JobRun, write_jsonl
 
 

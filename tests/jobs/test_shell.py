@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from jobs.shell import _history, _words
+from commitlake.jobs.shell import _history, _words
 from tests.conftest import PROJECT, JobRun
 from tests.life import Life
 
@@ -86,7 +86,7 @@ def test_a_person_types_completes_and_ends(life: Callable[..., Life], tmp_path: 
     store = life()
     master, terminal = pty.openpty()
     process = subprocess.Popen(
-        [sys.executable, "-c", "from jobs.launch.cli import main; main()", "shell", "--store", store.store.uri],
+        [sys.executable, "-c", "from commitlake.jobs.launch.cli import main; main()", "shell", "--store", store.store.uri],
         stdin=terminal, stdout=terminal, stderr=terminal, cwd=PROJECT,
         env={**os.environ, "XDG_STATE_HOME": str(tmp_path), "TERM": "xterm"}, start_new_session=True,
     )  # fmt: skip

@@ -7,8 +7,8 @@ import time
 import pytest
 from delta.tables import DeltaTable
 
-from pipelines.views.read_only_sql import QuerySession
-from schemas import TOPICS
+from commitlake.pipelines.views.read_only_sql import QuerySession
+from commitlake.schemas import TOPICS
 
 
 def run_sql(commitlake, store, *arguments):

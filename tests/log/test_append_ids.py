@@ -3,8 +3,8 @@
 import pytest
 from pyspark.sql import SparkSession
 
-from pipelines.errors import BadInput
-from pipelines.log.append_ids import expect_batch_id, is_put_by
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.log.append_ids import expect_batch_id, is_put_by
 
 
 @pytest.mark.quick

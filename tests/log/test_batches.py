@@ -5,7 +5,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from pipelines.log.batches import BadRange, Unit, units_of
+from commitlake.pipelines.log.batches import BadRange, Unit, units_of
 
 pytestmark = pytest.mark.quick
 

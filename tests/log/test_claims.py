@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from pyspark.sql import SparkSession
 
-from pipelines.log.claims import NEAR_BYTES, SPANS_NAMED, claims_of, joined_spans, spans_of_offsets
+from commitlake.pipelines.log.claims import NEAR_BYTES, SPANS_NAMED, claims_of, joined_spans, spans_of_offsets
 from tests.dispatch.log_rows import log_rows
 
 

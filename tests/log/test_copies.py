@@ -8,10 +8,10 @@ import pytest
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from pipelines.errors import StoreError
-from pipelines.log import copies
-from pipelines.log.copies import CopyPlan, copies_of, kept_body_bytes, places_of, plan_copies
-from pipelines.store.head import LogHead
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.log import copies
+from commitlake.pipelines.log.copies import CopyPlan, copies_of, kept_body_bytes, places_of, plan_copies
+from commitlake.pipelines.store.head import LogHead
 from tests.dispatch.log_rows import log_rows
 from tests.life import B, Life
 from tests.model.log import read_properties

@@ -7,8 +7,8 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from pipelines.log.batches import Unit
-from pipelines.log.count import (
+from commitlake.pipelines.log.batches import Unit
+from commitlake.pipelines.log.count import (
     BAD_ROWS_SHOWN,
     CountedSplit,
     CountRules,

@@ -6,7 +6,7 @@ import pyarrow as pa
 import pytest
 from pyspark.sql import SparkSession
 
-from pipelines.log.decisions import TEXTS_OF_A_PLAN, joined, with_decisions
+from commitlake.pipelines.log.decisions import TEXTS_OF_A_PLAN, joined, with_decisions
 
 OFFSETS = [900, 100, 500]
 FIXED = {"source_offset": pa.array(OFFSETS, pa.int64())}

@@ -6,8 +6,8 @@ from dataclasses import fields, replace
 import pyarrow as pa
 import pytest
 
-from pipelines.log.message import STORED, Message, StoredMessage, messages_of
-from schemas import COMMITLOG
+from commitlake.pipelines.log.message import STORED, Message, StoredMessage, messages_of
+from commitlake.schemas import COMMITLOG
 
 pytestmark = pytest.mark.quick
 

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from pyspark import cloudpickle
 
-from pipelines.errors import BadInput
-from pipelines.log.python_code import load_function
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.plugins.loading import load_function
 
 pytestmark = pytest.mark.quick
 

@@ -4,10 +4,10 @@ from typing import Any
 
 from pyspark.sql import SparkSession
 
-from pipelines.produce.accept import accepted
-from pipelines.produce.complaints import AcceptRules
-from pipelines.produce.inputs import Input
-from pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.inputs.messages import Input
+from commitlake.pipelines.produce.accept import accepted
+from commitlake.pipelines.produce.violations import AcceptRules
+from commitlake.pipelines.rocketmq.settings import Settings
 from tests.life import B
 
 PLAIN = {"topic": "T", "body": "b"}

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 from pyspark.sql import SparkSession
 
-from pipelines.errors import BadInput
-from pipelines.rocketmq.compression import Codec, unpacked
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.rocketmq.compression import Codec, unpacked
 from tests.life import B
 from tests.model.log import Message, record_size
 from tests.produce.input_rows import accepted_rows

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from pipelines.produce import counted_input, put, put_input
-from pipelines.produce.counted_input import CountedInput
-from pipelines.produce.inputs import Input
-from pipelines.store.store import Store
+from commitlake.pipelines.inputs.messages import Input
+from commitlake.pipelines.produce import counted_input, put, put_input
+from commitlake.pipelines.produce.counted_input import CountedInput
+from commitlake.pipelines.store.store import Store
 from tests.conftest import JobRun, write_jsonl
 from tests.life import B, Life
 

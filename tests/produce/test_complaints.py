@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 from pyspark.sql import SparkSession
 
-from pipelines.produce.accepted_input import AcceptedInput
-from pipelines.produce.complaints import AcceptRules
-from pipelines.produce.inputs import freeze
-from pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.inputs.messages import freeze
+from commitlake.pipelines.produce.accepted_input import AcceptedInput
+from commitlake.pipelines.produce.violations import AcceptRules
+from commitlake.pipelines.rocketmq.settings import Settings
 from tests.conftest import write_jsonl
 from tests.life import B
 from tests.produce.input_rows import accepted_rows

@@ -8,9 +8,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-import pipelines.store.commit as committing
-from pipelines.produce.input_files import InputFile
-from pipelines.produce.inputs import SHORT_BYTES, Input
+import commitlake.pipelines.store.commit as committing
+from commitlake.pipelines.inputs.files import InputFile
+from commitlake.pipelines.inputs.messages import SHORT_BYTES, Input
 from tests.conftest import write_jsonl
 from tests.life import B, Life
 
@@ -97,7 +97,9 @@ def test_a_batch_larger_than_a_segment(life: Callable[..., Life], more: list[str
 def test_a_result_that_cannot_be_written(life: Callable[..., Life], monkeypatch: pytest.MonkeyPatch) -> None:
     one = life()
     recorded: list[str] = []
-    monkeypatch.setattr("jobs.launch.job.record_run", lambda _, __, line: recorded.append(line["status"]))
+    monkeypatch.setattr(
+        "commitlake.jobs.launch.job.record_run", lambda _, __, line: recorded.append(line["status"])
+    )
     done = one.run(
         "put_messages", B, "--input", one.input({"topic": "T", "body": "b"}), "--result-path", one.directory
     )

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from jobs.launch.run import Run
+from commitlake.jobs.launch.run import Run
 from tests.life import B, Life
 
 DAY_MS = 86_400_000

@@ -10,8 +10,8 @@ import pytest
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
-from pipelines.rocketmq.compression import SYS_FLAG_BITS, BodyTooLarge, Codec, compressed, unpacked
-from pipelines.store.store import Store
+from commitlake.pipelines.rocketmq.compression import SYS_FLAG_BITS, BodyTooLarge, Codec, compressed, unpacked
+from commitlake.pipelines.store.store import Store
 from tests.conftest import JobRun, write_jsonl
 
 Commitlake = Callable[..., JobRun]

@@ -5,13 +5,13 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from pipelines.errors import StoreError
-from pipelines.store.commit import commit
-from pipelines.store.cut import set_append_only
-from pipelines.store.head import LogHead, bounds_write, read_head
-from pipelines.store.plan import Plan, Planned
-from pipelines.store.store import Store
-from schemas import (
+from commitlake.pipelines.admin.cut import set_append_only
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.head import LogHead, bounds_write, read_head
+from commitlake.pipelines.store.plan import Plan, Planned
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import (
     COMMITLOG,
     CONSUMER_OFFSETS,
     DERIVED,

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from pyspark.sql import SparkSession
 
-from pipelines.consume.offsets import plan_reset
-from pipelines.store.commit import commit
-from pipelines.store.head import bounds_write, read_head
-from pipelines.store.plan import Plan
-from pipelines.store.store import Store
+from commitlake.pipelines.consume.offsets import plan_reset
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.head import bounds_write, read_head
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.store import Store
 from tests.conftest import MadeOnce, run_job
 from tests.life import B, Life
 from tests.quality.broken import SEGMENT_BYTES

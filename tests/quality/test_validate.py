@@ -15,17 +15,17 @@ from hypothesis import strategies as st
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
-from pipelines.consume.offsets import plan_reset
-from pipelines.errors import BadInput
-from pipelines.quality import appends, caches, lineage, records, state
-from pipelines.quality.damage import FILES, LOST
-from pipelines.quality.expectations import Finding
-from pipelines.quality.promise import Promise, at_least
-from pipelines.quality.scope import Scope, joined, sound_after, sound_up_to
-from pipelines.quality.suites import SUITES, chosen_suites
-from pipelines.quality.validation import DERIVED_PROMISES, plan_record
-from pipelines.store.commit import commit
-from pipelines.store.store import Store
+from commitlake.pipelines.consume.offsets import plan_reset
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.quality import appends, caches, lineage, records, state
+from commitlake.pipelines.quality.damage import FILES, LOST
+from commitlake.pipelines.quality.expectations import Finding
+from commitlake.pipelines.quality.invariant import Promise, at_least
+from commitlake.pipelines.quality.scope import Scope, joined, sound_after, sound_up_to
+from commitlake.pipelines.quality.suites import SUITES, chosen_suites
+from commitlake.pipelines.quality.validation import DERIVED_PROMISES, plan_record
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.store import Store
 from tests.conftest import PROJECT, JobRun, run_job
 from tests.life import B, Life
 from tests.quality.broken import break_derived, break_log, break_state

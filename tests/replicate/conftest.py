@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from pyspark.sql import SparkSession
 
-from pipelines.consume.offsets import plan_import_offsets
-from pipelines.spark_internals.delta_files import forget_logs
-from pipelines.store.commit import commit
-from pipelines.store.store import Store
+from commitlake.pipelines.consume.offsets import plan_import_offsets
+from commitlake.pipelines.spark_internals.delta_files import forget_logs
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.store import Store
 from tests.life import B, Commitlake, Life
 from tests.quality.damages import lose_data
 from tests.replicate.test_replicate import slave_of

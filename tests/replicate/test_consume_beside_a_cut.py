@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from pipelines.consume.reader import Reader
-from pipelines.produce import put
-from pipelines.replicate import truncate
-from pipelines.store import commit
-from pipelines.store.plan import Write
-from pipelines.store.store import Store
-from schemas import CONSUMER_OFFSETS, CUTS, IN_FLIGHT
+from commitlake.pipelines.consume.reader import Reader
+from commitlake.pipelines.produce import put
+from commitlake.pipelines.replicate import truncate
+from commitlake.pipelines.store import commit
+from commitlake.pipelines.store.plan import Write
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import CONSUMER_OFFSETS, CUTS, IN_FLIGHT
 from tests.consume.listeners import Listeners
 from tests.life import B, Life
 from tests.replicate.conftest import Split

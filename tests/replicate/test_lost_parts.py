@@ -10,17 +10,17 @@ import pytest
 from delta.tables import DeltaTable
 from pyspark.sql import functions as F
 
-from pipelines.expiry.retention import HOUR_MS
-from pipelines.produce import put
-from pipelines.replicate import promote, truncate
-from pipelines.replicate.fence import plan_fence
-from pipelines.spark_internals.delta_files import forget_logs
-from pipelines.store import cut_out
-from pipelines.store.commit import commit
-from pipelines.store.head import bounds_write, read_head
-from pipelines.store.plan import Plan
-from pipelines.store.store import Store
-from schemas import COMMITLOG, QUEUE_BOUNDS
+from commitlake.pipelines.admin import cut_out
+from commitlake.pipelines.expiry.retention import HOUR_MS
+from commitlake.pipelines.produce import put
+from commitlake.pipelines.replicate import promote, truncate
+from commitlake.pipelines.replicate.fence import plan_fence
+from commitlake.pipelines.spark_internals.delta_files import forget_logs
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.head import bounds_write, read_head
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import COMMITLOG, QUEUE_BOUNDS
 from tests.conftest import run_job
 from tests.life import B, Life
 from tests.quality.damages import data_files, lose_data

@@ -10,20 +10,20 @@ from typing import Any
 import pytest
 from pyspark.sql import functions as F
 
-from pipelines.errors import BadInput
-from pipelines.expiry.retention import HOUR_MS
-from pipelines.produce import put
-from pipelines.replicate import acks, copy_log
-from pipelines.replicate import follow as replication
-from pipelines.replicate.fence import plan_fence
-from pipelines.replicate.join import expect_joins, plan_role
-from pipelines.replicate.master import Master
-from pipelines.store import commit as committing
-from pipelines.store.commit import commit
-from pipelines.store.head import LogHead, bounds_write, read_head
-from pipelines.store.plan import Plan
-from pipelines.store.store import Store
-from schemas import COMMITLOG, HOLES, REPLICAS, SUBSCRIPTION_GROUPS, SUBSCRIPTIONS, TOPICS
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.expiry.retention import HOUR_MS
+from commitlake.pipelines.produce import put
+from commitlake.pipelines.replicate import acks, copy_log
+from commitlake.pipelines.replicate import follow as replication
+from commitlake.pipelines.replicate.fence import plan_fence
+from commitlake.pipelines.replicate.join import expect_joins, plan_role
+from commitlake.pipelines.replicate.master import Master
+from commitlake.pipelines.store import commit as committing
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.head import LogHead, bounds_write, read_head
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import COMMITLOG, HOLES, REPLICAS, SUBSCRIPTION_GROUPS, SUBSCRIPTIONS, TOPICS
 from tests.conftest import JobRun, run_job
 from tests.consume.listeners import Listeners
 from tests.life import B, Life
@@ -477,7 +477,7 @@ def test_a_slave_that_is_made_again_has_nothing_of_the_log_for_its_master(
     assert acked() == [(end, True)]
     shutil.rmtree(slave.store.uri)
     with monkeypatch.context() as killed:
-        killed.setattr("jobs.replicate.follow", lambda *_: sys.exit(9))
+        killed.setattr("commitlake.jobs.replicate.follow", lambda *_: sys.exit(9))
         replicate(slave.store.uri, master.store.uri, exit_status=9)
     assert acked() == [(0, False)]
     replicate(slave.store.uri, master.store.uri)

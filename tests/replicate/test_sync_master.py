@@ -8,19 +8,19 @@ from typing import Any
 
 import pytest
 
-from jobs.launch.run import Run
-from pipelines.dispatch.follow import plan_dispatch
-from pipelines.produce import send_status
-from pipelines.replicate import follow as replication
-from pipelines.replicate.follow import Following, follow, join_master
-from pipelines.store import commit as committing
-from pipelines.store.commit import commit
-from pipelines.store.head import read_head
-from pipelines.store.plan import Plan
-from pipelines.store.replicas import confirm_offset, is_acknowledged
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.store import Store
-from schemas import REPLICAS
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.dispatch.follow import plan_dispatch
+from commitlake.pipelines.produce import send_status
+from commitlake.pipelines.replicate import follow as replication
+from commitlake.pipelines.replicate.follow import Following, follow, join_master
+from commitlake.pipelines.store import commit as committing
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.head import read_head
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.replicas import confirm_offset, is_acknowledged
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import REPLICAS
 from tests.conftest import JobRun, run_job
 from tests.consume.listeners import Listeners
 from tests.life import B, Life

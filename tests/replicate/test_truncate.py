@@ -10,22 +10,22 @@ import pytest
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.consume.offsets import plan_in_flight
-from pipelines.dispatch.follow import plan_dispatch
-from pipelines.errors import BadInput, HeadMoved
-from pipelines.expiry.retention import HOUR_MS
-from pipelines.produce import put
-from pipelines.replicate import copy_log, follow, truncate
-from pipelines.replicate.fence import plan_fence
-from pipelines.replicate.join import expect_joins
-from pipelines.replicate.master import Master, open_master
-from pipelines.spark_internals.arrow import frame_of
-from pipelines.store import commit as committing
-from pipelines.store.commit import commit
-from pipelines.store.head import read_head
-from pipelines.store.plan import Plan
-from pipelines.store.store import Store
-from schemas import COMMITLOG, CUT_ROWS, CUTS, STORE_SETTINGS
+from commitlake.pipelines.consume.offsets import plan_in_flight
+from commitlake.pipelines.dispatch.follow import plan_dispatch
+from commitlake.pipelines.errors import BadInput, HeadMoved
+from commitlake.pipelines.expiry.retention import HOUR_MS
+from commitlake.pipelines.produce import put
+from commitlake.pipelines.replicate import copy_log, follow, truncate
+from commitlake.pipelines.replicate.fence import plan_fence
+from commitlake.pipelines.replicate.join import expect_joins
+from commitlake.pipelines.replicate.master import Master, open_master
+from commitlake.pipelines.spark_internals.arrow import frame_of
+from commitlake.pipelines.store import commit as committing
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.head import read_head
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import COMMITLOG, CUT_ROWS, CUTS, STORE_SETTINGS
 from tests.conftest import run_job
 from tests.life import B, Life
 from tests.quality.damages import lose_data
@@ -390,7 +390,7 @@ def test_a_cut_that_another_run_has_recorded_since_is_made_before_a_run_goes_on(
         commit(old.store, lambda at: truncate._plan_bounds(at, own))
         return joined
 
-    monkeypatch.setattr("jobs.replicate.join_master", then_recorded)
+    monkeypatch.setattr("commitlake.jobs.replicate.join_master", then_recorded)
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 3
     expect_one_log(old, new)
 
@@ -481,12 +481,12 @@ def test_a_run_whose_master_has_gone_on_since_it_read_it_takes_what_another_run_
 
     def then_another_run(*arguments: Any) -> Any:
         joined = join_master(*arguments)
-        monkeypatch.setattr("jobs.replicate.join_master", join_master)
+        monkeypatch.setattr("commitlake.jobs.replicate.join_master", join_master)
         master.put(B, {"topic": "T", "body": "more"})
         assert replicate(slave.store.uri, master.store.uri).result["copied"] == 1
         return joined
 
-    monkeypatch.setattr("jobs.replicate.join_master", then_another_run)
+    monkeypatch.setattr("commitlake.jobs.replicate.join_master", then_another_run)
     ended = replicate(slave.store.uri, master.store.uri).result
     assert (ended["copied"], ended["truncated_from"]) == (0, None)
     assert log_of(slave.store) == log_of(master.store)

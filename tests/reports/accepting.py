@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from pipelines.consume import ConsumeStatus
+from commitlake.pipelines.consume import ConsumeStatus
 
 
 def accept(message: Any) -> ConsumeStatus:

@@ -9,14 +9,14 @@ from typing import Any
 
 from pyspark.sql import SparkSession
 
-from pipelines.dispatch.entries import consume_queue_entries, message_index_entries
-from pipelines.store.commit import commit
-from pipelines.store.create import make_store
-from pipelines.store.head import bounds_write, read_head
-from pipelines.store.plan import Plan
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.store import Store
-from schemas import COMMITLOG, CONSUME_QUEUE, MESSAGE_INDEX, TOPICS
+from commitlake.pipelines.admin.create import make_store
+from commitlake.pipelines.dispatch.entries import consume_queue_entries, message_index_entries
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.head import bounds_write, read_head
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, MESSAGE_INDEX, TOPICS
 
 DATA = Path(__file__).parent.parent / "data"
 

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from pipelines.reports.page import failures, log, readers, replicas, upkeep, waiting
-from pipelines.reports.page.ask import Found
+from commitlake.pipelines.reports.page import failures, log, readers, replicas, upkeep, waiting
+from commitlake.pipelines.reports.page.ask import Found
 
 NOW = 1_795_251_600_000  # 2026-11-21 09:00:00 UTC
 # What a page must show as it is: what a broker takes for a topic is narrow, what a log holds may be anything.

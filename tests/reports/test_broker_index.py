@@ -4,14 +4,20 @@ from collections.abc import Callable
 
 import pytest
 
-from pipelines.dispatch.follow import plan_dispatch
-from pipelines.reports.broker_index import MAX_TIMESTAMP, IndexFile, Item, broker_messages_by_key, query
-from pipelines.reports.lookup import key_hash
-from pipelines.reports.queues import read_queue
-from pipelines.store.commit import commit
-from pipelines.store.plan import Plan
-from pipelines.store.store import Store
-from schemas import MESSAGE_INDEX
+from commitlake.pipelines.dispatch.follow import plan_dispatch
+from commitlake.pipelines.query.broker_index import (
+    MAX_TIMESTAMP,
+    IndexFile,
+    Item,
+    broker_messages_by_key,
+    query,
+)
+from commitlake.pipelines.query.lookup import key_hash
+from commitlake.pipelines.query.queues import read_queue
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import MESSAGE_INDEX
 from tests.life import B, Life
 from tests.reports.golden import cases
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable
 
 import pytest
 
-from pipelines.reports.offset_by_time import (
+from commitlake.pipelines.query.offset_by_time import (
     Queue,
     Units,
     bisect,
@@ -13,9 +13,9 @@ from pipelines.reports.offset_by_time import (
     offset_by_time,
     queue_files,
 )
-from pipelines.reports.queues import read_queue
-from pipelines.store.store import Store
-from schemas import CONSUME_QUEUE
+from commitlake.pipelines.query.queues import read_queue
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import CONSUME_QUEUE
 from tests.reports.golden import answers, cases
 
 

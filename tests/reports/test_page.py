@@ -6,10 +6,10 @@ from html.parser import HTMLParser
 
 import pytest
 
-from pipelines.reports.page.ask import ROWS_SHOWN, Found
-from pipelines.reports.page.log import MOST_BUCKETS, bucket_ms
-from pipelines.reports.page.overview import Overview, sections
-from pipelines.reports.page.render import render
+from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, Found
+from commitlake.pipelines.reports.page.log import MOST_BUCKETS, bucket_ms
+from commitlake.pipelines.reports.page.overview import Overview, sections
+from commitlake.pipelines.reports.page.render import render
 from tests.reports.page_rows import EMPTY, FULL, NASTY, NOW, found
 
 pytestmark = pytest.mark.quick

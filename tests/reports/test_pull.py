@@ -5,12 +5,12 @@ from collections.abc import Callable
 
 import pytest
 
-from pipelines.errors import BadInput
-from pipelines.reports.lookup import messages_of
-from pipelines.reports.pull import pull, status_outside
-from pipelines.reports.queues import Queue, read_queue, read_queues
-from pipelines.store.store import Store
-from schemas import CONSUME_QUEUE
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.query.lookup import messages_of
+from commitlake.pipelines.query.pull import pull, status_outside
+from commitlake.pipelines.query.queues import Queue, read_queue, read_queues
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import CONSUME_QUEUE
 from tests.reports.golden import cases
 
 
@@ -80,7 +80,7 @@ def test_a_page_too_long_to_be_named_is_joined_with_the_same_answer(golden_a: St
         return [row.queue_offset for row in answer.rows.select("queue_offset").collect()], answer.result
 
     named = page()
-    monkeypatch.setattr("pipelines.reports.lookup.PLACES_NAMED", 5)
+    monkeypatch.setattr("commitlake.pipelines.query.lookup.PLACES_NAMED", 5)
     assert page() == named == (list(range(5, 45)), {"pull_status": "FOUND", "next_offset": 45})
 
 

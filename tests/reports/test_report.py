@@ -9,15 +9,15 @@ from pathlib import Path
 import pytest
 from pyspark.sql import types as T
 
-from jobs.launch.live_page import LivePage
-from jobs.report import write_whole
-from pipelines.errors import BadInput
-from pipelines.reports.page import upkeep
-from pipelines.reports.page.ask import ask
-from pipelines.reports.page.overview import Overview, overview
-from pipelines.store.store import Store
-from pipelines.views import read_only_sql
-from schemas import COMMITLOG, TABLES, TABLES_BY_NAME, Table
+from commitlake.jobs.launch.live_page import LivePage
+from commitlake.jobs.report import write_whole
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.reports.page import upkeep
+from commitlake.pipelines.reports.page.ask import ask
+from commitlake.pipelines.reports.page.overview import Overview, overview
+from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.views import read_only_sql
+from commitlake.schemas import COMMITLOG, TABLES, TABLES_BY_NAME, Table
 from tests.conftest import run_job
 from tests.life import B, Life, raw
 from tests.reports.page_rows import NASTY

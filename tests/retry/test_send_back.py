@@ -5,10 +5,10 @@ from collections.abc import Callable
 import pytest
 from pyspark.sql import functions as F
 
-from pipelines.retry.send_back import RETRY, plan_send_back, sent_back_copies
-from pipelines.store.commit import commit
-from pipelines.store.groups import SubscriptionGroupConfig
-from pipelines.store.topics import TopicConfig, plan_make_topics
+from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig
+from commitlake.pipelines.metadata.topics import TopicConfig, plan_make_topics
+from commitlake.pipelines.retry.send_back import RETRY, plan_send_back, sent_back_copies
+from commitlake.pipelines.store.commit import commit
 from tests.life import SCHEDULE, B, Life, lineage, place, raw
 from tests.model.log import read_properties
 

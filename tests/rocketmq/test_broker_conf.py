@@ -3,8 +3,8 @@
 import pytest
 from pyspark.sql import SparkSession
 
-from pipelines.errors import BadInput
-from pipelines.rocketmq.broker_conf import read_broker_conf
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.rocketmq.broker_conf import read_broker_conf
 
 pytestmark = pytest.mark.quick
 

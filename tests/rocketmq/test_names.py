@@ -2,8 +2,8 @@
 
 import pytest
 
-from pipelines.rocketmq.names import group_name_complaint, is_system_topic, topic_name_complaint
-from pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.rocketmq.names import group_name_complaint, is_system_topic, topic_name_complaint
+from commitlake.pipelines.rocketmq.settings import Settings
 
 
 @pytest.mark.quick

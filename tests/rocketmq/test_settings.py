@@ -2,8 +2,8 @@
 
 import pytest
 
-from pipelines.errors import BadInput
-from pipelines.rocketmq.settings import SETTINGS, Settings, delay_levels_ms, host
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.rocketmq.settings import SETTINGS, Settings, delay_levels_ms, host
 from tests.conftest import PROJECT
 
 pytestmark = pytest.mark.quick

@@ -10,9 +10,7 @@ from enum import Enum
 from pathlib import Path
 
 # What a scene changes of a job's own limits, so that small inputs go in as several appends.
-SMALL_APPENDS = (
-    "import pipelines.produce.counted_input as put; put.APPEND_BYTES = 1; put.PARTS_OF_A_FILE = 2**40"
-)
+SMALL_APPENDS = "import commitlake.pipelines.produce.counted_input as put; put.APPEND_BYTES = 1; put.PARTS_OF_A_FILE = 2**40"
 
 # Process groups of which Python was killed and nothing else.
 _orphans: list[int] = []
@@ -29,7 +27,7 @@ class Moment(Enum):
 # The run stops itself right before, or right after, its nth commit to a table.
 STOPS = """
 import os, signal
-import pipelines.store.commit as commit
+import commitlake.pipelines.store.commit as commit
 save, saves = commit.save, []
 def stopping(store, write, *arguments):
     is_of_table = write.table.name == "{table}"
@@ -46,7 +44,7 @@ commit.save = stopping
 
 def start(*arguments: object, before: str = "") -> "subprocess.Popen[str]":
     """`commitlake …` in a process group of its own; `before` is Python that runs first."""
-    code = f"{before}\nfrom jobs.launch.cli import main\nmain()"
+    code = f"{before}\nfrom commitlake.jobs.launch.cli import main\nmain()"
     return subprocess.Popen(
         [sys.executable, "-c", code, *map(str, arguments)],
         stdout=subprocess.PIPE,

@@ -10,15 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from pipelines.store.store import Store
-from schemas import COMMITLOG
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import COMMITLOG
 from tests.consume.listeners import Listeners
 from tests.life import B, Life
 from tests.scenes.processes import kill_when, start
 
 WRITER = """
 from itertools import count
-from jobs.launch.cli import run
+from commitlake.jobs.launch.cli import run
 
 def job(*arguments):
     try:

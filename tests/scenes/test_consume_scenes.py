@@ -15,7 +15,7 @@ MESSAGES = 12
 LISTENER = """
 import os, time
 from pathlib import Path
-from pipelines.consume import ConsumeStatus
+from commitlake.pipelines.consume import ConsumeStatus
 
 DIRECTORY = Path({directory!r})
 

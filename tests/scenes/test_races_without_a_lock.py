@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-import pipelines.store.commit as module
-from jobs.deliver import deliver_due
-from jobs.dispatch import dispatch_store
-from jobs.launch.run import Run
-from pipelines.consume.offsets import Reached, plan_commit, read_offsets
-from pipelines.produce.put_input import PutOptions, put_input
-from pipelines.store.commit import commit
-from pipelines.store.topics import TopicConfig, plan_create_topic, read_topics
+import commitlake.pipelines.store.commit as module
+from commitlake.jobs.deliver import deliver_due
+from commitlake.jobs.dispatch import dispatch_store
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.consume.offsets import Reached, plan_commit, read_offsets
+from commitlake.pipelines.metadata.topics import TopicConfig, plan_create_topic, read_topics
+from commitlake.pipelines.produce.put_input import PutOptions, put_input
+from commitlake.pipelines.store.commit import commit
 from tests.life import B, Life
 from tests.races import in_threads, meet_before_saving
 

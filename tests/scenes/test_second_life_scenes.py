@@ -16,7 +16,9 @@ from tests.scenes.processes import Moment, end, kill_at, start
 
 KEPT_WAITING = 30
 # A job's plan takes a few rows at a time, so that a kill finds some of them appended and others not.
-FOUR_AT_A_TIME = "import functools, jobs.{job} as job; job.{plan} = functools.partial(job.{plan}, limit=4)"
+FOUR_AT_A_TIME = (
+    "import functools, commitlake.jobs.{job} as job; job.{plan} = functools.partial(job.{plan}, limit=4)"
+)
 
 # How a job is killed in a scene: at which moment of its commit, and whether the JVM goes with it.
 EACH_MOMENT = [(Moment.BEFORE, False), (Moment.DURING, True), (Moment.AFTER, True)]
@@ -110,8 +112,8 @@ def test_two_threads_send_back_the_same_failures_and_each_counts_once(life: Call
     store.job("topics", B, "create-group", "g")
 
     def once(_: int) -> dict[str, int]:
-        from jobs.launch.run import Run
-        from jobs.send_back import send_failures
+        from commitlake.jobs.launch.run import Run
+        from commitlake.jobs.send_back import send_failures
 
         return send_failures(Run("send_back", store.store.uri, B, quiet=True), "g", str(path))
 
@@ -198,7 +200,7 @@ def test_a_check_killed_at_any_moment_ends_each_transaction_once(life: Callable[
 # A run that sleeps between its plan and its commit, as a driver does whose machine is suspended.
 SLEEPS_AFTER_PLANNING = """
 import os, pathlib, signal
-import jobs.{job} as job
+import commitlake.jobs.{job} as job
 plan, flag = job.{plan}, pathlib.Path({flag!r})
 def planned(*arguments, **more):
     made = plan(*arguments, **more)
@@ -237,7 +239,7 @@ def test_a_deliver_that_wakes_up_late_adds_nothing_others_have_done(
 
 # Every task that writes rows of the log fails once, when it has given some of its rows.
 FIRST_ATTEMPTS_FAIL = """
-from pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.snapshot import Snapshot
 append = Snapshot.append
 def first_attempt_fails(batches):
     from pyspark import TaskContext

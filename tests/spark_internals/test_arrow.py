@@ -6,8 +6,8 @@ import pyarrow as pa
 import pytest
 from pyspark.sql import SparkSession
 
-from pipelines.spark_internals import arrow
-from pipelines.spark_internals.arrow import (
+from commitlake.pipelines.spark_internals import arrow
+from commitlake.pipelines.spark_internals.arrow import (
     BATCH_BYTES,
     BYTES_OF_A_BATCH,
     NO_LIMIT,

@@ -5,7 +5,7 @@ import pytest
 from pyspark.sql import Column, SparkSession
 from pyspark.sql import functions as F
 
-from pipelines.spark_internals.catalyst import (
+from commitlake.pipelines.spark_internals.catalyst import (
     number_at,
     number_of,
     off_counter,

@@ -27,9 +27,9 @@ from pyspark.errors import PySparkTypeError, PySparkValueError
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from pipelines import spark_internals
-from pipelines.errors import BadInput, StoreError
-from pipelines.spark_internals import (
+from commitlake.pipelines import spark_internals
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.spark_internals import (
     arrow,
     catalyst,
     conflicts,
@@ -42,11 +42,11 @@ from pipelines.spark_internals import (
     sessions,
     snapshot_state,
 )
-from pipelines.spark_internals.delta_log import DeltaSnapshot, DeltaTable
-from pipelines.spark_internals.java_properties import java_properties
-from pipelines.spark_internals.jvm_start import StartedJvm
-from pipelines.spark_internals.python_workers import without_spark_archives
-from pipelines.store.sql_text import text_literal
+from commitlake.pipelines.spark_internals.delta_log import DeltaSnapshot, DeltaTable
+from commitlake.pipelines.spark_internals.java_properties import java_properties
+from commitlake.pipelines.spark_internals.jvm_start import StartedJvm
+from commitlake.pipelines.spark_internals.python_workers import without_spark_archives
+from commitlake.pipelines.store.sql_text import text_literal
 from tests.conftest import PROJECT
 from tests.newest_of_log import newest_of_log
 
@@ -441,7 +441,7 @@ def _(ground: Ground) -> None:
     other = Ground(ground.spark, f"{ground.path}-of-another-version")
     other.write()
     snapshot = other.snapshot
-    with mock.patch("pipelines.spark_internals.snapshot_state._DELTA_READ", "another"):
+    with mock.patch("commitlake.pipelines.spark_internals.snapshot_state._DELTA_READ", "another"):
         snapshot.load_state()
     inner = snapshot._snapshot
     assert (inner.transactions().apply("app"), inner._computedStateTriggered()) == (7, True)
@@ -487,7 +487,7 @@ def _(ground: Ground) -> None:
     own.replace()
     own.snapshot.load_state()
     with (
-        mock.patch("pipelines.spark_internals.snapshot_state._DELTA_READ", "another"),
+        mock.patch("commitlake.pipelines.spark_internals.snapshot_state._DELTA_READ", "another"),
         own.snapshot.with_files(ground.spark) as are_put,
     ):
         assert not are_put
@@ -564,7 +564,7 @@ def _(ground: Ground) -> None:
     own.replace()
     rows, before = ground.spark.range(5, 6).coalesce(1), own.snapshot
     before.load_state()
-    with mock.patch("pipelines.spark_internals.snapshot_state._DELTA_READ", "another"):
+    with mock.patch("commitlake.pipelines.spark_internals.snapshot_state._DELTA_READ", "another"):
         assert not before.replace_rows(rows, "token", ("app", 7), {}, "true")
     for others in (rows.withColumnRenamed("id", "n"), rows.selectExpr("CAST(id AS INT) AS id")):
         assert not before.replace_rows(others, "token", ("app", 7), {}, "true"), (
@@ -744,7 +744,7 @@ def _(ground: Ground) -> None:
 @check("jvm.is_running", "SparkContext._active_spark_context")
 def _(ground: Ground) -> None:
     assert jvm.is_running()
-    asked = "from pipelines.spark_internals.jvm import is_running; print(is_running())"
+    asked = "from commitlake.pipelines.spark_internals.jvm import is_running; print(is_running())"
     assert subprocess.run([sys.executable, "-c", asked], capture_output=True, text=True).stdout == "False\n"
 
 
@@ -786,7 +786,7 @@ def _(ground: Ground) -> None:
 def _(ground: Ground) -> None:
     settings = {"spark.master": "local[1]", "spark.ui.enabled": "false", "spark.test.mark": "it's 1"}
     code = f"""
-from pipelines.spark_internals.jvm_start import StartedJvm
+from commitlake.pipelines.spark_internals.jvm_start import StartedJvm
 started = StartedJvm({settings!r}, {{"MARK": "a b"}})
 import sys
 assert "pyspark" not in sys.modules

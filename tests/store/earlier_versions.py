@@ -4,10 +4,10 @@ import shutil
 
 from pyspark.sql.types import StructType
 
-from pipelines.store.create import GENERATION
-from pipelines.store.sql_text import delta_table
-from pipelines.store.store import Store
-from schemas import PROGRESS, STORE_SETTINGS, TABLES
+from commitlake.pipelines.admin.create import GENERATION
+from commitlake.pipelines.store.sql_text import delta_table
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import PROGRESS, STORE_SETTINGS, TABLES
 
 
 def forget_tables(store: Store, generation: int) -> None:

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from pipelines.dispatch.follow import plan_dispatch
-from pipelines.errors import BadInput, StoreError
-from pipelines.store import backup as module
-from pipelines.store.backup import Backup
-from pipelines.store.commit import commit
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.store import BACKUP_FILE, Store
-from schemas import COMMITLOG, CONSUME_QUEUE, PROGRESS, QUEUE_BOUNDS, TABLES, Table
+from commitlake.pipelines.admin import backup as module
+from commitlake.pipelines.admin.backup import Backup
+from commitlake.pipelines.dispatch.follow import plan_dispatch
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import BACKUP_FILE, Store
+from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, PROGRESS, QUEUE_BOUNDS, TABLES, Table
 from tests.conftest import JobRun
 from tests.dispatch.log_rows import append
 from tests.life import B, Life

@@ -10,7 +10,7 @@ from threading import Event, Timer
 import pytest
 from pyspark.sql import DataFrame, SparkSession
 
-from pipelines.store.beside import beside
+from commitlake.pipelines.store.threads import beside
 
 
 def slow(spark: SparkSession, seconds: int) -> DataFrame:

@@ -4,9 +4,9 @@ import threading
 
 import pytest
 
-from pipelines.store.cache import StoreCache
-from pipelines.store.store import Store
-from schemas import TOPICS
+from commitlake.pipelines.store.cache import StoreCache
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import TOPICS
 
 pytestmark = pytest.mark.quick
 

@@ -10,14 +10,14 @@ from py4j.protocol import Py4JJavaError
 from pyspark.errors.exceptions import captured
 from pyspark.sql import DataFrame, DataFrameWriter, SparkSession
 
-import pipelines.store.commit as module
-from pipelines.errors import HeadMoved, StoreError
-from pipelines.spark_internals.conflicts import CONFLICTS, is_conflict
-from pipelines.store.commit import commit
-from pipelines.store.plan import Plan, Write
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.store import Store
-from schemas import CONSUMER_OFFSETS, CUTS, EPOCHS, JOB_RUNS, PROGRESS, QUEUE_BOUNDS, Table
+import commitlake.pipelines.store.commit as module
+from commitlake.pipelines.errors import HeadMoved, StoreError
+from commitlake.pipelines.spark_internals.conflicts import CONFLICTS, is_conflict
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.plan import Plan, Write
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import CONSUMER_OFFSETS, CUTS, EPOCHS, JOB_RUNS, PROGRESS, QUEUE_BOUNDS, Table
 from tests.races import in_threads, meet_before_saving
 
 

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from pipelines.store.commit import Committed
-from pipelines.store.commit_in_parts import commit_in_parts
-from pipelines.store.plan import Plan
+from commitlake.pipelines.store.commit import Committed
+from commitlake.pipelines.store.commit_in_parts import commit_in_parts
+from commitlake.pipelines.store.plan import Plan
 
 pytestmark = pytest.mark.quick
 

@@ -6,17 +6,23 @@ from unittest import mock
 import pytest
 from pyspark.sql import DataFrame
 
-import jobs.validate
-import pipelines.store.commit as committing
-import pipelines.store.head
-from pipelines.errors import StoreError
-from pipelines.produce import put
-from pipelines.store.commit import commit
-from pipelines.store.cut import cut_damaged_append, is_append_only, plan_cut, plan_record_cut, plan_set_aside
-from pipelines.store.plan import Plan, Planned
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.store import Store
-from schemas import COMMITLOG, CUT_ROWS, CUTS
+import commitlake.jobs.validate as validate_job
+import commitlake.pipelines.store.commit as committing
+import commitlake.pipelines.store.head as log_head
+from commitlake.pipelines.admin.cut import (
+    cut_damaged_append,
+    is_append_only,
+    plan_cut,
+    plan_record_cut,
+    plan_set_aside,
+)
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.produce import put
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.plan import Plan, Planned
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import COMMITLOG, CUT_ROWS, CUTS
 from tests.dispatch.log_rows import log_rows
 from tests.life import B, Life
 from tests.store.test_planned import has_every_row_twice
@@ -31,9 +37,9 @@ def test_a_cut_whose_rebuild_was_killed(life: Callable[..., Life]) -> None:
     with mock.patch.object(committing, "expect_as_planned"):
         with mock.patch.object(put.Put, "log_rows", lambda *a: has_every_row_twice(real(*a))):
             one.put(B, *[{"topic": "T", "queue_id": 0, "body": "v", "tags": "a"} for _ in range(2)])
-        with mock.patch.object(pipelines.store.head, "expect_whole"):
+        with mock.patch.object(log_head, "expect_whole"):
             one.job("dispatch", B + 1)  # as pipelines/quality/repair.py foresees
-    with mock.patch.object(jobs.validate, "dispatch_store", side_effect=RuntimeError("killed")):
+    with mock.patch.object(validate_job, "dispatch_store", side_effect=RuntimeError("killed")):
         one.job("validate", B + 2, "--suite", "log", "--repair", exit_status=1)
     one.put(B + 3, *[{"topic": "T", "queue_id": 0, "body": "w", "tags": "a"} for _ in range(2)])
     one.job("dispatch", B + 4)
@@ -64,7 +70,7 @@ def test_an_append_is_cut_off_whatever_it_has_lost(store: Store) -> None:
     assert [store.snapshot().version(table) for table in (COMMITLOG, CUT_ROWS, CUTS)] == versions
 
     append(store, 300, 400, planned=Planned(3, 200, 400, 500))  # its first row
-    fails = mock.patch("pipelines.store.cut.plan_cut", side_effect=RuntimeError("no room left"))
+    fails = mock.patch("commitlake.pipelines.admin.cut.plan_cut", side_effect=RuntimeError("no room left"))
     with fails, pytest.raises(RuntimeError):
         cut_damaged_append(store)
     assert is_append_only(store.snapshot())
@@ -88,7 +94,7 @@ def test_rows_that_were_not_all_set_aside_stay_in_the_log(store: Store) -> None:
         return plan_record_cut(at, rows.limit(1), offset, planned)
 
     with (
-        mock.patch("pipelines.store.cut.plan_record_cut", loses_a_row),
+        mock.patch("commitlake.pipelines.admin.cut.plan_record_cut", loses_a_row),
         pytest.raises(StoreError, match="cut_rows"),
     ):
         cut_damaged_append(store)

@@ -9,16 +9,16 @@ from typing import Any
 
 import pytest
 
-from pipelines.errors import HeadMoved, StoreError
-from pipelines.quality.caches import plan_bounds
-from pipelines.store.commit import commit
-from pipelines.store.head import APPENDS_BETWEEN_BOUNDS, LogHead, bounds_write, read_head
-from pipelines.store.plan import Plan
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.sql_text import delta_table
-from pipelines.store.store import Store
-from pipelines.store.upkeep import pack
-from schemas import COMMITLOG, Table
+from commitlake.pipelines.admin.upkeep import pack
+from commitlake.pipelines.errors import HeadMoved, StoreError
+from commitlake.pipelines.quality.caches import plan_bounds
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.head import APPENDS_BETWEEN_BOUNDS, LogHead, bounds_write, read_head
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.sql_text import delta_table
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import COMMITLOG, Table
 from tests.conftest import JobRun, write_jsonl
 from tests.dispatch.log_rows import append
 from tests.life import B, Life

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from deltalake import DeltaTable
 
-from pipelines.store.store import Store
-from schemas import COMMITLOG, TABLES
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import COMMITLOG, TABLES
 from tests.conftest import JobRun, write_jsonl
 
 

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-import pipelines.store.lock as module
-from pipelines.store.commit import commit
-from pipelines.store.lock import under_lock
-from pipelines.store.plan import Plan
-from pipelines.store.store import Store
-from pipelines.uris import local_path
-from schemas import CUTS
+import commitlake.pipelines.store.lock as module
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.lock import under_lock
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.uris import local_path
+from commitlake.schemas import CUTS
 from tests.races import in_threads
 
 SECONDS = 30

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from pipelines.spark_internals.delta_log import PUTS_A_FILE, DeltaTable, log_store_class
-from pipelines.store.commit import commit
-from pipelines.store.plan import Plan
-from pipelines.store.store import Store
-from schemas import CUTS
+from commitlake.pipelines.spark_internals.delta_log import PUTS_A_FILE, DeltaTable, log_store_class
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import CUTS
 
 
 @pytest.mark.parametrize(

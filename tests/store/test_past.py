@@ -11,15 +11,15 @@ import pytest
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.consume.offsets import plan_reset
-from pipelines.errors import BadInput
-from pipelines.store.commit import commit
-from pipelines.store.create import make_tables
-from pipelines.store.plan import Plan
-from pipelines.store.store import Store
-from pipelines.store.topics import TopicConfig, plan_create_topic
-from pipelines.views.read import VIEWS
-from schemas import TOPICS
+from commitlake.pipelines.admin.create import make_tables
+from commitlake.pipelines.consume.offsets import plan_reset
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.metadata.topics import TopicConfig, plan_create_topic
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.views.read import VIEWS
+from commitlake.schemas import TOPICS
 from tests.life import B, Life, raw
 
 

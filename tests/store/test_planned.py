@@ -8,15 +8,15 @@ import pytest
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from pipelines.broker_files import import_log
-from pipelines.dispatch import follow
-from pipelines.log import append, copies
-from pipelines.produce import put
-from pipelines.store import commit as committing
-from pipelines.store.commit import commit
-from pipelines.store.cut import is_append_only, plan_set_aside, set_append_only
-from pipelines.store.store import Store
-from schemas import QUEUE_BOUNDS
+from commitlake.pipelines.admin.cut import is_append_only, plan_set_aside, set_append_only
+from commitlake.pipelines.broker_files import import_log
+from commitlake.pipelines.dispatch import follow
+from commitlake.pipelines.log import append, copies
+from commitlake.pipelines.produce import put
+from commitlake.pipelines.store import commit as committing
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import QUEUE_BOUNDS
 from tests.conftest import JobRun
 from tests.life import B, Life
 

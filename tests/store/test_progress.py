@@ -7,13 +7,14 @@ from pathlib import Path
 import pytest
 from pyspark.sql import functions as F
 
-from pipelines.dispatch.follow import plan_dispatch
-from pipelines.dispatch.runs import plan_merge
-from pipelines.errors import StoreError, TableMissing
-from pipelines.store.commit import commit
-from pipelines.store.create import make_tables
-from pipelines.store.plan import Plan
-from pipelines.store.progress import (
+from commitlake.pipelines.admin.create import make_tables
+from commitlake.pipelines.admin.upkeep import pack
+from commitlake.pipelines.dispatch.follow import plan_dispatch
+from commitlake.pipelines.dispatch.runs import plan_merge
+from commitlake.pipelines.errors import StoreError, TableMissing
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.progress import (
     NOTHING_SEEN,
     Followed,
     Seen,
@@ -26,12 +27,21 @@ from pipelines.store.progress import (
     seen_by,
     seen_write,
 )
-from pipelines.store.small_tables import whole_table_write
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.sql_text import delta_table
-from pipelines.store.store import Store
-from pipelines.store.upkeep import pack
-from schemas import CLAIMS, COMMITLOG, CONSUME_QUEUE, DERIVED, MESSAGE_INDEX, PARKED, PROGRESS, TABLES, Table
+from commitlake.pipelines.store.small_tables import whole_table_write
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.sql_text import delta_table
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import (
+    CLAIMS,
+    COMMITLOG,
+    CONSUME_QUEUE,
+    DERIVED,
+    MESSAGE_INDEX,
+    PARKED,
+    PROGRESS,
+    TABLES,
+    Table,
+)
 from tests.conftest import JobRun, MadeOnce
 from tests.consume.listeners import Listeners
 from tests.dispatch.log_rows import append, properties

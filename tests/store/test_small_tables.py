@@ -2,13 +2,13 @@
 
 import pytest
 
-from pipelines.store.commit import commit
-from pipelines.store.groups import SubscriptionGroupConfig, read_groups
-from pipelines.store.plan import Plan
-from pipelines.store.small_tables import write_if_changed
-from pipelines.store.snapshot import Snapshot
-from pipelines.store.store import Store
-from schemas import FILTER_CLASSES, FLOORS, SUBSCRIPTION_GROUPS
+from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig, read_groups
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.small_tables import write_if_changed
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import FILTER_CLASSES, FLOORS, SUBSCRIPTION_GROUPS
 
 pytestmark = pytest.mark.quick
 

@@ -11,16 +11,16 @@ import pytest
 from pyspark.sql import DataFrame, Row, SparkSession
 from pyspark.sql import functions as F
 
-from pipelines.consume.offsets import Reached, plan_commit
-from pipelines.errors import StoreError
-from pipelines.spark_internals.delta_files import forget_logs
-from pipelines.spark_internals.sessions import cloned
-from pipelines.store.commit import commit
-from pipelines.store.plan import Plan
-from pipelines.store.progress import progress_write
-from pipelines.store.snapshot import PARTITIONS_READ, Snapshot
-from pipelines.store.store import Store
-from schemas import (
+from commitlake.pipelines.consume.offsets import Reached, plan_commit
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.spark_internals.delta_files import forget_logs
+from commitlake.pipelines.spark_internals.sessions import cloned
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.progress import progress_write
+from commitlake.pipelines.store.snapshot import PARTITIONS_READ, Snapshot
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import (
     COMMITLOG,
     CONSUMER_OFFSETS,
     PARKED,

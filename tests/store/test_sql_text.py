@@ -3,11 +3,11 @@
 import pytest
 from pyspark.sql import functions as F
 
-from pipelines.store.commit import commit
-from pipelines.store.plan import Plan
-from pipelines.store.sql_text import delta_table, quoted_name, text_literal
-from pipelines.store.store import Store
-from schemas import CONSUMER_OFFSETS
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.sql_text import delta_table, quoted_name, text_literal
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import CONSUMER_OFFSETS
 
 NAMES = (
     "orders", "T') OR ('1' = '1", "it's", "a\\b", "a\\", "\\'", "\\u0041", "two\nlines", 'say "so"', "${spark.app.name}",

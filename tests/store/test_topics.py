@@ -2,11 +2,8 @@
 
 import pytest
 
-from pipelines.errors import BadInput
-from pipelines.rocketmq.names import FIRST_GROUPS
-from pipelines.rocketmq.settings import Settings
-from pipelines.store.commit import commit
-from pipelines.store.groups import (
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.metadata.groups import (
     SubscriptionGroupConfig,
     plan_create_group,
     plan_delete_group,
@@ -16,7 +13,7 @@ from pipelines.store.groups import (
     with_group_deleted,
     with_group_updated,
 )
-from pipelines.store.topics import (
+from commitlake.pipelines.metadata.topics import (
     TopicConfig,
     altered_attributes,
     first_topics,
@@ -31,7 +28,10 @@ from pipelines.store.topics import (
     with_topic_deleted,
     with_topic_updated,
 )
-from schemas import TOPICS
+from commitlake.pipelines.rocketmq.names import FIRST_GROUPS
+from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.store.commit import commit
+from commitlake.schemas import TOPICS
 
 
 @pytest.mark.quick

@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from pipelines.store.commit import commit
-from pipelines.store.plan import Plan
-from pipelines.store.progress import progress_write
-from pipelines.store.store import Store
-from pipelines.store.upkeep import COMMITS_READ, KEPT_HOURS, checkpoint, pack, vacuum
-from schemas import COMMITLOG, PROGRESS
+from commitlake.pipelines.admin.upkeep import COMMITS_READ, KEPT_HOURS, checkpoint, pack, vacuum
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.progress import progress_write
+from commitlake.pipelines.store.store import Store
+from commitlake.schemas import COMMITLOG, PROGRESS
 from tests.conftest import JobRun
 from tests.dispatch.log_rows import append
 from tests.newest_of_log import newest_of_log

@@ -9,14 +9,14 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from jobs import check_transactions, end_transactions
-from pipelines.log.requests import with_rows
-from pipelines.store.commit import commit
-from pipelines.store.progress import seen_by
-from pipelines.transaction.check import plan_check
-from pipelines.transaction.end import plan_end
-from pipelines.transaction.requests import read_end_requests, read_outcomes, requests_by_states
-from schemas import COMMITLOG, PROGRESS
+from commitlake.jobs import check_transactions, end_transactions
+from commitlake.pipelines.inputs.requests import with_rows
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.progress import seen_by
+from commitlake.pipelines.transaction.check import plan_check
+from commitlake.pipelines.transaction.end import plan_end
+from commitlake.pipelines.transaction.requests import read_end_requests, read_outcomes, requests_by_states
+from commitlake.schemas import COMMITLOG, PROGRESS
 from tests.life import DISCARDED, HALF, OP, B, Life, lineage, place, raw
 from tests.model.log import read_properties
 from tests.races import killed_before_writing
@@ -25,7 +25,7 @@ from tests.store.earlier_versions import keep_clocks_as_rows
 pytestmark = pytest.mark.usefixtures("engine_of_choice")
 
 ANSWERS = """
-from pipelines.transaction import TransactionState
+from commitlake.pipelines.transaction import TransactionState
 
 def by_body(message):
     if message.body == b"raises":

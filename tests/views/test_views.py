@@ -2,12 +2,12 @@
 
 import pytest
 
-from pipelines.rocketmq.properties import properties_map
-from pipelines.store.store import Store
-from pipelines.views.messages import properties_sql
-from pipelines.views.read import VIEWS
-from pipelines.views.view import View
-from schemas import COMMITLOG
+from commitlake.pipelines.rocketmq.properties import properties_map
+from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.views.messages import properties_sql
+from commitlake.pipelines.views.read import VIEWS
+from commitlake.pipelines.views.view import View
+from commitlake.schemas import COMMITLOG
 from tests.reports.golden import cases
 
 NAME_END, END = "\x01", "\x02"

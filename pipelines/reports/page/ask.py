@@ -7,9 +7,9 @@ from typing import Any
 
 from pyspark.sql import DataFrame
 
-from pipelines.store.beside import beside
-from pipelines.store.snapshot import Snapshot
-from pipelines.views.read_only_sql import QuerySession
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.threads import beside
+from commitlake.pipelines.views.read_only_sql import QuerySession
 
 # Rows of a list on the page; readers that need the others have the SQL.
 ROWS_SHOWN = 200

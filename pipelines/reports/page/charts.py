@@ -5,7 +5,7 @@ from typing import Any
 
 import altair as alt
 
-from pipelines.reports.page.words import moment
+from commitlake.pipelines.formatting import moment
 
 Rows = Sequence[Mapping[str, Any]]
 

@@ -2,9 +2,9 @@
 
 from collections.abc import Mapping
 
-from pipelines.reports.page.ask import ROWS_SHOWN, Found, question
-from pipelines.reports.page.parts import Column, Section, Table, table
-from pipelines.reports.page.words import plural
+from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, Found, question
+from commitlake.pipelines.reports.page.parts import Column, Section, Table, table
 
 RETRIES = question(
     "retries",

@@ -2,12 +2,12 @@
 
 from collections.abc import Mapping, Sequence
 
-from pipelines.reports.page.ask import Found, Question, question
-from pipelines.reports.page.charts import over_time
-from pipelines.reports.page.parts import Chart, Section, Tile
-from pipelines.reports.page.readers import counted_topics
-from pipelines.reports.page.words import count, duration, moment, plural, size
-from schemas.queue_bounds import LOG_BOUNDS_QUEUE, LOG_TOPIC
+from commitlake.pipelines.formatting import count, duration, moment, plural, size
+from commitlake.pipelines.reports.page.ask import Found, Question, question
+from commitlake.pipelines.reports.page.charts import over_time
+from commitlake.pipelines.reports.page.parts import Chart, Section, Tile
+from commitlake.pipelines.reports.page.readers import counted_topics
+from commitlake.schemas.queue_bounds import LOG_BOUNDS_QUEUE, LOG_TOPIC
 
 # This query runs first: the width of a bucket follows from its result.
 LOG = question(

@@ -3,12 +3,12 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from pipelines.reports.page import failures, log, readers, replicas, upkeep, waiting
-from pipelines.reports.page.ask import Found, ask
-from pipelines.reports.page.parts import Section
-from pipelines.spark_internals.delta_log import is_delta_table
-from pipelines.store.snapshot import Snapshot
-from schemas import EPOCHS, REPLICAS, TABLES
+from commitlake.pipelines.reports.page import failures, log, readers, replicas, upkeep, waiting
+from commitlake.pipelines.reports.page.ask import Found, ask
+from commitlake.pipelines.reports.page.parts import Section
+from commitlake.pipelines.spark_internals.delta_log import is_delta_table
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import EPOCHS, REPLICAS, TABLES
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from pipelines.reports.page.ask import ROWS_SHOWN, Found, Question
+from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, Found, Question
 
 # How the values of a column are written; words.py formats numbers.
 Kind = Literal["text", "count", "size", "moment", "seconds", "code", "lines"]

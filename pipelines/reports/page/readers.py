@@ -2,10 +2,10 @@
 
 from collections.abc import Mapping
 
-from pipelines.reports.page.ask import ROWS_SHOWN, Found, question
-from pipelines.reports.page.charts import by_name
-from pipelines.reports.page.parts import Chart, Column, Section, table
-from pipelines.reports.page.words import count, plural
+from commitlake.pipelines.formatting import count, plural
+from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, Found, question
+from commitlake.pipelines.reports.page.charts import by_name
+from commitlake.pipelines.reports.page.parts import Chart, Column, Section, table
 
 TOPICS = question(
     "topics",

@@ -10,9 +10,9 @@ import vl_convert
 from itables.utils import read_package_file
 from jinja2 import Environment, PackageLoader, StrictUndefined, Template
 
-from pipelines.reports.page import words
-from pipelines.reports.page.charts import CONFIG
-from pipelines.reports.page.overview import Overview
+from commitlake.pipelines import formatting as words
+from commitlake.pipelines.reports.page.charts import CONFIG
+from commitlake.pipelines.reports.page.overview import Overview
 
 # The one function of the charts' libraries that the page calls.
 DRAW = "window.vegaEmbed = vegaEmbed;"
@@ -61,7 +61,7 @@ def _packed(text: str) -> str:
 @cache
 def _template() -> Template:
     pages = Environment(
-        loader=PackageLoader("pipelines.reports.page", "template"),
+        loader=PackageLoader("commitlake.pipelines.reports.page", "template"),
         autoescape=True,
         undefined=StrictUndefined,
         trim_blocks=True,

@@ -2,11 +2,11 @@
 
 from collections.abc import Mapping
 
-from pipelines.reports.page.ask import ROWS_SHOWN, Found, question
-from pipelines.reports.page.log import HEAD
-from pipelines.reports.page.parts import Column, Section, Table, table
-from pipelines.reports.page.words import duration, plural, size
-from pipelines.store.replicas import MASTERS_ID
+from commitlake.pipelines.formatting import duration, plural, size
+from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, Found, question
+from commitlake.pipelines.reports.page.log import HEAD
+from commitlake.pipelines.reports.page.parts import Column, Section, Table, table
+from commitlake.pipelines.store.replicas import MASTERS_ID
 
 # A slave runs every minute or so: one that has not reported for longer has stopped.
 SILENT_MS = 15 * 60_000

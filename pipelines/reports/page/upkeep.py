@@ -3,12 +3,12 @@
 from collections.abc import Mapping
 from typing import Any
 
-from pipelines.reports.page.ask import ROWS_SHOWN, Found, question
-from pipelines.reports.page.charts import runs
-from pipelines.reports.page.parts import Chart, Column, Section, Table, table
-from pipelines.reports.page.words import count, moment, plural
-from pipelines.rocketmq.settings import SETTINGS, Settings
-from schemas.job_runs import READERS, is_missed
+from commitlake.pipelines.formatting import count, moment, plural
+from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, Found, question
+from commitlake.pipelines.reports.page.charts import runs
+from commitlake.pipelines.reports.page.parts import Chart, Column, Section, Table, table
+from commitlake.pipelines.rocketmq.settings import SETTINGS, Settings
+from commitlake.schemas.job_runs import READERS, is_missed
 
 # Characters of a complaint and complaints of an expectation that are shown: enough to know what is wrong.
 TEXT_SHOWN, COMPLAINTS_SHOWN = 300, 5

@@ -2,10 +2,10 @@
 
 from collections.abc import Mapping, Sequence
 
-from pipelines.reports.page.ask import ROWS_SHOWN, Found, Question, question
-from pipelines.reports.page.charts import by_step
-from pipelines.reports.page.parts import Chart, Column, Section, table
-from pipelines.reports.page.words import duration, moment, plural
+from commitlake.pipelines.formatting import duration, moment, plural
+from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, Found, Question, question
+from commitlake.pipelines.reports.page.charts import by_step
+from commitlake.pipelines.reports.page.parts import Chart, Column, Section, table
 
 _MINUTE, _HOUR, _DAY = 60_000, 3_600_000, 86_400_000
 OVERDUE, LATER = "overdue", "later"

@@ -13,10 +13,10 @@ import typer
 from pyspark.status import SparkStageInfo
 from rich.progress import Task
 
-from jobs.launch.cli import JOBS, application
-from jobs.launch.command_line import summary
-from jobs.launch.examples import EXAMPLES, epilog
-from jobs.launch.progress_bar import Speed, Tasks
+from commitlake.jobs.launch.cli import JOBS, application
+from commitlake.jobs.launch.command_line import summary
+from commitlake.jobs.launch.examples import EXAMPLES, epilog
+from commitlake.jobs.launch.progress_bar import Speed, Tasks
 from tests.conftest import PROJECT, run_job
 
 pytestmark = pytest.mark.quick
@@ -37,7 +37,7 @@ def in_a_process(code: str, **environment: str) -> subprocess.CompletedProcess:
 def test_every_job_has_an_example_that_parses(job, monkeypatch):
     monkeypatch.chdir(PROJECT)
     app = typer.Typer(add_completion=False)
-    app.command(name=job, epilog=epilog(job))(getattr(import_module(f"jobs.{job}"), job))
+    app.command(name=job, epilog=epilog(job))(getattr(import_module(f"commitlake.jobs.{job}"), job))
     command = typer.main.get_command(app)
     name, *arguments = shlex.split(EXAMPLES[job])
     assert name == job
@@ -53,7 +53,10 @@ def test_help_lists_every_job_with_its_first_sentence():
     shown = " ".join(re.sub("[│╭╮╰╯─]", " ", run_job_help()).split())
     for job in JOBS:
         assert job in shown
-        assert summary(job) == (getattr(import_module(f"jobs.{job}"), job).__doc__ or "").splitlines()[0]
+        assert (
+            summary(job)
+            == (getattr(import_module(f"commitlake.jobs.{job}"), job).__doc__ or "").splitlines()[0]
+        )
 
 
 # numpy is not among them: pyspark imports it, and pyarrow imports less than a tenth of a second.
@@ -61,32 +64,35 @@ HEAVY = {"pandas", "scipy", "great_expectations", "altair", "vl_convert", "itabl
 
 
 def test_what_only_a_page_or_a_check_needs_is_imported_for_these_alone():
-    jobs = ", ".join(f"jobs.{job}" for job in JOBS)
+    jobs = ", ".join(f"commitlake.jobs.{job}" for job in JOBS)
     imported = set(in_a_process(f"import {jobs}; print(*sys.modules)").stdout.split())
-    assert f"jobs.{JOBS[-1]}" in imported
+    assert f"commitlake.jobs.{JOBS[-1]}" in imported
     assert not HEAVY & imported
 
 
 def test_help_imports_no_spark():
-    code = "import atexit; atexit.register(lambda: print(*sys.modules)); from jobs.launch.cli import run; run(['--help'])"
+    code = (
+        "import atexit; atexit.register(lambda: print(*sys.modules)); "
+        "from commitlake.jobs.launch.cli import run; run(['--help'])"
+    )
     imported = set(in_a_process(code).stdout.split())
-    assert "jobs.launch.cli" in imported
+    assert "commitlake.jobs.launch.cli" in imported
     assert not (HEAVY | {"pyspark", "numpy", "pyarrow"}) & imported
 
 
 def run_job_help(*job: str) -> str:
-    shown = in_a_process(f"from jobs.launch.cli import run; run({[*job, '--help']})", COLUMNS="200")
+    shown = in_a_process(
+        f"from commitlake.jobs.launch.cli import run; run({[*job, '--help']})", COLUMNS="200"
+    )
     assert shown.returncode == 0, shown.stderr
     return shown.stdout
 
 
 def test_help_and_the_names_of_jobs_do_not_wait_for_spark():
-    code = (
-        "from jobs.launch.cli import run\ntry: run(['--help'])\nfinally: assert 'pyspark' not in sys.modules"
-    )
+    code = "from commitlake.jobs.launch.cli import run\ntry: run(['--help'])\nfinally: assert 'pyspark' not in sys.modules"
     assert in_a_process(code).returncode == 0
     completed = in_a_process(
-        "from jobs.launch.cli import run\ntry: run([])\nfinally: assert 'pyspark' not in sys.modules",
+        "from commitlake.jobs.launch.cli import run\ntry: run([])\nfinally: assert 'pyspark' not in sys.modules",
         _COMMITLAKE_COMPLETE="complete_bash",
         COMP_WORDS="commitlake re",
         COMP_CWORD="1",
@@ -98,7 +104,7 @@ def test_help_and_the_names_of_jobs_do_not_wait_for_spark():
 
 def test_the_options_of_a_job_are_completed():
     completed = in_a_process(
-        "from jobs.launch.cli import run; run([])",
+        "from commitlake.jobs.launch.cli import run; run([])",
         _COMMITLAKE_COMPLETE="complete_bash",
         COMP_WORDS="commitlake dispatch --re",
         COMP_CWORD="2",

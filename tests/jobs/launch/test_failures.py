@@ -12,9 +12,9 @@ import pytest
 from py4j.protocol import Py4JJavaError
 from pyspark.sql import SparkSession
 
-from jobs.launch.failures import first_line
-from jobs.launch.run import Run
-from pipelines.store.store import Store
+from commitlake.jobs.launch.failures import first_line
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.store.store import Store
 from tests.conftest import PROJECT, write_jsonl
 from tests.life import B
 
@@ -39,12 +39,12 @@ def test_a_mistake_of_our_own_says_that_it_is_one(failure: BaseException) -> Non
 
 
 def test_a_mistake_says_where_it_is() -> None:
-    from pipelines.reports.page.words import plural
+    from commitlake.pipelines.formatting import plural
 
     failure = raised(lambda: plural("x", "queue"))  # type: ignore[arg-type]
     assert isinstance(failure, ValueError), "a text of its own"
     assert first_line(failure) == str(failure)
-    from pipelines.rocketmq.settings import Settings
+    from commitlake.pipelines.rocketmq.settings import Settings
 
     assert " at pipelines/rocketmq/settings.py line " in first_line(
         raised(lambda: Settings.of({})["nothing"])
@@ -72,7 +72,7 @@ def test_a_control_c_while_the_session_is_made_is_no_failure(
             raise ConnectionError("Answer from Java side is empty") from None
 
     before = signal.getsignal(signal.SIGINT)
-    monkeypatch.setattr("jobs.launch.run.session", interrupted)
+    monkeypatch.setattr("commitlake.jobs.launch.run.session", interrupted)
     assert "dispatch was interrupted" in one.job("dispatch", B, exit_status=1).stderr
     assert signal.getsignal(signal.SIGINT) is before
 
@@ -89,7 +89,8 @@ def test_one_control_c_counts_as_one(life: Any) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "command", [["-c", "from jobs.launch.cli import main; main()", "dispatch"], ["jobs/dispatch.py"]]
+    "command",
+    [["-c", "from commitlake.jobs.launch.cli import main; main()", "dispatch"], ["jobs/dispatch.py"]],
 )
 def test_a_job_whose_stderr_is_closed_ends_as_any(command: list[str]) -> None:
     closed = [sys.executable, *command, "--store", "/no/such/store", "--fault"]
@@ -142,13 +143,13 @@ def test_a_control_c_once_the_work_has_ended_does_not_say_that_nothing_was_chang
     source = write_jsonl(tmp_path / "in.jsonl", [{"topic": "T", "body": "x"}])
     put = ["put_messages", "--store", store.uri, "--input", str(source), "--batch-id"]
     with monkeypatch.context() as patch:
-        patch.setattr("jobs.launch.job._write_result", interrupted)
+        patch.setattr("commitlake.jobs.launch.job._write_result", interrupted)
         ended = commitlake(*put, "b", "--result-path", str(tmp_path / "result.json"))
     assert (ended.exit_status, ended.result["status"]) == (1, "failed")
     assert "interrupted at its end; nothing is lost, it is safe to run again" in ended.stderr
     assert "nothing was changed" not in ended.stderr
     with monkeypatch.context() as patch:
-        patch.setattr("jobs.launch.job.commit", interrupted)  # of the run's row in job_runs
+        patch.setattr("commitlake.jobs.launch.job.commit", interrupted)  # of the run's row in job_runs
         again = commitlake(*put, "c")
     assert (again.exit_status, again.result["appended"]) == (0, 1)
     assert "this run could not be recorded in job_runs: it was interrupted" in caplog.text

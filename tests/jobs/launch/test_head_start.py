@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from jobs.launch.cli import main
-from jobs.launch.head_start import start_java
-from jobs.launch.size_of_work import Work, typed
+from commitlake.jobs.launch.cli import main
+from commitlake.jobs.launch.head_start import start_java
+from commitlake.jobs.launch.size_of_work import Work, typed
 from tests.conftest import PROJECT
 
-COMMAND = [sys.executable, "-c", "from jobs.launch.cli import main; main()"]
+COMMAND = [sys.executable, "-c", "from commitlake.jobs.launch.cli import main; main()"]
 
 
 def started(arguments: list[str], folder: Path, **environment: str) -> subprocess.Popen:
@@ -108,7 +108,9 @@ def test_java_is_not_started_where_another_one_is_used_or_none(
     arguments: list[str], variables: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun: list[object] = []
-    monkeypatch.setattr("jobs.launch.head_start.StartedJvm", lambda *settings: begun.append(settings))
+    monkeypatch.setattr(
+        "commitlake.jobs.launch.head_start.StartedJvm", lambda *settings: begun.append(settings)
+    )
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
     start_java(arguments)
@@ -133,7 +135,7 @@ def test_java_is_not_started_where_another_one_is_used_or_none(
 def test_work_is_judged_alike_by_arguments_that_are_not_parsed_yet(
     arguments: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from jobs.launch.cli import run
+    from commitlake.jobs.launch.cli import run
 
     large, store = tmp_path / "large", tmp_path / "store"
     with large.open("wb") as file:
@@ -145,14 +147,14 @@ def test_work_is_judged_alike_by_arguments_that_are_not_parsed_yet(
         parsed.append(run.work)  # type: ignore[attr-defined]
         return 0
 
-    monkeypatch.setattr("jobs.launch.job._run", judged)
+    monkeypatch.setattr("commitlake.jobs.launch.job._run", judged)
     with pytest.raises(SystemExit):
         run(arguments)
     assert parsed == [Work.of(arguments[0], *typed(arguments[1:]))]
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("where", ["typer.main.get_command", "jobs.launch.cli.application"])
+@pytest.mark.parametrize("where", ["typer.main.get_command", "commitlake.jobs.launch.cli.application"])
 def test_a_control_c_before_typer_looks_for_one_is_said_in_a_sentence(
     where: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -160,7 +162,7 @@ def test_a_control_c_before_typer_looks_for_one_is_said_in_a_sentence(
         raise KeyboardInterrupt
 
     monkeypatch.setattr(where, interrupted)
-    monkeypatch.setattr("jobs.launch.cli.start_java", lambda _: None)
+    monkeypatch.setattr("commitlake.jobs.launch.cli.start_java", lambda _: None)
     monkeypatch.setattr(sys, "argv", ["commitlake", "sql", "--store", "s", "SELECT 1"])
     with pytest.raises(SystemExit) as ended:
         main()

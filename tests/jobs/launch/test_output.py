@@ -8,8 +8,8 @@ import pytest
 from pyspark.sql import SparkSession
 from rich.console import Console
 
-from jobs.launch.command_line import print_result
-from jobs.launch.output import Shown, show, side_by_side
+from commitlake.jobs.launch.command_line import print_result
+from commitlake.jobs.launch.output import Shown, show, side_by_side
 
 pytestmark = pytest.mark.quick
 

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 from pyspark.sql import SparkSession
 
-from jobs.launch.session import session
-from jobs.launch.spark_settings import SHORT_RUN, read_settings
+from commitlake.jobs.launch.session import session
+from commitlake.jobs.launch.spark_settings import SHORT_RUN, read_settings
 from tests.conftest import PROJECT
 
 SAID = """
-from jobs.launch.session import session
+from commitlake.jobs.launch.session import session
 spark = session("test", **{options})
 jvm = spark._jvm.java.lang.management.ManagementFactory.getRuntimeMXBean().getInputArguments()
 names = "codegen.factoryMode", "adaptive.enabled", "shuffle.partitions"

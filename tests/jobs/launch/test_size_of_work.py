@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from jobs.launch.cli import run as run_command
-from jobs.launch.size_of_work import MODERATE_BYTES, SMALL_BYTES, Work, is_moderate, is_small
-from pipelines.errors import BadInput
+from commitlake.jobs.launch.cli import run as run_command
+from commitlake.jobs.launch.size_of_work import MODERATE_BYTES, SMALL_BYTES, Work, is_moderate, is_small
+from commitlake.pipelines.errors import BadInput
 
 
 @pytest.fixture
@@ -124,7 +124,7 @@ def test_only_what_goes_on_after_its_first_answer_is_compiled_for_speed(
         asked.append(is_short)
         raise BadInput("no session is started")
 
-    monkeypatch.setattr("jobs.launch.run.session", session)
+    monkeypatch.setattr("commitlake.jobs.launch.run.session", session)
     monkeypatch.chdir(tmp_path)
     with pytest.raises(SystemExit):
         run_command([*command, "--store", str(tmp_path / "store")])

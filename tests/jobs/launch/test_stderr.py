@@ -12,7 +12,7 @@ pytestmark = pytest.mark.quick
 PRINTING = """
 import sys
 from rich.console import Console
-from jobs.launch.command_line import open_what_is_closed, print_result
+from commitlake.jobs.launch.command_line import open_what_is_closed, print_result
 open_what_is_closed()
 for line in range(20_000):
     Console(stderr=True).print("line", line)

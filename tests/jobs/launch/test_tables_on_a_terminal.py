@@ -2,13 +2,13 @@
 
 import pytest
 
-from jobs.launch.findings import show_findings
-from jobs.launch.listings import list_groups, list_settings
-from jobs.launch.output import Output
-from pipelines.quality.expectations import Finding
-from pipelines.quality.promise import Promise
-from pipelines.rocketmq.settings import Settings
-from pipelines.store.groups import SubscriptionGroupConfig
+from commitlake.jobs.launch.findings import show_findings
+from commitlake.jobs.launch.listings import list_groups, list_settings
+from commitlake.jobs.launch.output import Output
+from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig
+from commitlake.pipelines.quality.expectations import Finding
+from commitlake.pipelines.quality.invariant import Promise
+from commitlake.pipelines.rocketmq.settings import Settings
 
 ODD, AS_SHOWN = "or\x1b[31mders\u202e[/a]", "or\\x1b[31mders\\u202e[/a]"
 

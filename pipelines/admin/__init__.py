@@ -1,0 +1,1 @@
+"""Store administration: creation, settings, catalog registration, backup, compaction and log repair."""

@@ -1,0 +1,1 @@
+"""Rank the replicas of a store for reading and for promotion."""

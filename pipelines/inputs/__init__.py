@@ -1,0 +1,1 @@
+"""Read message and request files into DataFrames."""

@@ -1,0 +1,1 @@
+"""Topic and consumer group configuration, and their permissions."""

@@ -1,0 +1,1 @@
+"""Load user code: listeners, checkers, selectors, filters and hooks."""

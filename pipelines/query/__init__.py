@@ -1,0 +1,1 @@
+"""Read-only queries: messages by id, key, offset or time, queue status, lineage and consumer lag."""

@@ -1,0 +1,1 @@
+"""Apache RocketMQ's message store as Delta tables and PySpark jobs."""
