@@ -44,7 +44,7 @@ def main() -> None:
     from commitlake.jobs.launch.run import Run
     from commitlake.jobs.launch.session import session
     from commitlake.pipelines.admin.create import make_store
-    from commitlake.pipelines.consume.options import Options
+    from commitlake.pipelines.consume.options import ConsumeOptions
     from commitlake.pipelines.consume.subscriptions import Selection, Subscription, plan_subscribe
     from commitlake.pipelines.metadata.topics import TopicConfig, plan_create_topic
     from commitlake.pipelines.retry.send_back import plan_group
@@ -89,7 +89,7 @@ def main() -> None:
             commit(store, lambda at: plan_subscribe(at, Subscription(group, "topic-00", kind, expression)))
 
             def work() -> None:
-                how = Options(group, "topic-00", f"bench_listener:{listener}", batch_size=batch_size)
+                how = ConsumeOptions(group, "topic-00", f"bench_listener:{listener}", batch_size=batch_size)
                 result = consume_as(run(), how)
                 if (result["consumed"] != consumed and consumed is not None) or not result["consumed"]:
                     raise AssertionError(f"{consumed} were to be consumed: {result}")

@@ -78,12 +78,12 @@ def main() -> None:
 
 def build(spark: Any, path: Path, size: Size) -> Any:
     """A store of a size, put and dispatched by the jobs' own code."""
-    from commitlake.pipelines.consume.offsets import Reached, plan_commit
+    from commitlake.pipelines.consume.offsets import OffsetAdvance, plan_commit
     from commitlake.pipelines.store.commit import commit
 
     store = new_store(spark, path, size)
     fill(store, size)
-    read = [Reached((topic_name(topic), queue), 1) for topic in range(20) for queue in range(QUEUES)]
+    read = [OffsetAdvance((topic_name(topic), queue), 1) for topic in range(20) for queue in range(QUEUES)]
     for number in range(size.groups):
         commit(store, lambda at, number=number: plan_commit(at, f"group-{number}", "", read, NOW_MS))
     return store
@@ -141,7 +141,7 @@ def measure(store: Any, size: Size, rounds: int) -> dict[str, float]:
     from commitlake.jobs.deliver import deliver_due
     from commitlake.jobs.dispatch import dispatch_store
     from commitlake.jobs.launch.run import Run
-    from commitlake.pipelines.consume.offsets import Reached, plan_commit
+    from commitlake.pipelines.consume.offsets import OffsetAdvance, plan_commit
     from commitlake.pipelines.produce.put_input import PutOptions, put_input
     from commitlake.pipelines.query.lookup import messages_by_key
     from commitlake.pipelines.query.pull import pull
@@ -161,7 +161,7 @@ def measure(store: Any, size: Size, rounds: int) -> dict[str, float]:
         assert pull(store.snapshot(), topic_name(7), 3, size.first_offset, 32).rows.collect()
 
     def offsets(number: int) -> None:
-        reached = [Reached((topic_name(7), 3), 2 + number)]
+        reached = [OffsetAdvance((topic_name(7), 3), 2 + number)]
         commit(store, lambda at: plan_commit(at, "group-0", "", reached, NOW_MS))
 
     write_input(store.spark, path, size.rows, 10, 10)

@@ -69,7 +69,7 @@ def check_halves(run: Run, states_of: StatesOf, checked_to: int) -> dict[str, An
     last_append = run.store.snapshot().number(COMMITLOG)
     result = commit_in_parts(
         run.commit,
-        lambda at, _: plan_check(at, run.now_ms, run.run_id, checked_to),
+        lambda snapshot, _: plan_check(snapshot, run.now_ms, run.run_id, checked_to),
         ("checked", "discarded"),
         after_each=partial(
             warn_of_no_copy,

@@ -9,7 +9,14 @@ from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.options import ReplicaOption
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.consume.group_run import read_as_group
-from commitlake.pipelines.consume.options import From, Model, Options, ReadFrom, configured_queues, rooms_of
+from commitlake.pipelines.consume.options import (
+    ConsumeOptions,
+    From,
+    Model,
+    ReadFrom,
+    configured_queues,
+    rooms_of,
+)
 from commitlake.pipelines.consume.source import copies_for
 from commitlake.pipelines.produce.put_traces import expect_trace_topic, put_traces
 
@@ -112,7 +119,7 @@ def consume(
     ] = False,
 ) -> dict[str, Any]:
     """Hand messages to a listener as a consumer group."""
-    options = Options(
+    options = ConsumeOptions(
         group=group,
         topic=topic,
         listener=listener,
@@ -141,18 +148,18 @@ def consume(
     return consume_as(run, options, replica)
 
 
-def consume_as(run: Run, options: Options, replica: str | None = None) -> dict[str, Any]:
+def consume_as(run: Run, options: ConsumeOptions, replica: str | None = None) -> dict[str, Any]:
     """Read as a group; the counts of consume."""
     copies = copies_for(run.store, replica, options.group, options.topic)
     run.store = copies.home
     if copies.source is not copies.home:
-        run.say(f"reading messages from the copy at {copies.source.uri}")
+        run.info(f"reading messages from the copy at {copies.source.uri}")
     if options.trace:
         expect_trace_topic(run.store.snapshot())
     counts, queues_left = read_as_group(run, options, partial(put_traces, run), copies.source)
     result = {"group": options.group, **counts.result(), "queues_left": queues_left}
     for error, times in result["errors"].items():
-        run.say(f"{times:,} failed: {error}")
+        run.info(f"{times:,} failed: {error}")
     return result
 
 

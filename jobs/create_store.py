@@ -34,7 +34,7 @@ def create_store(
     given = assigned(set_ or [], "--set")
     settings = Settings.of(_from_file(run, broker_conf) | given)
     for line in settings.not_acting_told:
-        run.say(line)
+        run.info(line)
     store = Store(run.spark, run.store_uri)
     if store.exists():
         make_tables(store)  # of a newer version, or deleted
@@ -50,13 +50,13 @@ def create_store(
         )
     # A creation that was cut short goes on here: each plan is empty where its table was written before.
     if not is_slave(run.store.snapshot()):  # its topics and groups come from its master
-        run.commit(lambda at: _plan_first(at, settings))
+        run.commit(lambda snapshot: _plan_first(snapshot, settings))
     return {"settings": len(settings.given)}
 
 
-def _plan_first(at: Snapshot, settings: Settings) -> Plan:
+def _plan_first(snapshot: Snapshot, settings: Settings) -> Plan:
     """The plan for the topics and groups of a new store."""
-    writes = (*plan_first_topics(at, settings).writes, *plan_first_groups(at).writes)
+    writes = (*plan_first_topics(snapshot, settings).writes, *plan_first_groups(snapshot).writes)
     return Plan(writes, side_by_side=len(writes))
 
 

@@ -30,13 +30,13 @@ def deliver_due(run: Run) -> dict[str, Any]:
 
         result = commit_in_parts(
             run.commit,
-            lambda at, stopped: plan_deliver(at, run.now_ms, run.run_id, stopped),
+            lambda snapshot, stopped: plan_deliver(snapshot, run.now_ms, run.run_id, stopped),
             ("delivered", "skipped", "hops"),
             left="stopped",
             after_each=after_each,
         )
     if result["hops"]:
-        run.say(f"{result['hops']:,} messages went on to the next level of their list")
+        run.info(f"{result['hops']:,} messages went on to the next level of their list")
     return {
         "delivered": result["delivered"],
         "skipped": result["skipped"],

@@ -10,7 +10,7 @@ from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.admin.create import make_tables
 from commitlake.pipelines.dispatch.follow import plan_dispatch
 from commitlake.pipelines.dispatch.runs import FAN_IN, plan_merge
-from commitlake.pipelines.errors import TableMissing
+from commitlake.pipelines.errors import TableMissingError
 from commitlake.schemas import CONSUME_QUEUE, DERIVED, MESSAGE_INDEX
 
 
@@ -28,10 +28,10 @@ def dispatch(
 def dispatch_store(run: Run, rebuild: bool = False) -> dict[str, Any]:
     """The counts of dispatch, from following the log of the run's store to its end."""
     try:
-        committed = run.commit(lambda at: plan_dispatch(at, rebuild))
-    except TableMissing:
+        committed = run.commit(lambda snapshot: plan_dispatch(snapshot, rebuild))
+    except TableMissingError:
         make_tables(run.store)  # derived tables may have been deleted
-        committed = run.commit(lambda at: plan_dispatch(at, rebuild))
+        committed = run.commit(lambda snapshot: plan_dispatch(snapshot, rebuild))
     for table in DERIVED:
         if committed.counts.get(table.name) and run.store.snapshot().number(table) % FAN_IN == 0:
             run.commit(partial(plan_merge, table=table))

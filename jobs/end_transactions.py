@@ -45,11 +45,11 @@ def carry_out(run: Run, requests: DataFrame) -> dict[str, Any]:
     # Each part finds all refused requests again, so only the count of the last one is right.
     result = commit_in_parts(
         run.commit,
-        lambda at, _: plan_end(at, found, run.now_ms, run.run_id),
+        lambda snapshot, _: plan_end(snapshot, found, run.now_ms, run.run_id),
         ("committed", "rolled_back"),
     )
     for reason in result["reasons"]:
-        run.say(f"refused: {reason}")
+        run.info(f"refused: {reason}")
     return {name: result[name] for name in ("committed", "rolled_back", "refused")}
 
 

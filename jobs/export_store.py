@@ -9,7 +9,7 @@ from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.export.export import Export
-from commitlake.pipelines.export.rows import Part, write_rows
+from commitlake.pipelines.export.rows import MessageSelection, write_rows
 from commitlake.pipelines.rocketmq.names import LIGHT_PREFIX
 
 
@@ -40,11 +40,11 @@ def export_store(
     end: Annotated[int | None, typer.Option(metavar="MS", help="Rows stored then or before.")] = None,
 ) -> dict[str, Any]:
     """Export the store as a RocketMQ store directory, again to add what is new; or a part of it as rows."""
-    part = Part(tuple(topic or ()), from_offset, to_offset, begin, end)
+    part = MessageSelection(tuple(topic or ()), from_offset, to_offset, begin, end)
     if format is not Format.BROKER:
         messages, files = write_rows(run.store.snapshot(), part, to, format.value)
         return {"messages": messages, "files": files}
-    if part != Part():
+    if part != MessageSelection():
         raise BadInput(
             "--topic, --from-offset, --to-offset, --begin and --end choose rows, and a broker's log is whole; "
             "use them with --format jsonl or parquet"

@@ -28,7 +28,7 @@ from commitlake.pipelines.broker_files.losses import (
     offsets_set_back,
     popped,
     queues_begun_again,
-    topic_complaints,
+    topic_violations,
 )
 from commitlake.pipelines.broker_files.store_settings import recovery_settings, settings_of
 from commitlake.pipelines.consume.offsets import plan_import_offsets
@@ -51,10 +51,10 @@ def import_store(run: Run, from_: From, broker_conf: BrokerConf = None) -> dict[
     store = Store(run.spark, run.store_uri)
     conf = read_conf(run, broker_conf or _conf_of_export(directory, store))
     if conf.get("brokerRole") == SLAVE:
-        run.say("the broker was a slave (brokerRole SLAVE); the store that is made of its files is a master")
+        run.info("the broker was a slave (brokerRole SLAVE); the store that is made of its files is a master")
         conf = without_role(conf)
     for line in Settings.of(conf).not_acting_told:
-        run.say(line)
+        run.info(line)
     if store.exists():
         expect_master(store.snapshot())
     if broker_conf is None and store.exists():
@@ -69,7 +69,7 @@ def import_store(run: Run, from_: From, broker_conf: BrokerConf = None) -> dict[
         make_store(store, settings)
         run.wrote = True
     elif broker_conf is not None and (differences := store.settings.differences(Settings.of(settings))):
-        run.say(f"the store keeps its own settings: {'; '.join(differences)}")
+        run.info(f"the store keeps its own settings: {'; '.join(differences)}")
     run.store = store
     warn(
         run,
@@ -84,14 +84,14 @@ def import_store(run: Run, from_: From, broker_conf: BrokerConf = None) -> dict[
     warn(run, offsets_set_back(broker))
     warn(run, popped(broker))
     warn(run, light_queues(log))
-    run.commit(lambda at: plan_broker_state(at, broker))
+    run.commit(lambda snapshot: plan_broker_state(snapshot, broker))
     # A commit a group, as a consumer makes it: the two may run at the same time.
     for group, offsets in groups_further_on(run.store.snapshot(), broker.consumer_offsets).items():
         run.commit(partial(plan_import_offsets, group=group, offsets=offsets, now_ms=run.now_ms))
     messages, segments = import_rows(run, broker)
     warn(run, damage_stepped_over(log))
     warn(run, queues_begun_again(log))
-    complaints = topic_complaints(log, run.store.settings, refused)
+    complaints = topic_violations(log, run.store.settings, refused)
     warn(run, names_refused(complaints, "its messages are imported, and no topic is made of it"))
     return {"messages": messages, "segments": segments, "truncated_at": log.end.truncated_at}
 
@@ -138,19 +138,19 @@ def tell_without_effect(run: Run, config: BrokerConfig) -> None:
     for file, configs in (("topics.json", config.topics), ("subscriptionGroup.json", config.groups)):
         line = told_without_effect({name: one.without_effect for name, one in (configs or {}).items()})
         if line is not None:
-            run.say(f"{file}: {line}")
+            run.info(f"{file}: {line}")
 
 
 def tell_end(run: Run, log: BrokerLog) -> None:
     if not log.segments:
-        run.say("the broker's log has no segments: only its config is imported")
+        run.info("the broker's log has no segments: only its config is imported")
         return
-    run.say(
+    run.info(
         f"the broker's log: {len(log.segments)} segments of {log.segment_bytes:,} bytes, from {log.start_offset} to "
         f"{log.end.offset}; recovered from segment {log.segments[log.recovered_from].start_offset} on"
     )
     if log.end.left_out is not None:
-        run.say(f"{log.end.left_out}; import again when it has, and what follows {log.end.offset} comes too")
+        run.info(f"{log.end.left_out}; import again when it has, and what follows {log.end.offset} comes too")
     if log.end.cut_reason is not None:
         run.warn(
             f"the log is cut at {log.end.offset}, as the broker's own recovery would: {log.end.cut_reason}"

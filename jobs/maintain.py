@@ -72,16 +72,16 @@ def maintain(
 
 def forget(run: Run, replica_id: str, dry_run: bool) -> None:
     """Take a slave off the list of replicas. Raises BadInput where it is not on it, and in a slave."""
-    at = run.store.snapshot()
-    expect_master(at)
-    slaves = read_slaves(at)
+    snapshot = run.store.snapshot()
+    expect_master(snapshot)
+    slaves = read_slaves(snapshot)
     if replica_id not in slaves:
         raise BadInput(
             f"--forget-replica is {replica_id}; the slaves of this store are {', '.join(sorted(slaves)) or 'none'}"
         )
     if not dry_run:
         run.commit(partial(plan_forget, replica_id=replica_id))
-        run.say(f"slave {replica_id} is off the list; it is on it again when it replicates")
+        run.info(f"slave {replica_id} is off the list; it is on it again when it replicates")
 
 
 def expect_clock_believable(run: Run) -> None:
@@ -106,13 +106,13 @@ def hours_kept(run: Run, retention_hours: int | None, force: bool) -> int | None
     if retention_hours is not None:
         return retention_hours
     if not force and "fileReservedTime" not in settings.given:
-        run.say(
+        run.info(
             "no segment expires: the store was made without fileReservedTime; --retention-hours N has old ones expire"
         )
         return None
     if force or is_delete_hour(settings, run.now_ms):
         return int(settings["fileReservedTime"])
-    run.say(
+    run.info(
         f"no segment expires now: deleteWhen is {settings['deleteWhen']} o'clock ({settings['timeZone']}); --force or "
         "--retention-hours has them expire at any hour"
     )
@@ -123,7 +123,7 @@ def _compact_derived(run: Run, table: Table, dry_run: bool) -> int:
     """Merge the newest sorted runs of a derived table; returns how many files were, or would be, merged."""
     if dry_run:
         return sum(each.files for each in mergeable(runs_of(run.store.snapshot(), table), fan_in=2))
-    committed = run.commit(lambda at: plan_merge(at, table, fan_in=2))
+    committed = run.commit(lambda snapshot: plan_merge(snapshot, table, fan_in=2))
     return int(committed.result.get("files_compacted", 0))
 
 

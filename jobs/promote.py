@@ -27,7 +27,7 @@ def promote(
 ) -> dict[str, Any]:
     """Make a slave the master; its old master is fenced."""
     promoted = promote_slave(run, epoch, _opened(run, old_master))
-    run.say("dispatch builds the queues of what was copied last")
+    run.info("dispatch builds the queues of what was copied last")
     return {"epoch": promoted.epoch, "max_offset": promoted.max_offset}
 
 

@@ -64,7 +64,7 @@ def query(
     """Query messages, queues and groups: by id, key, offset or time; pages, status, progress, copies."""
     _expect_counts(limit=limit, max=max_messages)
     _expect_longs(queue_id=queue_id, offset=offset, timestamp=timestamp, begin=begin, end=end)
-    store = copy_to_query(run.store, replica, run.say)
+    store = copy_to_query(run.store, replica, run.info)
     question = Question(
         kind,
         topic=topic,

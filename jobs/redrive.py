@@ -41,13 +41,13 @@ def redrive(
     if redrive_id is not None and not re.fullmatch(r"[\w.:@/+-]{1,200}", redrive_id):
         raise BadInput(f"--redrive-id is {redrive_id!r}; expected 1 to 200 letters, digits and _ . : @ / + -")
     name = redrive_id or id_of(where, to_topic)
-    at = run.store.snapshot()
-    expect_master(at)
+    snapshot = run.store.snapshot()
+    expect_master(snapshot)
     with spark_faults():  # a predicate may also fail on a value
-        rows = matched(at, where, name, to_topic)
+        rows = matched(snapshot, where, name, to_topic)
         if limit is not None:
-            rows = unclaimed(at, rows).orderBy("source_offset").limit(min(limit, MOST_ROWS))
-        waiting = [row.source_offset for row in still_parked(at, rows).limit(3).collect()]
+            rows = unclaimed(snapshot, rows).orderBy("source_offset").limit(min(limit, MOST_ROWS))
+        waiting = [row.source_offset for row in still_parked(snapshot, rows).limit(3).collect()]
         targets = {row.target for row in rows.select("target").distinct().collect()}  # a row a topic
         found = rows.count()
     if waiting:
@@ -57,7 +57,7 @@ def redrive(
         )
     expect_no_own_topic(targets)
     if redrive_id is None:
-        run.say(f"redrive id {name}")
+        run.info(f"redrive id {name}")
     # What the run itself would refuse, its dry run does.
     topics, made = topics_of(run.store.snapshot(), targets)
     if dry_run:
@@ -65,16 +65,16 @@ def redrive(
         return {
             "matched": found,
             "redriven": 0,
-            "already": found - unclaimed(at, rows).count(),
+            "already": found - unclaimed(snapshot, rows).count(),
             "redrive_id": name,
         }
     if made:
-        run.commit(lambda at: plan_make_topics(at, made))
+        run.commit(lambda snapshot: plan_make_topics(snapshot, made))
     redriven = 0
     if found:
         redriven = commit_in_parts(
             run.commit,
-            lambda at, _: plan_redrive(at, rows, topics, run.now_ms, run.run_id),
+            lambda snapshot, _: plan_redrive(snapshot, rows, topics, run.now_ms, run.run_id),
             ("redriven",),
         )["redriven"]
     return {"matched": found, "redriven": redriven, "already": found - redriven, "redrive_id": name}
@@ -84,7 +84,7 @@ def _show(run: Run, rows: Any) -> None:
     """Print what a dry run found: the rows by topic, and the first of them."""
     by_topic = rows.groupBy("topic", "target").agg(F.count("*").alias("rows")).orderBy("topic", "target")
     for each in by_topic.limit(50).collect():
-        run.say(f"{each.rows:,} rows of {each.topic} would go to {each.target}")
+        run.info(f"{each.rows:,} rows of {each.topic} would go to {each.target}")
     sample = (
         rows.orderBy("source_offset").limit(SAMPLE_ROWS).select("message_id", "topic", "queue_id", "target")
     )

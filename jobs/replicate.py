@@ -6,7 +6,7 @@ import typer
 
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.replicate.follow import Following, follow, join_master, settings_apart
+from commitlake.pipelines.replicate.follow import ReplicationOptions, follow, join_master, settings_apart
 from commitlake.pipelines.store.store import Store
 
 
@@ -27,10 +27,10 @@ def replicate(
 ) -> dict[str, Any]:
     """Follow a master store: a new directory becomes its slave, a slave gets what is new."""
     slave = Store(run.spark, run.store_uri)
-    joined = join_master(slave, Following(master, replica_id, from_last_file), run.now_ms)
+    joined = join_master(slave, ReplicationOptions(master, replica_id, from_last_file), run.now_ms)
     run.store = slave
     for difference in settings_apart(slave, joined.master):
-        run.say(f"the slave keeps its own settings: {difference} at the master")
+        run.info(f"the slave keeps its own settings: {difference} at the master")
     return follow(run, joined, from_last_file)
 
 

@@ -39,7 +39,7 @@ def report(
     with ThreadPoolExecutor(1) as beside:
         # Two seconds, in which Spark starts.
         beside.submit(_prepare_page)
-        store = copy_to_query(run.store, replica, run.say)
+        store = copy_to_query(run.store, replica, run.info)
     if watch:
         return _watch(run, store, out, port, every)
     assert out is not None
@@ -96,19 +96,19 @@ def _watch(run: Run, store: Store, out: Path | None, port: int, every: float) ->
                 except Exception as failure:
                     if live.shown == 0 or run.is_interruption(failure):
                         raise
-                    run.say(f"the page could not be updated: {first_line(failure)}")
+                    run.info(f"the page could not be updated: {first_line(failure)}")
                 else:
                     live.show(page)
                     counts |= {"bytes": len(page.encode()), "pages": live.shown}
                     if live.shown == 1:
-                        run.say(f"serving {live.address} and updating it every {every:g} s; Ctrl-C ends it")
+                        run.info(f"serving {live.address} and updating it every {every:g} s; Ctrl-C ends it")
                     if out is not None:
                         write_whole(out, page)
                 time.sleep(every)
     except (Exception, KeyboardInterrupt) as failure:
         if not run.is_interruption(failure):
             raise
-        run.say("stopped")
+        run.info("stopped")
     return counts
 
 

@@ -14,7 +14,7 @@ from commitlake.pipelines.metadata.topics import read_topics
 from commitlake.pipelines.query.offset_by_time import offset_by_time
 from commitlake.pipelines.query.queues import Queue as Bounds
 from commitlake.pipelines.query.queues import expect_topic, read_queues
-from commitlake.pipelines.rocketmq.names import group_name_complaint
+from commitlake.pipelines.rocketmq.names import group_name_violation
 from commitlake.pipelines.store.role import expect_master
 from commitlake.pipelines.store.snapshot import Snapshot
 
@@ -55,45 +55,47 @@ def reset_offsets(
     if sum(ways.values()) != 1:
         raise BadInput(f"give one of {', '.join(ways)}: the target of the offsets")
     expect_master(run.store.snapshot())
-    complaint = group_name_complaint(group)
+    complaint = group_name_violation(group)
     if complaint is not None:
         raise BadInput(f"--group: {complaint}")
-    at = run.store.snapshot()
+    snapshot = run.store.snapshot()
     if clone_from is not None:
-        targets = _cloned(at, clone_from, topic, queue_id)
+        targets = _cloned(snapshot, clone_from, topic, queue_id)
     elif topic is None:
         raise BadInput("--topic is missing: the topic whose offsets to set")
     else:
         timestamp = -1 if skip_accumulation else to_timestamp
-        targets = _targets(at, topic, queue_id, partial(_target, at, timestamp=timestamp, offset=to_offset))
-    before = read_offsets(at, group)
+        targets = _targets(
+            snapshot, topic, queue_id, partial(_target, snapshot, timestamp=timestamp, offset=to_offset)
+        )
+    before = read_offsets(snapshot, group)
     for queue in sorted(targets)[:QUEUES_LISTED]:
         known = before[queue].next_offset if queue in before else "none"
-        run.say(f"{queue[0]} queue {queue[1]}: {known} -> {targets[queue]}")
+        run.info(f"{queue[0]} queue {queue[1]}: {known} -> {targets[queue]}")
     if len(targets) > QUEUES_LISTED:
-        run.say(f"… and {len(targets) - QUEUES_LISTED:,} more queues")
+        run.info(f"… and {len(targets) - QUEUES_LISTED:,} more queues")
     if not dry_run:
         run.commit(partial(plan_reset, group=group, targets=targets, now_ms=run.now_ms))
     return {"queues": len(targets)}
 
 
 def _targets(
-    at: Snapshot, topic: str, queue_id: int | None, target: Callable[[Bounds], int]
+    snapshot: Snapshot, topic: str, queue_id: int | None, target: Callable[[Bounds], int]
 ) -> dict[Queue, int]:
-    expect_topic(at, topic)
-    config = read_topics(at).get(topic)
+    expect_topic(snapshot, topic)
+    config = read_topics(snapshot).get(topic)
     queues = config.read_queue_nums if config is not None else 0
     if queue_id is not None and queue_id >= queues:
         raise BadInput(f"--queue-id is {queue_id}; topic {topic} has queues 0 to {queues - 1}")
     asked = [(topic, number) for number in range(queues)] if queue_id is None else [(topic, queue_id)]
-    return {queue: target(bounds) for queue, bounds in read_queues(at, asked).items()}
+    return {queue: target(bounds) for queue, bounds in read_queues(snapshot, asked).items()}
 
 
-def _target(at: Snapshot, queue: Bounds, timestamp: int | None, offset: int | None) -> int:
+def _target(snapshot: Snapshot, queue: Bounds, timestamp: int | None, offset: int | None) -> int:
     """The offset to set for a queue (docs/rocketmq/consume-filter-ha.md 3.3): --to-offset may also be its end."""
     if offset is None:
         assert timestamp is not None, "one of the two is given"
-        return queue.max_offset if timestamp < 0 else offset_by_time(at, queue, timestamp, "lower")
+        return queue.max_offset if timestamp < 0 else offset_by_time(snapshot, queue, timestamp, "lower")
     if not queue.min_offset <= offset <= queue.max_offset + 1:
         raise BadInput(
             f"--to-offset is {offset}; queue {queue.queue_id} of {queue.topic} has offsets {queue.min_offset} to "
@@ -102,10 +104,10 @@ def _target(at: Snapshot, queue: Bounds, timestamp: int | None, offset: int | No
     return min(offset, queue.max_offset)
 
 
-def _cloned(at: Snapshot, source: str, topic: str | None, queue_id: int | None) -> dict[Queue, int]:
+def _cloned(snapshot: Snapshot, source: str, topic: str | None, queue_id: int | None) -> dict[Queue, int]:
     found = {
         queue: offset.next_offset
-        for queue, offset in read_offsets(at, source).items()
+        for queue, offset in read_offsets(snapshot, source).items()
         if (topic is None or queue[0] == topic) and (queue_id is None or queue[1] == queue_id)
     }
     if not found:

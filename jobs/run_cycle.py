@@ -82,7 +82,7 @@ def run_cycle(
         counts["put_messages"] = put_input(run, PutOptions(input_, format_, batch_id, on_bad))
         put = counts["put_messages"]
         put.pop("batch_id")
-        run.say(
+        run.info(
             f"put: {put['appended']:,} messages appended, {put['already']:,} were there already, "
             f"{put['rejected']:,} rejected; the log ends at byte {put['next_offset']:,}"
         )
@@ -123,18 +123,18 @@ def _round(run: Run, counts: dict[str, Any], settle: Sequence[tuple[str, Settle]
     _add(counts, "dispatch", dispatch_store(run))
     delivered = deliver_due(run)
     _add(counts, "deliver", delivered)
-    run.say(
+    run.info(
         f"deliver: {delivered['delivered']:,} messages back in their topics, {delivered['skipped']:,} skipped"
     )
     for step, work in settle:
         found = work(before_all)
         _add(counts, step, found)
-        run.say(
+        run.info(
             f"{step}: {', '.join(f'{count:,} {name}' for name, count in found.items())}".replace("_", " ")
         )
     dispatched = dispatch_store(run)
     _add(counts, "dispatch", dispatched)
-    run.say(
+    run.info(
         f"dispatch: {counts['dispatch']['queue_entries']:,} queue entries and "
         f"{counts['dispatch']['index_entries']:,} keys, up to byte {dispatched['dispatched_to']:,}"
     )
@@ -152,8 +152,8 @@ def _add(counts: dict[str, Any], step: str, found: dict[str, Any]) -> None:
     }
 
 
-def _appends(at: Snapshot) -> int:
-    return at.number(COMMITLOG)
+def _appends(snapshot: Snapshot) -> int:
+    return snapshot.number(COMMITLOG)
 
 
 if __name__ == "__main__":

@@ -55,27 +55,29 @@ def send_requests(
     run: Run, group: str, requests: DataFrame, named: str, batch_id: str | None = None
 ) -> dict[str, Any]:
     """The counts of send_back, from carrying out requests; `named`: their source, for errors."""
-    at = run.store.snapshot()
-    expect_master(at)
-    config = group_config(at, group)
-    expect_sending_back(at, config)
-    found = with_rows(at, requests)
+    snapshot = run.store.snapshot()
+    expect_master(snapshot)
+    config = group_config(snapshot, group)
+    expect_sending_back(snapshot, config)
+    found = with_rows(snapshot, requests)
     refuse_missing(found, named)
     refuse_parked(found, named)
-    run.commit(lambda at: plan_group(at, group))
-    failures = failures_of(at, found, config)
+    run.commit(lambda snapshot: plan_group(snapshot, group))
+    failures = failures_of(snapshot, found, config)
     asked = failures.count()
     if asked and config.retry_queue_nums > 0:
-        run.commit(lambda at: plan_group_topics(at, config))
+        run.commit(lambda snapshot: plan_group_topics(snapshot, config))
     result = commit_in_parts(
         run.commit,
-        lambda at, after: plan_send_back(at, failures, config, run.now_ms, batch_id or run.run_id, after),
+        lambda snapshot, after: plan_send_back(
+            snapshot, failures, config, run.now_ms, batch_id or run.run_id, after
+        ),
         SENT_BACK_COUNTS,
         after_each=partial(warn_of_given_up, run, group),
     )
     counts = {name: result[name] for name in SENT_BACK_COUNTS}
     if counts["dropped"] and config.retry_queue_nums <= 0:
-        run.say(f"{counts['dropped']:,} messages dropped: group {group} has no retry queues")
+        run.info(f"{counts['dropped']:,} messages dropped: group {group} has no retry queues")
     return {**counts, "already": asked - sum(counts.values())}
 
 

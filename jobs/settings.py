@@ -16,7 +16,7 @@ from commitlake.pipelines.rocketmq.settings import Settings
 from commitlake.pipelines.store.role import settings_now
 
 
-class Action(StrEnum):
+class SettingsAction(StrEnum):
     show = "show"
     set = "set"
     unset = "unset"
@@ -25,7 +25,7 @@ class Action(StrEnum):
 @job
 def settings(
     run: Run,
-    action: Annotated[Action, typer.Argument(help="What to do.", show_choices=True)],
+    action: Annotated[SettingsAction, typer.Argument(help="What to do.", show_choices=True)],
     names: Annotated[
         list[str] | None, typer.Argument(metavar="NAME=VALUE|NAME", help="Settings; none shows all.")
     ] = None,
@@ -35,23 +35,25 @@ def settings(
     output: Annotated[Output, typer.Option(help="How settings are shown.")] = Output.table,
 ) -> dict[str, Any]:
     """Show and change the settings of a store."""
-    if action == Action.show:
+    if action == SettingsAction.show:
         list_settings(settings_now(run.store.snapshot()), names or (), output, run.quiet)
         return {"changed": 0}
     if not names:
         raise BadInput(
-            f"{action} names no setting; expected {'NAME=VALUE' if action == Action.set else 'NAME'}"
+            f"{action} names no setting; expected {'NAME=VALUE' if action == SettingsAction.set else 'NAME'}"
         )
-    changes: dict[str, Any] = assigned(names, "a setting") if action == Action.set else dict.fromkeys(names)
+    changes: dict[str, Any] = (
+        assigned(names, "a setting") if action == SettingsAction.set else dict.fromkeys(names)
+    )
     if dry_run:
         result = plan_change(run.store.snapshot(), changes).result
     else:
-        result = run.commit(lambda at: plan_change(at, changes)).result
+        result = run.commit(lambda snapshot: plan_change(snapshot, changes)).result
     for name, (before, after) in result["changes"].items():
-        run.say(f"{name}: {before or 'not set'} -> {after or 'not set'}")
-    if action == Action.set:
+        run.info(f"{name}: {before or 'not set'} -> {after or 'not set'}")
+    if action == SettingsAction.set:
         for line in Settings.of(changes).not_acting_told:
-            run.say(line)
+            run.info(line)
     return {"changed": 0 if dry_run else len(result["changes"])}
 
 

@@ -32,13 +32,13 @@ def shell(
     ] = None,
 ) -> dict[str, Any]:
     """Type commands one after the other in one session, each answered without a start."""
-    run.say("starting Spark")
+    run.info("starting Spark")
     if run.store_uri:
         run.store.snapshot()  # raises where there is none; and what the first read costs is paid now
     else:
         run.spark.sparkContext  # noqa: B018
     if file is None and sys.stdin.isatty():
-        run.say("commands as after `commitlake`, without it; Tab completes, `exit` or Ctrl-D ends")
+        run.info("commands as after `commitlake`, without it; Tab completes, `exit` or Ctrl-D ends")
     ran = failed = 0
     for line in _lines(run, file):
         ran += 1

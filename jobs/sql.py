@@ -40,7 +40,7 @@ def sql(
 ) -> dict[str, Any]:
     """Run one read-only SQL query over the store's tables and views."""
     expect_query(run.spark, statement)
-    store = copy_to_query(run.store, replica, run.say)
+    store = copy_to_query(run.store, replica, run.info)
     if as_of is not None:
         store = Store(run.spark, store.uri, epoch_ms(run.spark, "--as-of", as_of))
     tables = store.snapshot()
@@ -48,7 +48,7 @@ def sql(
     with time_limit(run.spark, timeout), spark_faults():
         shown = show(QuerySession(run.spark, tables).rows(statement), output, at_most)
     if shown.was_cut and shown.rows == at_most:  # not where the reader of the rows has left
-        run.say(
+        run.info(
             f"the first {shown.rows:,} rows; the query has more: --limit N shows more, ORDER BY decides which"
         )
     return {"rows": shown.rows, "complete": not shown.was_cut}

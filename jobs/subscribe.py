@@ -38,21 +38,21 @@ def subscribe(
     ] = None,
 ) -> dict[str, Any]:
     """Record a consumer group's subscription."""
-    at = run.store.snapshot()
-    expect_master(at)
-    expect_topic(at, topic)
+    snapshot = run.store.snapshot()
+    expect_master(snapshot)
+    expect_topic(snapshot, topic)
     uploaded = None if filter_class is None else _uploaded(run, topic, group, filter_class)
     if uploaded is not None:
         filter_type, filter_ = CLASS, uploaded.class_name
     made = Subscription(group, topic, filter_type.upper(), filter_, run.now_ms)
     expect_subscription(made, run.store.settings)
-    group_config(at, group)  # refused before anything is recorded
+    group_config(snapshot, group)  # refused before anything is recorded
     if uploaded is not None:
-        run.commit(lambda at: plan_upload(at, uploaded))
+        run.commit(lambda snapshot: plan_upload(snapshot, uploaded))
     elif made.expression_type == CLASS:
-        find_class_filter(at, group, topic, filter_)
-    run.commit(lambda at: plan_group(at, group))
-    return run.commit(lambda at: plan_subscribe(at, made)).result
+        find_class_filter(snapshot, group, topic, filter_)
+    run.commit(lambda snapshot: plan_group(snapshot, group))
+    return run.commit(lambda snapshot: plan_subscribe(snapshot, made)).result
 
 
 def _uploaded(run: Run, topic: str, group: str, filter_class: str) -> UploadedClass:

@@ -37,7 +37,7 @@ from commitlake.pipelines.store.role import expect_master
 from commitlake.pipelines.store.snapshot import Snapshot
 
 
-class Action(StrEnum):
+class TopicsAction(StrEnum):
     create = "create"
     update = "update"
     delete = "delete"
@@ -69,7 +69,7 @@ GROUP_OPTIONS = (
 @job
 def topics(
     run: Run,
-    action: Annotated[Action, typer.Argument(help="What to do.", show_choices=True)],
+    action: Annotated[TopicsAction, typer.Argument(help="What to do.", show_choices=True)],
     name: Annotated[str | None, typer.Argument(help="The topic or group.")] = None,
     queues: Annotated[int | None, typer.Option(help="Read and write queues of a topic [16].")] = None,
     read_queues: Annotated[int | None, typer.Option(help="Queues that are read.")] = None,
@@ -131,7 +131,7 @@ def topics(
     )
     request = Request(action, name or "", topic_changes, attributes or (), group_changes)
     request.expect_valid()
-    if action in (Action.list, Action.list_groups):
+    if action in (TopicsAction.list, TopicsAction.list_groups):
         return {"topics": _list(run, action, output)}
     expect_master(run.store.snapshot())
     committed = run.commit(request.planner())
@@ -147,7 +147,7 @@ class Request:
     attributes    of a topic, +NAME=VALUE or -NAME
     """
 
-    action: Action
+    action: TopicsAction
     name: str
     topic: Mapping[str, Any]
     attributes: Sequence[str]
@@ -160,19 +160,19 @@ class Request:
     def expect_valid(self) -> None:
         """Raises BadInput where the name, or an option of what is changed, is missing or not one of this action."""
         action, name = self.action, self.name
-        is_list = action in (Action.list, Action.list_groups)
+        is_list = action in (TopicsAction.list, TopicsAction.list_groups)
         if is_list and name:
             raise BadInput(f"{action} takes no name, found {name}; it lists all")
         if not is_list and not name:
             kind = "group" if action.endswith("-group") else "topic"
             raise BadInput(f"{action} needs the name of a {kind}: topics {action} NAME")
-        if self.changes_topic and action not in (Action.create, Action.update):
+        if self.changes_topic and action not in (TopicsAction.create, TopicsAction.update):
             raise BadInput(f"{action} takes no options of a topic ({_flags(TOPIC_OPTIONS)})")
-        if self.group and action not in (Action.create_group, Action.update_group):
+        if self.group and action not in (TopicsAction.create_group, TopicsAction.update_group):
             raise BadInput(f"{action} takes no options of a group ({_flags(GROUP_OPTIONS)})")
-        if action == Action.update and not self.changes_topic:
+        if action == TopicsAction.update and not self.changes_topic:
             raise BadInput(f"update changes nothing of {name}; name what to change ({_flags(TOPIC_OPTIONS)})")
-        if action == Action.update_group and not self.group:
+        if action == TopicsAction.update_group and not self.group:
             raise BadInput(
                 f"update-group changes nothing of {name}; name what to change ({_flags(GROUP_OPTIONS)})"
             )
@@ -180,31 +180,33 @@ class Request:
     def planner(self) -> Callable[[Snapshot], Plan]:
         name = self.name
         match self.action:
-            case Action.create:
+            case TopicsAction.create:
                 config = TopicConfig(name, **self.topic, attributes=altered_attributes(None, self.attributes))
-                return lambda at: plan_create_topic(at, config)
-            case Action.update:
-                return lambda at: plan_update_topic(at, name, self.topic, self.attributes)
-            case Action.delete:
-                return lambda at: plan_delete_topic(at, name)
-            case Action.create_group:
-                return lambda at: plan_create_group(at, SubscriptionGroupConfig(name, **self.group))
-            case Action.update_group:
-                return lambda at: plan_update_group(at, name, self.group)
-            case Action.delete_group:
-                return lambda at: plan_delete_group(at, name)
+                return lambda snapshot: plan_create_topic(snapshot, config)
+            case TopicsAction.update:
+                return lambda snapshot: plan_update_topic(snapshot, name, self.topic, self.attributes)
+            case TopicsAction.delete:
+                return lambda snapshot: plan_delete_topic(snapshot, name)
+            case TopicsAction.create_group:
+                return lambda snapshot: plan_create_group(
+                    snapshot, SubscriptionGroupConfig(name, **self.group)
+                )
+            case TopicsAction.update_group:
+                return lambda snapshot: plan_update_group(snapshot, name, self.group)
+            case TopicsAction.delete_group:
+                return lambda snapshot: plan_delete_group(snapshot, name)
         raise AssertionError(f"{self.action} plans nothing")
 
 
-def _list(run: Run, action: Action, output: Output) -> int:
+def _list(run: Run, action: TopicsAction, output: Output) -> int:
     """List all topics or all groups; returns how many."""
-    at = run.store.snapshot()
-    if action == Action.list_groups:
-        groups = read_groups(at)
+    snapshot = run.store.snapshot()
+    if action == TopicsAction.list_groups:
+        groups = read_groups(snapshot)
         count = list_groups(groups.values(), output, run.quiet)
         _tell_without_effect(run, groups)
         return count
-    topics = read_topics(at)
+    topics = read_topics(snapshot)
     count = list_topics(topics.values(), run.store.settings, output, run.quiet)
     _tell_without_effect(run, topics)
     return count
@@ -213,25 +215,25 @@ def _list(run: Run, action: Action, output: Output) -> int:
 def _tell_outcome(run: Run, request: Request, wrote: bool) -> None:
     """Say that nothing had to be written, or what of the changes is without effect."""
     if not wrote:
-        is_gone = request.action in (Action.delete, Action.delete_group)
-        run.say(
+        is_gone = request.action in (TopicsAction.delete, TopicsAction.delete_group)
+        run.info(
             f"there is no {request.name}; nothing to delete"
             if is_gone
             else f"{request.name} is like that already"
         )
     elif request.changes_topic or request.group:
-        at = run.store.snapshot()
-        known: Topics | Groups = read_topics(at) if request.changes_topic else read_groups(at)
+        snapshot = run.store.snapshot()
+        known: Topics | Groups = read_topics(snapshot) if request.changes_topic else read_groups(snapshot)
         _tell_without_effect(run, known, request.name)
         if "read_queue_nums" in request.topic:
-            _warn_of_unread(run, at, request.name, request.topic["read_queue_nums"])
+            _warn_of_unread(run, snapshot, request.name, request.topic["read_queue_nums"])
 
 
-def _warn_of_unread(run: Run, at: Snapshot, topic: str, read_queue_nums: int) -> None:
+def _warn_of_unread(run: Run, snapshot: Snapshot, topic: str, read_queue_nums: int) -> None:
     """Warn of queues with messages that no group reads any more, as a broker does not offer them either."""
     if topic.startswith(RETRY_PREFIX):
         return  # a group reads its retries in all queues
-    head = head_as_found(at)
+    head = head_as_found(snapshot)
     beyond = sorted(
         queue_id
         for (name, queue_id), end in head.next_queue_offsets.items()
@@ -253,7 +255,7 @@ def _tell_without_effect(run: Run, configs: Topics | Groups, of: str | None = No
     chosen = {name: config.without_effect for name, config in configs.items() if of in (None, name)}
     line = told_without_effect(chosen)
     if line is not None:
-        run.say(line)
+        run.info(line)
 
 
 def _given(**options: Any) -> dict[str, Any]:

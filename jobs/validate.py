@@ -38,7 +38,7 @@ from commitlake.pipelines.quality.damage import (
     repair_files,
 )
 from commitlake.pipelines.quality.expectations import Finding, Validator, load
-from commitlake.pipelines.quality.invariant import Check, at_least
+from commitlake.pipelines.quality.invariant import InvariantCheck, at_least
 from commitlake.pipelines.quality.repair import repair_broken
 from commitlake.pipelines.quality.scope import Scope, scopes_of
 from commitlake.pipelines.quality.suites import SUITES, chosen_suites
@@ -235,16 +235,17 @@ def _validate_content(
     topic = options.topic or ""
     expected = expectations_named(options.expectations)
     # The expectations make columns, which need a session: opening the store starts one.
-    at = run.store.snapshot()
-    expect_topic(at, topic)
+    snapshot = run.store.snapshot()
+    expect_topic(snapshot, topic)
     suite = f"{options.expectations} {topic}"
     given, validator = expected(), Validator()
     # Which part of the log is checked depends on the expectations' sentences.
     sentences = [
-        each.sentence for each in content_check(suite, given, messages_of(at, topic), validator).promises
+        each.sentence
+        for each in content_check(suite, given, messages_of(snapshot, topic), validator).promises
     ]
-    scopes = scopes_of(at, {suite: sentences}, after)
-    messages = scopes[suite].of(messages_of(at, topic))
+    scopes = scopes_of(snapshot, {suite: sentences}, after)
+    messages = scopes[suite].of(messages_of(snapshot, topic))
     content = content_check(suite, given, messages, validator)
     with spark_faults():  # a message may have a value that a column cannot take
         findings = validator.findings(content)
@@ -256,12 +257,12 @@ def _validate_content(
 
 
 def _send_failed(
-    run: Run, content: Check, messages: DataFrame, failed_to: FailedTo, group: str
+    run: Run, content: InvariantCheck, messages: DataFrame, failed_to: FailedTo, group: str
 ) -> dict[str, Any]:
     """Send failed messages to `failed_to`, each once however often it is found; returns how many went."""
     failed = failed_messages(content)
     if failed_to == FailedTo.quarantine:
-        committed = run.commit(lambda at: plan_quarantine(at, content.suite, failed, messages))
+        committed = run.commit(lambda snapshot: plan_quarantine(snapshot, content.suite, failed, messages))
         return {"quarantined": committed.counts.get(REJECTED_MESSAGES.name, 0)}
     requests = send_back_requests(failed, is_given_up=failed_to == FailedTo.dead_letter)
     sent = send_requests(run, group, requests, content.suite)

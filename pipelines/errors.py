@@ -5,14 +5,14 @@ class StoreError(Exception):
     """A job run failed and nothing is lost. Remedy: do what the message says, if it says anything, and run it again."""
 
 
-class HeadMoved(StoreError):
+class CommitConflictError(StoreError):
     """Another writer came first, and this write added nothing to its table.
 
     Remedy: `commit` plans again from the new head. A user reads it only when every attempt has failed, and runs it again.
     """
 
 
-class TableMissing(StoreError):
+class TableMissingError(StoreError):
     """A table of the store does not exist: its directory was deleted, or never finished.
 
     Remedy: run the command that makes it, which the message names; dispatch makes derived tables by itself.
@@ -23,7 +23,7 @@ class BadInput(StoreError):
     """The arguments or the input are wrong; nothing was written. Remedy: correct them and run again."""
 
 
-def in_words(failure: BaseException) -> str:
+def describe_failure(failure: BaseException) -> str:
     """What is wrong with the content of a file, in words: Python's own text of a KeyError, say, is the key alone."""
     if isinstance(failure, KeyError):
         return f"it has no {failure}"

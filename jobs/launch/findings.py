@@ -13,7 +13,7 @@ from commitlake.jobs.launch.printable import printable
 from commitlake.pipelines.quality.expectations import Finding
 
 # How many complaints of a broken promise the table shows; `validations` keeps more of them.
-COMPLAINTS_SHOWN = 5
+VIOLATIONS_SHOWN = 5
 
 
 def show_findings(findings: Sequence[Finding], output: Output, quiet: bool) -> None:
@@ -49,7 +49,7 @@ def _print(findings: Sequence[Finding]) -> None:
         style = "bold red" if finding.broken else ""
         counts = (f"{finding.checked:,}", f"{finding.broken:,}" if finding.broken else "")
         table.add_row(finding.suite, promise.sentence, promise.severity, *counts, style=style)
-        shown = finding.complaints[:COMPLAINTS_SHOWN]
+        shown = finding.complaints[:VIOLATIONS_SHOWN]
         left = finding.broken - len(shown)
         for line in (*shown, *([f"… and {left:,} more"] if finding.broken and left else [])):
             table.add_row("", Text(f"  {printable(line)}"), "", "", "")

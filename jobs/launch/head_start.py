@@ -5,7 +5,7 @@ import shutil
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 
-from commitlake.jobs.launch.size_of_work import Work, typed
+from commitlake.jobs.launch.size_of_work import Workload, typed
 from commitlake.jobs.launch.spark_settings import settings_of_work, variables_of_java
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.spark_internals.jvm_start import StartedJvm
@@ -16,7 +16,7 @@ WITHOUT = frozenset(("doctor",))
 # By these PySpark finds another JVM, or starts its own in another way.
 OF_PYSPARK = ("PYSPARK_GATEWAY_PORT", "PYSPARK_SUBMIT_ARGS", "SPARK_REMOTE")
 
-_started: list[tuple[Work, StartedJvm]] = []
+_started: list[tuple[Workload, StartedJvm]] = []
 
 
 def start_java(arguments: Sequence[str]) -> None:
@@ -29,7 +29,7 @@ def start_java(arguments: Sequence[str]) -> None:
         return
     if not (shutil.which("java") or "JAVA_HOME" in os.environ):
         return
-    work = Work.of(job, *typed(arguments[1:]))
+    work = Workload.of(job, *typed(arguments[1:]))
     os.environ.pop("SPARK_HOME", None)  # as in session()
     try:
         settings = settings_of_work(work.is_small, work.is_short)
@@ -39,7 +39,7 @@ def start_java(arguments: Sequence[str]) -> None:
     _started.append((work, jvm))
 
 
-def work_begun() -> Work | None:
+def work_begun() -> Workload | None:
     """The work that the JVM was started for; None where none was. Files of a large store are looked through once."""
     return _started[-1][0] if _started else None
 

@@ -40,8 +40,8 @@ from commitlake.jobs.launch.examples import epilog
 from commitlake.jobs.launch.failures import explain, first_line
 from commitlake.jobs.launch.head_start import work_begun
 from commitlake.jobs.launch.run import Run
-from commitlake.jobs.launch.size_of_work import Work
-from commitlake.pipelines.admin.damaged import damage_in_words, damaged_tables
+from commitlake.jobs.launch.size_of_work import Workload
+from commitlake.pipelines.admin.damaged import damaged_tables, describe_damage
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.rocketmq.times import FIRST_MS, LAST_MS
 from commitlake.pipelines.spark_internals.arrow import frame_of
@@ -88,7 +88,7 @@ def _command(
             store_uri=common["store"],
             fixed_now_ms=common["now"],
             quiet=common["quiet"],
-            work=work_begun() or Work.of(function.__name__, common["store"], options),
+            work=work_begun() or Workload.of(function.__name__, common["store"], options),
         )
         has_begun.set()
         raise SystemExit(_run(run, lambda: function(run, **options), common["result_path"], common["debug"]))
@@ -166,7 +166,7 @@ def _damage(run: Run) -> str | None:
         damaged = damaged_tables(Store(run.spark, run.store_uri))
     except (Exception, KeyboardInterrupt):
         return None  # the failure itself says more
-    return damage_in_words(damaged, run.store_uri) if damaged else None
+    return describe_damage(damaged, run.store_uri) if damaged else None
 
 
 def _expect_clock(run: Run) -> None:
@@ -193,7 +193,7 @@ def record_run(run: Run, started_ms: int, line: dict[str, Any]) -> None:
     )
     try:
         rows = frame_of(run.spark, [row], JOB_RUNS.columns).coalesce(1)
-        commit(run.store, lambda at: Plan((at.append_unnumbered(JOB_RUNS, rows),)))
+        commit(run.store, lambda snapshot: Plan((snapshot.append_unnumbered(JOB_RUNS, rows),)))
     except (Exception, KeyboardInterrupt) as failure:
         # Only a warning: the run's own work is committed.
         why = "it was interrupted" if run.is_interruption(failure) else first_line(failure)

@@ -20,8 +20,8 @@ from commitlake.jobs.launch.failures import explain
 from commitlake.jobs.launch.printable import printable
 from commitlake.jobs.launch.progress_bar import progress_bar
 from commitlake.jobs.launch.session import session
-from commitlake.jobs.launch.size_of_work import Work
-from commitlake.pipelines.store.commit import Committed, commit
+from commitlake.jobs.launch.size_of_work import Workload
+from commitlake.pipelines.store.commit import CommitResult, commit
 from commitlake.pipelines.store.plan import Plan
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.store.store import Store
@@ -47,7 +47,7 @@ class Run:
     store_uri: str
     fixed_now_ms: int | None = None
     quiet: bool = False
-    work: Work = field(default_factory=Work)
+    work: Workload = field(default_factory=Workload)
     run_id: str = field(default_factory=lambda: uuid.uuid4().hex)
     wrote: bool = False
     interruptions: int = 0
@@ -110,7 +110,7 @@ class Run:
         """The store the job works on. Raises BadInput where there is none."""
         return Store.open(self.spark, self.store_uri)
 
-    def commit(self, planner: Callable[[Snapshot], Plan]) -> Committed:
+    def commit(self, planner: Callable[[Snapshot], Plan]) -> CommitResult:
         """Commit what `planner` plans, and remember that this run wrote.
 
         Raises KeyboardInterrupt for a Ctrl-C pressed before, which may have been swallowed on its way from the JVM.
@@ -126,7 +126,7 @@ class Run:
         self.exit_status = exit_status
         explain(sentence, debug=False)
 
-    def say(self, text: str) -> None:
+    def info(self, text: str) -> None:
         """Print a line for the user on stderr, unless quiet; stdout is only for the result."""
         if not self.quiet:
             Console(stderr=True, highlight=False).print(printable(text), markup=False, soft_wrap=True)

@@ -48,7 +48,7 @@ _URI = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:/\S*\Z")
 
 
 @dataclass(frozen=True)
-class Work:
+class Workload:
     """What a session is started for.
 
     is_small         whether so little is to be done that plans and tasks cost more than rows
@@ -61,7 +61,7 @@ class Work:
     runs_users_code: bool = True
 
     @classmethod
-    def of(cls, job: str, store_uri: str, options: Mapping[str, Any]) -> "Work":
+    def of(cls, job: str, store_uri: str, options: Mapping[str, Any]) -> "Workload":
         """The work of a job with its own options."""
         small = is_small(job, store_uri, options)
         # The shell, a page that is updated and ticks go on after their first answer.

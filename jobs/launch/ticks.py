@@ -37,13 +37,13 @@ def repeat(run: Run, every: float, lasting: float | None, step: Callable[[], T])
                 return results
             try:
                 if ended.wait(waited):
-                    run.say(f"ended after {len(results):,} ticks")
+                    run.info(f"ended after {len(results):,} ticks")
                     return results
             except BaseException as failure:
                 if not run.is_interruption(failure):
                     raise
                 run.interruptions = 0  # nothing was interrupted
-                run.say(f"stopped after {len(results):,} ticks")
+                run.info(f"stopped after {len(results):,} ticks")
                 return results
 
 

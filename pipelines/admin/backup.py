@@ -204,26 +204,26 @@ class Backup:
 
 def _pinned(store: Store) -> Snapshot:
     """A snapshot with every table pinned; a table that refers to another is pinned first."""
-    at = store.snapshot()
+    snapshot = store.snapshot()
     after_the_log = [table for table in TABLES if table != COMMITLOG and table not in SPEAK_OF_THE_LOG]
     in_order = (*SPEAK_OF_THE_LOG, COMMITLOG, *after_the_log)
-    under_lock(store.spark, store.uri, lambda: [at.version(table) for table in in_order])
-    return at
+    under_lock(store.spark, store.uri, lambda: [snapshot.version(table) for table in in_order])
+    return snapshot
 
 
-def _version_of(at: Snapshot, table: Table) -> Pinned:
-    version = at.version(table)
-    return Pinned(at.table_id(table), version, at.commit_id(table, version) or "")
+def _version_of(snapshot: Snapshot, table: Table) -> Pinned:
+    version = snapshot.version(table)
+    return Pinned(snapshot.table_id(table), version, snapshot.commit_id(table, version) or "")
 
 
-def _data_files(at: Snapshot, table: Table) -> Iterator[File]:
-    listed = at.listed_files(table)
+def _data_files(snapshot: Snapshot, table: Table) -> Iterator[File]:
+    listed = snapshot.listed_files(table)
     if listed is not None:
         for each in listed:
             yield File(f"{table.name}/{each.name}", each.size)
         return
     # The driver gets a few bytes a file.
-    for row in at.files(table).select("path", "size").collect():
+    for row in snapshot.files(table).select("path", "size").collect():
         name = unquote(row.path)
         if name.startswith("/") or "://" in name:
             raise StoreError(

@@ -20,7 +20,7 @@ FIXED_BY_MESSAGES = ("mappedFileSizeCommitLog", "messageDelayLevel", "timerPreci
 OF_REPLICATION = ("brokerId", "haMasterAddress")
 
 
-def plan_change(at: Snapshot, changes: Mapping[str, str | None]) -> Plan:
+def plan_change(snapshot: Snapshot, changes: Mapping[str, str | None]) -> Plan:
     """The plan that gives a store these settings and keeps its others; without a write where it has them.
 
     changes  text by name; None has a setting be as if it was never given
@@ -30,7 +30,7 @@ def plan_change(at: Snapshot, changes: Mapping[str, str | None]) -> Plan:
     """
     unknown = [name for name, text in changes.items() if text is None and name not in KNOWN_NAMES]
     Settings.of(dict.fromkeys(unknown, ""))  # is refused
-    before = Settings.of(_as_spelt_now(settings_now(at).given))
+    before = Settings.of(_as_spelt_now(settings_now(snapshot).given))
     wanted = {**before.given, **_as_spelt_now(changes)}
     after = Settings.of({name: text for name, text in wanted.items() if text is not None})
     changed = [name for name in sorted(SETTINGS) if before[name] != after[name]]
@@ -44,7 +44,7 @@ def plan_change(at: Snapshot, changes: Mapping[str, str | None]) -> Plan:
             "master. Nothing was changed"
         )
     fixed = [name for name in changed if name in FIXED_BY_MESSAGES]
-    if fixed and at.number(COMMITLOG) >= 0:
+    if fixed and snapshot.number(COMMITLOG) >= 0:
         raise BadInput(
             f"{', '.join(fixed)} cannot be changed any more: the store has messages that lie or wait by it. Nothing was "
             "changed; make another store and put, or import, the messages there"
@@ -54,7 +54,7 @@ def plan_change(at: Snapshot, changes: Mapping[str, str | None]) -> Plan:
         for name in sorted(before.given.keys() | after.given.keys())
         if before.given.get(name) != after.given.get(name)
     }
-    writes = (whole_table_write(at, STORE_SETTINGS, sorted(after.given.items())),) if told else ()
+    writes = (whole_table_write(snapshot, STORE_SETTINGS, sorted(after.given.items())),) if told else ()
     return Plan(writes, {"changes": told})
 
 

@@ -80,11 +80,11 @@ def _expect_zone_of_java(spark: SparkSession, zone: str) -> None:
         ) from None
 
 
-def _plan_settings(at: Snapshot, given: Mapping[str, str]) -> Plan:
+def _plan_settings(snapshot: Snapshot, given: Mapping[str, str]) -> Plan:
     """The plan that records a new store's settings; empty where settings have been written before."""
-    if at.number(STORE_SETTINGS) >= 0:
+    if snapshot.number(STORE_SETTINGS) >= 0:
         return Plan()
-    return Plan((whole_table_write(at, STORE_SETTINGS, sorted(given.items())),))
+    return Plan((whole_table_write(snapshot, STORE_SETTINGS, sorted(given.items())),))
 
 
 def make_tables(store: Store) -> None:

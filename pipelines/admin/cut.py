@@ -12,9 +12,9 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.spark_internals.arrow import frame_of
-from commitlake.pipelines.store.commit import Committed, commit
+from commitlake.pipelines.store.commit import CommitResult, commit
 from commitlake.pipelines.store.lock import under_lock
-from commitlake.pipelines.store.plan import Plan, Planned
+from commitlake.pipelines.store.plan import Plan, PlannedContents
 from commitlake.pipelines.store.planned import Damage, damage_of
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.store.sql_text import delta_table
@@ -36,7 +36,7 @@ def cut_damaged_append(store: Store) -> Damage | None:
     return damage
 
 
-def take_out(store: Store, planner: Callable[[Snapshot], Plan]) -> Committed:
+def take_out(store: Store, planner: Callable[[Snapshot], Plan]) -> CommitResult:
     """Commit a plan that takes rows out of the log, which is append-only at any other time."""
     return while_open(store, lambda: commit(store, planner))
 
@@ -54,59 +54,59 @@ def while_open(store: Store, take: Callable[[], T]) -> T:
     return under_lock(store.spark, store.uri, opened)
 
 
-def plan_set_aside(at: Snapshot) -> Plan:
+def plan_set_aside(snapshot: Snapshot) -> Plan:
     """The plan that copies the rows to be cut off and records where the cut is; it replaces what an earlier try copied."""
-    damage = damage_of(at)
+    damage = damage_of(snapshot)
     if damage is None:
         return Plan()
-    rows = at.read(COMMITLOG).where(F.col("append_seq") == damage.append_seq)
+    rows = snapshot.read(COMMITLOG).where(F.col("append_seq") == damage.append_seq)
     offset = damage.planned.first_offset if damage.found.least is None else damage.found.least
-    return plan_record_cut(at, rows, offset, Planned(damage.found.rows))
+    return plan_record_cut(snapshot, rows, offset, PlannedContents(damage.found.rows))
 
 
 def plan_record_cut(
-    at: Snapshot, rows: DataFrame, offset: int | None, planned: Planned | None = None
+    snapshot: Snapshot, rows: DataFrame, offset: int | None, planned: PlannedContents | None = None
 ) -> Plan:
     """The plan that copies rows of the log to `cut_rows` and then records that the log's next commit cuts it at an offset.
 
     planned  what is known of the rows; the copies are compared with it
     """
-    cut_seq = at.number(COMMITLOG) + 1
-    numbers = ", ".join(str(number) for number in sorted({cut_seq, *_earlier_tries(at, rows)}))
+    cut_seq = snapshot.number(COMMITLOG) + 1
+    numbers = ", ".join(str(number) for number in sorted({cut_seq, *_earlier_tries(snapshot, rows)}))
     copied = rows.withColumn("cut_seq", F.lit(cut_seq).cast("long"))
-    cut = frame_of(at.store.spark, [(cut_seq, offset)], CUTS.columns)
+    cut = frame_of(snapshot.store.spark, [(cut_seq, offset)], CUTS.columns)
     return Plan(
         (
-            at.replace(CUT_ROWS, copied, where=f"cut_seq IN ({numbers})", planned=planned),
-            at.replace(CUTS, cut, where=f"append_seq IN ({numbers})"),
+            snapshot.replace(CUT_ROWS, copied, where=f"cut_seq IN ({numbers})", planned=planned),
+            snapshot.replace(CUTS, cut, where=f"append_seq IN ({numbers})"),
         )
     )
 
 
-def _earlier_tries(at: Snapshot, rows: DataFrame) -> list[int]:
+def _earlier_tries(snapshot: Snapshot, rows: DataFrame) -> list[int]:
     """The numbers under which an earlier try has copied some of these rows, which are still in the log.
 
     The next try may have another number: a fence or another commit has taken it.
     """
-    if at.is_empty(CUT_ROWS):
+    if snapshot.is_empty(CUT_ROWS):
         return []
-    copies = at.read(CUT_ROWS)
+    copies = snapshot.read(CUT_ROWS)
     same = copies.join(rows, ["physical_offset", "append_seq"], "left_semi")
     return [row.cut_seq for row in same.select("cut_seq").distinct().collect()]  # a number a try
 
 
-def plan_cut(at: Snapshot) -> Plan:
+def plan_cut(snapshot: Snapshot) -> Plan:
     """The plan that takes the rows of a damaged last append out of the log, in a commit with the next number."""
-    damage = damage_of(at)
+    damage = damage_of(snapshot)
     if damage is None:
         return Plan()
-    nothing = at.read(COMMITLOG).limit(0)
-    return Plan((at.replace(COMMITLOG, nothing, where=f"append_seq = {damage.append_seq}"),))
+    nothing = snapshot.read(COMMITLOG).limit(0)
+    return Plan((snapshot.replace(COMMITLOG, nothing, where=f"append_seq = {damage.append_seq}"),))
 
 
-def is_append_only(at: Snapshot) -> bool:
+def is_append_only(snapshot: Snapshot) -> bool:
     """Whether Delta refuses to take rows out of the log."""
-    return at.table_property(COMMITLOG, APPEND_ONLY) == "true"
+    return snapshot.table_property(COMMITLOG, APPEND_ONLY) == "true"
 
 
 def set_append_only(store: Store, on: bool) -> None:

@@ -16,7 +16,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.admin.cut import plan_set_aside, while_open
 from commitlake.pipelines.admin.damaged import DamagedTable
-from commitlake.pipelines.errors import HeadMoved
+from commitlake.pipelines.errors import CommitConflictError
 from commitlake.pipelines.rocketmq.queue_slots import has_queue_slot, next_in_queue
 from commitlake.pipelines.spark_internals.arrow import frame_of
 from commitlake.pipelines.spark_internals.delta_files import DataFile, rows_of_files, take_out
@@ -25,7 +25,7 @@ from commitlake.pipelines.store.head import LogHead, Queue, bounds_of, bounds_wr
 from commitlake.pipelines.store.holes import in_ranges, joined
 from commitlake.pipelines.store.plan import Plan
 from commitlake.pipelines.store.planned import Damage, damage_of, expect_no_rows_lost, plan_of
-from commitlake.pipelines.store.progress import covered, followed_by, followed_rows, plan_void
+from commitlake.pipelines.store.progress import covered, followed_by, followed_rows, plan_invalidate_progress
 from commitlake.pipelines.store.snapshot import Snapshot, app_id
 from commitlake.pipelines.store.store import Store
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, DERIVED, HOLES, QUEUE_BOUNDS, TOPICS
@@ -266,24 +266,24 @@ def _bounds(bounds: DataFrame) -> dict[Queue, tuple[int, int]]:
 def cut_out(store: Store, damaged: DamagedTable, queues_are_whole: bool, now_ms: int) -> None:
     """Take the damaged files of the log out of it. What is derived from the log is to be rebuilt afterwards."""
 
-    def plan_ends(at: Snapshot) -> Plan:
+    def plan_ends(snapshot: Snapshot) -> Plan:
         # The numbered commit of the cut would hide rows that a RESTORE has taken out.
-        expect_no_rows_lost(at)
-        ends = bounds_write(at, LostFiles(at, damaged.data, queues_are_whole).head)
+        expect_no_rows_lost(snapshot)
+        ends = bounds_write(snapshot, LostFiles(snapshot, damaged.data, queues_are_whole).head)
         return Plan((replace(ends, may_lose=False),))
 
-    def plan_holes(at: Snapshot) -> Plan:
-        new = LostFiles(at, damaged.data, queues_are_whole).holes(now_ms)
-        kept = at.read(HOLES).join(F.broadcast(new.select(*HOLES.key)), list(HOLES.key), "left_anti")
-        return Plan((at.replace(HOLES, kept.select(*HOLES.names).unionByName(new)),))
+    def plan_holes(snapshot: Snapshot) -> Plan:
+        new = LostFiles(snapshot, damaged.data, queues_are_whole).holes(now_ms)
+        kept = snapshot.read(HOLES).join(F.broadcast(new.select(*HOLES.key)), list(HOLES.key), "left_anti")
+        return Plan((snapshot.replace(HOLES, kept.select(*HOLES.names).unionByName(new)),))
 
     commit(store, plan_ends)
     commit(store, plan_holes)
     # Before the cut: a kill between the two must not leave entries of rows that are gone.
-    commit(store, lambda at: plan_void(at, DERIVED))
+    commit(store, lambda snapshot: plan_invalidate_progress(snapshot, DERIVED))
     while_open(store, lambda: _take_out(store, damaged.data))
     # A deliver that was ending may have recorded its clock in between, and copies that it made may be among the lost rows.
-    commit(store, lambda at: plan_void(at, DERIVED))
+    commit(store, lambda snapshot: plan_invalidate_progress(snapshot, DERIVED))
 
 
 def cut_out_last_append(store: Store, damaged: DamagedTable) -> Damage | None:
@@ -292,20 +292,20 @@ def cut_out_last_append(store: Store, damaged: DamagedTable) -> Damage | None:
     With another commit after it that would never be seen again. None where the append is as planned, and where it has lost a
     file itself, or shares one with other appends: its rows cannot be set aside then.
     """
-    at = store.snapshot()
-    damage = damage_of(at)
+    snapshot = store.snapshot()
+    damage = damage_of(snapshot)
     if damage is None:
         return None
     lost = {file.name for file in damaged.data}
-    files = (DataFile.of(each, each.size) for each in at.all_files(COMMITLOG))
+    files = (DataFile.of(each, each.size) for each in snapshot.all_files(COMMITLOG))
     own = [file for file in files if file.greatest("append_seq") in (None, damage.append_seq)]
     if any(file.name in lost or file.least("append_seq") != damage.append_seq for file in own):
         return None
     commit(store, plan_set_aside)
     # The others still say what the lost rows were.
-    followed = [table for table in DERIVED if covered(at, table) >= damage.append_seq]
+    followed = [table for table in DERIVED if covered(snapshot, table) >= damage.append_seq]
     if followed:
-        commit(store, lambda at: plan_void(at, followed))
+        commit(store, lambda snapshot: plan_invalidate_progress(snapshot, followed))
     while_open(store, lambda: _take_out(store, own))
     return damage
 
@@ -318,4 +318,6 @@ def _take_out(store: Store, files: Sequence[DataFile]) -> None:
             store.spark, store.path(COMMITLOG), names, (app_id(COMMITLOG), number), str(uuid.uuid4())
         ):
             return
-    raise HeadMoved(f"another writer kept winning for {ATTEMPTS} attempts: nothing was cut out, run it again")
+    raise CommitConflictError(
+        f"another writer kept winning for {ATTEMPTS} attempts: nothing was cut out, run it again"
+    )

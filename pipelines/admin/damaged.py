@@ -83,7 +83,7 @@ def in_words(file: DataFile, table: Table) -> str:
     return said
 
 
-def damage_in_words(damaged: Sequence[DamagedTable], uri: str) -> str:
+def describe_damage(damaged: Sequence[DamagedTable], uri: str) -> str:
     """The first damage, where it lies, and what to do; for a job that has met it."""
     complaints = [complaint for each in damaged for complaint in each.complaints()]
     first, more = complaints[0].rpartition("; ")[0], len(complaints) - 1

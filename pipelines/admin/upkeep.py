@@ -24,10 +24,10 @@ KEPT_HOURS = 168
 
 def small_files(store: Store, table: Table) -> int:
     """The number of files that packing would put together: small ones that are not alone in their partition."""
-    at = store.snapshot()
-    if at.file_count(table) < 2:
+    snapshot = store.snapshot()
+    if snapshot.file_count(table) < 2:
         return 0
-    small = at.files(table).where(F.col("size") < SMALL_FILE_BYTES)
+    small = snapshot.files(table).where(F.col("size") < SMALL_FILE_BYTES)
     of_partition = small.groupBy(F.to_json("partitionValues").alias("partition")).count()
     found = of_partition.where("count > 1").agg(F.sum("count")).first()
     return int(found[0] or 0) if found is not None else 0

@@ -27,9 +27,9 @@ from pyspark.sql.types import BooleanType, DataType, IntegerType, LongType, MapT
 
 from commitlake.pipelines.broker_files.directory import BrokerDirectory
 from commitlake.pipelines.broker_files.export_note import read_export_note
-from commitlake.pipelines.errors import BadInput, in_words
+from commitlake.pipelines.errors import BadInput, describe_failure
 from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig
-from commitlake.pipelines.metadata.topics import TopicConfig, queue_count_complaint
+from commitlake.pipelines.metadata.topics import TopicConfig, queue_count_violation
 from commitlake.pipelines.rocketmq.names import (
     HALF_TOPIC,
     LIGHT_PREFIX,
@@ -37,9 +37,9 @@ from commitlake.pipelines.rocketmq.names import (
     SCHEDULE_TOPIC,
     TIMER_TOPIC,
     TRANSACTION_GROUP,
-    group_name_complaint,
+    group_name_violation,
     is_system_topic,
-    topic_name_complaint,
+    topic_name_violation,
 )
 from commitlake.pipelines.rocketmq.settings import INT_MAX, LONG_MAX, Settings
 from commitlake.pipelines.store.floors import OF_AN_EXPORT
@@ -97,12 +97,12 @@ class BrokerConfig:
         any name.
         """
 
-        def topic_complaint(name: str) -> str | None:
+        def topic_violation(name: str) -> str | None:
             is_exempt = name.startswith(LIGHT_PREFIX) or is_system_topic(name, settings)
-            return None if is_exempt else topic_name_complaint(name)
+            return None if is_exempt else topic_name_violation(name)
 
-        def group_complaint(name: str) -> str | None:
-            return None if name.startswith(LIGHT_PREFIX) else group_name_complaint(name)
+        def group_violation(name: str) -> str | None:
+            return None if name.startswith(LIGHT_PREFIX) else group_name_violation(name)
 
         def kept(
             found: Mapping[str, Named] | None, complaint: Callable[[str], str | None]
@@ -117,16 +117,16 @@ class BrokerConfig:
         pairs |= {(one[0], one[1]) for one in self.subscriptions}
         topics = {*(self.topics or {}), *(topic for _, topic in pairs)}
         groups = {*(self.groups or {}), *(group for group, _ in pairs)}
-        refused_topics = {name: topic_complaint(name) for name in sorted(topics) if topic_complaint(name)}
-        refused_groups = {name: group_complaint(name) for name in sorted(groups) if group_complaint(name)}
+        refused_topics = {name: topic_violation(name) for name in sorted(topics) if topic_violation(name)}
+        refused_groups = {name: group_violation(name) for name in sorted(groups) if group_violation(name)}
 
         def are_valid(group: str, topic: str) -> bool:
             return group not in refused_groups and topic not in refused_topics
 
         valid = replace(
             self,
-            topics=kept(self.topics, topic_complaint),
-            groups=kept(self.groups, group_complaint),
+            topics=kept(self.topics, topic_violation),
+            groups=kept(self.groups, group_violation),
             consumer_offsets={
                 (group, topic, queue_id): offset
                 for (group, topic, queue_id), offset in self.consumer_offsets.items()
@@ -150,7 +150,7 @@ class BrokerConfig:
             for one in (self.groups or {}).values()
         }
         for what, count in queues.items():
-            complaint = queue_count_complaint(what, count, settings)
+            complaint = queue_count_violation(what, count, settings)
             if complaint is not None:
                 raise BadInput(
                     f"{complaint}. Nothing was imported: correct the broker's file, or set it higher in a file that "
@@ -217,7 +217,7 @@ def _load(directory: BrokerDirectory, name: str, parse: Callable[[Any], Parsed])
         try:
             return parse(parse_fastjson(content.decode()))
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as failure:
-            failures.append(f"{path} ({in_words(failure)})")
+            failures.append(f"{path} ({describe_failure(failure)})")
     if failures:
         raise BadInput(
             f"cannot read {' nor '.join(failures)}; expected RocketMQ's JSON. Restore one of them, or move both away "

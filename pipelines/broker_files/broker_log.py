@@ -14,7 +14,7 @@ from commitlake.pipelines.broker_files.recovery import ABORT, LogEnd, RecoveryRu
 from commitlake.pipelines.broker_files.rows import Piece
 from commitlake.pipelines.broker_files.segments import Segment, read_segments
 from commitlake.pipelines.broker_files.survey import Survey, SurveyTask, survey_segments
-from commitlake.pipelines.store.plan import Planned
+from commitlake.pipelines.store.plan import PlannedContents
 
 # Bytes of a split: some seconds of work for a task, and a file of a few dozen megabytes in the table.
 PIECE_BYTES = 64 * 1024 * 1024
@@ -36,9 +36,9 @@ class NextRows:
     first_offset: int | None = None
 
     @property
-    def planned(self) -> Planned:
+    def planned(self) -> PlannedContents:
         """What the append of these rows holds."""
-        return Planned(self.records, self.first_offset, None, self.to_offset)
+        return PlannedContents(self.records, self.first_offset, None, self.to_offset)
 
     @property
     def segments(self) -> set[int]:

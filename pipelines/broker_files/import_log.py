@@ -23,7 +23,7 @@ from commitlake.pipelines.log.one_row import last_row
 from commitlake.pipelines.log.whole_import import can_import
 from commitlake.pipelines.metadata.topics import first_topics
 from commitlake.pipelines.rocketmq.settings import Settings
-from commitlake.pipelines.store.commit import Committed
+from commitlake.pipelines.store.commit import CommitResult
 from commitlake.pipelines.store.floors import IMPORT_PREFIX, LOG_OF_FLOORS
 from commitlake.pipelines.store.head import LogHead, Queue, bounds_write, read_head
 from commitlake.pipelines.store.plan import Plan, Write
@@ -88,41 +88,43 @@ def waits(settings: Settings) -> Waits:
     return Waits(settings.delay_levels_ms, settings["timerPrecisionMs"], settings["transactionTimeOut"])
 
 
-def plan_broker_state(at: Snapshot, broker: BrokerStore) -> Plan:
+def plan_broker_state(snapshot: Snapshot, broker: BrokerStore) -> Plan:
     """A plan for a broker's topics, groups, subscriptions, floors and bounds: all that rows need first, besides offsets.
 
     What the store has and the broker has not stays. The plan is empty when nothing changes.
     """
-    checked_head(at, broker)
+    checked_head(snapshot, broker)
     config = broker.config
     topics = config.topics
-    if topics is None and at.number(TOPICS) < 0:
-        topics = {one.topic: one for one in first_topics(at.store.settings)}
+    if topics is None and snapshot.number(TOPICS) < 0:
+        topics = {one.topic: one for one in first_topics(snapshot.store.settings)}
     floors = {**broker.floors, "dispatch": broker.log.queues_end, LOG_OF_FLOORS: broker.log.end.offset}
     writes = (
-        *_merged(at, TOPICS, [asdict(one) for one in (topics or {}).values()]),
-        *_merged(at, SUBSCRIPTION_GROUPS, [asdict(one) for one in (config.groups or {}).values()]),
+        *_merged(snapshot, TOPICS, [asdict(one) for one in (topics or {}).values()]),
+        *_merged(snapshot, SUBSCRIPTION_GROUPS, [asdict(one) for one in (config.groups or {}).values()]),
         *_merged(
-            at,
+            snapshot,
             SUBSCRIPTIONS,
             [dict(zip(SUBSCRIPTIONS.names, one, strict=True)) for one in config.subscriptions],
         ),
-        *_merged(at, FLOORS, [{"follower": name, "position": position} for name, position in floors.items()]),
-        *_first_bounds(at, broker.log),
+        *_merged(
+            snapshot, FLOORS, [{"follower": name, "position": position} for name, position in floors.items()]
+        ),
+        *_first_bounds(snapshot, broker.log),
     )
     return Plan(writes, side_by_side=len(writes))
 
 
-def plan_import(at: Snapshot, broker: BrokerStore, append_bytes: int) -> Plan:
+def plan_import(snapshot: Snapshot, broker: BrokerStore, append_bytes: int) -> Plan:
     """A plan for the next rows of the broker's log as one append, followed by the bounds as of it.
 
     The plan's result: `to_offset`, up to which the log is read; `segments`, the start offsets of those with rows; `head`,
     the log head after the plan is written; `bounds_version`, the version of queue_bounds that the plan was made from.
     """
-    log, head = broker.log, checked_head(at, broker)
+    log, head = broker.log, checked_head(snapshot, broker)
     following = log.next_rows(head.next_offset, append_bytes)
     if not following.pieces:
-        return _plan_end(at, head, log)
+        return _plan_end(snapshot, head, log)
     surveys = log.surveyed(following.from_offset, following.to_offset)
     clock = max([head.last_store_timestamp, *(survey.last_store_timestamp for survey in surveys)])
     known = _with_queues(head, (queue[:4] for survey in surveys for queue in survey.queues))
@@ -131,12 +133,14 @@ def plan_import(at: Snapshot, broker: BrokerStore, append_bytes: int) -> Plan:
     if following.to_offset == log.end.offset:
         after = _with_queues(after, _broker_queues(log))
     append_id = f"{IMPORT_PREFIX}{following.from_offset}-{following.to_offset}"
-    rows = read_rows(at.store.spark, log.directory, following.pieces, waits(at.store.settings)).withColumns(
-        append_columns(after.append_seq, append_id)
-    )
+    rows = read_rows(
+        snapshot.store.spark, log.directory, following.pieces, waits(snapshot.store.settings)
+    ).withColumns(append_columns(after.append_seq, append_id))
     result: dict[str, Any] = {"to_offset": following.to_offset, "segments": following.segments, "head": after}
-    result["bounds_version"] = at.version(QUEUE_BOUNDS)
-    return Plan((at.append(COMMITLOG, rows, planned=following.planned), bounds_write(at, after)), result)
+    result["bounds_version"] = snapshot.version(QUEUE_BOUNDS)
+    return Plan(
+        (snapshot.append(COMMITLOG, rows, planned=following.planned), bounds_write(snapshot, after)), result
+    )
 
 
 def read_rows(
@@ -178,16 +182,16 @@ def _records(
     return spark.range(0, len(pieces), 1, len(pieces)).mapInArrow(rows_of_task, schema)
 
 
-def _plan_end(at: Snapshot, head: LogHead, log: BrokerLog) -> Plan:
+def _plan_end(snapshot: Snapshot, head: LogHead, log: BrokerLog) -> Plan:
     """A plan for when no rows are left: the log's end may still be after the last row, by a blank or an interrupted run."""
     at_end = replace(
         _with_queues(head, _broker_queues(log)), next_offset=max(head.next_offset, log.end.offset)
     )
     is_known = at_end == head and head.bounds_append_seq == head.append_seq
-    writes = () if is_known or not log.segments else (bounds_write(at, at_end),)
+    writes = () if is_known or not log.segments else (bounds_write(snapshot, at_end),)
     after = replace(at_end, bounds_append_seq=head.append_seq) if writes else head
     result: dict[str, Any] = {"to_offset": log.end.offset, "segments": set(), "head": after}
-    return Plan(writes, {**result, "bounds_version": at.version(QUEUE_BOUNDS)})
+    return Plan(writes, {**result, "bounds_version": snapshot.version(QUEUE_BOUNDS)})
 
 
 def _broker_queues(log: BrokerLog) -> list[tuple[str, int, int, int]]:
@@ -204,14 +208,14 @@ def _with_queues(head: LogHead, queues: Iterable[tuple[str, int, int, int]]) -> 
     return replace(head, min_queue_offsets=least, next_queue_offsets=following)
 
 
-def checked_head(at: Snapshot, broker: BrokerStore) -> LogHead:
+def checked_head(snapshot: Snapshot, broker: BrokerStore) -> LogHead:
     """The store's log head, where the broker's log continues the store's. Raises BadInput as check_goes_on does."""
     # Pinned before the log: it may be older than the log, never newer.
-    bounds_version = at.version(QUEUE_BOUNDS)
-    as_of = at.number(COMMITLOG), bounds_version
+    bounds_version = snapshot.version(QUEUE_BOUNDS)
+    as_of = snapshot.number(COMMITLOG), bounds_version
     if as_of not in broker.heads:
-        head = read_head(at) if at.number(COMMITLOG) >= 0 else first_head(broker.log)
-        check_goes_on(at, head, broker.log)
+        head = read_head(snapshot) if snapshot.number(COMMITLOG) >= 0 else first_head(broker.log)
+        check_goes_on(snapshot, head, broker.log)
         broker.heads[as_of] = head
     return broker.heads[as_of]
 
@@ -233,29 +237,29 @@ def first_head(log: BrokerLog) -> LogHead:
 
 
 def import_next(
-    commit: Callable[[Callable[[Snapshot], Plan]], Committed],
+    commit: Callable[[Callable[[Snapshot], Plan]], CommitResult],
     broker: BrokerStore,
     append_bytes: int = APPEND_BYTES,
-) -> Committed:
+) -> CommitResult:
     """The next append, committed. Its head is kept in `broker.heads`, so that the next plan need not read it."""
-    appended = commit(lambda at: plan_import(at, broker, append_bytes))
+    appended = commit(lambda snapshot: plan_import(snapshot, broker, append_bytes))
     if QUEUE_BOUNDS.name in appended.counts:  # else another writer's came first, and the head is read
         head: LogHead = appended.result["head"]
         broker.heads[head.append_seq, appended.result["bounds_version"] + 1] = head
     return appended
 
 
-def check_goes_on(at: Snapshot, head: LogHead, log: BrokerLog) -> None:
+def check_goes_on(snapshot: Snapshot, head: LogHead, log: BrokerLog) -> None:
     """Raises BadInput where the store's log does not end with this broker's rows: it is another's, or was written to."""
-    settings = at.store.settings
+    settings = snapshot.store.settings
     if log.segments and settings.segment_bytes != log.segment_bytes:
         raise BadInput(
             f"the store's segments have {settings.segment_bytes} bytes (mappedFileSizeCommitLog), the broker's files "
             f"{log.segment_bytes}; import into a store of its own"
         )
-    if at.number(COMMITLOG) < 0:
+    if snapshot.number(COMMITLOG) < 0:
         return
-    if not can_import(at, head.next_offset):
+    if not can_import(snapshot, head.next_offset):
         raise BadInput(
             f"the store was written to after its last import (append {head.append_seq}); an import goes on only while "
             "the last append is an import's. Import into a new store"
@@ -275,7 +279,7 @@ def check_goes_on(at: Snapshot, head: LogHead, log: BrokerLog) -> None:
             f"{here}, the broker's files start at {log.start_offset}: those between have expired. "
             "Import into a new store"
         )
-    last = last_row(at, head.next_offset)
+    last = last_row(snapshot, head.next_offset)
     if last is None or last.physical_offset < log.start_offset:
         return
     found = log.record_at(last.physical_offset)
@@ -286,22 +290,22 @@ def check_goes_on(at: Snapshot, head: LogHead, log: BrokerLog) -> None:
         )
 
 
-def _merged(at: Snapshot, table: Table, rows: Iterable[Mapping[str, Any]]) -> tuple[Write, ...]:
+def _merged(snapshot: Snapshot, table: Table, rows: Iterable[Mapping[str, Any]]) -> tuple[Write, ...]:
     """Writes that make these rows replace those with the same key; none when the table has them already."""
 
     def by_key(rows: Iterable[Mapping[str, Any]]) -> dict[tuple[Any, ...], Mapping[str, Any]]:
         return {tuple(row[name] for name in table.key): row for row in rows}
 
-    known = by_key(row.asDict() for row in at.rows(table))
-    return write_if_changed(at, table, known, {**known, **by_key(rows)})
+    known = by_key(row.asDict() for row in snapshot.rows(table))
+    return write_if_changed(snapshot, table, known, {**known, **by_key(rows)})
 
 
-def groups_further_on(at: Snapshot, offsets: Mapping[QueueOfGroup, int]) -> dict[str, dict[Queue, int]]:
+def groups_further_on(snapshot: Snapshot, offsets: Mapping[QueueOfGroup, int]) -> dict[str, dict[Queue, int]]:
     """Group -> queue offsets from the broker, where they are after the store's or the store has none."""
     known = {}
-    if offsets and not at.is_empty(CONSUMER_OFFSETS):
+    if offsets and not snapshot.is_empty(CONSUMER_OFFSETS):
         # Collects one row a group and queue, as many as the broker's own file has.
-        rows = at.read(CONSUMER_OFFSETS).where(F.col("client_id") == "").collect()
+        rows = snapshot.read(CONSUMER_OFFSETS).where(F.col("client_id") == "").collect()
         known = {(row.group, row.topic, row.queue_id): row for row in rows}
     found: dict[str, dict[Queue, int]] = {}
     for (group, topic, queue_id), offset in sorted(offsets.items()):
@@ -311,7 +315,7 @@ def groups_further_on(at: Snapshot, offsets: Mapping[QueueOfGroup, int]) -> dict
     return found
 
 
-def _first_bounds(at: Snapshot, log: BrokerLog) -> tuple[Write, ...]:
+def _first_bounds(snapshot: Snapshot, log: BrokerLog) -> tuple[Write, ...]:
     """The write of queue_bounds before the first row; appends write later ones."""
-    is_first = at.number(COMMITLOG) < 0 and log.segments and at.number(QUEUE_BOUNDS) < 0
-    return (bounds_write(at, first_head(log)),) if is_first else ()
+    is_first = snapshot.number(COMMITLOG) < 0 and log.segments and snapshot.number(QUEUE_BOUNDS) < 0
+    return (bounds_write(snapshot, first_head(log)),) if is_first else ()

@@ -9,7 +9,7 @@ from commitlake.pipelines.rocketmq.names import (
     REVIVE_GROUP,
     REVIVE_PREFIX,
     is_system_topic,
-    topic_name_complaint,
+    topic_name_violation,
 )
 from commitlake.pipelines.rocketmq.settings import Settings
 
@@ -111,8 +111,8 @@ def names_refused(complaints: Sequence[str], consequence: str) -> Iterator[str]:
         yield f"{len(complaints) - LISTED} more names are refused like these"
 
 
-def topic_complaints(log: BrokerLog, settings: Settings, known: Sequence[str]) -> list[str]:
+def topic_violations(log: BrokerLog, settings: Settings, known: Sequence[str]) -> list[str]:
     """Complaints about topic names in records, without those that are `known` from the config."""
     names = {topic for topic, _ in log.queue_ends() if not is_system_topic(topic, settings)}
-    complaints = [topic_name_complaint(name) for name in sorted(names) if not name.startswith(LIGHT_PREFIX)]
+    complaints = [topic_name_violation(name) for name in sorted(names) if not name.startswith(LIGHT_PREFIX)]
     return [complaint for complaint in complaints if complaint is not None and complaint not in known]

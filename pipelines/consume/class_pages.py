@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.consume.pages import Page, Part
+from commitlake.pipelines.consume.pages import FetchBatch, QueueRange
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.filter.class_filters import (
     ClassFilter,
@@ -37,13 +37,13 @@ class FilteredPage:
     errors   what it raised, one text for each message
     """
 
-    page: Page
-    stopped: Sequence[Part] = ()
+    page: FetchBatch
+    stopped: Sequence[QueueRange] = ()
     errors: Sequence[str] = ()
 
 
 def filtered_by_class(
-    page: Page, class_filter: ClassFilter, group: str, retry_topic: str, max_unpacked_bytes: int
+    page: FetchBatch, class_filter: ClassFilter, group: str, retry_topic: str, max_unpacked_bytes: int
 ) -> FilteredPage:
     """The messages of a page that a class filter lets through; retries pass without a call of the filter (4.1)."""
     is_retry = F.col("topic") == retry_topic
@@ -72,7 +72,7 @@ def filtered_by_class(
     return FilteredPage(replace(page, parts=parts, rows=handed), cut, errors)
 
 
-def find_class_filter(at: Snapshot, group: str, topic: str, expression: str) -> ClassFilter:
+def find_class_filter(snapshot: Snapshot, group: str, topic: str, expression: str) -> ClassFilter:
     """The filter that a subscription names: MODULE:NAME, or a class that the group uploaded for the topic.
 
     Raises BadInput when there is none, and for an upload where the store's settings do not allow uploads: an import may
@@ -80,25 +80,25 @@ def find_class_filter(at: Snapshot, group: str, topic: str, expression: str) -> 
     """
     if ":" in expression:
         return load_class_filter("--filter", expression)
-    uploaded = _uploaded(at).get((topic, group))
+    uploaded = _uploaded(snapshot).get((topic, group))
     if uploaded is None or uploaded.class_name != expression:
         raise BadInput(
             f"group {group} has uploaded no class {expression!r} for topic {topic}; name one as MODULE:NAME, or upload it "
             "with `subscribe --filter-class FILE:CLASS`"
         )
-    expect_uploads(at.store.settings)
+    expect_uploads(snapshot.store.settings)
     return uploaded.load()
 
 
-def plan_upload(at: Snapshot, uploaded: UploadedClass) -> Plan:
+def plan_upload(snapshot: Snapshot, uploaded: UploadedClass) -> Plan:
     """A plan that records an uploaded class and replaces the one that the group had for the topic."""
-    known = _uploaded(at)
+    known = _uploaded(snapshot)
     after = {**known, (uploaded.topic, uploaded.group): uploaded}
-    return Plan(write_if_changed(at, FILTER_CLASSES, known, after))
+    return Plan(write_if_changed(snapshot, FILTER_CLASSES, known, after))
 
 
-def _uploaded(at: Snapshot) -> dict[tuple[str, str], UploadedClass]:
+def _uploaded(snapshot: Snapshot) -> dict[tuple[str, str], UploadedClass]:
     return {
         (row.topic, row.group): UploadedClass(*(row[name] for name in FILTER_CLASSES.names))
-        for row in at.rows(FILTER_CLASSES)
+        for row in snapshot.rows(FILTER_CLASSES)
     }

@@ -10,7 +10,7 @@ import pyarrow.compute as pc
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.consume.offsets import read_offsets
-from commitlake.pipelines.consume.pages import Part
+from commitlake.pipelines.consume.pages import QueueRange
 from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig
 from commitlake.pipelines.retry.send_back import SentTo, decided, plan_send_back
 from commitlake.pipelines.store.plan import Plan
@@ -18,9 +18,9 @@ from commitlake.pipelines.store.snapshot import Snapshot
 
 
 def plan_failures(
-    at: Snapshot,
+    snapshot: Snapshot,
     failed: pa.Table,
-    parts: Sequence[Part],
+    parts: Sequence[QueueRange],
     group: SubscriptionGroupConfig,
     now_ms: int,
     append_id: str,
@@ -33,7 +33,7 @@ def plan_failures(
 
     Its result is that of plan_send_back.
     """
-    known = read_offsets(at, group.group)
+    known = read_offsets(snapshot, group.group)
     current = [
         place
         for place, part in enumerate(parts)
@@ -43,9 +43,9 @@ def plan_failures(
     generations = pa.array([part.generation for part in parts], pa.int64())
     rows = rows.append_column("generation", generations.take(rows.column("queue").combine_chunks()))
     failures = decided(
-        at.store.spark.createDataFrame(rows).withColumns(
+        snapshot.store.spark.createDataFrame(rows).withColumns(
             {"order": F.col("source_offset"), "max_reconsume_times": F.lit(None).cast("int")}
         ),
         group,
     )
-    return plan_send_back(at, failures, group, now_ms, append_id, after)
+    return plan_send_back(snapshot, failures, group, now_ms, append_id, after)

@@ -6,21 +6,21 @@ from collections.abc import Callable, Sequence
 from pyspark.sql import DataFrame
 
 from commitlake.pipelines.consume.held_queues import HeldQueues
-from commitlake.pipelines.consume.joining import Joined, join
+from commitlake.pipelines.consume.joining import GroupMembership, join
 from commitlake.pipelines.consume.listening import Listener, takes_a_dataframe
-from commitlake.pipelines.consume.options import Options
+from commitlake.pipelines.consume.options import ConsumeOptions
 from commitlake.pipelines.consume.reader import Counts, Reader
 from commitlake.pipelines.consume.shares import shares
 from commitlake.pipelines.consume.subscriptions import Selection
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.plugins.loading import load_function, load_hook
 from commitlake.pipelines.rocketmq.names import retry_topic
-from commitlake.pipelines.store.context import Work
+from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.store import Store
 
 
 def read_as_group(
-    run: Work, options: Options, put_traces: Callable[[DataFrame, str], None], source: Store
+    context: JobContext, options: ConsumeOptions, put_traces: Callable[[DataFrame, str], None], source: Store
 ) -> tuple[Counts, int]:
     """Hand over what a group's queues hold now; returns the counts and how many queues were left to other runs.
 
@@ -30,24 +30,24 @@ def read_as_group(
     Raises BadInput for options that contradict each other or the store.
     """
     options.expect_sense()
-    joined = join(run.store.snapshot(), options, run.now_ms)
+    joined = join(context.store.snapshot(), options, context.now_ms)
     options = options.of_group(joined.group)
-    listener = _listener(run, options)
+    listener = _listener(context, options)
     counts = Counts()
-    readers = _readers(run, options, joined, listener, counts, put_traces, source)
+    readers = _readers(context, options, joined, listener, counts, put_traces, source)
     for reader in readers:
         reader.stand(
-            run.store.snapshot()
+            context.store.snapshot()
         )  # raises for a start that cannot be found, before anything is written
-    joined.record(run)
+    joined.record(context)
     if options.reads_alone:
-        return counts, _read_alone(run, options.group, readers)
+        return counts, _read_alone(context, options.group, readers)
     for reader in readers:
         reader.read()
     return counts, 0
 
 
-def _listener(run: Work, options: Options) -> Listener:
+def _listener(context: JobContext, options: ConsumeOptions) -> Listener:
     assert options.consume_timeout is not None, "of_group has filled it in"
     listener = Listener(
         load_function("--listener", options.listener),
@@ -55,8 +55,8 @@ def _listener(run: Work, options: Options) -> Listener:
         options.batch_size,
         options.consume_timeout * 60,
         load_hook(options.hook),
-        run.store.settings["maxUnpackedBytes"],
-        run.fixed_now_ms,
+        context.store.settings["maxUnpackedBytes"],
+        context.fixed_now_ms,
     )
     takes_single_calls = bool(options.orderly) or options.batch_size > 1 or options.hook is not None
     if takes_a_dataframe(listener.call) and takes_single_calls:
@@ -68,9 +68,9 @@ def _listener(run: Work, options: Options) -> Listener:
 
 
 def _readers(
-    run: Work,
-    options: Options,
-    joined: Joined,
+    context: JobContext,
+    options: ConsumeOptions,
+    joined: GroupMembership,
     listener: Listener,
     counts: Counts,
     put_traces: Callable[[DataFrame, str], None],
@@ -83,7 +83,7 @@ def _readers(
         selection = Selection(subscription, retry_topic(options.group))
         readers += [
             Reader(
-                run,
+                context,
                 options,
                 joined.group,
                 listener,
@@ -96,22 +96,22 @@ def _readers(
                 put_traces,
                 source,
             )
-            for client_id, queues in shares(run, options, subscription.topic)
+            for client_id, queues in shares(context, options, subscription.topic)
         ]
     return readers
 
 
-def _read_alone(run: Work, group: str, readers: Sequence[Reader]) -> int:
+def _read_alone(context: JobContext, group: str, readers: Sequence[Reader]) -> int:
     """Read the queues that this run can lock; returns how many are left to runs that hold their locks."""
-    held = HeldQueues(run, group)
-    waiting = {queue for reader in readers for queue in reader.stand(run.store.snapshot()).waiting}
+    held = HeldQueues(context, group)
+    waiting = {queue for reader in readers for queue in reader.stand(context.store.snapshot()).waiting}
     if waiting:
         held.lock(waiting)
     try:
         for reader in readers:
             reader.read(held)
     except BaseException as failure:
-        if run.is_interruption(failure):
+        if context.is_interruption(failure):
             held.keep()  # Spark's tasks may still be reading
         else:
             held.unlock()

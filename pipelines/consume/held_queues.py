@@ -21,7 +21,7 @@ from commitlake.pipelines.consume.queue_locks import (
 )
 from commitlake.pipelines.spark_internals.process import process_of
 from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.context import Work
+from commitlake.pipelines.store.context import JobContext
 from commitlake.schemas import QUEUE_LOCKS
 
 log = logging.getLogger("commitlake")
@@ -36,13 +36,13 @@ class HeldQueues:
     left  queues that other runs hold, with their locks
     """
 
-    def __init__(self, run: Work, group: str) -> None:
-        self.run = run
+    def __init__(self, context: JobContext, group: str) -> None:
+        self.run = context
         self.group = group
         self.left: Mapping[Queue, Lock] = {}
         self._held: frozenset[Queue] = frozenset()
         # Renewals need a clock that moves on, and --now may fix the run's: they add the seconds since this moment to it.
-        self._began_ms, self._began = run.now_ms, time.monotonic()
+        self._began_ms, self._began = context.now_ms, time.monotonic()
         self._ends_ms = 0
         self._is_over = threading.Event()
         self._renewing = threading.Thread(target=self._renew, name="queue locks", daemon=True)
@@ -54,19 +54,19 @@ class HeldQueues:
         process = process_of(self.run.spark)
         mine = Lock(self.run.run_id, process, self._now_ms + LOCK_MS)
         result = self.run.commit(
-            lambda at: plan_lock(
-                at, self.group, queues, mine, lambda lock: is_held(store, lock, self._now_ms)
+            lambda snapshot: plan_lock(
+                snapshot, self.group, queues, mine, lambda lock: is_held(store, lock, self._now_ms)
             )
         ).result
         self._held, self.left, self._ends_ms = frozenset(result["held"]), result["left"], mine.expires_ms
         for (topic, queue_id), lock in sorted(self.left.items())[:QUEUES_LISTED]:
             until = datetime.fromtimestamp(lock.expires_ms / 1_000, UTC)
-            self.run.say(
+            self.run.info(
                 f"queue {queue_id} of {topic} is left to run {lock.holder} of group {self.group}, which reads it "
                 f"(locked until {until:%Y-%m-%d %H:%M:%S} UTC, or longer)"
             )
         if len(self.left) > QUEUES_LISTED:
-            self.run.say(f"… and {len(self.left) - QUEUES_LISTED:,} more queues")
+            self.run.info(f"… and {len(self.left) - QUEUES_LISTED:,} more queues")
         if self._held:
             self._renewing.start()
 

@@ -4,7 +4,7 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 
 from commitlake.pipelines.consume.class_pages import find_class_filter
-from commitlake.pipelines.consume.options import Options
+from commitlake.pipelines.consume.options import ConsumeOptions
 from commitlake.pipelines.consume.subscriptions import (
     CLASS,
     TAG,
@@ -21,13 +21,13 @@ from commitlake.pipelines.query.queues import expect_topic
 from commitlake.pipelines.retry.send_back import expect_retries_writable, group_config, plan_group
 from commitlake.pipelines.rocketmq.names import retry_topic
 from commitlake.pipelines.rocketmq.settings import INT_MAX
-from commitlake.pipelines.store.context import Work
+from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.role import is_slave
 from commitlake.pipelines.store.snapshot import Snapshot
 
 
 @dataclasses.dataclass(frozen=True)
-class Joined:
+class GroupMembership:
     """The group and subscriptions of a run; new ones are not written before `record`.
 
     subscriptions  what the run reads
@@ -40,28 +40,28 @@ class Joined:
     made: Subscription | None
     class_filters: Mapping[Subscription, ClassFilter]
 
-    def record(self, work: Work) -> None:
+    def record(self, context: JobContext) -> None:
         """Commit the group where the store does not have it yet, and the new subscription.
 
         At a slave a group reads by what its master has, or by its command line alone: only its offsets are recorded.
         """
-        if is_slave(work.store.snapshot()):
+        if is_slave(context.store.snapshot()):
             return
-        if self.group.group not in read_groups(work.store.snapshot()):
-            work.commit(lambda at: plan_group(at, self.group.group))
+        if self.group.group not in read_groups(context.store.snapshot()):
+            context.commit(lambda snapshot: plan_group(snapshot, self.group.group))
         if self.made is not None:
             made = self.made
-            work.commit(lambda at: plan_subscribe(at, made))
+            context.commit(lambda snapshot: plan_subscribe(snapshot, made))
 
 
-def join(at: Snapshot, options: Options, now_ms: int) -> Joined:
+def join(snapshot: Snapshot, options: ConsumeOptions, now_ms: int) -> GroupMembership:
     """What a run reads as a group: the subscription of its command line, else those that are recorded.
 
     Raises BadInput for a group that may not be made or may not read like this, for a subscription that is refused, and where
     permissions do not allow to read the topics or to write the group's retries.
     """
-    group = _group_of(at, options)
-    known = [one for one in read_subscriptions(at) if one.group == options.group]
+    group = _group_of(snapshot, options)
+    known = [one for one in read_subscriptions(snapshot) if one.group == options.group]
     made = None
     if options.topic is None:
         if options.filter is not None:
@@ -71,27 +71,27 @@ def join(at: Snapshot, options: Options, now_ms: int) -> Joined:
                 f"group {options.group} has subscribed nothing; give --topic, or run `subscribe` first"
             )
     else:
-        expect_topic(at, options.topic)
+        expect_topic(snapshot, options.topic)
         known = [one for one in known if one.topic == options.topic]
         if options.filter is not None or not known:
-            made = _subscription(at, options, options.topic, now_ms)
+            made = _subscription(snapshot, options, options.topic, now_ms)
             known = [made]
     read = [one.topic for one in known]
     if options.is_broadcasting:
-        expect_readable(at, read)
+        expect_readable(snapshot, read)
     else:
-        expect_readable(at, [*read, retry_topic(group.group)])
-        expect_retries_writable(at, group)
+        expect_readable(snapshot, [*read, retry_topic(group.group)])
+        expect_retries_writable(snapshot, group)
     filters = {
-        one: find_class_filter(at, one.group, one.topic, one.expression)
+        one: find_class_filter(snapshot, one.group, one.topic, one.expression)
         for one in known
         if one.expression_type == CLASS
     }
-    return Joined(group, known, made, filters)
+    return GroupMembership(group, known, made, filters)
 
 
-def _group_of(at: Snapshot, options: Options) -> SubscriptionGroupConfig:
-    group = group_config(at, options.group)
+def _group_of(snapshot: Snapshot, options: ConsumeOptions) -> SubscriptionGroupConfig:
+    group = group_config(snapshot, options.group)
     if not group.consume_enable:
         raise BadInput(
             f"group {options.group} may not consume; `topics update-group {options.group} --consume-enable` allows it"
@@ -107,9 +107,9 @@ def _group_of(at: Snapshot, options: Options) -> SubscriptionGroupConfig:
     return dataclasses.replace(group, retry_max_times=limit)
 
 
-def _subscription(at: Snapshot, options: Options, topic: str, now_ms: int) -> Subscription:
+def _subscription(snapshot: Snapshot, options: ConsumeOptions, topic: str, now_ms: int) -> Subscription:
     filter_type = (options.filter_type or TAG).upper()
     expression = "*" if options.filter is None else options.filter
     made = Subscription(options.group, topic, filter_type, expression, now_ms)
-    expect_subscription(made, at.store.settings)
+    expect_subscription(made, snapshot.store.settings)
     return made

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from pyspark.sql import Row
 
-from commitlake.pipelines.errors import StoreError, TableMissing
+from commitlake.pipelines.errors import StoreError, TableMissingError
 from commitlake.pipelines.store.head import head_as_found
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, CUTS
@@ -23,12 +23,12 @@ class KnownCuts:
     rows: frozenset[Row]
 
     @classmethod
-    def before(cls, at: Snapshot) -> "KnownCuts":
+    def before(cls, snapshot: Snapshot) -> "KnownCuts":
         """Those of a snapshot whose log has not been read yet."""
-        recorded = _recorded(at)
+        recorded = _recorded(snapshot)
         # A cut is recorded before it is made: one that is still to be made is not known.
-        to_come = Snapshot(at.store).number(COMMITLOG) + 1 if recorded else None
-        return cls(at, frozenset(row for row in recorded if row.append_seq != to_come))
+        to_come = Snapshot(snapshot.store).number(COMMITLOG) + 1 if recorded else None
+        return cls(snapshot, frozenset(row for row in recorded if row.append_seq != to_come))
 
     def expect_no_other(self, now: Snapshot, group: str) -> None:
         """Raises StoreError where the log that was read has been cut since."""
@@ -41,8 +41,8 @@ class KnownCuts:
             )
 
 
-def _recorded(at: Snapshot) -> Sequence[Row]:
+def _recorded(snapshot: Snapshot) -> Sequence[Row]:
     try:
-        return at.rows(CUTS)
-    except TableMissing:  # nothing can be recorded there before it is made again
+        return snapshot.rows(CUTS)
+    except TableMissingError:  # nothing can be recorded there before it is made again
         return ()

@@ -24,7 +24,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.consume.offsets import Queue
-from commitlake.pipelines.consume.pages import Page
+from commitlake.pipelines.consume.pages import FetchBatch
 from commitlake.pipelines.consume.status import ALL, ConsumeContext, ConsumeMessageContext, ConsumeStatus
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.log.message import Columns, StoredMessage, message_columns
@@ -105,7 +105,7 @@ class Listener:
 
 
 @dataclass(frozen=True)
-class Answer:
+class ListenerOutcome:
     """The outcome of one call of a listener: the messages after `ack_index` failed.
 
     return_type  how the call ended: SUCCESS, TIME_OUT, EXCEPTION, RETURNNULL or FAILED
@@ -118,7 +118,7 @@ class Answer:
     error: str | None = None
 
 
-_ALL_SUCCEEDED = Answer(ALL)
+_ALL_SUCCEEDED = ListenerOutcome(ALL)
 
 
 def takes_a_dataframe(call: Callable[..., Any]) -> bool:
@@ -130,7 +130,7 @@ def takes_a_dataframe(call: Callable[..., Any]) -> bool:
     return bool(parameters) and parameters[0].annotation in (DataFrame, "DataFrame", "pyspark.sql.DataFrame")
 
 
-def handed_over(page: Page, listener: Listener, retry_topic: str) -> DataFrame:
+def handed_over(page: FetchBatch, listener: Listener, retry_topic: str) -> DataFrame:
     """The columns of OUTCOMES, from handing a page to a listener concurrently.
 
     retry_topic  the listener sees rows of it with the topic they failed in
@@ -151,7 +151,7 @@ def handed_over(page: Page, listener: Listener, retry_topic: str) -> DataFrame:
 
 
 def handed_over_in_order(
-    page: Page, listener: Listener, retry_topic: str, tries: Mapping[int, Mapping[int, int]], limit: int
+    page: FetchBatch, listener: Listener, retry_topic: str, tries: Mapping[int, Mapping[int, int]], limit: int
 ) -> DataFrame:
     """The columns of OUTCOMES, from handing a page to an orderly listener.
 
@@ -277,7 +277,7 @@ def _expect_one_status_each(statuses: pa.Table) -> None:
 _OF_A_PART = ("topic", "queue_id", "max_unpacked_bytes")
 
 
-def _handed_to_python(page: Page) -> DataFrame:
+def _handed_to_python(page: FetchBatch) -> DataFrame:
     return page.rows.select("queue", *message_columns()).drop(*_OF_A_PART)
 
 
@@ -327,7 +327,7 @@ class _HandedBatch(Columns):
         message = StoredMessage.of(self, row)
         return message.placed(message.properties.get("RETRY_TOPIC", message.topic), message.queue_id or 0)
 
-    def note(self, rows: Sequence[int], group: Sequence[StoredMessage], answer: Answer) -> None:
+    def note(self, rows: Sequence[int], group: Sequence[StoredMessage], answer: ListenerOutcome) -> None:
         self._handed += len(group)
         for position in range(answer.ack_index + 1, len(group)):
             message = group[position]
@@ -358,7 +358,7 @@ class _HandedBatch(Columns):
 @contextmanager
 def _calling(
     listener: Listener, notes_start: bool = False
-) -> Iterator[Callable[[Sequence[StoredMessage]], Answer]]:
+) -> Iterator[Callable[[Sequence[StoredMessage]], ListenerOutcome]]:
     """A function that calls the listener with a group of messages, and the hook before and after, within the timeout.
 
     notes_start  whether messages say when they were handed over, as those of RocketMQ's concurrent service do (2.6)
@@ -369,7 +369,7 @@ def _calling(
     clock = _Clock(listener.timeout_seconds)
     unchanged = ConsumeContext(listener.group, "", 0)
 
-    def call(group: Sequence[StoredMessage]) -> Answer:
+    def call(group: Sequence[StoredMessage]) -> ListenerOutcome:
         first = group[0]
         context, hook_context = unchanged, None
         if takes_context or listener.hook is not None:
@@ -409,9 +409,11 @@ def _calling(
         if is_success and context.ack_index >= len(group) - 1:
             return _ALL_SUCCEEDED
         if kind == "TIME_OUT":
-            return Answer(-1, LEVEL_AFTER_TIMEOUT, return_type=kind, error=error)
+            return ListenerOutcome(-1, LEVEL_AFTER_TIMEOUT, return_type=kind, error=error)
         ack_index = max(context.ack_index, -1) if is_success else -1
-        return Answer(ack_index, context.delay_level_when_next_consume, return_type=kind, error=error)
+        return ListenerOutcome(
+            ack_index, context.delay_level_when_next_consume, return_type=kind, error=error
+        )
 
     try:
         yield call

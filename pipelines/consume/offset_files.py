@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from commitlake.pipelines.broker_files.broker_config import parse_fastjson
-from commitlake.pipelines.errors import BadInput, in_words
+from commitlake.pipelines.errors import BadInput, describe_failure
 
 # (topic, broker name, queue id)
 MessageQueue = tuple[str, str, int]
@@ -44,7 +44,7 @@ def read_offsets(path: str | Path) -> dict[MessageQueue, int]:
         except FileNotFoundError:
             continue
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as failure:
-            failures.append(f"{candidate} ({in_words(failure)})")
+            failures.append(f"{candidate} ({describe_failure(failure)})")
     if failures:
         raise BadInput(
             f"cannot read {' nor '.join(failures)}; expected the offsets of a RocketMQ client. Restore the file or its "

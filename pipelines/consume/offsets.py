@@ -35,7 +35,7 @@ class Offset:
 
 
 @dataclass(frozen=True)
-class Reached:
+class OffsetAdvance:
     """How far a run has read a queue, in the generation it found.
 
     was        the offset that was recorded when the run read the queue; for a queue without one, where the run began it
@@ -65,18 +65,18 @@ class Reached:
         return self.goes_back and found.next_offset == self.was and self.next_offset < self.was
 
 
-def read_offsets(at: Snapshot, group: str, client_id: str = "") -> dict[Queue, Offset]:
+def read_offsets(snapshot: Snapshot, group: str, client_id: str = "") -> dict[Queue, Offset]:
     """The offsets of a group, or of one of its broadcasting clients."""
-    return _offsets_of(client_id, _read_rows(at, group))
+    return _offsets_of(client_id, _read_rows(snapshot, group))
 
 
-def _read_rows(at: Snapshot, group: str) -> Sequence[Row]:
+def _read_rows(snapshot: Snapshot, group: str) -> Sequence[Row]:
     """All offset rows of a group: one a queue and client."""
 
     def find() -> Sequence[Row]:
-        return at.rows(CONSUMER_OFFSETS, group=group)  # a row a queue and client
+        return snapshot.rows(CONSUMER_OFFSETS, group=group)  # a row a queue and client
 
-    return at.cached(f"offsets of {group}", (CONSUMER_OFFSETS,), find)
+    return snapshot.cached(f"offsets of {group}", (CONSUMER_OFFSETS,), find)
 
 
 def _offsets_of(client_id: str, rows: Sequence[Row]) -> dict[Queue, Offset]:
@@ -87,13 +87,15 @@ def _offsets_of(client_id: str, rows: Sequence[Row]) -> dict[Queue, Offset]:
     }
 
 
-def plan_commit(at: Snapshot, group: str, client_id: str, reached: Iterable[Reached], now_ms: int) -> Plan:
+def plan_commit(
+    snapshot: Snapshot, group: str, client_id: str, reached: Iterable[OffsetAdvance], now_ms: int
+) -> Plan:
     """A plan that records how far a run has read its queues, except those changed by others; empty without a change.
 
     Its result: `reset` and `taken`, the queues that have been reset or that another run has read on; `recorded`, the
     offset of each other queue.
     """
-    rows = _read_rows(at, group)
+    rows = _read_rows(snapshot, group)
     known = _offsets_of(client_id, rows)
     changed: dict[Queue, Offset] = {}
     recorded: dict[Queue, int] = {}
@@ -110,11 +112,11 @@ def plan_commit(at: Snapshot, group: str, client_id: str, reached: Iterable[Reac
             now = changed.get(each.queue) or found
             assert now is not None, "a queue without an offset gets one"
             recorded[each.queue] = now.next_offset
-    writes = _offset_writes(at, group, client_id, changed, rows, now_ms)
+    writes = _offset_writes(snapshot, group, client_id, changed, rows, now_ms)
     return Plan(writes, {"reset": reset, "taken": taken, "recorded": recorded})
 
 
-def plan_reset(at: Snapshot, group: str, targets: Mapping[Queue, int], now_ms: int) -> Plan:
+def plan_reset(snapshot: Snapshot, group: str, targets: Mapping[Queue, int], now_ms: int) -> Plan:
     """A plan that sets offsets of a group, forward or back, and raises the generation of their queues.
 
     The queues no longer wait at messages. Its result: `queues`, how many are set.
@@ -122,45 +124,47 @@ def plan_reset(at: Snapshot, group: str, targets: Mapping[Queue, int], now_ms: i
     No generation is given twice, also where the table has lost the last ones, as one that was restored has: with an old
     one, messages that the group failed on in it would not be handed over again.
     """
-    rows = _read_rows(at, group)
+    rows = _read_rows(snapshot, group)
     known = _offsets_of("", rows)
-    claimed = claimed_generation(at, group) or 0
+    claimed = claimed_generation(snapshot, group) or 0
     changed = {
         queue: Offset(target, max(known[queue].generation if queue in known else 0, claimed) + 1)
         for queue, target in targets.items()
     }
-    writes = [*_offset_writes(at, group, "", changed, rows, now_ms)]
-    waiting = read_in_flight(at, group)
+    writes = [*_offset_writes(snapshot, group, "", changed, rows, now_ms)]
+    waiting = read_in_flight(snapshot, group)
     let_go: dict[Queue, Waits] = {queue: () for queue in waiting if queue in targets}
     if let_go:
-        writes += _in_flight_writes(at, group, let_go)
+        writes += _in_flight_writes(snapshot, group, let_go)
     return Plan(tuple(writes), {"queues": len(changed)})
 
 
-def claimed_generation(at: Snapshot, group: str) -> int | None:
+def claimed_generation(snapshot: Snapshot, group: str) -> int | None:
     """The greatest generation in which a failure of a group was sent back; None where none was."""
     prefix, claim = claim_prefix(group), F.col("claim")
     generation = F.substr(claim, F.lit(len(prefix) + 1)).try_cast("long")
-    found = claims_taken(at).where(claim.startswith(prefix)).agg(F.max(generation).alias("last")).first()
+    found = (
+        claims_taken(snapshot).where(claim.startswith(prefix)).agg(F.max(generation).alias("last")).first()
+    )
     assert found is not None, "an aggregate has one row"
     last: int | None = found["last"]
     return last
 
 
-def plan_import_offsets(at: Snapshot, group: str, offsets: Mapping[Queue, int], now_ms: int) -> Plan:
+def plan_import_offsets(snapshot: Snapshot, group: str, offsets: Mapping[Queue, int], now_ms: int) -> Plan:
     """A plan that records a broker's offsets of a group where they are further on; queues reset here keep theirs."""
-    rows = _read_rows(at, group)
+    rows = _read_rows(snapshot, group)
     known = _offsets_of("", rows)
     changed = {
         queue: Offset(offset)
         for queue, offset in offsets.items()
         if queue not in known or (known[queue].generation == 0 and known[queue].next_offset < offset)
     }
-    return Plan(_offset_writes(at, group, "", changed, rows, now_ms))
+    return Plan(_offset_writes(snapshot, group, "", changed, rows, now_ms))
 
 
 def _offset_writes(
-    at: Snapshot,
+    snapshot: Snapshot,
     group: str,
     client_id: str,
     changed: Mapping[Queue, Offset],
@@ -184,15 +188,15 @@ def _offset_writes(
         (group, topic, queue_id, client_id, offset.next_offset, offset.generation, now_ms)
         for (topic, queue_id), offset in changed.items()
     ]
-    return (keyed_write(at, CONSUMER_OFFSETS, left + new, group, topics, is_first=not kept),)
+    return (keyed_write(snapshot, CONSUMER_OFFSETS, left + new, group, topics, is_first=not kept),)
 
 
-def read_in_flight(at: Snapshot, group: str) -> dict[Queue, Waits]:
+def read_in_flight(snapshot: Snapshot, group: str) -> dict[Queue, Waits]:
     """The messages that queues of a group wait at."""
     # At most --batch-size rows a queue.
     rows = sorted(
         (row.topic, row.queue_id, row.queue_offset, row.tries, row.due_ms)
-        for row in at.rows(IN_FLIGHT, group=group)
+        for row in snapshot.rows(IN_FLIGHT, group=group)
     )
     return {
         queue: tuple(row[2:] for row in of_queue)
@@ -201,21 +205,21 @@ def read_in_flight(at: Snapshot, group: str) -> dict[Queue, Waits]:
 
 
 def plan_in_flight(
-    at: Snapshot, group: str, changes: Mapping[Queue, Waits], reached: Iterable[Reached]
+    snapshot: Snapshot, group: str, changes: Mapping[Queue, Waits], reached: Iterable[OffsetAdvance]
 ) -> Plan:
     """A plan that records which messages queues wait at, which may be none; queues changed by others keep theirs."""
-    known = read_offsets(at, group)
+    known = read_offsets(snapshot, group)
     lost = {
         each.queue
         for each in reached
         if each.is_reset(known.get(each.queue)) or each.is_taken(known.get(each.queue))
     }
     kept = {queue: waits for queue, waits in changes.items() if queue not in lost}
-    return Plan(_in_flight_writes(at, group, kept))
+    return Plan(_in_flight_writes(snapshot, group, kept))
 
 
-def _in_flight_writes(at: Snapshot, group: str, changes: Mapping[Queue, Waits]) -> tuple[Write, ...]:
-    known = read_in_flight(at, group)
+def _in_flight_writes(snapshot: Snapshot, group: str, changes: Mapping[Queue, Waits]) -> tuple[Write, ...]:
+    known = read_in_flight(snapshot, group)
     changed = {queue: waits for queue, waits in changes.items() if known.get(queue, ()) != waits}
     if not changed:
         return ()
@@ -226,11 +230,11 @@ def _in_flight_writes(at: Snapshot, group: str, changes: Mapping[Queue, Waits]) 
         if topic in topics
         for message in waits
     ]
-    return (keyed_write(at, IN_FLIGHT, rows, group, topics, is_first=not known),)
+    return (keyed_write(snapshot, IN_FLIGHT, rows, group, topics, is_first=not known),)
 
 
 def keyed_write(
-    at: Snapshot,
+    snapshot: Snapshot,
     table: Table,
     rows: Sequence[tuple[Any, ...]],
     group: str,
@@ -241,8 +245,8 @@ def keyed_write(
 
     is_first  there are none to replace: so the write is an append, which takes less time
     """
-    written = frame_of(at.store.spark, rows, table.columns).coalesce(1)
+    written = frame_of(snapshot.store.spark, rows, table.columns).coalesce(1)
     if is_first:
-        return at.append(table, written, key=group)
+        return snapshot.append(table, written, key=group)
     partitions = {"group": [group]} if topics is None else {"group": [group], "topic": topics}
-    return at.replace_partitions(table, written, partitions, key=group)
+    return snapshot.replace_partitions(table, written, partitions, key=group)

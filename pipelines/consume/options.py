@@ -29,7 +29,7 @@ class ReadFrom(StrEnum):
 
 
 @dataclass(frozen=True)
-class Options:
+class ConsumeOptions:
     """How a group reads: the arguments of the command line.
 
     listener, hook     MODULE:NAME
@@ -67,7 +67,7 @@ class Options:
     read_from: ReadFrom = ReadFrom.both
     trace: bool = False
 
-    def of_group(self, group: SubscriptionGroupConfig) -> "Options":
+    def of_group(self, group: SubscriptionGroupConfig) -> "ConsumeOptions":
         """The same with what the group's config says where a command says nothing.
 
         A broadcasting client is never orderly. Raises BadInput for a group that may not begin at the first message.

@@ -35,7 +35,7 @@ PAGE_SECONDS = 15.0
 
 
 @dataclass(frozen=True)
-class Part:
+class QueueRange:
     """Offsets [from_offset, to_offset) of one queue, read in a generation of the group."""
 
     queue: Queue
@@ -50,7 +50,7 @@ class Part:
 
 def next_parts(
     starts: Mapping[Queue, int], ends: Mapping[Queue, int], generations: Mapping[Queue, int], messages: int
-) -> list[Part]:
+) -> list[QueueRange]:
     """The next part of each queue: together at most `messages`, shared evenly; what short queues leave goes to longer ones.
 
     >>> [part.messages for part in next_parts({("T", 0): 5, ("T", 1): 0}, {("T", 0): 7, ("T", 1): 100}, {}, 10)]
@@ -63,7 +63,7 @@ def next_parts(
         messages -= share
         if share:
             start = starts[queue]
-            parts.append(Part(queue, start, start + share, generations.get(queue, 0)))
+            parts.append(QueueRange(queue, start, start + share, generations.get(queue, 0)))
     return parts
 
 
@@ -80,7 +80,7 @@ _ALREADY = pa.schema([("queue", pa.int32()), ("queue_offset", pa.int64())])
 
 
 @dataclass(frozen=True)
-class Page:
+class FetchBatch:
     """Rows of the log that are to be handed over.
 
     parts         the parts of queues that the rows are read from
@@ -89,15 +89,19 @@ class Page:
     already       `queue` and `queue_offset` of other rows that are selected, but were sent back by an earlier run
     """
 
-    parts: Sequence[Part]
+    parts: Sequence[QueueRange]
     rows: DataFrame
     largest_size: int
     already: pa.Table
 
 
 def read_page(
-    at: Snapshot, parts: Sequence[Part], group: str | None, selection: Selection, home: Snapshot | None = None
-) -> Page:
+    snapshot: Snapshot,
+    parts: Sequence[QueueRange],
+    group: str | None,
+    selection: Selection,
+    home: Snapshot | None = None,
+) -> FetchBatch:
     """The page of some parts: the rows that are selected and that a group has not sent back before.
 
     So a message that a run sent back before it was killed, its progress unrecorded, is not handed over again.
@@ -105,7 +109,7 @@ def read_page(
     group  None: also what was sent back. It is for a broadcasting client, which reads no retries
     home   the store that failures go to, where `at` is another copy: it knows what was sent back
     """
-    entries = _in_ranges(followed_rows(at, CONSUME_QUEUE), parts)
+    entries = _in_ranges(followed_rows(snapshot, CONSUME_QUEUE), parts)
     if selection.has_codes:
         columns = ("physical_offset", "size_bytes", "queue")
         selected = entries.where(selection.of_entry()).select(*columns).toArrow().sort_by("physical_offset")
@@ -115,7 +119,7 @@ def read_page(
         spans: Sequence[Span] = spans_of_offsets(offsets)
         largest_size = pc.max(selected.column("size_bytes")).as_py() or 0
         place = search(offsets, F.col("physical_offset"))
-        within = at.read_in_tasks(COMMITLOG).where(lies_in("physical_offset", spans))
+        within = snapshot.read_in_tasks(COMMITLOG).where(lies_in("physical_offset", spans))
         # Rows look themselves up: to join them to the offsets takes half as long again. Tags are read of those found alone.
         found = within.where(F.when(place >= 0, selection.of_row()))
         rows = found.withColumn("queue", number_at(queues, place).cast("int"))
@@ -129,19 +133,22 @@ def read_page(
         spans = joined_spans([(row["first"], row["last"]) for row in by_segment])
         largest_size = max((row["largest"] for row in by_segment), default=0)
         rows = _in_ranges(
-            at.read_in_tasks(COMMITLOG).where(lies_in("physical_offset", spans) & has_queue_entry()), parts
+            snapshot.read_in_tasks(COMMITLOG).where(lies_in("physical_offset", spans) & has_queue_entry()),
+            parts,
         ).where(selection.of_row())
-    if group is None or not (taken := _sent_back(home or at, group, spans)).num_rows:
-        return Page(parts, rows, largest_size, pa.Table.from_batches([], _ALREADY))
+    if group is None or not (taken := _sent_back(home or snapshot, group, spans)).num_rows:
+        return FetchBatch(parts, rows, largest_size, pa.Table.from_batches([], _ALREADY))
     claim = claim_of(group, F.col("generation"))
-    mine = F.broadcast(at.store.spark.createDataFrame(taken))
+    mine = F.broadcast(snapshot.store.spark.createDataFrame(taken))
     is_taken = (F.col("physical_offset") == mine["taken_offset"]) & (claim == mine["taken_claim"])
     # 12 bytes a message come to the driver, which has its claim already.
     already = rows.join(mine, is_taken, "left_semi").select(*_ALREADY.names).toArrow()
-    return Page(parts, rows.join(mine, is_taken, "left_anti"), largest_size, already)
+    return FetchBatch(parts, rows.join(mine, is_taken, "left_anti"), largest_size, already)
 
 
-def cut_to(page: Page, messages: int | None, size_bytes: int | None) -> tuple[Sequence[Part], int]:
+def cut_to(
+    page: FetchBatch, messages: int | None, size_bytes: int | None
+) -> tuple[Sequence[QueueRange], int]:
     """The page's parts, cut to at most `messages` and `size_bytes` (but to one message at least), and the bytes in them.
 
     All queues are cut at about the same distance from their start. None: no limit.
@@ -167,16 +174,16 @@ def cut_to(page: Page, messages: int | None, size_bytes: int | None) -> tuple[Se
     return parts, left
 
 
-def _sent_back(at: Snapshot, group: str, spans: Sequence[Span]) -> pa.Table:
+def _sent_back(snapshot: Snapshot, group: str, spans: Sequence[Span]) -> pa.Table:
     """`taken_offset` and `taken_claim` of the rows in `spans` that the group has sent back."""
     is_the_groups = F.col("claim").startswith(claim_prefix(group))
-    claims = claims_taken(at).where(lies_in("source_offset", spans) & is_the_groups)
+    claims = claims_taken(snapshot).where(lies_in("source_offset", spans) & is_the_groups)
     return claims.select(
         F.col("source_offset").alias("taken_offset"), F.col("claim").alias("taken_claim")
     ).toArrow()
 
 
-def _in_ranges(rows: DataFrame, parts: Sequence[Part]) -> DataFrame:
+def _in_ranges(rows: DataFrame, parts: Sequence[QueueRange]) -> DataFrame:
     """Rows of the log or of the consume queue that lie in the parts, with `queue` and `generation`."""
     offset = F.col("queue_offset")
     topics = sorted({part.queue[0] for part in parts})
@@ -205,7 +212,7 @@ def _in_ranges(rows: DataFrame, parts: Sequence[Part]) -> DataFrame:
     )
 
 
-def _generation(parts: Sequence[Part]) -> Column:
+def _generation(parts: Sequence[QueueRange]) -> Column:
     return _looked_up([part.generation for part in parts], "queue")
 
 

@@ -51,18 +51,18 @@ class Lock:
 Locks = Mapping[Queue, Lock]
 
 
-def read_locks(at: Snapshot, group: str) -> Locks:
+def read_locks(snapshot: Snapshot, group: str) -> Locks:
     """The locks of a group, also those that have ended."""
 
     def find() -> Locks:
-        rows = at.rows(QUEUE_LOCKS, group=group)  # a row a queue that is being read
+        rows = snapshot.rows(QUEUE_LOCKS, group=group)  # a row a queue that is being read
         return {(row.topic, row.queue_id): Lock(row.holder, row.process, row.expires_ms) for row in rows}
 
-    return at.cached(f"locks of {group}", (QUEUE_LOCKS,), find)
+    return snapshot.cached(f"locks of {group}", (QUEUE_LOCKS,), find)
 
 
 def plan_lock(
-    at: Snapshot, group: str, queues: Collection[Queue], mine: Lock, is_held: Callable[[Lock], bool]
+    snapshot: Snapshot, group: str, queues: Collection[Queue], mine: Lock, is_held: Callable[[Lock], bool]
 ) -> Plan:
     """A plan that locks those of the queues that no other run holds.
 
@@ -70,32 +70,32 @@ def plan_lock(
 
     Its result: `held`, the queues that it locks; `left`, the others with their locks.
     """
-    known = read_locks(at, group)
+    known = read_locks(snapshot, group)
     others = {queue: lock for queue, lock in known.items() if lock.holder != mine.holder and is_held(lock)}
     held = [queue for queue in queues if queue not in others]
     left = {queue: others[queue] for queue in queues if queue in others}
     result = {"held": held, "left": left}
     if not held:
         return Plan((), result)
-    return _plan(at, group, known, {**others, **dict.fromkeys(held, mine)}, result)
+    return _plan(snapshot, group, known, {**others, **dict.fromkeys(held, mine)}, result)
 
 
-def plan_unlock(at: Snapshot, group: str, holder: str) -> Plan:
+def plan_unlock(snapshot: Snapshot, group: str, holder: str) -> Plan:
     """A plan that removes the locks of a run."""
-    known = read_locks(at, group)
+    known = read_locks(snapshot, group)
     return _plan(
-        at, group, known, {queue: lock for queue, lock in known.items() if lock.holder != holder}, {}
+        snapshot, group, known, {queue: lock for queue, lock in known.items() if lock.holder != holder}, {}
     )
 
 
-def _plan(at: Snapshot, group: str, known: Locks, after: Locks, result: Mapping[str, object]) -> Plan:
+def _plan(snapshot: Snapshot, group: str, known: Locks, after: Locks, result: Mapping[str, object]) -> Plan:
     if after == known:
         return Plan((), result)
     rows = [
         (group, topic, queue_id, lock.holder, lock.process, lock.expires_ms)
         for (topic, queue_id), lock in sorted(after.items())
     ]
-    return Plan((keyed_write(at, QUEUE_LOCKS, rows, group, None, is_first=not known),), result)
+    return Plan((keyed_write(snapshot, QUEUE_LOCKS, rows, group, None, is_first=not known),), result)
 
 
 def is_held(store: Store, lock: Lock, now_ms: int) -> bool:

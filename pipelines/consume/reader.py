@@ -27,20 +27,20 @@ from commitlake.pipelines.consume.offset_files import read_offsets as read_offse
 from commitlake.pipelines.consume.offset_files import write_offsets as write_offsets_file
 from commitlake.pipelines.consume.offsets import (
     Offset,
+    OffsetAdvance,
     Queue,
-    Reached,
     Waits,
     plan_commit,
     plan_in_flight,
     read_in_flight,
     read_offsets,
 )
-from commitlake.pipelines.consume.options import From, Options, ReadFrom
+from commitlake.pipelines.consume.options import ConsumeOptions, From, ReadFrom
 from commitlake.pipelines.consume.pages import (
     ENTRIES_OF_A_PAGE,
     MESSAGES_OF_A_PAGE,
-    Page,
-    Part,
+    FetchBatch,
+    QueueRange,
     cut_to,
     next_parts,
     read_page,
@@ -49,7 +49,7 @@ from commitlake.pipelines.consume.pages import (
 from commitlake.pipelines.consume.queue_locks import CLOCKS_APART_MS
 from commitlake.pipelines.consume.subscriptions import Selection
 from commitlake.pipelines.election.replicas import expect_follows
-from commitlake.pipelines.errors import BadInput, in_words
+from commitlake.pipelines.errors import BadInput, describe_failure
 from commitlake.pipelines.filter.class_filters import ClassFilter
 from commitlake.pipelines.log.append_ids import TRACE_PREFIX
 from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig
@@ -58,9 +58,9 @@ from commitlake.pipelines.query.queues import Queue as Bounds
 from commitlake.pipelines.query.queues import read_queues
 from commitlake.pipelines.retry.send_back import SENT_BACK_COUNTS, plan_group_topics, warn_of_given_up
 from commitlake.pipelines.spark_internals.arrow import unweighed
-from commitlake.pipelines.store.commit import Committed
+from commitlake.pipelines.store.commit import CommitResult
 from commitlake.pipelines.store.commit_in_parts import commit_in_parts
-from commitlake.pipelines.store.context import Work
+from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.floors import read_floors
 from commitlake.pipelines.store.head import read_head
 from commitlake.pipelines.store.holes import lost_in_queue
@@ -114,7 +114,7 @@ class Counts:
 
 
 @dataclasses.dataclass(frozen=True)
-class Standing:
+class ConsumerPosition:
     """How far a client has read its queues, and how far it can read them now.
 
     at         the snapshot that this was read from
@@ -157,8 +157,8 @@ class Reader:
     known_cuts  the cuts from before the log was read
     """
 
-    run: Work
-    options: Options
+    run: JobContext
+    options: ConsumeOptions
     group: SubscriptionGroupConfig
     listener: Listener
     selection: Selection
@@ -170,36 +170,36 @@ class Reader:
     put_traces: Callable[[DataFrame, str], None]
     source: Store
     held: HeldQueues | None = None
-    begun: dict[Queue, Reached] = dataclasses.field(default_factory=dict)
+    begun: dict[Queue, OffsetAdvance] = dataclasses.field(default_factory=dict)
     recorded: dict[Queue, int] = dataclasses.field(default_factory=dict)
     set_back: set[Queue] = dataclasses.field(default_factory=set)
     known_cuts: KnownCuts | None = None
 
-    def stand(self, at: Snapshot) -> Standing:
+    def stand(self, snapshot: Snapshot) -> ConsumerPosition:
         """How far the queues have been read, and where they end, as of a snapshot."""
-        bounds = read_queues(at, self.queues)
-        known = self._known(at)
+        bounds = read_queues(snapshot, self.queues)
+        known = self._known(snapshot)
         positions, ends = {}, {queue: each.max_offset for queue, each in bounds.items()}
         for queue, each in bounds.items():
             offset = None if self.options.read_from == ReadFrom.memory else known.get(queue)
             start = (
-                first_offset(at, self.options, self.selection, each, known)
+                first_offset(snapshot, self.options, self.selection, each, known)
                 if offset is None
-                else self._at_most_end(at, queue, offset)
+                else self._at_most_end(snapshot, queue, offset)
             )
             positions[queue] = max(start, each.min_offset)
-        source = at
-        if self.source.uri != at.store.uri:
+        source = snapshot
+        if self.source.uri != snapshot.store.uri:
             source = self.source.snapshot()
             ends = self._ends_at(source, positions, bounds)
             # Read after the queues: a copy that is promoted while the run lasts gets messages of its own after that.
-            expect_follows(self.source.snapshot(), at.store.uri)
-        in_flight = read_in_flight(at, self.options.group) if self.options.orderly else {}
+            expect_follows(self.source.snapshot(), snapshot.store.uri)
+        in_flight = read_in_flight(snapshot, self.options.group) if self.options.orderly else {}
         for queue, ((_, _, due_ms), *_) in in_flight.items():
             # A due time further ahead was written by a wrong clock, and no queue waits for it.
             if queue in positions and 0 < due_ms - self.run.now_ms <= SUSPEND_MS + CLOCKS_APART_MS:
                 ends[queue] = positions[queue]  # the message it waits at is not due yet
-        return Standing(at, source, positions, ends, known, in_flight)
+        return ConsumerPosition(snapshot, source, positions, ends, known, in_flight)
 
     def _ends_at(
         self, source: Snapshot, positions: Mapping[Queue, int], bounds: Mapping[Queue, Bounds]
@@ -227,11 +227,11 @@ class Reader:
         self.held = held
         if self.options.from_ != From.first:
             self._begin_together(self.run.store.snapshot())
-        at = self.run.store.snapshot()
+        snapshot = self.run.store.snapshot()
         if self.options.offsets_file is None:
-            at.preload(CONSUMER_OFFSETS)
-        self.known_cuts = KnownCuts.before(at)
-        here = self.stand(at)
+            snapshot.preload(CONSUMER_OFFSETS)
+        self.known_cuts = KnownCuts.before(snapshot)
+        here = self.stand(snapshot)
         mine = [queue for queue in here.positions if held is None or queue not in held.left]
         self.recorded = {
             queue: here.known[queue].next_offset if queue in here.known else here.positions[queue]
@@ -254,22 +254,22 @@ class Reader:
         self._read_pages(here, {queue: here.positions[queue] for queue in read})
         self._record_begun()
 
-    def _begin_together(self, at: Snapshot) -> None:
+    def _begin_together(self, snapshot: Snapshot) -> None:
         """Record in one commit where a group begins that has read nothing yet, all queues of a kind together.
 
         Also those that other clients or later subscriptions read: a queue without an offset is a new one afterwards.
         """
-        self.known_cuts = KnownCuts.before(at)
-        known = self._known(at)
-        queues = begun_together(at, self.options, self.selection, known)
+        self.known_cuts = KnownCuts.before(snapshot)
+        known = self._known(snapshot)
+        queues = begun_together(snapshot, self.options, self.selection, known)
         begun = []
-        for queue, each in read_queues(at, queues).items() if queues else ():
-            first = max(first_offset(at, self.options, self.selection, each, known), each.min_offset)
-            begun.append(Reached(queue, first, was=first, is_alone=True))
+        for queue, each in read_queues(snapshot, queues).items() if queues else ():
+            first = max(first_offset(snapshot, self.options, self.selection, each, known), each.min_offset)
+            begun.append(OffsetAdvance(queue, first, was=first, is_alone=True))
         if begun:
             self.record(begun)
 
-    def _report_moved(self, here: Standing, mine: Sequence[Queue]) -> None:
+    def _report_moved(self, here: ConsumerPosition, mine: Sequence[Queue]) -> None:
         """Warn of recorded offsets outside the bounds of their queue, from which the group cannot read on."""
         for queue in mine:
             known = here.known.get(queue)
@@ -288,7 +288,7 @@ class Reader:
                     f"{where}, which begins at {position}: {expired:,} messages are gone that it has not read"
                 )
 
-    def _report_holes(self, here: Standing, mine: Sequence[Queue]) -> None:
+    def _report_holes(self, here: ConsumerPosition, mine: Sequence[Queue]) -> None:
         """Warn of messages that the log has lost among those that are read now: the group goes on after them."""
         for queue in mine:
             if here.positions[queue] < here.ends[queue]:
@@ -296,26 +296,26 @@ class Reader:
                 if lost is not None:
                     self.run.warn(lost)
 
-    def _at_most_end(self, at: Snapshot, queue: Queue, known: Offset) -> int:
+    def _at_most_end(self, snapshot: Snapshot, queue: Queue, known: Offset) -> int:
         """The offset at which a queue is read on: the recorded one, at most its end (docs/rocketmq/store.md 6.1).
 
         The end is that of the log, which may be further on than dispatch. While an import that brought the offset is still
         bringing the messages, the recorded offset stays.
         """
-        head = read_head(at)
+        head = read_head(snapshot)
         end = head.next_of(*queue)
-        is_beyond = known.next_offset > end and read_floors(at).get("dispatch", 0) <= head.next_offset
+        is_beyond = known.next_offset > end and read_floors(snapshot).get("dispatch", 0) <= head.next_offset
         return end if is_beyond else known.next_offset
 
-    def _reached(self, queue: Queue, next_offset: int, generation: int, is_alone: bool) -> Reached:
+    def _reached(self, queue: Queue, next_offset: int, generation: int, is_alone: bool) -> OffsetAdvance:
         goes_back = self.options.orderly or queue in self.set_back
-        return Reached(queue, next_offset, generation, self.recorded[queue], is_alone, goes_back)
+        return OffsetAdvance(queue, next_offset, generation, self.recorded[queue], is_alone, goes_back)
 
     def _record_begun(self) -> None:
         if self.begun:
             self.record(())
 
-    def _read_pages(self, here: Standing, positions: dict[Queue, int]) -> None:
+    def _read_pages(self, here: ConsumerPosition, positions: dict[Queue, int]) -> None:
         """Read page after page from `positions` to the ends of the queues, within the limits of the run."""
         ends = here.ends
         generations = {queue: offset.generation for queue, offset in here.known.items()}
@@ -364,7 +364,7 @@ class Reader:
             None if size_bytes is None else size_bytes - self.counts.bytes,
         )
 
-    def _filtered(self, page: Page) -> FilteredPage:
+    def _filtered(self, page: FetchBatch) -> FilteredPage:
         """The messages of the page that the class filter lets through; all without one."""
         if self.class_filter is None:
             return FilteredPage(page)
@@ -426,12 +426,12 @@ class Reader:
 
     def _report_lost(self, queues: Collection[Queue]) -> None:
         for topic, queue_id in sorted(queues):
-            self.run.say(
+            self.run.info(
                 f"queue {queue_id} of {topic} was reset while it was read, or its lock ended; what has been read of it "
                 "since is not recorded"
             )
 
-    def _call_listener(self, page: Page, waiting: Mapping[Queue, Waits]) -> pa.Table:
+    def _call_listener(self, page: FetchBatch, waiting: Mapping[Queue, Waits]) -> pa.Table:
         """The outcomes of a page: the columns of OUTCOMES."""
         retry_topic = self.selection.retry_topic
         if takes_a_dataframe(self.listener.call):
@@ -449,7 +449,9 @@ class Reader:
         with unweighed(self.run.spark, page.largest_size + BESIDE_THE_RECORD_BYTES):
             return outcomes.toArrow()
 
-    def _trace(self, page: Page, failed: pa.Table, reached: Mapping[Queue, int], cost_time_ms: int) -> None:
+    def _trace(
+        self, page: FetchBatch, failed: pa.Table, reached: Mapping[Queue, int], cost_time_ms: int
+    ) -> None:
         """Put a trace message for each message of a page that was handed over."""
         # The count of messages names the page: it grows with each page of the run, of any client and subscription.
         call = f"{self.run.run_id}:{self.counts.handed}"
@@ -469,16 +471,16 @@ class Reader:
             if self.run.is_interruption(failure):
                 raise
             # Only a warning: if the page failed for this, it would be handed over again and again.
-            self.run.warn(f"what was handed over is not traced: {in_words(failure)}")
+            self.run.warn(f"what was handed over is not traced: {describe_failure(failure)}")
 
-    def send_back(self, failed: pa.Table, parts: Sequence[Part]) -> None:
+    def send_back(self, failed: pa.Table, parts: Sequence[QueueRange]) -> None:
         """Commit the copies of failed messages, and make the group's retry and dead letter topics before."""
         if self.group.retry_queue_nums > 0:
-            self.run.commit(lambda at: plan_group_topics(at, self.group))
+            self.run.commit(lambda snapshot: plan_group_topics(snapshot, self.group))
         result = commit_in_parts(
             self.run.commit,
-            lambda at, after: plan_failures(
-                at, failed, parts, self.group, self.run.now_ms, self.run.run_id, after
+            lambda snapshot, after: plan_failures(
+                snapshot, failed, parts, self.group, self.run.now_ms, self.run.run_id, after
             ),
             SENT_BACK_COUNTS,
             after_each=partial(warn_of_given_up, self.run, self.options.group),
@@ -489,10 +491,10 @@ class Reader:
 
     def _record_waiting(
         self,
-        parts: Sequence[Part],
+        parts: Sequence[QueueRange],
         suspended: pa.Table,
         waiting: Mapping[Queue, Waits],
-        come: Sequence[Reached],
+        come: Sequence[OffsetAdvance],
     ) -> None:
         """Record the messages that queues wait at from now on, and remove those they wait at no more."""
         due_ms = self.run.now_ms + SUSPEND_MS
@@ -505,9 +507,9 @@ class Reader:
             changes[queue] = tuple(
                 (offset, tries.get(offset, 0) + 1, due_ms) for offset in sorted(offsets[queue])
             )
-        self._commit_unless_cut(lambda at: plan_in_flight(at, self.options.group, changes, come))
+        self._commit_unless_cut(lambda snapshot: plan_in_flight(snapshot, self.options.group, changes, come))
 
-    def record(self, reached: Sequence[Reached]) -> set[Queue]:
+    def record(self, reached: Sequence[OffsetAdvance]) -> set[Queue]:
         """Record how far some queues have been read, and the offsets of `begun`; returns the queues that were recorded."""
         reached = list((self.begun | {each.queue: each for each in reached}).values())
         self.begun = {}
@@ -520,17 +522,19 @@ class Reader:
             )
             return {each.queue for each in reached}
         recorded: dict[Queue, int] = self._commit_unless_cut(
-            lambda at: plan_commit(at, self.options.group, self.client_id, reached, self.run.now_ms)
+            lambda snapshot: plan_commit(
+                snapshot, self.options.group, self.client_id, reached, self.run.now_ms
+            )
         ).result["recorded"]
         self.recorded |= recorded
         return set(recorded)
 
-    def _commit_unless_cut(self, planner: Callable[[Snapshot], Plan]) -> Committed:
+    def _commit_unless_cut(self, planner: Callable[[Snapshot], Plan]) -> CommitResult:
         """Commit what is known of messages that were read. Raises StoreError where the log was cut since it was read."""
 
-        def plan(at: Snapshot) -> Plan:
-            self._expect_not_cut(at)
-            return planner(at)
+        def plan(snapshot: Snapshot) -> Plan:
+            self._expect_not_cut(snapshot)
+            return planner(snapshot)
 
         return self.run.commit(plan)
 
@@ -538,10 +542,10 @@ class Reader:
         if self.known_cuts is not None:  # None: nothing has been read yet
             self.known_cuts.expect_no_other(now, self.options.group)
 
-    def _known(self, at: Snapshot) -> dict[Queue, Offset]:
+    def _known(self, snapshot: Snapshot) -> dict[Queue, Offset]:
         """The recorded offsets: those of the offsets file if there is one, else the store's."""
         if self.options.offsets_file is None:
-            return read_offsets(at, self.options.group, self.client_id)
+            return read_offsets(snapshot, self.options.group, self.client_id)
         broker = self.run.store.settings["brokerName"]
         return {
             (topic, queue_id): Offset(offset)

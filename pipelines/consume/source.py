@@ -64,16 +64,16 @@ def copies_for(store: Store, replica: str | None, group: str, topic: str | None)
 
 def _suggested(home: Store, group: str, topic: str | None) -> Store:
     """The copy that a master suggests to a group: a slave where the group lags far, if slaves serve (5.6, 1 and 2)."""
-    at = home.snapshot()
-    settings = settings_now(at)
+    snapshot = home.snapshot()
+    settings = settings_now(snapshot)
     if not settings["slaveReadEnable"]:
         return home
-    config = read_groups(at).get(group, SubscriptionGroupConfig(group))
-    position = position_of(at, group, topic)
-    lag = head_as_found(at).next_offset - position
+    config = read_groups(snapshot).get(group, SubscriptionGroupConfig(group))
+    position = position_of(snapshot, group, topic)
+    lag = head_as_found(snapshot).next_offset - position
     is_slow = lag > memory_bytes() * settings["accessMessageInMemoryMaxRatio"] / 100
     wanted = config.which_broker_when_consume_slowly if is_slow else config.broker_id
-    slaves = read_slaves(at)
+    slaves = read_slaves(snapshot)
     uris = (slaves[name].uri for name in _in_turn(str(wanted), slaves))
     # A slave that began later lacks what the group has still to read.
     return first_that_serves(home.spark, uris, home.uri, position) or home
@@ -91,15 +91,15 @@ def _in_turn(wanted: str, slaves: Mapping[str, Replica]) -> list[str]:
     return first + sorted(name for name in slaves if name not in first)
 
 
-def position_of(at: Snapshot, group: str, topic: str | None) -> int:
+def position_of(snapshot: Snapshot, group: str, topic: str | None) -> int:
     """The physical offset of the first message that a group has still to read; where the log begins without offsets.
 
     With a topic: of that one, and of those that are sent back to the group. A queue that is read to its end does not count.
     """
-    head = head_as_found(at)
+    head = head_as_found(snapshot)
     offsets = {
         queue: known.next_offset
-        for queue, known in read_offsets(at, group).items()
+        for queue, known in read_offsets(snapshot, group).items()
         if topic is None or queue[0] in (topic, RETRY_PREFIX + group)
     }
     if not any(topic in (None, name) for name, _ in offsets):
@@ -116,7 +116,7 @@ def position_of(at: Snapshot, group: str, topic: str | None) -> int:
         )
         for (name, number), next_ in waiting.items()
     ]
-    entries = followed_rows(at, CONSUME_QUEUE).where(
+    entries = followed_rows(snapshot, CONSUME_QUEUE).where(
         F.col("topic").isin(*{name for name, _ in waiting})
         & offset.between(min(waiting.values()), max(waiting.values()))
         & F.struct("topic", "queue_id", "queue_offset").isin(*places)

@@ -36,23 +36,25 @@ class Subscription:
     sub_version: int = 0
 
 
-def read_subscriptions(at: Snapshot) -> list[Subscription]:
+def read_subscriptions(snapshot: Snapshot) -> list[Subscription]:
     """All subscriptions; one a group and topic."""
-    return [Subscription(*(row[name] for name in SUBSCRIPTIONS.names)) for row in at.rows(SUBSCRIPTIONS)]
+    return [
+        Subscription(*(row[name] for name in SUBSCRIPTIONS.names)) for row in snapshot.rows(SUBSCRIPTIONS)
+    ]
 
 
-def plan_subscribe(at: Snapshot, subscription: Subscription) -> Plan:
+def plan_subscribe(snapshot: Snapshot, subscription: Subscription) -> Plan:
     """A plan that replaces the subscription of a group to a topic; it writes nothing when it is the same.
 
     Its result: `subscriptions`, how many the group has.
     """
-    known = {(one.group, one.topic): one for one in read_subscriptions(at)}
+    known = {(one.group, one.topic): one for one in read_subscriptions(snapshot)}
     before = known.get((subscription.group, subscription.topic))
     if before is not None and replace(before, sub_version=subscription.sub_version) == subscription:
         subscription = before
     after = {**known, (subscription.group, subscription.topic): subscription}
     count = sum(group == subscription.group for group, _ in after)
-    return Plan(write_if_changed(at, SUBSCRIPTIONS, known, after), {"subscriptions": count})
+    return Plan(write_if_changed(snapshot, SUBSCRIPTIONS, known, after), {"subscriptions": count})
 
 
 def expect_subscription(subscription: Subscription, settings: Settings) -> None:

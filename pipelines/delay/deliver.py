@@ -41,7 +41,7 @@ from commitlake.pipelines.rocketmq.times import FARTHEST_MS, within_reach
 from commitlake.pipelines.store.floors import IMPORT_PREFIX, OF_AN_EXPORT, read_floors
 from commitlake.pipelines.store.head import read_head
 from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.progress import Seen, covered, followed_rows, seen_by, seen_write
+from commitlake.pipelines.store.progress import ClockProgress, covered, followed_rows, seen_by, seen_write
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.views.waiting import RETURNED_BY_BROKER, RETURNED_COLUMNS, is_returned_sql
 from commitlake.schemas import COMMITLOG, MESSAGE_INDEX, PROGRESS
@@ -59,7 +59,7 @@ NEXT_DUE_PAGE = 1_000
 
 
 @dataclass(frozen=True)
-class Stopped:
+class DeliveryCursor:
     """Where an append of a job run stopped: all that is due up to (due_ms, physical_offset) is settled.
 
     first_append  the last append of the log in the snapshot of the job run's first plan: what is appended later may be due
@@ -72,7 +72,11 @@ class Stopped:
 
 
 def plan_deliver(
-    at: Snapshot, now_ms: int, run_id: str, after: Stopped | None = None, limit: int = COPIES_OF_AN_APPEND
+    snapshot: Snapshot,
+    now_ms: int,
+    run_id: str,
+    after: DeliveryCursor | None = None,
+    limit: int = COPIES_OF_AN_APPEND,
 ) -> Plan:
     """The plan that appends copies of what is due and not settled, by (due_ms, physical_offset), at most `limit`.
 
@@ -82,35 +86,35 @@ def plan_deliver(
     to go to, or `too_large`), `too_large` (as of CopyPlan: a copy that fits no segment, which all others would wait for),
     `stopped` (where the next append goes on; None when nothing is left).
     """
-    known = seen_by(at, FOLLOWER)
-    candidates = due_messages(at, now_ms, known)
+    known = seen_by(snapshot, FOLLOWER)
+    candidates = due_messages(snapshot, now_ms, known)
     if after is not None:
         candidates = candidates.where(_follows(after.due_ms, after.physical_offset))
     # About 40 bytes a row; one row more than the limit shows whether this append is the last.
     found = candidates.orderBy("due_ms", "source_offset").limit(limit + 1).toArrow()
     is_last = found.num_rows <= limit
-    first_append = at.number(COMMITLOG) if after is None else after.first_append
-    all_seen = partial(seen_write, job=FOLLOWER, seen=Seen(first_append, now_ms))
+    first_append = snapshot.number(COMMITLOG) if after is None else after.first_append
+    all_seen = partial(seen_write, job=FOLLOWER, seen=ClockProgress(first_append, now_ms))
     chunk = found.slice(0, limit)
     if not chunk.num_rows:
         # Without an earlier append of this job run nothing was due: progress can stay, the next job run reads as little.
-        writes = () if after is None else (all_seen(at),)
+        writes = () if after is None else (all_seen(snapshot),)
         return Plan(writes, {"delivered": 0, "hops": 0, "skipped": 0, "too_large": (), "stopped": None})
-    at.preload(PROGRESS)
+    snapshot.preload(PROGRESS)
     # Earlier job runs have read nothing due after their clock: the only append of this one has all rows of such times.
     is_whole = after is None and is_last and chunk.column("due_ms")[0].as_py() > known.clock_ms
     chosen, left = _decided(chunk), None
-    if chunk.num_rows > MANY and _only_claims_settle(at, chunk, is_whole):
-        chosen = unclaimed_of_many(at, chosen, SETTLE)
+    if chunk.num_rows > MANY and _only_claims_settle(snapshot, chunk, is_whole):
+        chosen = unclaimed_of_many(snapshot, chosen, SETTLE)
     else:
-        left = with_rules(at, chunk, is_whole).select(
+        left = with_rules(snapshot, chunk, is_whole).select(
             "source_offset", F.col("due_ms").alias("order"), "is_settled"
         )
-    settings = at.store.settings
-    levels = settings.delay_levels_ms if _some_have_lists(at, chunk) else None
+    settings = snapshot.store.settings
+    levels = settings.delay_levels_ms if _some_have_lists(snapshot, chunk) else None
     precision_ms = settings["timerPrecisionMs"]
     planned = plan_copies(
-        at,
+        snapshot,
         chosen,
         lambda rows: delivered_copies(rows, now_ms, levels, precision_ms),
         now_ms,
@@ -121,7 +125,7 @@ def plan_deliver(
     stopped = None
     if not is_last:
         last = chunk.slice(limit - 1).to_pylist()[0]
-        stopped = Stopped(last["due_ms"], last["source_offset"], first_append)
+        stopped = DeliveryCursor(last["due_ms"], last["source_offset"], first_append)
     by_purpose = planned.rows_by_purpose
     return Plan(
         planned.writes,
@@ -136,28 +140,28 @@ def plan_deliver(
     )
 
 
-def due_messages(at: Snapshot, now_ms: int, since: Seen) -> DataFrame:
+def due_messages(snapshot: Snapshot, now_ms: int, since: ClockProgress) -> DataFrame:
     """Parked rows that are due now and not known to be settled by earlier job runs; some may be, as claims show.
 
     Columns: those of to_settle.
     """
     waits = F.col("kind").isin(*WAITING_KINDS)
     is_new = (F.col("due_ms") > since.clock_ms) | (F.col("append_seq") > since.append_seq)
-    due = parked_rows(at, is_new & (F.col("due_ms") <= now_ms)).where(waits)
-    log_ms = log_time_ms(at, now_ms)
+    due = parked_rows(snapshot, is_new & (F.col("due_ms") <= now_ms)).where(waits)
+    log_ms = log_time_ms(snapshot, now_ms)
     if log_ms > now_ms:
-        due = due.unionByName(_due_by_log_time(at, now_ms, log_ms))
-    if since.append_seq < at.number(COMMITLOG) and read_floors(at):
-        due = due.unionByName(_too_far(at, log_ms, since))
+        due = due.unionByName(_due_by_log_time(snapshot, now_ms, log_ms))
+    if since.append_seq < snapshot.number(COMMITLOG) and read_floors(snapshot):
+        due = due.unionByName(_too_far(snapshot, log_ms, since))
     return due.select(*to_settle())
 
 
-def log_time_ms(at: Snapshot, now_ms: int) -> int:
+def log_time_ms(snapshot: Snapshot, now_ms: int) -> int:
     """The clock, or the log's last store time where that is later, ms: the next row is stored no earlier."""
-    return max(now_ms, read_head(at).last_store_timestamp)
+    return max(now_ms, read_head(snapshot).last_store_timestamp)
 
 
-def _due_by_log_time(at: Snapshot, now_ms: int, log_ms: int) -> DataFrame:
+def _due_by_log_time(snapshot: Snapshot, now_ms: int, log_ms: int) -> DataFrame:
     """Rows delayed by level that were stored later than this clock and, by the clock that stored them, have waited.
 
     Clocks of two machines differ: rows that the faster one stored are timed by it, and the log's last store time shows how
@@ -165,17 +169,17 @@ def _due_by_log_time(at: Snapshot, now_ms: int, log_ms: int) -> DataFrame:
     """
     is_ahead = (F.col("topic") == SCHEDULE_TOPIC) & (F.col("store_timestamp") > now_ms)
     is_due = (F.col("due_ms") > now_ms) & (F.col("due_ms") <= log_ms)
-    return parked_messages(at.read(COMMITLOG).where(is_ahead & is_due))
+    return parked_messages(snapshot.read(COMMITLOG).where(is_ahead & is_due))
 
 
-def _too_far(at: Snapshot, log_ms: int, since: Seen) -> DataFrame:
+def _too_far(snapshot: Snapshot, log_ms: int, since: ClockProgress) -> DataFrame:
     """New imported rows that are due at once because their time is too far away: the columns of `parked`."""
     is_new = F.col("append_seq") > since.append_seq
-    far = is_too_far(at, log_ms)
-    return parked_messages(at.read(COMMITLOG).where(is_new & far))
+    far = is_too_far(snapshot, log_ms)
+    return parked_messages(snapshot.read(COMMITLOG).where(is_new & far))
 
 
-def is_too_far(at: Snapshot, log_ms: int) -> Column:
+def is_too_far(snapshot: Snapshot, log_ms: int) -> Column:
     """Whether an imported row delayed by level has a time further away than its level waits: it is due at once (1.3).
 
     The broker's level table was another one. Its clock may have been ahead of this job's, so the time of the log counts
@@ -184,12 +188,12 @@ def is_too_far(at: Snapshot, log_ms: int) -> Column:
 
     log_ms  as of log_time_ms
     """
-    levels_ms = at.store.settings.delay_levels_ms
+    levels_ms = snapshot.store.settings.delay_levels_ms
     is_scheduled = (F.col("topic") == SCHEDULE_TOPIC) & (F.col("due_ms") > log_ms)
     delay = level_delay_ms(F.try_add("queue_id", F.lit(1)), levels_ms)
     is_further = F.col("due_ms") > min(log_ms, FARTHEST_MS) + delay
     is_of_a_broker = F.col("append_id").startswith(IMPORT_PREFIX) & (
-        F.col("physical_offset") >= read_floors(at).get(OF_AN_EXPORT, 0)
+        F.col("physical_offset") >= read_floors(snapshot).get(OF_AN_EXPORT, 0)
     )
     return is_scheduled & is_of_a_broker & is_further
 
@@ -203,14 +207,14 @@ def _decided(chunk: pa.Table) -> pa.Table:
     return pa.table({name: chunk.column(column) for name, column in columns.items()})
 
 
-def _only_claims_settle(at: Snapshot, chunk: pa.Table, is_whole: bool) -> bool:
+def _only_claims_settle(snapshot: Snapshot, chunk: pa.Table, is_whole: bool) -> bool:
     """Whether no rule of with_rules settles a row of `chunk`, but that one goes nowhere: no cancel, no imported broker."""
-    if read_floors(at) or chunk.column("cancels").null_count < chunk.num_rows:
+    if read_floors(snapshot) or chunk.column("cancels").null_count < chunk.num_rows:
         return False
-    return is_whole or _cancels_in_time_of(at, chunk).isEmpty()
+    return is_whole or _cancels_in_time_of(snapshot, chunk).isEmpty()
 
 
-def with_rules(at: Snapshot, chunk: pa.Table, is_whole: bool) -> DataFrame:
+def with_rules(snapshot: Snapshot, chunk: pa.Table, is_whole: bool) -> DataFrame:
     """Those of `chunk` that no copy has claimed, with `is_settled`: whether a rule settles them without a claim.
 
     chunk     rows with the columns of to_settle
@@ -220,12 +224,12 @@ def with_rules(at: Snapshot, chunk: pa.Table, is_whole: bool) -> DataFrame:
     without a topic to go to; what an imported broker had delivered.
     """
     spans = spans_of_offsets(chunk.column("source_offset").to_numpy())
-    rows = unclaimed(at, at.store.spark.createDataFrame(chunk), spans)
+    rows = unclaimed(snapshot, snapshot.store.spark.createDataFrame(chunk), spans)
     settled = F.col("goes_nowhere")
     is_cancel = F.col("cancels").isNotNull()
     cancels = None
     if not is_whole:
-        cancels = _cancels_in_time_of(at, chunk)
+        cancels = _cancels_in_time_of(snapshot, chunk)
     elif chunk.column("cancels").null_count < chunk.num_rows:
         cancels = rows.where(is_cancel)
     if cancels is not None:
@@ -234,10 +238,10 @@ def with_rules(at: Snapshot, chunk: pa.Table, is_whole: bool) -> DataFrame:
         )
         rows = rows.join(cancelled.distinct(), ["due_ms", "named"], "left")
         settled = settled | is_cancel | F.coalesce("is_cancelled", F.lit(False))
-    floors = read_floors(at)
+    floors = read_floors(snapshot)
     if not floors:
         return rows.withColumn("is_settled", settled)
-    delivered = settled_by_import(at, rows, chunk, floors).select(
+    delivered = settled_by_import(snapshot, rows, chunk, floors).select(
         "source_offset", F.lit(True).alias("is_back")
     )
     return rows.join(delivered, "source_offset", "left").withColumn(
@@ -245,7 +249,7 @@ def with_rules(at: Snapshot, chunk: pa.Table, is_whole: bool) -> DataFrame:
     )
 
 
-def _cancels_in_time_of(at: Snapshot, chunk: pa.Table) -> DataFrame:
+def _cancels_in_time_of(snapshot: Snapshot, chunk: pa.Table) -> DataFrame:
     """All cancels due between the first and the last of some rows in order of time: the columns of to_settle.
 
     A slot may hold more messages than one append, and messages may come after its cancel was read.
@@ -253,10 +257,12 @@ def _cancels_in_time_of(at: Snapshot, chunk: pa.Table) -> DataFrame:
     times = chunk.column("due_ms")
     is_near = F.col("due_ms").between(times[0].as_py(), times[-1].as_py())
     is_cancel = (F.col("kind") == "timer") & F.col("cancels").isNotNull()
-    return parked_rows(at, is_near & is_cancel).select(*to_settle())
+    return parked_rows(snapshot, is_near & is_cancel).select(*to_settle())
 
 
-def settled_by_import(at: Snapshot, rows: DataFrame, chunk: pa.Table, floors: Mapping[str, int]) -> DataFrame:
+def settled_by_import(
+    snapshot: Snapshot, rows: DataFrame, chunk: pa.Table, floors: Mapping[str, int]
+) -> DataFrame:
     """Those of `rows` that an imported broker had settled: delivered, put back into its timer, or cancelled by its rules.
 
     rows   `source_offset`, `due_ms`, `kind`
@@ -264,7 +270,7 @@ def settled_by_import(at: Snapshot, rows: DataFrame, chunk: pa.Table, floors: Ma
     """
     spans = spans_of_offsets(chunk.column("source_offset").to_numpy())
     properties = F.col("properties")
-    log = at.read(COMMITLOG).where(F.col("append_id").startswith(IMPORT_PREFIX))
+    log = snapshot.read(COMMITLOG).where(F.col("append_id").startswith(IMPORT_PREFIX))
     imported = log.where(lies_in("physical_offset", spans)).select(
         F.col("physical_offset").alias("source_offset"),
         "queue_id",
@@ -280,14 +286,14 @@ def settled_by_import(at: Snapshot, rows: DataFrame, chunk: pa.Table, floors: Ma
         if follower.startswith("schedule:"):
             level = F.col("queue_id") == int(follower.removeprefix("schedule:")) - 1
             below = below | ((F.col("kind") == "schedule") & level & (F.col("queue_offset") < position))
-    slot = within_reach(F.col("due_ms")) - at.store.settings["timerPrecisionMs"]
+    slot = within_reach(F.col("due_ms")) - snapshot.store.settings["timerPrecisionMs"]
     below = below | (
         (F.col("kind") == "timer")
         & (F.col("queue_offset") < floors.get("timer:queue_offset", 0))
         & (slot < floors.get("timer:read_time_ms", 0))
     )
     beyond = of_import.where(~below)
-    settled = of_import.where(below).select("source_offset").unionByName(_back_in_topic(at, beyond))
+    settled = of_import.where(below).select("source_offset").unionByName(_back_in_topic(snapshot, beyond))
     slots = chunk.filter(pc.equal(chunk.column("kind"), "timer")).column("due_ms")
     if len(slots):
         times = pc.min_max(slots).as_py()
@@ -331,7 +337,7 @@ def _settled_in_the_timer(timed: DataFrame, rows: DataFrame) -> DataFrame:
     return is_rolled.select("source_offset").unionByName(is_cancelled.select("source_offset"))
 
 
-def _back_in_topic(at: Snapshot, rows: DataFrame) -> DataFrame:
+def _back_in_topic(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
     """`source_offset` of imported rows that their broker had delivered: by the rule of the view `scheduled_messages`.
 
     The key index, in which messages appended since the import and the words of KEYS are too, only shows where in the log
@@ -339,10 +345,10 @@ def _back_in_topic(at: Snapshot, rows: DataFrame) -> DataFrame:
 
     rows  `source_offset`, `due_ms`, `real_topic`, `unique_key`
     """
-    followed = covered(at, MESSAGE_INDEX)
-    entries = followed_rows(at, MESSAGE_INDEX)
-    if followed < at.number(COMMITLOG):
-        entries = entries.unionByName(message_index_entries(at.read_after(COMMITLOG, followed)))
+    followed = covered(snapshot, MESSAGE_INDEX)
+    entries = followed_rows(snapshot, MESSAGE_INDEX)
+    if followed < snapshot.number(COMMITLOG):
+        entries = entries.unionByName(message_index_entries(snapshot.read_after(COMMITLOG, followed)))
     # The index has a unique key with spaces word by word.
     first_word = F.regexp_extract("row.unique_key", "[^ ]+", 0)
     entry, row = entries.alias("entry"), rows.alias("row")
@@ -354,7 +360,7 @@ def _back_in_topic(at: Snapshot, rows: DataFrame) -> DataFrame:
     )
     spans = spans_of(entry.join(row, may_be_back, "left_semi"), "physical_offset")
     returned = (
-        at.read(COMMITLOG)
+        snapshot.read(COMMITLOG)
         .where(lies_in("physical_offset", spans))
         .alias("log")
         .where(RETURNED_BY_BROKER)
@@ -364,7 +370,7 @@ def _back_in_topic(at: Snapshot, rows: DataFrame) -> DataFrame:
     return rows.join(returned, is_back, "left_semi").select("source_offset")
 
 
-def _some_have_lists(at: Snapshot, parked: pa.Table) -> bool:
+def _some_have_lists(snapshot: Snapshot, parked: pa.Table) -> bool:
     """Whether one of some parked rows may go on to a further level.
 
     Checked first because it is rare, and the copies that go on take more code than Java compiles at once.
@@ -373,7 +379,9 @@ def _some_have_lists(at: Snapshot, parked: pa.Table) -> bool:
     if not len(scheduled):
         return False
     spans = spans_of_offsets(scheduled.to_numpy())
-    log = at.read(COMMITLOG).where(lies_in("physical_offset", spans) & (F.col("topic") == SCHEDULE_TOPIC))
+    log = snapshot.read(COMMITLOG).where(
+        lies_in("physical_offset", spans) & (F.col("topic") == SCHEDULE_TOPIC)
+    )
     return not log.where(F.col("properties").contains(f"{LEVEL_LIST}{NAME_END}")).isEmpty()
 
 
@@ -450,16 +458,16 @@ def _next_levels(rows: DataFrame, now_ms: int, levels_ms: Sequence[int]) -> Data
     )
 
 
-def next_due_ms(at: Snapshot, now_ms: int) -> int | None:
+def next_due_ms(snapshot: Snapshot, now_ms: int) -> int | None:
     """When the next waiting message is due after now, ms; None when none waits."""
     after = (now_ms, 2**63 - 1)
     while True:
-        waiting = parked_rows(at, F.col("due_ms") >= after[0]).where(F.col("kind").isin(*WAITING_KINDS))
+        waiting = parked_rows(snapshot, F.col("due_ms") >= after[0]).where(F.col("kind").isin(*WAITING_KINDS))
         following = waiting.select(*to_settle()).where(_follows(*after))
         page = following.orderBy("due_ms", "source_offset").limit(NEXT_DUE_PAGE).toArrow()
         if not page.num_rows:
             return None
-        left = with_rules(at, page, page.num_rows < NEXT_DUE_PAGE).where(~F.col("is_settled"))
+        left = with_rules(snapshot, page, page.num_rows < NEXT_DUE_PAGE).where(~F.col("is_settled"))
         found = left.agg(F.min("due_ms").alias("due_ms")).toArrow()
         due_ms: int | None = found.column("due_ms")[0].as_py()
         if due_ms is not None:

@@ -23,15 +23,15 @@ from commitlake.pipelines.dispatch.layout import (
     in_order_of,
     in_queue_order,
 )
-from commitlake.pipelines.errors import HeadMoved
+from commitlake.pipelines.errors import CommitConflictError
 from commitlake.pipelines.log.claims import claims_of
 from commitlake.pipelines.log.park import parked_messages
 from commitlake.pipelines.store.head import read_head
-from commitlake.pipelines.store.plan import Plan, Planned, Write
-from commitlake.pipelines.store.progress import Followed, followed_by, greatest_append, progress_write
+from commitlake.pipelines.store.plan import Plan, PlannedContents, Write
+from commitlake.pipelines.store.progress import DerivedProgress, followed_by, greatest_append, progress_write
 from commitlake.pipelines.store.replicas import confirm_offset
 from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.store.threads import beside
+from commitlake.pipelines.store.threads import spark_thread_pool
 from commitlake.schemas import (
     COMMITLOG,
     CONSUME_QUEUE,
@@ -57,7 +57,7 @@ class NewRows:
     claims: int
 
 
-def plan_dispatch(at: Snapshot, rebuild: bool = False) -> Plan:
+def plan_dispatch(snapshot: Snapshot, rebuild: bool = False) -> Plan:
     """The plan that brings every derived table up to the log, or, with `rebuild`, rebuilds it from the whole log.
 
     The result's `dispatched_to` is where the log ends, bytes, as of the last append that is followed.
@@ -65,27 +65,30 @@ def plan_dispatch(at: Snapshot, rebuild: bool = False) -> Plan:
     # Pinned before the log: a follower may be older than the log, never newer, and a rebuild loses to another writer in
     # between instead of replacing more rows by fewer.
     for table in (PROGRESS, *DERIVED, QUEUE_BOUNDS):
-        at.version(table)
-    followed = {table.name: followed_by(at, table) for table in DERIVED}
-    reached = confirmed(at)
-    if read_head(at).bounds_append_seq > at.number(COMMITLOG):
+        snapshot.version(table)
+    followed = {table.name: followed_by(snapshot, table) for table in DERIVED}
+    reached = confirmed(snapshot)
+    if read_head(snapshot).bounds_append_seq > snapshot.number(COMMITLOG):
         # Perhaps by a cut of rows that would be followed.
-        raise HeadMoved("the log has moved on since it was read")
+        raise CommitConflictError("the log has moved on since it was read")
     last_append = reached.append_seq
     if rebuild:
         writes = [
-            at.replace(table, rows if count else rows.limit(0), planned=_planned(table, count))
-            for table, rows, count in derived_rows(at, DERIVED, _up_to(at, at.read(COMMITLOG), last_append))
+            snapshot.replace(table, rows if count else rows.limit(0), planned=_planned(table, count))
+            for table, rows, count in derived_rows(
+                snapshot, DERIVED, _up_to(snapshot, snapshot.read(COMMITLOG), last_append)
+            )
         ]
         lagging: Sequence[Table] = DERIVED
     else:
         lagging = [
             table
             for table in DERIVED
-            if followed[table.name].append_seq < last_append or _has_more(at, table, followed[table.name])
+            if followed[table.name].append_seq < last_append
+            or _has_more(snapshot, table, followed[table.name])
         ]
-        at.preload(*lagging[:1])  # commit preloads the others
-        writes = _new_rows_of(at, lagging, followed, last_append)
+        snapshot.preload(*lagging[:1])  # commit preloads the others
+        writes = _new_rows_of(snapshot, lagging, followed, last_append)
     result = {"dispatched_to": reached.log_end}
     if not lagging:
         return Plan((), result)
@@ -94,7 +97,7 @@ def plan_dispatch(at: Snapshot, rebuild: bool = False) -> Plan:
         table.name: last_append if rebuild else max(last_append, followed[table.name].append_seq)
         for table in lagging
     }
-    progress = progress_write(at, reached_by, writes)
+    progress = progress_write(snapshot, reached_by, writes)
     return Plan((*writes, progress), result, side_by_side=len(writes))
 
 
@@ -106,17 +109,17 @@ class Confirmed:
     log_end: int
 
 
-def confirmed(at: Snapshot) -> Confirmed:
+def confirmed(snapshot: Snapshot) -> Confirmed:
     """Up to where derived tables follow the log: whole appends below the confirm offset.
 
     So what consumers cannot see yet is in none of them (docs/rocketmq/consume-filter-ha.md 5.5).
     """
-    last_append, log_end = at.number(COMMITLOG), read_head(at).next_offset
-    confirm = confirm_offset(at, log_end)
+    last_append, log_end = snapshot.number(COMMITLOG), read_head(snapshot).next_offset
+    confirm = confirm_offset(snapshot, log_end)
     if confirm >= log_end:
         return Confirmed(last_append, log_end)
-    first_segment = confirm - confirm % at.store.settings.segment_bytes
-    log = at.read(COMMITLOG)
+    first_segment = confirm - confirm % snapshot.store.settings.segment_bytes
+    log = snapshot.read(COMMITLOG)
     beyond = log.where((F.col("segment") >= first_segment) & (F.col("physical_offset") >= confirm))
     first_append = beyond.agg(F.min("append_seq")).collect()[0][0]
     if first_append is None:  # a blank at the end of a segment
@@ -125,9 +128,9 @@ def confirmed(at: Snapshot) -> Confirmed:
     return Confirmed(first_append - 1, rest)
 
 
-def _up_to(at: Snapshot, log: DataFrame, last_append: int) -> DataFrame:
+def _up_to(snapshot: Snapshot, log: DataFrame, last_append: int) -> DataFrame:
     """Those of the log's rows that are of appends up to one."""
-    return log if last_append >= at.number(COMMITLOG) else log.where(F.col("append_seq") <= last_append)
+    return log if last_append >= snapshot.number(COMMITLOG) else log.where(F.col("append_seq") <= last_append)
 
 
 def survey(log: DataFrame) -> NewRows:
@@ -141,53 +144,55 @@ def survey(log: DataFrame) -> NewRows:
     return NewRows(found.entries, found.indexed, found.parked, found.claims)
 
 
-def _has_more(at: Snapshot, table: Table, followed: Followed) -> bool:
+def _has_more(snapshot: Snapshot, table: Table, followed: DerivedProgress) -> bool:
     """Whether a table has rows after the append it has followed."""
-    return not followed.is_exact and greatest_append(at, table) > followed.append_seq
+    return not followed.is_exact and greatest_append(snapshot, table) > followed.append_seq
 
 
 def _new_rows_of(
-    at: Snapshot, lagging: Sequence[Table], followed: Mapping[str, Followed], last_append: int
+    snapshot: Snapshot, lagging: Sequence[Table], followed: Mapping[str, DerivedProgress], last_append: int
 ) -> list[Write]:
     """Writes of new rows, which replace rows that do not count; a table with neither gets none."""
     writes: list[Write] = []
     # All tables follow one range of appends, unless one was made again.
     for after_append in sorted({followed[table.name].append_seq for table in lagging}):
         tables = [table for table in lagging if followed[table.name].append_seq == after_append]
-        log = _up_to(at, at.read_after(COMMITLOG, after_append), last_append)
-        for table, rows, count in derived_rows(at, tables, log):
-            if _has_more(at, table, followed[table.name]):
+        log = _up_to(snapshot, snapshot.read_after(COMMITLOG, after_append), last_append)
+        for table, rows, count in derived_rows(snapshot, tables, log):
+            if _has_more(snapshot, table, followed[table.name]):
                 new, planned = rows if count else rows.limit(0), _planned(table, count)
                 if after_append < 0:
-                    writes.append(at.replace(table, new, planned=planned))
+                    writes.append(snapshot.replace(table, new, planned=planned))
                 else:  # files with rows of both kinds are rewritten, so the number of added rows is not known
-                    writes.append(at.replace(table, new, f"append_seq > {after_append}"))
+                    writes.append(snapshot.replace(table, new, f"append_seq > {after_append}"))
             elif count:
-                writes.append(at.append(table, rows, planned=_planned(table, count)))
+                writes.append(snapshot.append(table, rows, planned=_planned(table, count)))
     return writes
 
 
-def _planned(table: Table, count: int) -> Planned | None:
+def _planned(table: Table, count: int) -> PlannedContents | None:
     """What the write must add: a row for each counted log row; None for the index, whose number of keys is not known."""
-    return None if table is MESSAGE_INDEX else Planned(count)
+    return None if table is MESSAGE_INDEX else PlannedContents(count)
 
 
-def derived_rows(at: Snapshot, tables: Sequence[Table], log: DataFrame) -> list[tuple[Table, DataFrame, int]]:
+def derived_rows(
+    snapshot: Snapshot, tables: Sequence[Table], log: DataFrame
+) -> list[tuple[Table, DataFrame, int]]:
     """(table, its rows sorted into files, the number of log rows they are of) for each table."""
-    with beside(log.sparkSession) as thread:
+    with spark_thread_pool(log.sparkSession) as thread:
         # Spark counts while the driver plans: 0.1 s that no core would have worked in.
         counted = thread.submit(survey, log)
-        entries = {table.name: _entries(at, table, log) for table in tables}
+        entries = {table.name: _entries(snapshot, table, log) for table in tables}
         new = counted.result()
     compile_for(new.entries, log)
     return [(table, *_sorted(table, entries[table.name], new)) for table in tables]
 
 
-def _entries(at: Snapshot, table: Table, log: DataFrame) -> DataFrame:
+def _entries(snapshot: Snapshot, table: Table, log: DataFrame) -> DataFrame:
     """The rows of the log's rows in a derived table."""
     match table.name:
         case CONSUME_QUEUE.name:
-            return consume_queue_entries(log, at.store.settings.delay_levels_ms)
+            return consume_queue_entries(log, snapshot.store.settings.delay_levels_ms)
         case MESSAGE_INDEX.name:
             return message_index_entries(log)
         case PARKED.name:

@@ -43,10 +43,10 @@ def master_store(store: Store) -> Store | None:
 
     Raises BadInput where that one is a slave itself by now: its log may have what its new master never had.
     """
-    at = store.snapshot()
-    if not is_slave(at):
+    snapshot = store.snapshot()
+    if not is_slave(snapshot):
         return store
-    uri = master_of(at)
+    uri = master_of(snapshot)
     master = None if uri is None else open_copy(store.spark, uri)
     if master is not None and is_slave(master.snapshot()):
         newer = master_of(master.snapshot())
@@ -91,40 +91,40 @@ def named_copy(store: Store, replica_id: str) -> Store:
     return copy
 
 
-def expect_follows(at: Snapshot, master_uri: str) -> None:
+def expect_follows(snapshot: Snapshot, master_uri: str) -> None:
     """Raises BadInput for a copy whose log may have other messages than its master's at the same offsets."""
-    if (reason := _why_no_copy(at, master_uri)) is not None:
+    if (reason := _why_no_copy(snapshot, master_uri)) is not None:
         raise BadInput(reason)
 
 
-def _why_no_copy(at: Snapshot, master_uri: str) -> str | None:
+def _why_no_copy(snapshot: Snapshot, master_uri: str) -> str | None:
     """Why a store may have other messages than a master at the same offsets, in words; None where it has none.
 
     Of a master that cannot be reached or read it counts that the store has followed it.
     """
-    uri = at.store.uri
+    uri = snapshot.store.uri
     if is_same_directory(uri, master_uri):
         return None
-    if not follows(at, master_uri):
+    if not follows(snapshot, master_uri):
         return (
             f"the store at {uri} no longer follows {master_uri}: it was promoted, or has another master now, so its log may "
             "be another. Read it as a --store of its own, or name another copy"
         )
-    if not has_followed(at, master_uri):
+    if not has_followed(snapshot, master_uri):
         return (
             f"the store at {uri} has not ended a run with its master at {master_uri} yet, so its log may have what that "
             f"never had. Run `commitlake replicate --store {uri}`, then this again, or name another copy"
         )
-    end = head_as_found(at).next_offset
-    last_row(at, end)  # raises what is wrong with the copy itself
+    end = head_as_found(snapshot).next_offset
+    last_row(snapshot, end)  # raises what is wrong with the copy itself
     # Read after the copy, which may have all that its master has.
-    master = open_copy(at.store.spark, master_uri)
+    master = open_copy(snapshot.store.spark, master_uri)
     if master is None:
         return None
     theirs = master.snapshot()
     try:
         ends_before = end > head_as_found(theirs).next_offset
-        apart = None if ends_before else record_apart(at, end, theirs)
+        apart = None if ends_before else record_apart(snapshot, end, theirs)
     except Exception:  # whatever a table raises that is gone or damaged
         return None
     if ends_before:
@@ -195,10 +195,12 @@ def first_that_serves(
 
 def _serves_from(copy: Store, master_uri: str, position: int) -> bool:
     try:
-        at = copy.snapshot()
-        begins = head_as_found(at).min_offset
+        snapshot = copy.snapshot()
+        begins = head_as_found(snapshot).min_offset
         return (
-            allows_consumers(copy, master_uri) and begins <= position and _why_no_copy(at, master_uri) is None
+            allows_consumers(copy, master_uri)
+            and begins <= position
+            and _why_no_copy(snapshot, master_uri) is None
         )
     except Exception:  # whatever a table raises that is gone or damaged
         return False
@@ -227,16 +229,16 @@ class Candidate:
         return (-(self.epoch or 0), -(self.max_offset or 0), self.priority or 0, self.replica_id)
 
 
-def election(at: Snapshot) -> Answer:
+def election(snapshot: Snapshot) -> Answer:
     """The copies of a store in the order in which they would be elected master (5.5).
 
     A master that can be reached stays. Else a slave in sync is elected, and with enableElectUncleanMaster, where none is,
     any that can be reached.
     """
-    found = list(_candidates(at))
+    found = list(_candidates(snapshot))
     alive = [each for each in found if each.is_alive]
     may = [each for each in alive if each.in_sync]
-    if not may and settings_now(at)["enableElectUncleanMaster"]:
+    if not may and settings_now(snapshot)["enableElectUncleanMaster"]:
         may = alive
     chosen = sorted(may, key=lambda each: (each.role == "SLAVE", *each.order))
     rest = sorted((each for each in found if each not in chosen), key=lambda each: each.order)
@@ -260,34 +262,37 @@ def election(at: Snapshot) -> Answer:
         "elected": elected.replica_id if elected else None,
         "elected_uri": elected.uri if elected else None,
     }
-    return Answer(frame_of(at.store.spark, rows, ELECTION), result=result)
+    return Answer(frame_of(snapshot.store.spark, rows, ELECTION), result=result)
 
 
-def _candidates(at: Snapshot) -> Iterator[Candidate]:
-    replicas = read_replicas(at)
-    if not is_slave(at):
-        role = str(settings_now(at)["brokerRole"])
-        replicas = {MASTERS_ID: Replica(MASTERS_ID, at.store.uri, role, 0, True, 0), **read_slaves(at)}
+def _candidates(snapshot: Snapshot) -> Iterator[Candidate]:
+    replicas = read_replicas(snapshot)
+    if not is_slave(snapshot):
+        role = str(settings_now(snapshot)["brokerRole"])
+        replicas = {
+            MASTERS_ID: Replica(MASTERS_ID, snapshot.store.uri, role, 0, True, 0),
+            **read_slaves(snapshot),
+        }
     for each in replicas.values():
         # Of a store that has not followed its master yet, the row of the master says only what role there is.
-        uri = each.uri or master_of(at) or ""
+        uri = each.uri or master_of(snapshot) or ""
         candidate = Candidate(each.replica_id, uri, each.role, each.in_sync)
-        copy = open_copy(at.store.spark, uri) if uri else None
+        copy = open_copy(snapshot.store.spark, uri) if uri else None
         yield candidate if copy is None else _as_it_is(candidate, copy.snapshot())
 
 
-def _as_it_is(candidate: Candidate, at: Snapshot) -> Candidate:
+def _as_it_is(candidate: Candidate, snapshot: Snapshot) -> Candidate:
     """A candidate by what its own store says: since the row about it was written it may have been promoted, or demoted."""
     try:
-        master = master_of(at)
+        master = master_of(snapshot)
         return replace(
             candidate,
-            role=str(settings_now(at)["brokerRole"]),
+            role=str(settings_now(snapshot)["brokerRole"]),
             # One that has another master, and was not cut to that yet, may have what nobody else has.
-            in_sync=candidate.in_sync and (master is None or _why_no_copy(at, master) is None),
-            epoch=max(read_epochs(at)).epoch,
-            max_offset=head_as_found(at).next_offset,
-            priority=settings_now(at)["brokerElectionPriority"],
+            in_sync=candidate.in_sync and (master is None or _why_no_copy(snapshot, master) is None),
+            epoch=max(read_epochs(snapshot)).epoch,
+            max_offset=head_as_found(snapshot).next_offset,
+            priority=settings_now(snapshot)["brokerElectionPriority"],
         )
     except Exception:  # whatever a table raises that is gone or damaged
         return replace(candidate, is_damaged=True)

@@ -36,28 +36,30 @@ from commitlake.schemas import COMMITLOG
 PAGE = 1_000_000
 
 
-def next_owed(at: Snapshot, log_start: int, limit: int) -> pa.Table:
+def next_owed(snapshot: Snapshot, log_start: int, limit: int) -> pa.Table:
     """Rows of the log before `log_start` that are not settled, at most `limit`: `source_offset`, `order`.
 
     Empty when none is left.
     """
-    waiting = _next_waiting(at, log_start, limit)
+    waiting = _next_waiting(snapshot, log_start, limit)
     if waiting.num_rows:
         return waiting
-    open_halves = _open_halves(at, log_start)
+    open_halves = _open_halves(snapshot, log_start)
     return open_halves.withColumn("order", F.col("source_offset")).orderBy("order").limit(limit).toArrow()
 
 
-def count_owed(at: Snapshot, log_start: int, limit: int) -> int:
+def count_owed(snapshot: Snapshot, log_start: int, limit: int) -> int:
     """How many rows before `log_start` are not settled; of those that wait for their time at most `limit` are counted."""
-    return _next_waiting(at, log_start, limit).num_rows + _open_halves(at, log_start).count()
+    return _next_waiting(snapshot, log_start, limit).num_rows + _open_halves(snapshot, log_start).count()
 
 
-def _next_waiting(at: Snapshot, log_start: int, limit: int) -> pa.Table:
+def _next_waiting(snapshot: Snapshot, log_start: int, limit: int) -> pa.Table:
     """The first page of waiting rows, by due time, in which some are owed."""
     waits = F.col("kind").isin(*WAITING_KINDS)
-    waiting = parked_rows(at, _expires(at, log_start)).where(waits).select(*to_settle(), "append_seq")
-    candidates = unclaimed(at, waiting, [(0, log_start - 1)])
+    waiting = (
+        parked_rows(snapshot, _expires(snapshot, log_start)).where(waits).select(*to_settle(), "append_seq")
+    )
+    candidates = unclaimed(snapshot, waiting, [(0, log_start - 1)])
     due, offset = F.col("due_ms"), F.col("source_offset")
     after = F.lit(True)
     while True:
@@ -65,11 +67,11 @@ def _next_waiting(at: Snapshot, log_start: int, limit: int) -> pa.Table:
         if not page.num_rows:
             return page
         # Not all rows of their times are in the page: all cancels of these times are read.
-        left = with_rules(at, page, is_whole=False)
+        left = with_rules(snapshot, page, is_whole=False)
         owed = left.where(~F.col("is_settled")).select("source_offset", F.col("due_ms").alias("order"))
-        needed = owed.unionByName(_cancels_needed(at, left, log_start))
+        needed = owed.unionByName(_cancels_needed(snapshot, left, log_start))
         spans = spans_of_offsets(page.column("source_offset").to_numpy())
-        found = _in_log(at, needed, spans).toArrow()
+        found = _in_log(snapshot, needed, spans).toArrow()
         if found.num_rows:
             return found
         last = page.slice(page.num_rows - 1).to_pylist()[0]
@@ -77,13 +79,13 @@ def _next_waiting(at: Snapshot, log_start: int, limit: int) -> pa.Table:
         after = (due > last["due_ms"]) | is_later
 
 
-def _cancels_needed(at: Snapshot, rows: DataFrame, log_start: int) -> DataFrame:
+def _cancels_needed(snapshot: Snapshot, rows: DataFrame, log_start: int) -> DataFrame:
     """Cancels among `rows` that are not over: their slot is to come, or holds a timer that stays in the log."""
-    seen = seen_by(at, FOLLOWER)
+    seen = seen_by(snapshot, FOLLOWER)
     cancels = rows.where(F.col("cancels").isNotNull())
     is_to_come = (F.col("due_ms") > seen.clock_ms) | (F.col("append_seq") > seen.append_seq)
     staying = (
-        parked_rows(at, (F.col("kind") == "timer") & (F.col("segment") >= log_start))
+        parked_rows(snapshot, (F.col("kind") == "timer") & (F.col("segment") >= log_start))
         .select(*to_settle())
         .where(F.col("named").isNotNull())
         .select("due_ms", F.col("named").alias("cancels"), F.lit(True).alias("is_named"))
@@ -94,31 +96,31 @@ def _cancels_needed(at: Snapshot, rows: DataFrame, log_start: int) -> DataFrame:
     return marked.where(is_needed).select("source_offset", F.col("due_ms").alias("order"))
 
 
-def _open_halves(at: Snapshot, log_start: int) -> DataFrame:
+def _open_halves(snapshot: Snapshot, log_start: int) -> DataFrame:
     """`source_offset` of the newest copies of half messages that have not ended."""
-    rows = halves(at, _expires(at, log_start)).select(
+    rows = halves(snapshot, _expires(snapshot, log_start)).select(
         "segment", F.col("physical_offset").alias("source_offset"), F.lit(SETTLE).alias("claim")
     )
-    left = unclaimed(at, rows, [(0, log_start - 1)])
-    if has_imports(at):
-        log = at.read(COMMITLOG).where(lies_in("physical_offset", spans_of(rows)))
+    left = unclaimed(snapshot, rows, [(0, log_start - 1)])
+    if has_imports(snapshot):
+        log = snapshot.read(COMMITLOG).where(lies_in("physical_offset", spans_of(rows)))
         placed = log.select(F.col("physical_offset").alias("source_offset"), "queue_offset", "append_id")
-        ended = settled_before_import(at, left.join(placed, "source_offset"))
+        ended = settled_before_import(snapshot, left.join(placed, "source_offset"))
         left = left.join(ended, "source_offset", "left_anti")
-    return _in_log(at, left.select("source_offset"), [(read_head(at).min_offset, log_start - 1)])
+    return _in_log(snapshot, left.select("source_offset"), [(read_head(snapshot).min_offset, log_start - 1)])
 
 
-def _expires(at: Snapshot, log_start: int) -> Column:
+def _expires(snapshot: Snapshot, log_start: int) -> Column:
     """Whether a row of `parked` lies in a segment that expires now.
 
     Rows of segments that expired earlier may stay in a large sorted run while their claims leave. They are settled, but
     look as if they were not.
     """
-    start = read_head(at).min_offset
-    return F.col("segment").between(start - start % at.store.settings.segment_bytes, log_start - 1)
+    start = read_head(snapshot).min_offset
+    return F.col("segment").between(start - start % snapshot.store.settings.segment_bytes, log_start - 1)
 
 
-def _in_log(at: Snapshot, rows: DataFrame, spans: Sequence[Span]) -> DataFrame:
+def _in_log(snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span]) -> DataFrame:
     """Those of `rows` that are in the log: of others, which a table that is ahead of it has, nothing can be copied.
 
     A page of others alone must not look as if nothing were owed: what comes after it would expire.
@@ -126,17 +128,17 @@ def _in_log(at: Snapshot, rows: DataFrame, spans: Sequence[Span]) -> DataFrame:
     rows   `source_offset` and any others
     spans  where they lie
     """
-    log = at.read(COMMITLOG).where(lies_in("physical_offset", spans))
+    log = snapshot.read(COMMITLOG).where(lies_in("physical_offset", spans))
     return rows.join(
         log.select(F.col("physical_offset").alias("source_offset")), "source_offset", "left_semi"
     )
 
 
-def plan_rolls(at: Snapshot, owed: pa.Table, now_ms: int, run_id: str) -> CopyPlan:
+def plan_rolls(snapshot: Snapshot, owed: pa.Table, now_ms: int, run_id: str) -> CopyPlan:
     """The plan that appends copies of what is owed, in the order in which it is due."""
-    log_ms = log_time_ms(at, now_ms)
-    copies = partial(rolled_copies, log_ms=log_ms, is_far=is_too_far(at, log_ms))
-    return plan_copies(at, owed, copies, now_ms, run_id)
+    log_ms = log_time_ms(snapshot, now_ms)
+    copies = partial(rolled_copies, log_ms=log_ms, is_far=is_too_far(snapshot, log_ms))
+    return plan_copies(snapshot, owed, copies, now_ms, run_id)
 
 
 def rolled_copies(rows: DataFrame, log_ms: int, is_far: Column) -> DataFrame:

@@ -23,7 +23,7 @@ HOUR_MS = 3_600_000
 
 
 @dataclass(frozen=True)
-class Segment:
+class SegmentSummary:
     """One segment of the log, by its rows.
 
     start        where it starts, bytes
@@ -37,13 +37,13 @@ class Segment:
 
 
 @dataclass(frozen=True)
-class Expiring:
+class ExpiryCandidates:
     """The segments that may leave the log, oldest first, and where the log begins once they have left.
 
     kept_by  why the first segment that is old enough stays all the same; None where no such segment stays
     """
 
-    segments: tuple[Segment, ...]
+    segments: tuple[SegmentSummary, ...]
     log_start: int
     kept_by: str | None = None
 
@@ -68,26 +68,26 @@ def _zone(name: str) -> tzinfo:
     return timezone(east if offset[1] == "+" else -east)
 
 
-def expiring(at: Snapshot, now_ms: int, retention_hours: int) -> Expiring:
+def expiring(snapshot: Snapshot, now_ms: int, retention_hours: int) -> ExpiryCandidates:
     """The segments whose last row was stored `retention_hours` ago or earlier, up to the first that must stay.
 
     The last segment stays whatever its age: the next message may go there. So does one that a derived table, or a replica,
     has not read to its end, and one with a message that its topic keeps for longer (topicReservedTime).
     """
-    *older, last = segments_of(at) or [Segment(0, 0, 0)]
-    followed = min(covered(at, table) for table in DERIVED)
-    acked = _acked(at)
+    *older, last = segments_of(snapshot) or [SegmentSummary(0, 0, 0)]
+    followed = min(covered(snapshot, table) for table in DERIVED)
+    acked = _acked(snapshot)
     old = [each for each in older if each.stored_ms <= now_ms - retention_hours * HOUR_MS]
-    needed = _first_kept_for_a_topic(at, now_ms, old) if old else None
-    unknown = _first_unknown_to_a_copy(at, acked, old) if old and acked is not None else None
-    chosen: list[Segment] = []
+    needed = _first_kept_for_a_topic(snapshot, now_ms, old) if old else None
+    unknown = _first_unknown_to_a_copy(snapshot, acked, old) if old and acked is not None else None
+    chosen: list[SegmentSummary] = []
     for segment, following in zip(older, [*older, last][1:], strict=True):
         if segment.stored_ms > now_ms - retention_hours * HOUR_MS:
             break
         kept_by = None
         if segment.last_append > followed:
             kept_by = "dispatch has not followed it to its end: run `commitlake dispatch`"
-        elif acked is not None and following.start > acked and not is_slave(at):
+        elif acked is not None and following.start > acked and not is_slave(snapshot):
             kept_by = (
                 f"a slave has the log only up to byte {acked} (table replicas); if it is gone for good, --forget-replica ID "
                 "says so"
@@ -99,28 +99,30 @@ def expiring(at: Snapshot, now_ms: int, retention_hours: int) -> Expiring:
                 "gone for good, `maintain --forget-replica ID` of the master says so"
             )
         elif needed is not None and segment.start == needed[0]:
-            hours = at.store.settings.topic_hours[needed[1]]
+            hours = snapshot.store.settings.topic_hours[needed[1]]
             kept_by = f"topic {needed[1]} keeps its messages for {hours} hours (topicReservedTime)"
         if kept_by is not None:
-            return Expiring(tuple(chosen), segment.start, f"segment {segment.start} stays: {kept_by}")
+            return ExpiryCandidates(tuple(chosen), segment.start, f"segment {segment.start} stays: {kept_by}")
         chosen.append(segment)
     stays = [*older, last][len(chosen)]
-    return Expiring(tuple(chosen), stays.start)
+    return ExpiryCandidates(tuple(chosen), stays.start)
 
 
-def _first_kept_for_a_topic(at: Snapshot, now_ms: int, segments: Sequence[Segment]) -> tuple[int, str] | None:
+def _first_kept_for_a_topic(
+    snapshot: Snapshot, now_ms: int, segments: Sequence[SegmentSummary]
+) -> tuple[int, str] | None:
     """The first of some segments with a message that its topic keeps for longer, and that topic; None where there is none.
 
     It is looked up in the consume queue, which is sorted by topic; a segment that this has not followed stays anyway.
     """
-    topics = at.store.settings.topic_hours
+    topics = snapshot.store.settings.topic_hours
     if not topics:
         return None
     is_kept = [
         (F.col("topic") == topic) & (F.col("store_timestamp") > now_ms - hours * HOUR_MS)
         for topic, hours in topics.items()
     ]
-    entries = followed_rows(at, CONSUME_QUEUE).where(
+    entries = followed_rows(snapshot, CONSUME_QUEUE).where(
         F.col("topic").isin(*topics)
         & F.col("segment").between(segments[0].start, segments[-1].start)
         & reduce(Column.__or__, is_kept)
@@ -129,7 +131,9 @@ def _first_kept_for_a_topic(at: Snapshot, now_ms: int, segments: Sequence[Segmen
     return None if found is None else (found["segment"], found["topic"])
 
 
-def _first_unknown_to_a_copy(at: Snapshot, acked: int, segments: Sequence[Segment]) -> Row | None:
+def _first_unknown_to_a_copy(
+    snapshot: Snapshot, acked: int, segments: Sequence[SegmentSummary]
+) -> Row | None:
     """The first message of some segments that a row has settled or sent again which a copy of the log does not have.
 
     That copy may be promoted: then that row is cut off here, and the message is owed again, from this log too. Returns
@@ -137,39 +141,43 @@ def _first_unknown_to_a_copy(at: Snapshot, acked: int, segments: Sequence[Segmen
 
     acked  up to where all copies have the log, bytes
     """
-    end = segments[-1].start + at.store.settings.segment_bytes
+    end = segments[-1].start + snapshot.store.settings.segment_bytes
     source, claiming = F.col("source_offset"), F.col("physical_offset")
-    unknown = claims_taken(at).where((source >= segments[0].start) & (source < end) & (claiming >= acked))
+    unknown = claims_taken(snapshot).where(
+        (source >= segments[0].start) & (source < end) & (claiming >= acked)
+    )
     first = unknown.agg(F.min(F.struct(source, claiming)).alias("first")).first()
     return None if first is None else first["first"]
 
 
-def _acked(at: Snapshot) -> int | None:
+def _acked(snapshot: Snapshot) -> int | None:
     """Up to where all copies have the log that have ever reported, bytes; None without any.
 
     A slave that has joined and never reported keeps no segment: its first run may have failed for good.
     """
-    reported = (each.acked_offset for each in read_slaves(at).values() if each.acked_offset or each.in_sync)
+    reported = (
+        each.acked_offset for each in read_slaves(snapshot).values() if each.acked_offset or each.in_sync
+    )
     return min(reported, default=None)
 
 
-def segments_of(at: Snapshot) -> list[Segment]:
+def segments_of(snapshot: Snapshot) -> list[SegmentSummary]:
     """The log's segments that have rows, oldest first, by the statistics of their files; a few bytes each."""
-    found = _by_statistics(at).collect()
+    found = _by_statistics(snapshot).collect()
     if any(row.is_unknown for row in found):
-        found = _by_rows(at).collect()
+        found = _by_rows(snapshot).collect()
     return sorted(_segments(found), key=lambda segment: segment.start)
 
 
-def _segments(found: list) -> Iterator[Segment]:
+def _segments(found: list) -> Iterator[SegmentSummary]:
     for row in found:
-        yield Segment(row.segment, row.stored_ms, row.last_append)
+        yield SegmentSummary(row.segment, row.stored_ms, row.last_append)
 
 
-def _by_statistics(at: Snapshot) -> DataFrame:
+def _by_statistics(snapshot: Snapshot) -> DataFrame:
     values = "numRecords long, maxValues struct<store_timestamp: long, append_seq: long>"
     stats = F.from_json("stats", values)
-    files = at.files(COMMITLOG).select(
+    files = snapshot.files(COMMITLOG).select(
         F.col("partitionValues")["segment"].cast("long").alias("segment"),
         stats["numRecords"].alias("records"),
         stats["maxValues"]["store_timestamp"].alias("stored_ms"),
@@ -187,11 +195,11 @@ def _by_statistics(at: Snapshot) -> DataFrame:
     )
 
 
-def _by_rows(at: Snapshot) -> DataFrame:
+def _by_rows(snapshot: Snapshot) -> DataFrame:
     """The same from the rows: files may lack statistics, and an imported record may hold any number as its time."""
     stored = F.col("store_timestamp")
     return (
-        at.read(COMMITLOG)
+        snapshot.read(COMMITLOG)
         .groupBy("segment")
         .agg(
             F.coalesce(F.max(F.when(stored.between(0, LAST_MS), stored)), F.lit(0)).alias("stored_ms"),

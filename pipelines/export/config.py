@@ -23,15 +23,19 @@ CHECKPOINT, CHECKPOINT_BYTES = "checkpoint", 4_096
 OFFSET_FILES = (f"{CONFIG}/consumerOffset.json", f"{CONFIG}/lmqConsumerOffset.json")
 
 
-def config_files(at: Snapshot, head: LogHead, settled: Settled, now_ms: int) -> Iterator[tuple[str, bytes]]:
+def config_files(
+    snapshot: Snapshot, head: LogHead, settled: Settled, now_ms: int
+) -> Iterator[tuple[str, bytes]]:
     """Path and content of each of a broker's JSON files."""
     version = {"counter": 1, "stateVersion": 0, "timestamp": now_ms}
-    topics = {topic.topic: topic for topic in first_topics(at.store.settings)} | dict(read_topics(at))
-    offsets = _consumer_offsets(at, head, settled)
+    topics = {topic.topic: topic for topic in first_topics(snapshot.store.settings)} | dict(
+        read_topics(snapshot)
+    )
+    offsets = _consumer_offsets(snapshot, head, settled)
     # A broker with light queues looks for all offsets in a file of its own, and there for those of their groups apart.
     light_groups = [name for name in offsets if f"@{LIGHT_PREFIX}" in name and [*offsets[name]] == ["0"]]
     light = {name: offsets.pop(name)["0"] for name in light_groups}
-    has_light = bool(light) or settings_now(at).given.get("enableLmq", "").lower() == "true"
+    has_light = bool(light) or settings_now(snapshot).given.get("enableLmq", "").lower() == "true"
     files: dict[str, dict[str, Any]] = {
         "topics.json": {
             "dataVersion": version,
@@ -41,7 +45,7 @@ def config_files(at: Snapshot, head: LogHead, settled: Settled, now_ms: int) -> 
             "dataVersion": version,
             "forbiddenTable": {},
             "subscriptionGroupTable": {
-                name: _group(group) for name, group in sorted(read_groups(at).items())
+                name: _group(group) for name, group in sorted(read_groups(snapshot).items())
             },
         },
         "consumerOffset.json": {"dataVersion": version, "offsetTable": offsets},
@@ -49,7 +53,7 @@ def config_files(at: Snapshot, head: LogHead, settled: Settled, now_ms: int) -> 
             "dataVersion": version,
             "offsetTable": {str(level): offset for level, offset in sorted(settled.levels.items())},
         },
-        "consumerFilter.json": {"filterDataByTopic": _filters(at, now_ms)},
+        "consumerFilter.json": {"filterDataByTopic": _filters(snapshot, now_ms)},
     }
     if has_light:
         files["lmqConsumerOffset.json"] = {**files["consumerOffset.json"], "lmqOffsetTable": light}
@@ -81,11 +85,13 @@ def checkpoint(head: LogHead, index_timestamp: int) -> bytes:
     return struct.pack(">qqq", stored, stored, index_timestamp).ljust(CHECKPOINT_BYTES, b"\0")
 
 
-def broker_conf(at: Snapshot) -> bytes:
+def broker_conf(snapshot: Snapshot) -> bytes:
     """The settings of the store, but for its role and for which files an imported broker had where, as Java's Properties."""
     left_out = {*OF_AN_IMPORT, *OF_ANOTHER_STORE} - {"messageIndexEnable"}
     given = {
-        name: value for name, value in without_role(settings_now(at).given).items() if name not in left_out
+        name: value
+        for name, value in without_role(settings_now(snapshot).given).items()
+        if name not in left_out
     }
     return "".join(f"{name}={_escaped(given[name])}\n" for name in sorted(given)).encode("ascii")
 
@@ -103,9 +109,9 @@ def _escaped(value: str) -> str:
     return "".join(chr(unit) if 32 <= unit < 127 else f"\\u{unit:04x}" for unit in units)
 
 
-def subscriptions_by_tag(at: Snapshot) -> list[list[str]]:
+def subscriptions_by_tag(snapshot: Snapshot) -> list[list[str]]:
     """The subscriptions that a broker's own files have no place for: (group, topic, expression)."""
-    rows = sorted(at.rows(SUBSCRIPTIONS), key=lambda row: (row.group, row.topic))
+    rows = sorted(snapshot.rows(SUBSCRIPTIONS), key=lambda row: (row.group, row.topic))
     return [[row.group, row.topic, row.expression] for row in rows if row.expression_type == "TAG"]
 
 
@@ -142,14 +148,14 @@ def _group(group: SubscriptionGroupConfig) -> dict[str, Any]:
     }
 
 
-def _consumer_offsets(at: Snapshot, head: LogHead, settled: Settled) -> dict[str, dict[str, int]]:
+def _consumer_offsets(snapshot: Snapshot, head: LogHead, settled: Settled) -> dict[str, dict[str, int]]:
     """`{"TOPIC@GROUP": {queue: offset}}`, with those of the transaction check; none after its queue's end.
 
     A group may have read meanwhile what came after the exported log.
     """
     offsets: dict[str, dict[str, int]] = {}
     # A row a group and queue, as in the broker's own file.
-    rows = at.read(CONSUMER_OFFSETS).where(F.col("client_id") == "")
+    rows = snapshot.read(CONSUMER_OFFSETS).where(F.col("client_id") == "")
     for row in (
         rows.select("group", "topic", "queue_id", "next_offset")
         .orderBy("group", "topic", "queue_id")
@@ -164,10 +170,10 @@ def _consumer_offsets(at: Snapshot, head: LogHead, settled: Settled) -> dict[str
     return offsets
 
 
-def _filters(at: Snapshot, now_ms: int) -> Mapping[str, Any]:
+def _filters(snapshot: Snapshot, now_ms: int) -> Mapping[str, Any]:
     """Subscriptions by SQL92; a broker keeps none by tag, and a consumer brings its own when it comes."""
     by_topic: dict[str, Any] = {}
-    for row in sorted(at.rows(SUBSCRIPTIONS), key=lambda row: (row.topic, row.group)):
+    for row in sorted(snapshot.rows(SUBSCRIPTIONS), key=lambda row: (row.topic, row.group)):
         if row.expression_type != "SQL92":
             continue
         of_topic = by_topic.setdefault(row.topic, {"groupFilterData": {}, "topic": row.topic})

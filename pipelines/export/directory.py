@@ -111,9 +111,11 @@ def held(spark: SparkSession, uri: str, lock: str = LOCK) -> Iterator[None]:
         yield
 
 
-def expect_apart(at: Snapshot, uri: str) -> None:
+def expect_apart(snapshot: Snapshot, uri: str) -> None:
     """Raises BadInput for a directory inside the store: its tables are there."""
-    if f"{absolute(at.store.spark, ExportDirectory(uri).for_spark)}/".startswith(f"{at.store.uri}/"):
+    if f"{absolute(snapshot.store.spark, ExportDirectory(uri).for_spark)}/".startswith(
+        f"{snapshot.store.uri}/"
+    ):
         raise BadInput(f"{uri} lies in the store itself; name a directory elsewhere")
 
 

@@ -87,7 +87,7 @@ class KnownIndex:
 
 
 @dataclass(frozen=True)
-class Message:
+class IndexedMessage:
     """A message of the index: where the file after it begins to count, if it is the last of its file."""
 
     store_timestamp: int
@@ -120,10 +120,10 @@ class SortedItems:
             start += count
         return np.concatenate([np.zeros(0, SORTED_ITEM), *parts])
 
-    def message(self, number: int) -> "Message":
+    def message(self, number: int) -> "IndexedMessage":
         """The message of an item."""
         item = self.read(number, number + 1)[0]
-        return Message(int(item["store_timestamp"]), int(item["physical_offset"]))
+        return IndexedMessage(int(item["store_timestamp"]), int(item["physical_offset"]))
 
 
 @dataclass(frozen=True)
@@ -140,7 +140,7 @@ class IndexFiles:
     slots: int
     size: int
     names: Mapping[int, str]
-    ends: Mapping[int, Message]
+    ends: Mapping[int, IndexedMessage]
     items: SortedItems
 
     def write(self, file: int) -> int:
@@ -167,7 +167,7 @@ def file_content(
     physical_offset: npt.NDArray[np.int64],
     store_timestamp: npt.NDArray[np.int64],
     slots: int,
-    before: Message | None,
+    before: IndexedMessage | None,
 ) -> tuple[bytes, bytes, bytes]:
     """Header, slots and items of a file, as a broker writes them item by item (5.3).
 
@@ -218,9 +218,9 @@ def _whole_seconds(milliseconds: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]
     return np.sign(milliseconds) * (np.abs(milliseconds) // 1_000)
 
 
-def _sorted_items(at: Snapshot, to: ExportDirectory, segment: int) -> list[tuple[int, int]]:
+def _sorted_items(snapshot: Snapshot, to: ExportDirectory, segment: int) -> list[tuple[int, int]]:
     """Write every item of the segments from one on, a file a segment; (segment, how many items) of each that has some."""
-    keys = numbered_index_entries(at.read(COMMITLOG).where(F.col("segment") >= segment)).select(
+    keys = numbered_index_entries(snapshot.read(COMMITLOG).where(F.col("segment") >= segment)).select(
         "segment", "physical_offset", "key_number", "key_hash", "store_timestamp"
     )
     in_order = keys.repartition("segment").sortWithinPartitions("segment", "physical_offset", "key_number")
@@ -271,7 +271,7 @@ def _items_path(segment: int) -> str:
 
 
 def write_index(
-    at: Snapshot, to: ExportDirectory, known: KnownIndex, from_offset: int
+    snapshot: Snapshot, to: ExportDirectory, known: KnownIndex, from_offset: int
 ) -> tuple[DataFrame, KnownIndex]:
     """Write the index files that are not known yet: a row a file (SUMMARY), and what the export holds after it.
 
@@ -280,7 +280,7 @@ def write_index(
 
     Only keys are read of which a file is written. The frame writes when it is read.
     """
-    settings = at.store.settings
+    settings = snapshot.store.settings
     size = int(settings["maxIndexNum"]) - 1
     slots = int(settings["maxHashSlotNum"])
     if not known.holds(to, settings):
@@ -288,7 +288,7 @@ def write_index(
         known = KnownIndex()
     first_new = from_offset - from_offset % settings.segment_bytes
     kept, segment = _last_whole(known.before(first_new), size)
-    items = SortedItems(to, (*known.before(segment), *_sorted_items(at, to, segment)))
+    items = SortedItems(to, (*known.before(segment), *_sorted_items(snapshot, to, segment)))
     spans = {
         begin // size: (begin, min(begin + size, items.count))
         for begin in range(kept * size, items.count, size)
@@ -310,9 +310,9 @@ def write_index(
             for file in batch.column("file").to_pylist():
                 yield pa.RecordBatch.from_pylist([{"file": file, "items": writer.write(file)}], _WRITTEN)
 
-    spark = at.store.spark
+    spark = snapshot.store.spark
     files = frame_of(spark, [(file,) for file in changed], "file long").repartitionByRange(
-        min(max(1, len(changed)), task_count(at)), "file"
+        min(max(1, len(changed)), task_count(snapshot)), "file"
     )
     whole = stay | written
     full = [ends[file].store_timestamp for file in sorted(ends) if whole[file][1] == size]

@@ -43,7 +43,7 @@ _SUMMARY = pa.schema(
 
 
 @dataclass(frozen=True)
-class QueueFiles:
+class QueueFileWriter:
     """What a task needs to write one file of any queue.
 
     file_bytes   what each file has, a multiple of an entry's 20
@@ -95,32 +95,34 @@ class QueueFiles:
         return True
 
 
-def write_queues(at: Snapshot, to: ExportDirectory, head: LogHead, from_offset: int, now_ms: int) -> int:
+def write_queues(
+    snapshot: Snapshot, to: ExportDirectory, head: LogHead, from_offset: int, now_ms: int
+) -> int:
     """Write the files of all queues that have entries from a physical offset on; how many.
 
     What a file has already is taken from itself; a file without that is written from all entries. These come from the log
     where dispatch has not followed it.
     """
-    file_bytes = at.store.settings.queue_file_bytes
+    file_bytes = snapshot.store.settings.queue_file_bytes
     units = file_bytes // UNIT_BYTES
     in_file = F.floor(F.col("queue_offset") / F.lit(units)).cast("long")
-    entries = queue_entries(at, now_ms).withColumn("file", in_file)
-    bounds = _bounds(at, head, units)
+    entries = queue_entries(snapshot, now_ms).withColumn("file", in_file)
+    bounds = _bounds(snapshot, head, units)
     if from_offset <= head.min_offset:
-        return _write_files(QueueFiles(to, file_bytes), entries, bounds)[0]
+        return _write_files(QueueFileWriter(to, file_bytes), entries, bounds)[0]
     new = entries.where(F.col("physical_offset") >= from_offset)
     changed = new.select(*FILE_KEY).distinct()
-    files = QueueFiles(to, file_bytes, from_offset)
+    files = QueueFileWriter(to, file_bytes, from_offset)
     written, left = _write_files(files, new, bounds.join(F.broadcast(changed), FILE_KEY, "left_semi"))
     if not left:
         return written
-    whole = frame_of(at.store.spark, left, "topic string, queue_id int, file long")
+    whole = frame_of(snapshot.store.spark, left, "topic string, queue_id int, file long")
     entries, bounds = (rows.join(F.broadcast(whole), FILE_KEY, "left_semi") for rows in (entries, bounds))
-    return written + _write_files(QueueFiles(to, file_bytes), entries, bounds)[0]
+    return written + _write_files(QueueFileWriter(to, file_bytes), entries, bounds)[0]
 
 
 def _write_files(
-    files: QueueFiles, entries: DataFrame, bounds: DataFrame
+    files: QueueFileWriter, entries: DataFrame, bounds: DataFrame
 ) -> tuple[int, list[tuple[str, int, int]]]:
     """Write files; how many, and those that were not."""
     names = (*FILE_KEY, "next_offset")
@@ -137,31 +139,33 @@ def _write_files(
     return found.files, [tuple(file) for file in found.left]
 
 
-def queue_entries(at: Snapshot, now_ms: int) -> DataFrame:
+def queue_entries(snapshot: Snapshot, now_ms: int) -> DataFrame:
     """Every entry of the consume queues up to the log's end, with the columns of `consume_queue`.
 
     What is due at once because its time is too far away is due there when it was stored: a reader of the export
     cannot know which of its rows were a broker's.
     """
-    followed, entries = covered(at, CONSUME_QUEUE), followed_rows(at, CONSUME_QUEUE)
-    if followed < at.number(COMMITLOG):
-        waiting = at.read_after(COMMITLOG, followed)
-        entries = entries.unionByName(consume_queue_entries(waiting, at.store.settings.delay_levels_ms))
-    if not read_floors(at):
+    followed, entries = covered(snapshot, CONSUME_QUEUE), followed_rows(snapshot, CONSUME_QUEUE)
+    if followed < snapshot.number(COMMITLOG):
+        waiting = snapshot.read_after(COMMITLOG, followed)
+        entries = entries.unionByName(consume_queue_entries(waiting, snapshot.store.settings.delay_levels_ms))
+    if not read_floors(snapshot):
         return entries
-    is_far = is_too_far(at, log_time_ms(at, now_ms))
+    is_far = is_too_far(snapshot, log_time_ms(snapshot, now_ms))
     stored_ms = within_reach(F.col("store_timestamp")).alias("stored_ms")
-    far = at.read(COMMITLOG).where(is_far).select("physical_offset", stored_ms)
+    far = snapshot.read(COMMITLOG).where(is_far).select("physical_offset", stored_ms)
     due_ms = F.coalesce("stored_ms", "tags_code")
     return (
         entries.join(far, "physical_offset", "left").withColumn("tags_code", due_ms).select(*entries.columns)
     )
 
 
-def topics_without_files(at: Snapshot, head: LogHead) -> list[str]:
+def topics_without_files(snapshot: Snapshot, head: LogHead) -> list[str]:
     """Topics that get no queue files: no directory can have the name, or queues are of RocketMQ's other kinds (3.3, 4.6)."""
     batched = {
-        name for name, topic in read_topics(at).items() if topic.attributes.get("queue.type") == "BatchCQ"
+        name
+        for name, topic in read_topics(snapshot).items()
+        if topic.attributes.get("queue.type") == "BatchCQ"
     }
     topics = {topic for topic, _ in head.next_queue_offsets if topic != LOG_TOPIC}
     return sorted(
@@ -180,7 +184,7 @@ def is_directory_name(topic: str) -> bool:
     return topic not in ("", ".", "..") and not any(character in topic for character in "/\\\0")
 
 
-def _bounds(at: Snapshot, head: LogHead, units: int) -> DataFrame:
+def _bounds(snapshot: Snapshot, head: LogHead, units: int) -> DataFrame:
     """A row a queue file: `topic`, `queue_id`, `file`, and the queue's `min_offset` and `next_offset`.
 
     A queue whose messages have all expired keeps its last file: its name and fillers tell a broker where to go on.
@@ -189,7 +193,7 @@ def _bounds(at: Snapshot, head: LogHead, units: int) -> DataFrame:
     # Each entry is a record of the log; a damaged one may say any offset, and its queue would get files without end.
     most_entries = (head.next_offset - head.min_offset) // FIXED_BYTES + units
 
-    without_files = set(topics_without_files(at, head))
+    without_files = set(topics_without_files(snapshot, head))
 
     def rows() -> Iterator[tuple[str, int, int, int]]:
         for (topic, queue_id), next_offset in head.next_queue_offsets.items():
@@ -206,7 +210,7 @@ def _bounds(at: Snapshot, head: LogHead, units: int) -> DataFrame:
 
     # A few bytes a queue.
     queues = frame_of(
-        at.store.spark, list(rows()), "topic string, queue_id int, min_offset long, next_offset long"
+        snapshot.store.spark, list(rows()), "topic string, queue_id int, min_offset long, next_offset long"
     )
     first = F.least("min_offset", F.col("next_offset") - 1)
     numbers = [F.floor(offset / F.lit(units)).cast("long") for offset in (first, F.col("next_offset") - 1)]

@@ -32,7 +32,7 @@ FORMATS = {"jsonl": "json", "parquet": "parquet"}
 
 
 @dataclass(frozen=True)
-class Part:
+class MessageSelection:
     """Which messages of a store: all that meet everything that is given.
 
     topics                  names; empty for all
@@ -72,17 +72,17 @@ def _long(bound: int | None) -> int:
     return max(-LONG_MAX - 1, min(bound or 0, LONG_MAX))
 
 
-def write_rows(at: Snapshot, part: Part, to: str, format: str) -> tuple[int, int]:
+def write_rows(snapshot: Snapshot, part: MessageSelection, to: str, format: str) -> tuple[int, int]:
     """Write a part's messages in the order of the log; (messages, files).
 
     Raises BadInput for a directory that holds anything but what a run that was cut short has left, and StoreError for one
     that another run is writing to.
     """
-    expect_apart(at, to)
+    expect_apart(snapshot, to)
     directory = ExportDirectory(to)
     _names_of_a_run(directory)  # before anything is made there
-    with held(at.store.spark, directory.uri, ROWS_LOCK):
-        return _write_rows(at, part, directory, format)
+    with held(snapshot.store.spark, directory.uri, ROWS_LOCK):
+        return _write_rows(snapshot, part, directory, format)
 
 
 def _names_of_a_run(directory: ExportDirectory) -> list[str]:
@@ -108,16 +108,18 @@ def _is_of_a_run(entry: FileEntry) -> bool:
     return entry.name == BEGUN or FILES_OF_A_RUN.fullmatch(entry.name) is not None
 
 
-def _write_rows(at: Snapshot, part: Part, directory: ExportDirectory, format: str) -> tuple[int, int]:
+def _write_rows(
+    snapshot: Snapshot, part: MessageSelection, directory: ExportDirectory, format: str
+) -> tuple[int, int]:
     names = _names_of_a_run(directory)
     directory.write(BEGUN, [])
     for name in names:
         if name != BEGUN:
             directory.delete(name)
-    rows = at.read(COMMITLOG).where(part.condition)
+    rows = snapshot.read(COMMITLOG).where(part.condition)
     ordered = rows.repartitionByRange("physical_offset").sortWithinPartitions("physical_offset")
     as_input(ordered, format).write.mode("append").format(FORMATS[format]).save(directory.for_spark)
-    files, found = part_files(directory.uri), at.store.spark.read.format(FORMATS[format])
+    files, found = part_files(directory.uri), snapshot.store.spark.read.format(FORMATS[format])
     written = found.load(literal_path(directory.for_spark)).count() if files else 0
     directory.delete(UNDER_WAY)
     directory.delete(BEGUN)

@@ -56,15 +56,17 @@ def segment_path(segment: int) -> str:
     return f"commitlog/{segment:020d}"
 
 
-def write_segments(at: Snapshot, to: ExportDirectory, head: LogHead, from_segment: int) -> DataFrame:
+def write_segments(snapshot: Snapshot, to: ExportDirectory, head: LogHead, from_segment: int) -> DataFrame:
     """Write the log's segments from one on, a task each; a row a segment: SUMMARY.
 
     The frame writes when it is read.
     """
-    files = SegmentFiles(to, at.store.path(COMMITLOG), at.store.settings.segment_bytes, head.next_offset)
+    files = SegmentFiles(
+        to, snapshot.store.path(COMMITLOG), snapshot.store.settings.segment_bytes, head.next_offset
+    )
     segment = F.col("partitionValues")["segment"].cast("long")
     by_segment = (
-        at.files(COMMITLOG)
+        snapshot.files(COMMITLOG)
         .select(segment.alias("segment"), "path")
         .where(F.col("segment") >= from_segment)
         .groupBy("segment")
@@ -81,12 +83,12 @@ def write_segments(at: Snapshot, to: ExportDirectory, head: LogHead, from_segmen
                 )
 
     # As many tasks as segments, so that no core waits for another's.
-    return by_segment.repartitionByRange(task_count(at), "segment").mapInArrow(write, SUMMARY)
+    return by_segment.repartitionByRange(task_count(snapshot), "segment").mapInArrow(write, SUMMARY)
 
 
-def task_count(at: Snapshot) -> int:
+def task_count(snapshot: Snapshot) -> int:
     """How many tasks write files side by side."""
-    return 4 * at.store.spark.sparkContext.defaultParallelism
+    return 4 * snapshot.store.spark.sparkContext.defaultParallelism
 
 
 class RowGroup(NamedTuple):

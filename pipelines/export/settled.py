@@ -17,7 +17,7 @@ from commitlake.pipelines.rocketmq.names import HALF_TOPIC, OP_TOPIC, SCHEDULE_T
 from commitlake.pipelines.rocketmq.times import within_reach
 from commitlake.pipelines.store.head import LogHead
 from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.views.read import Reading
+from commitlake.pipelines.views.read import ViewReader
 from commitlake.schemas import COMMITLOG
 
 
@@ -39,40 +39,40 @@ class Settled:
     sooner: int
 
 
-def read_settled(at: Snapshot, head: LogHead) -> Settled:
+def read_settled(snapshot: Snapshot, head: LogHead) -> Settled:
     """What is settled as of a snapshot."""
-    levels, delayed_again, sooner = _delayed(at, head)
-    half, op, ended_again = _halves(at, head)
+    levels, delayed_again, sooner = _delayed(snapshot, head)
+    half, op, ended_again = _halves(snapshot, head)
     return Settled(levels, half, op, delayed_again + ended_again, sooner)
 
 
-def _delayed(at: Snapshot, head: LogHead) -> tuple[dict[int, int], int, int]:
+def _delayed(snapshot: Snapshot, head: LogHead) -> tuple[dict[int, int], int, int]:
     """`levels`, and the parts of `again` and `sooner` of messages delayed by level."""
     if not _has_messages(head, SCHEDULE_TOPIC):
         return {}, 0, 0
-    scheduled = Reading(at).frame("scheduled_messages").where(F.col("kind") == "schedule")
-    open_rows = scheduled.select("queue_id", "queue_offset", _is_of_another_time(at).alias("is_sooner"))
+    scheduled = ViewReader(snapshot).frame("scheduled_messages").where(F.col("kind") == "schedule")
+    open_rows = scheduled.select("queue_id", "queue_offset", _is_of_another_time(snapshot).alias("is_sooner"))
     with _kept(open_rows) as waiting:
         positions = _positions(head, SCHEDULE_TOPIC, waiting)
-        again = _settled_after(at, SCHEDULE_TOPIC, positions, waiting)
+        again = _settled_after(snapshot, SCHEDULE_TOPIC, positions, waiting)
         sooner = waiting.where("is_sooner").count()
     return {queue_id + 1: position for queue_id, position in positions.items()}, again, sooner
 
 
-def _halves(at: Snapshot, head: LogHead) -> tuple[int | None, int | None, int]:
+def _halves(snapshot: Snapshot, head: LogHead) -> tuple[int | None, int | None, int]:
     """`half`, `op`, and the part of `again` of half messages."""
     if not _has_messages(head, HALF_TOPIC):
         return None, None, 0
-    with _kept(Reading(at).frame("half_messages").select("queue_id", "queue_offset")) as halves:
+    with _kept(ViewReader(snapshot).frame("half_messages").select("queue_id", "queue_offset")) as halves:
         half = _positions(head, HALF_TOPIC, halves).get(0)
         if half is None:
             return None, None, 0
-        op, marks = None, _op_marks(at)
+        op, marks = None, _op_marks(snapshot)
         if (OP_TOPIC, 0) in head.next_queue_offsets:
             first = marks.where(F.col("marked") >= half).agg(F.min("op_offset")).collect()[0][0]
             op = head.next_queue_offsets[OP_TOPIC, 0] if first is None else first
         is_marked = marks.select(F.col("marked").alias("queue_offset"))
-        return half, op, _settled_after(at, HALF_TOPIC, {0: half}, halves, is_marked)
+        return half, op, _settled_after(snapshot, HALF_TOPIC, {0: half}, halves, is_marked)
 
 
 def _has_messages(head: LogHead, topic: str) -> bool:
@@ -90,9 +90,9 @@ def _kept(rows: DataFrame) -> Iterator[DataFrame]:
         kept.unpersist()
 
 
-def _is_of_another_time(at: Snapshot) -> Column:
+def _is_of_another_time(snapshot: Snapshot) -> Column:
     """Whether a message delayed by level is due at another time than its level says; a broker knows only the level."""
-    delay = level_delay_ms(F.col("queue_id") + 1, at.store.settings.delay_levels_ms)
+    delay = level_delay_ms(F.col("queue_id") + 1, snapshot.store.settings.delay_levels_ms)
     is_other = F.col("due_ms") != within_reach(F.col("store_timestamp")) + delay
     return is_other | F.map_contains_key("properties", F.lit(LEVEL_LIST))
 
@@ -106,11 +106,11 @@ def _positions(head: LogHead, topic: str, open_rows: DataFrame) -> dict[int, int
     return ends | {row.queue_id: row.queue_offset for row in first}
 
 
-def _op_marks(at: Snapshot) -> DataFrame:
+def _op_marks(snapshot: Snapshot) -> DataFrame:
     """`op_offset` of each op mark and a half's queue offset that it lists, `marked` (5.5)."""
     listed = F.explode(F.split(F.col("body").cast("string"), ",")).alias("mark")
     marks = (
-        at.read(COMMITLOG)
+        snapshot.read(COMMITLOG)
         .where(F.col("topic") == OP_TOPIC)
         .select(F.col("queue_offset").alias("op_offset"), listed)
     )
@@ -120,7 +120,7 @@ def _op_marks(at: Snapshot) -> DataFrame:
 
 
 def _settled_after(
-    at: Snapshot,
+    snapshot: Snapshot,
     topic: str,
     positions: Mapping[int, int],
     open_rows: DataFrame,
@@ -130,7 +130,7 @@ def _settled_after(
     if not positions:
         return 0
     after = (
-        at.read(COMMITLOG)
+        snapshot.read(COMMITLOG)
         .where((F.col("topic") == topic) & _is_after(positions))
         .select("queue_id", "queue_offset")
     )

@@ -23,7 +23,7 @@ from commitlake.pipelines.rocketmq.names import TIMER_TOPIC
 from commitlake.pipelines.rocketmq.settings import LONG_MAX
 from commitlake.pipelines.store.head import LogHead
 from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.views.read import Reading
+from commitlake.pipelines.views.read import ViewReader
 from commitlake.schemas import COMMITLOG
 
 UNIT = np.dtype(
@@ -179,16 +179,16 @@ def log_bytes(units: int) -> int:
     return whole * LOG_FILE_BYTES + rest * UNIT.itemsize
 
 
-def write_timer(at: Snapshot, to: ExportDirectory, head: LogHead, now_ms: int) -> Timer:
+def write_timer(snapshot: Snapshot, to: ExportDirectory, head: LogHead, now_ms: int) -> Timer:
     """Write the timer's files where the store has timed messages, in place of those of an earlier export."""
     for path in ("timerlog", "timerwheel", TIMER_CHECK):
         to.delete(path)
     queue_offset = head.next_queue_offsets.get((TIMER_TOPIC, 0), 0)
     if not queue_offset:
         return Timer()
-    precision_ms = int(at.store.settings["timerPrecisionMs"])
+    precision_ms = int(snapshot.store.settings["timerPrecisionMs"])
     read_time_ms = now_ms - now_ms % precision_ms
-    units = timer_units(at, precision_ms, read_time_ms, queue_offset)
+    units = timer_units(snapshot, precision_ms, read_time_ms, queue_offset)
     in_order = units.repartition(1).sortWithinPartitions("slot", "physical_offset")
     files = TimerFiles(to, precision_ms, read_time_ms)
     written = in_order.mapInArrow(files.write, _SUMMARY).collect()
@@ -198,7 +198,7 @@ def write_timer(at: Snapshot, to: ExportDirectory, head: LogHead, now_ms: int) -
     return Timer(2 + -(-max(count, 1) // UNITS_OF_A_FILE), [read_time_ms, min(first_slot, read_time_ms)])
 
 
-def timer_units(at: Snapshot, precision_ms: int, read_time_ms: int, queue_offset: int) -> DataFrame:
+def timer_units(snapshot: Snapshot, precision_ms: int, read_time_ms: int, queue_offset: int) -> DataFrame:
     """A row a waiting timed message, and one without effect for the queue's last row: `slot`, `magic`, `physical_offset`,
     `size_bytes`, `topic_hash`, `own_slot`.
 
@@ -211,7 +211,7 @@ def timer_units(at: Snapshot, precision_ms: int, read_time_ms: int, queue_offset
     half_way = F.when(waits - window < window // 3, window // 2).otherwise(window)
     rolls = waits >= window
     waiting = (
-        Reading(at)
+        ViewReader(snapshot)
         .frame("scheduled_messages")
         .where((F.col("kind") == "timer") & F.col("due_ms").isNotNull())
     )
@@ -225,7 +225,7 @@ def timer_units(at: Snapshot, precision_ms: int, read_time_ms: int, queue_offset
     )
     is_last = (F.col("topic") == TIMER_TOPIC) & (F.col("queue_offset") == queue_offset - 1)
     last = (
-        at.read(COMMITLOG)
+        snapshot.read(COMMITLOG)
         .where(is_last)
         .select(
             F.lit(LAST_SLOT).alias("slot"),

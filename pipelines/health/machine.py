@@ -100,13 +100,13 @@ def packages() -> Check:
     except PackageNotFoundError:
         return warn("packages", "commitlake is not installed here, so its packages are not known", SET_UP)
     needed = [one for one in wanted if one.marker is None or one.marker.evaluate({"extra": ""})]
-    complaints = [said for said in map(package_complaint, needed) if said]
+    complaints = [said for said in map(package_violation, needed) if said]
     if complaints:
         return bad("packages", "; ".join(complaints), SET_UP)
     return ok("packages", f"{len(needed)} installed as asked for")
 
 
-def package_complaint(wanted: Requirement) -> str | None:
+def package_violation(wanted: Requirement) -> str | None:
     try:
         found = version(wanted.name)
     except PackageNotFoundError:

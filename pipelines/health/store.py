@@ -44,7 +44,7 @@ def store_looks(store: Store, now_ms: int) -> list[tuple[str, Look]]:
 def tables(store: Store) -> Check:
     """Every table is there, with its columns, its partitions and its properties."""
     with ThreadPoolExecutor(4) as pool:
-        complaints = [said for found in pool.map(partial(_complaints, store), TABLES) for said in found]
+        complaints = [said for found in pool.map(partial(_violations, store), TABLES) for said in found]
     missing = [table for table in TABLES if not is_delta_table(store.spark, store.path(table))]
     if len(missing) == len(TABLES):
         return bad(
@@ -60,15 +60,15 @@ def tables(store: Store) -> Check:
     return ok("tables", f"{len(TABLES)}, with the columns and properties they should have")
 
 
-def _complaints(store: Store, table: Table) -> Sequence[str]:
+def _violations(store: Store, table: Table) -> Sequence[str]:
     path = store.path(table)
     if not is_delta_table(store.spark, path):
         return ()
     (detail,) = store.spark.sql(f"DESCRIBE DETAIL {delta_table(path)}").collect()
-    return (*_column_complaints(store, table), *_layout_complaints(table, detail))
+    return (*_column_violations(store, table), *_layout_violations(table, detail))
 
 
-def _column_complaints(store: Store, table: Table) -> list[str]:
+def _column_violations(store: Store, table: Table) -> list[str]:
     found = {column.name: column.dataType for column in store.read(table).schema}
     complaints = []
     for column in table.columns:
@@ -82,7 +82,7 @@ def _column_complaints(store: Store, table: Table) -> list[str]:
     return complaints
 
 
-def _layout_complaints(table: Table, detail: Row) -> list[str]:
+def _layout_violations(table: Table, detail: Row) -> list[str]:
     complaints = []
     if tuple(detail.partitionColumns) != table.partition_by:
         there, wanted = ", ".join(detail.partitionColumns), ", ".join(table.partition_by)
@@ -148,9 +148,9 @@ def writing(store: Store) -> Check:
 
 
 def dispatch(store: Store) -> Check:
-    at = store.snapshot()
-    followed = {table.name: covered(at, table) for table in DERIVED}
-    newest = at.number(COMMITLOG)
+    snapshot = store.snapshot()
+    followed = {table.name: covered(snapshot, table) for table in DERIVED}
+    newest = snapshot.number(COMMITLOG)
     behind = {name: newest - append_seq for name, append_seq in followed.items() if append_seq < newest}
     if not behind:
         return ok("dispatch", "it has followed the whole log")

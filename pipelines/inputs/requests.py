@@ -106,12 +106,12 @@ def refuse(complaints: DataFrame, path: str) -> None:
         )
 
 
-def with_rows(at: Snapshot, requests: DataFrame) -> DataFrame:
+def with_rows(snapshot: Snapshot, requests: DataFrame) -> DataFrame:
     """Requests with `asked_offset`, which they name, and `source_offset` and slim columns of its row; null without a row.
 
     requests  `request`, `physical_offset`, `message_id` and others that are not columns of the log
     """
-    log = at.read(COMMITLOG).select(
+    log = snapshot.read(COMMITLOG).select(
         F.col("physical_offset").alias("row_offset"),
         message_id().alias("row_id"),
         *[name for name in COMMITLOG.names if name not in ("physical_offset", "body", "source_offset")],

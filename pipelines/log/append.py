@@ -12,7 +12,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.rocketmq.times import FARTHEST_MS
 from commitlake.pipelines.spark_internals.catalyst import runtime_literal
 from commitlake.pipelines.store.head import APPENDS_BETWEEN_BOUNDS, LogHead, Queue, bounds_write
-from commitlake.pipelines.store.plan import Planned, Write
+from commitlake.pipelines.store.plan import PlannedContents, Write
 from commitlake.pipelines.store.replicas import acks_within_log
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
@@ -35,18 +35,20 @@ def head_after(
     )
 
 
-def append_writes(at: Snapshot, rows: DataFrame, planned: Planned, after: LogHead) -> tuple[Write, ...]:
+def append_writes(
+    snapshot: Snapshot, rows: DataFrame, planned: PlannedContents, after: LogHead
+) -> tuple[Write, ...]:
     """The write that appends `rows`, and one of queue_bounds where the next head would have to read too much without it.
 
     Before them comes the write that takes back reports of slaves that do not count for these rows, where there are any.
 
     after  the head once they are written
     """
-    append = at.append(COMMITLOG, rows, planned=planned)
+    append = snapshot.append(COMMITLOG, rows, planned=planned)
     many_appends = after.append_seq - after.bounds_append_seq >= APPENDS_BETWEEN_BOUNDS
     many_rows = planned.rows is not None and planned.rows >= ROWS_BETWEEN_BOUNDS
-    bounds = (bounds_write(at, after),) if many_appends or many_rows else ()
-    return (*acks_within_log(at), append, *bounds)
+    bounds = (bounds_write(snapshot, after),) if many_appends or many_rows else ()
+    return (*acks_within_log(snapshot), append, *bounds)
 
 
 def append_columns(append_seq: int, append_id: str) -> dict[str, Column]:

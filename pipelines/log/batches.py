@@ -64,7 +64,7 @@ def units_of(
             if reason[row] is None:
                 units.append(Unit(row, 1, topic[row], queue[row], size[row], parked[row]))
         else:
-            complaint = _complaint(topic[row:end], queue[row:end], reason[row:end], batch[row])
+            complaint = _violation(topic[row:end], queue[row:end], reason[row:end], batch[row])
             cuts = [row, end] if complaint else _cuts(wire, size, row, end, max_message_bytes, max_unit_bytes)
             if complaint is None and len(cuts) > 2 and not split_batches:
                 total = sum(WIRE_FIXED_BYTES + wire[each] for each in range(row, end))
@@ -102,7 +102,7 @@ def _parked(rows: pa.Table) -> list[tuple[str, int] | None]:
     return [None if topic is None else (topic, queue) for topic, queue in zip(topics, queues, strict=True)]
 
 
-def _complaint(topics: list, queues: list, reasons: list, name: str) -> str | None:
+def _violation(topics: list, queues: list, reasons: list, name: str) -> str | None:
     if any(reason is not None for reason in reasons):
         return f"another message of its batch {name!r} is bad"
     if len(set(topics)) > 1:

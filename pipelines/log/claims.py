@@ -30,19 +30,19 @@ NEAR_BYTES = 1024 * 1024
 Span = tuple[int, int]  # (first offset, last offset), both included
 
 
-def unclaimed(at: Snapshot, rows: DataFrame, spans: Sequence[Span] | None = None) -> DataFrame:
+def unclaimed(snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span] | None = None) -> DataFrame:
     """Those of `rows` whose claim no copy has, in the claims table or in appends it has not followed.
 
     rows   `source_offset` (long), `claim` (string) and any others
     spans  where the sources lie in the log, so that only claims on these spans are read; None: anywhere
     """
-    taken = claims_taken(at)
+    taken = claims_taken(snapshot)
     if spans is not None:
         taken = taken.where(lies_in("source_offset", spans))
     return rows.join(taken.select("source_offset", "claim"), ["source_offset", "claim"], "left_anti")
 
 
-def unclaimed_of_many(at: Snapshot, rows: pa.Table, claim: str) -> pa.Table:
+def unclaimed_of_many(snapshot: Snapshot, rows: pa.Table, claim: str) -> pa.Table:
     """Those of `rows` whose `claim` no copy has, as `unclaimed`, for rows on the driver.
 
     Spark looks each claim up in the rows' sorted offsets; of those found eight bytes each come to the driver.
@@ -50,7 +50,7 @@ def unclaimed_of_many(at: Snapshot, rows: pa.Table, claim: str) -> pa.Table:
     rows  `source_offset` (int64), each once and none null, and any others
     """
     sources = np.sort(rows.column("source_offset").to_numpy())
-    taken = claims_taken(at).where(lies_in("source_offset", spans_of_offsets(sources)))
+    taken = claims_taken(snapshot).where(lies_in("source_offset", spans_of_offsets(sources)))
     is_of_a_row = (F.col("claim") == claim) & (search(sources, F.col("source_offset")) >= 0)
     found = taken.where(is_of_a_row).select("source_offset").toArrow().column("source_offset")
     if not len(found):
@@ -58,16 +58,16 @@ def unclaimed_of_many(at: Snapshot, rows: pa.Table, claim: str) -> pa.Table:
     return rows.filter(pc.invert(pc.is_in(rows.column("source_offset"), found.combine_chunks())))
 
 
-def claims_taken(at: Snapshot) -> DataFrame:
+def claims_taken(snapshot: Snapshot) -> DataFrame:
     """Every claim as of the snapshot, with the columns of `claims`."""
-    followed = covered(at, CLAIMS)
-    derived = followed_rows(at, CLAIMS)
-    if at.is_empty(CLAIMS):
+    followed = covered(snapshot, CLAIMS)
+    derived = followed_rows(snapshot, CLAIMS)
+    if snapshot.is_empty(CLAIMS):
         # Spark leaves out an empty relation, and what is joined to it; Delta would list files.
         derived = derived.limit(0)
-    if followed >= at.number(COMMITLOG):
+    if followed >= snapshot.number(COMMITLOG):
         return derived
-    return derived.unionByName(claims_of(at.read_after(COMMITLOG, followed)))
+    return derived.unionByName(claims_of(snapshot.read_after(COMMITLOG, followed)))
 
 
 def claims_of(log: DataFrame) -> DataFrame:

@@ -29,9 +29,9 @@ from commitlake.pipelines.rocketmq.record import (
     body_crc,
     v2_bytes,
 )
-from commitlake.pipelines.store.context import Work
+from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.head import LogHead, read_head
-from commitlake.pipelines.store.plan import Planned, Write
+from commitlake.pipelines.store.plan import PlannedContents, Write
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
@@ -131,7 +131,7 @@ def kept_body_bytes() -> Column:
 
 
 def plan_copies(
-    at: Snapshot,
+    snapshot: Snapshot,
     chosen: pa.Table,
     copy: Callable[[DataFrame], DataFrame],
     now_ms: int,
@@ -148,15 +148,15 @@ def plan_copies(
     leaves_out_too_large  whether a copy that does not fit a segment is left out and reported; else it fails the plan. A
             copy gains a longer topic and properties, so its source may fit where it does not
     """
-    head = read_head(at)
+    head = read_head(snapshot)
     spans = spans_of_offsets(chosen.column("source_offset").to_numpy())
     if not spans:
         return CopyPlan((), {}, head)
-    expect_whole_import(at, head.next_offset)
-    at.preload(COMMITLOG)
-    spark = at.store.spark
-    segment_bytes = at.store.settings.segment_bytes
-    log = at.read(COMMITLOG).where(lies_in("physical_offset", spans)).drop(*chosen.column_names)
+    expect_whole_import(snapshot, head.next_offset)
+    snapshot.preload(COMMITLOG)
+    spark = snapshot.store.spark
+    segment_bytes = snapshot.store.settings.segment_bytes
+    log = snapshot.read(COMMITLOG).where(lies_in("physical_offset", spans)).drop(*chosen.column_names)
 
     slim_copies = (
         copy(with_decisions(log, chosen) if left is None else joined(log, left))
@@ -186,24 +186,24 @@ def plan_copies(
         placed_copies = moved_into_order(placed_copies, head.next_offset, after.next_offset, files)
     rows = log_rows_of(placed_copies, after, segment_bytes, append_id)
     offsets = placed.column("copy_offset")
-    planned = Planned(slim.num_rows, offsets[0].as_py(), offsets[-1].as_py(), after.next_offset)
-    writes = append_writes(at, rows, planned, after)
+    planned = PlannedContents(slim.num_rows, offsets[0].as_py(), offsets[-1].as_py(), after.next_offset)
+    writes = append_writes(snapshot, rows, planned, after)
     counts = slim.column("purpose").value_counts().to_pylist()
     rows_by_purpose = {count["values"]: count["counts"] for count in counts}
     return CopyPlan(writes, rows_by_purpose, after, passed_over, too_large)
 
 
-def warn_of_no_copy(work: Work, what_follows: str, part: Mapping[str, Any]) -> None:
+def warn_of_no_copy(context: JobContext, what_follows: str, part: Mapping[str, Any]) -> None:
     """Warn of messages that an append has left out because their copies do not fit a segment.
 
     what_follows  what becomes of such a message
     part          the result of the append's plan, with `too_large` as of CopyPlan
     """
-    for message in _without_copy(work.store.snapshot(), part["too_large"]):
-        work.warn(f"{what_follows}: {message}")
+    for message in _without_copy(context.store.snapshot(), part["too_large"]):
+        context.warn(f"{what_follows}: {message}")
 
 
-def _without_copy(at: Snapshot, too_large: Sequence[tuple[int, int]]) -> list[str]:
+def _without_copy(snapshot: Snapshot, too_large: Sequence[tuple[int, int]]) -> list[str]:
     """Which messages have no copy because it does not fit a segment, and why: a line for each of the first ones.
 
     too_large  as of CopyPlan
@@ -211,8 +211,8 @@ def _without_copy(at: Snapshot, too_large: Sequence[tuple[int, int]]) -> list[st
     named = dict(too_large[:TOO_LARGE_NAMED])
     if not named:
         return []
-    room = at.store.settings.segment_bytes - BLANK_BYTES
-    rows = at.read(COMMITLOG).where(F.col("physical_offset").isin(*named)).orderBy("physical_offset")
+    room = snapshot.store.settings.segment_bytes - BLANK_BYTES
+    rows = snapshot.read(COMMITLOG).where(F.col("physical_offset").isin(*named)).orderBy("physical_offset")
     lines = [
         f"the message at offset {row.queue_offset} of queue {row.queue_id} of {row.topic} (byte {row.physical_offset}): "
         f"its copy is a record of {named[row.physical_offset]} bytes; at most {room} fit a segment "

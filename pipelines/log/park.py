@@ -120,11 +120,11 @@ def parked_messages(log: DataFrame) -> DataFrame:
     return parked.select(*PARKED.names)
 
 
-def parked_rows(at: Snapshot, condition: Column) -> DataFrame:
+def parked_rows(snapshot: Snapshot, condition: Column) -> DataFrame:
     """Rows of `parked`, and of the log's appends it has not followed, that meet a condition on its columns."""
-    followed = covered(at, PARKED)
-    derived = followed_rows(at, PARKED).where(condition)
-    if followed >= at.number(COMMITLOG):
+    followed = covered(snapshot, PARKED)
+    derived = followed_rows(snapshot, PARKED).where(condition)
+    if followed >= snapshot.number(COMMITLOG):
         return derived
-    later = at.read_after(COMMITLOG, followed).where(F.col("due_ms").isNotNull())
+    later = snapshot.read_after(COMMITLOG, followed).where(F.col("due_ms").isNotNull())
     return derived.unionByName(parked_messages(later).where(condition))

@@ -24,7 +24,7 @@ from commitlake.pipelines.spark_internals.catalyst import (
     search,
 )
 from commitlake.pipelines.store.head import LogHead
-from commitlake.pipelines.store.plan import Planned
+from commitlake.pipelines.store.plan import PlannedContents
 
 
 class Counted(NamedTuple):
@@ -89,9 +89,9 @@ class Placement:
     head: LogHead
 
     @property
-    def planned(self) -> Planned:
+    def planned(self) -> PlannedContents:
         """The number of rows and the offsets that the append of these messages has."""
-        return Planned(self.rows, self.first_offset, self.last_offset, self.head.next_offset)
+        return PlannedContents(self.rows, self.first_offset, self.last_offset, self.head.next_offset)
 
 
 def place(

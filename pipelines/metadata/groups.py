@@ -17,7 +17,7 @@ from commitlake.pipelines.rocketmq.names import (
     DEFAULT_GROUPS,
     FIRST_GROUPS,
     RESERVED_GROUP_PREFIX,
-    group_name_complaint,
+    group_name_violation,
     retry_topic,
 )
 from commitlake.pipelines.rocketmq.settings import INT_MAX
@@ -74,52 +74,54 @@ class SubscriptionGroupConfig:
 Groups = Mapping[str, SubscriptionGroupConfig]
 
 
-def read_groups(at: Snapshot) -> Groups:
+def read_groups(snapshot: Snapshot) -> Groups:
     """All groups by name."""
-    return {row.group: SubscriptionGroupConfig.of_row(row.asDict()) for row in at.rows(SUBSCRIPTION_GROUPS)}
+    return {
+        row.group: SubscriptionGroupConfig.of_row(row.asDict()) for row in snapshot.rows(SUBSCRIPTION_GROUPS)
+    }
 
 
-def plan_create_group(at: Snapshot, config: SubscriptionGroupConfig) -> Plan:
+def plan_create_group(snapshot: Snapshot, config: SubscriptionGroupConfig) -> Plan:
     """The plan that adds a group; the same group again changes nothing."""
     return _with_retry_queues(
-        at,
+        snapshot,
         config.group,
-        _plan_groups(at, lambda groups: with_group_created(groups, config)),
+        _plan_groups(snapshot, lambda groups: with_group_created(groups, config)),
         config.retry_queue_nums,
     )
 
 
-def plan_update_group(at: Snapshot, name: str, changes: Mapping[str, Any]) -> Plan:
+def plan_update_group(snapshot: Snapshot, name: str, changes: Mapping[str, Any]) -> Plan:
     """The plan that changes the columns named in `changes`."""
-    plan = _plan_groups(at, lambda groups: with_group_updated(groups, name, changes))
-    return _with_retry_queues(at, name, plan, changes.get("retry_queue_nums", 0))
+    plan = _plan_groups(snapshot, lambda groups: with_group_updated(groups, name, changes))
+    return _with_retry_queues(snapshot, name, plan, changes.get("retry_queue_nums", 0))
 
 
-def _with_retry_queues(at: Snapshot, name: str, plan: Plan, queues: int) -> Plan:
+def _with_retry_queues(snapshot: Snapshot, name: str, plan: Plan, queues: int) -> Plan:
     """The plan, preceded by writes that give an existing retry topic as many queues as the group's retries go to."""
-    expect_few_retry_queues(name, queues, at.store.settings)
-    if queues <= 0 or retry_topic(name) not in read_topics(at):
+    expect_few_retry_queues(name, queues, snapshot.store.settings)
+    if queues <= 0 or retry_topic(name) not in read_topics(snapshot):
         return plan
-    raised = plan_retry_topics(at, name, queues)
+    raised = plan_retry_topics(snapshot, name, queues)
     return Plan((*raised.writes, *plan.writes), {"topics": int(bool(raised.writes or plan.writes))})
 
 
-def plan_delete_group(at: Snapshot, name: str) -> Plan:
+def plan_delete_group(snapshot: Snapshot, name: str) -> Plan:
     """The plan that removes a group's config; its offsets stay, so that a group made again goes on."""
-    return _plan_groups(at, lambda groups: with_group_deleted(groups, name))
+    return _plan_groups(snapshot, lambda groups: with_group_deleted(groups, name))
 
 
-def plan_first_groups(at: Snapshot) -> Plan:
+def plan_first_groups(snapshot: Snapshot) -> Plan:
     """The plan that adds the groups of a new store; empty where groups have been written before."""
-    if at.number(SUBSCRIPTION_GROUPS) >= 0:
+    if snapshot.number(SUBSCRIPTION_GROUPS) >= 0:
         return Plan()
-    return _plan_groups(at, lambda _: {name: SubscriptionGroupConfig(name) for name in FIRST_GROUPS})
+    return _plan_groups(snapshot, lambda _: {name: SubscriptionGroupConfig(name) for name in FIRST_GROUPS})
 
 
-def _plan_groups(at: Snapshot, change: Callable[[Groups], Groups]) -> Plan:
+def _plan_groups(snapshot: Snapshot, change: Callable[[Groups], Groups]) -> Plan:
     """The plan of a change; no write where it changes nothing. Its result `topics` is the number of writes."""
-    before = read_groups(at)
-    writes = write_if_changed(at, SUBSCRIPTION_GROUPS, before, change(before))
+    before = read_groups(snapshot)
+    writes = write_if_changed(snapshot, SUBSCRIPTION_GROUPS, before, change(before))
     return Plan(writes, {"topics": len(writes)})
 
 
@@ -149,7 +151,7 @@ def with_group_deleted(groups: Groups, name: str) -> Groups:
 
 def _check_group(config: SubscriptionGroupConfig) -> None:
     name = config.group
-    complaint = group_name_complaint(name)
+    complaint = group_name_violation(name)
     if complaint is None and name.startswith(RESERVED_GROUP_PREFIX) and name not in FIRST_GROUPS:
         complaint = (
             f"group {name} starts with {RESERVED_GROUP_PREFIX}, which is the store's own; choose another name"

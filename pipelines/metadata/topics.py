@@ -22,7 +22,7 @@ from commitlake.pipelines.rocketmq.names import (
     is_system_topic,
     reply_topic,
     retry_topic,
-    topic_name_complaint,
+    topic_name_violation,
 )
 from commitlake.pipelines.rocketmq.settings import LONG_MAX, Settings
 from commitlake.pipelines.store.plan import Plan
@@ -140,7 +140,7 @@ def topic_made_on_the_fly(name: str, default_topic: TopicConfig) -> TopicConfig:
     )
 
 
-def no_queues_complaint(config: TopicConfig) -> str:
+def no_queues_violation(config: TopicConfig) -> str:
     """Why nothing can be put to a topic without queues that are written; an imported one may have none."""
     return (
         f"topic {config.topic} has no queue that is written (write_queue_nums {config.write_queue_nums}); give it some with "
@@ -215,51 +215,52 @@ def _check_attribute(name: str, value: str | None) -> None:
         raise BadInput(f'attribute {name} is "{value}"; expected a whole number, -1 or more')
 
 
-def read_topics(at: Snapshot) -> Topics:
+def read_topics(snapshot: Snapshot) -> Topics:
     """All topics by name. A broker has thousands at most, so they fit the driver."""
-    return {row.topic: TopicConfig.of_row(row.asDict()) for row in at.rows(TOPICS)}
+    return {row.topic: TopicConfig.of_row(row.asDict()) for row in snapshot.rows(TOPICS)}
 
 
-def plan_create_topic(at: Snapshot, config: TopicConfig) -> Plan:
+def plan_create_topic(snapshot: Snapshot, config: TopicConfig) -> Plan:
     """The plan that adds a topic; the same topic again changes nothing. Its queues go on where an earlier one's ended."""
-    return _plan_topics(at, lambda topics: with_topic_created(topics, config, at.store.settings))
+    return _plan_topics(snapshot, lambda topics: with_topic_created(topics, config, snapshot.store.settings))
 
 
 def plan_update_topic(
-    at: Snapshot, name: str, changes: Mapping[str, Any], attributes: Iterable[str] = ()
+    snapshot: Snapshot, name: str, changes: Mapping[str, Any], attributes: Iterable[str] = ()
 ) -> Plan:
     """The plan that changes the columns named in `changes`, and attributes as altered_attributes takes them."""
     return _plan_topics(
-        at, lambda topics: with_topic_updated(topics, name, changes, attributes, at.store.settings)
+        snapshot,
+        lambda topics: with_topic_updated(topics, name, changes, attributes, snapshot.store.settings),
     )
 
 
-def plan_delete_topic(at: Snapshot, name: str) -> Plan:
+def plan_delete_topic(snapshot: Snapshot, name: str) -> Plan:
     """The plan that removes a topic's config. Its messages stay in the log and its queues keep their bounds."""
-    return _plan_topics(at, lambda topics: with_topic_deleted(topics, name, at.store.settings))
+    return _plan_topics(snapshot, lambda topics: with_topic_deleted(topics, name, snapshot.store.settings))
 
 
-def plan_first_topics(at: Snapshot, settings: Settings) -> Plan:
+def plan_first_topics(snapshot: Snapshot, settings: Settings) -> Plan:
     """The plan that adds the topics of a new store; empty where topics have been written before."""
-    if at.number(TOPICS) >= 0:
+    if snapshot.number(TOPICS) >= 0:
         return Plan()
-    return _plan_topics(at, lambda _: {config.topic: config for config in first_topics(settings)})
+    return _plan_topics(snapshot, lambda _: {config.topic: config for config in first_topics(settings)})
 
 
-def plan_make_topics(at: Snapshot, configs: Iterable[TopicConfig]) -> Plan:
+def plan_make_topics(snapshot: Snapshot, configs: Iterable[TopicConfig]) -> Plan:
     """The plan that adds those of the topics that do not exist: another put may have made one since."""
     made = {config.topic: config for config in configs}
-    return _plan_topics(at, lambda topics: {**made, **topics})
+    return _plan_topics(snapshot, lambda topics: {**made, **topics})
 
 
-def plan_retry_topics(at: Snapshot, group: str, retry_queues: int) -> Plan:
+def plan_retry_topics(snapshot: Snapshot, group: str, retry_queues: int) -> Plan:
     """The plan for a group's retry topic with at least `retry_queues` queues, and its topic of dead letters.
 
     docs/rocketmq/delay-retry-transaction.md 4.3-5 and 11. The retry topic never loses a queue: messages may lie in it.
     """
     retry, dead_letters = retry_topic(group), dead_letter_topic(group)
 
-    expect_few_retry_queues(group, retry_queues, at.store.settings)
+    expect_few_retry_queues(group, retry_queues, snapshot.store.settings)
 
     def change(topics: Topics) -> Topics:
         known = topics.get(retry, TopicConfig(retry, retry_queues, retry_queues))
@@ -270,13 +271,13 @@ def plan_retry_topics(at: Snapshot, group: str, retry_queues: int) -> Plan:
         )
         return {dead_letters: TopicConfig(dead_letters, 1, 1), **topics, retry: raised}
 
-    return _plan_topics(at, change)
+    return _plan_topics(snapshot, change)
 
 
-def _plan_topics(at: Snapshot, change: Callable[[Topics], Topics]) -> Plan:
+def _plan_topics(snapshot: Snapshot, change: Callable[[Topics], Topics]) -> Plan:
     """The plan of a change; no write where it changes nothing. Its result `topics` is the number of writes."""
-    before = read_topics(at)
-    writes = write_if_changed(at, TOPICS, before, change(before))
+    before = read_topics(snapshot)
+    writes = write_if_changed(snapshot, TOPICS, before, change(before))
     return Plan(writes, {"topics": len(writes)})
 
 
@@ -306,13 +307,13 @@ def with_topic_deleted(topics: Topics, name: str, settings: Settings) -> Topics:
 
 
 def _check_topic(config: TopicConfig, settings: Settings) -> None:
-    complaint = topic_name_complaint(config.topic)
+    complaint = topic_name_violation(config.topic)
     if complaint is None and is_system_topic(config.topic, settings):
         complaint = f"topic {config.topic} {OWN}"
     for kind, queues in (("read", config.read_queue_nums), ("write", config.write_queue_nums)):
         if complaint is None and queues < 1:
             complaint = f"topic {config.topic} has {queues} {kind} queues; expected 1 or more"
-        complaint = complaint or queue_count_complaint(f"topic {config.topic}", queues, settings)
+        complaint = complaint or queue_count_violation(f"topic {config.topic}", queues, settings)
     if complaint is None and not 0 <= config.perm <= 7:
         complaint = f"topic {config.topic} has permission {config.perm}; expected a number from 0 to 7"
     if complaint is None and config.topic_filter_type not in FILTER_TYPES:
@@ -324,7 +325,7 @@ def _check_topic(config: TopicConfig, settings: Settings) -> None:
         raise BadInput(complaint)
 
 
-def queue_count_complaint(what: str, queues: int, settings: Settings) -> str | None:
+def queue_count_violation(what: str, queues: int, settings: Settings) -> str | None:
     """Why a topic may not have N queues, None where it may: readers of a topic list all its queues, so N is limited."""
     most = settings["maxTopicQueueNums"]
     return (
@@ -334,7 +335,7 @@ def queue_count_complaint(what: str, queues: int, settings: Settings) -> str | N
 
 def expect_few_retry_queues(group: str, queues: int, settings: Settings) -> None:
     """Raises BadInput where a group's retry topic would have more queues than a topic may have."""
-    complaint = queue_count_complaint(f"the retry topic of group {group}", queues, settings)
+    complaint = queue_count_violation(f"the retry topic of group {group}", queues, settings)
     if complaint is not None:
         raise BadInput(f"{complaint}; `topics update-group {group} --retry-queues N` sets fewer")
 

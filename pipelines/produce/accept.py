@@ -13,7 +13,7 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.inputs.messages import Input
 from commitlake.pipelines.inputs.numbers import may_be_whole, whole_number
 from commitlake.pipelines.produce.divert import may_divert, with_diversion
-from commitlake.pipelines.produce.violations import AcceptRules, complaints_of
+from commitlake.pipelines.produce.violations import AcceptRules, violations_of
 from commitlake.pipelines.rocketmq.compression import SYS_FLAG_BITS, compressed
 from commitlake.pipelines.rocketmq.flags import COMPRESSED, MULTI_TAGS
 from commitlake.pipelines.rocketmq.hashing import java_hash
@@ -84,7 +84,7 @@ def accepted(rows: DataFrame, source: Input, rules: AcceptRules) -> DataFrame:
             "wire_bytes": (body_bytes + properties_bytes).cast("int"),
         }
     )
-    return messages.withColumn("reason", F.coalesce(*complaints_of(source, rules, properties_bytes)))
+    return messages.withColumn("reason", F.coalesce(*violations_of(source, rules, properties_bytes)))
 
 
 def _multi_tag_bit(rules: AcceptRules) -> Column:

@@ -153,7 +153,7 @@ def count_input(given: AcceptedInput, topics: PutTopics, split_batches: bool) ->
     if not complaints and not overrun:
         return counted
     # Count again, to find the rows.
-    rules = replace(given.rules, topic_complaints=complaints, queues_by_topic=overrun)
+    rules = replace(given.rules, topic_violations=complaints, queues_by_topic=overrun)
     return count_for(replace(counted.given, rules=rules), topics, split_batches)
 
 

@@ -238,7 +238,7 @@ def _is_true(value: Column) -> Column:
     return F.lower(value.cast("string")) == "true"
 
 
-def diversion_complaints(
+def diversion_violations(
     source: Input, settings: Settings, now_ms: int, has_begun: bool = False, is_whole: bool = False
 ) -> list[Column]:
     """Why a row cannot wait as it requests: sentences, each null where it can.
@@ -264,9 +264,9 @@ def diversion_complaints(
             )
         )
     if has("deliver_at_time"):
-        complaints += _time_of_day_complaints(settings, is_whole)
-    complaints += _timer_complaints(source, settings, now_ms, has_begun)
-    complaints += _far_complaints(source, now_ms)
+        complaints += _time_of_day_violations(settings, is_whole)
+    complaints += _timer_violations(source, settings, now_ms, has_begun)
+    complaints += _far_violations(source, now_ms)
     if has("cancel_unique_key"):
         time = F.col("requested_time")
         complaints.append(
@@ -283,7 +283,7 @@ def diversion_complaints(
                 F.format_string('transaction is "%s"; expected true or false', text),
             )
         )
-    complaints += _half_complaints(source)
+    complaints += _half_violations(source)
     if has("batch"):
         waits = F.col("parked_topic").isNotNull()
         complaints.append(
@@ -295,7 +295,7 @@ def diversion_complaints(
     return complaints
 
 
-def _time_of_day_complaints(settings: Settings, is_whole: bool) -> list[Column]:
+def _time_of_day_violations(settings: Settings, is_whole: bool) -> list[Column]:
     text = F.col("deliver_at_time")
     is_wrong = text.isNotNull() & ~text.rlike(TIME_OF_DAY_PATTERN)
     has_no_list = text.isNotNull() & F.col("level_list").isNull()
@@ -331,7 +331,7 @@ def _cancels(source: Input) -> Column:
     return reduce(Column.__or__, cancels, F.lit(False))
 
 
-def _timer_complaints(source: Input, settings: Settings, now_ms: int, has_begun: bool) -> list[Column]:
+def _timer_violations(source: Input, settings: Settings, now_ms: int, has_begun: bool) -> list[Column]:
     """Sentences about timed messages that RocketMQ refuses (2.2)."""
     complaints = []
     if "properties_raw" in source.columns:
@@ -375,7 +375,7 @@ def out_of_years(name: str) -> Column:
     )
 
 
-def _far_complaints(source: Input, now_ms: int) -> list[Column]:
+def _far_violations(source: Input, now_ms: int) -> list[Column]:
     """Sentences about times and delays that end out of YEARS: RocketMQ would store the message and never deliver it."""
     complaints = []
     if "deliver_at_ms" in source.columns:
@@ -407,7 +407,7 @@ def _far_complaints(source: Input, now_ms: int) -> list[Column]:
     return complaints
 
 
-def _half_complaints(source: Input) -> list[Column]:
+def _half_violations(source: Input) -> list[Column]:
     """Sentences about half messages: one needs the group that ends it, and cannot wait for a time as well (2.6, 5.1)."""
     groups = []
     if "producer_group" in source.columns:

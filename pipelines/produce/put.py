@@ -39,7 +39,7 @@ class QueuesChanged(Exception):
 
 
 @dataclass(frozen=True)
-class Found:
+class BatchProgress:
     """What the log holds of a batch, as of one append.
 
     append_seq      the number of that append
@@ -69,7 +69,7 @@ class Found:
     def is_compared(self) -> bool:
         return self.parts.keys() <= set(self.same)
 
-    def and_also(self, placement: Placement, has_written_bounds: bool) -> "Found":
+    def and_also(self, placement: Placement, has_written_bounds: bool) -> "BatchProgress":
         """The same after this put's own append; the log is read again only where others append in between.
 
         has_written_bounds  whether the append was followed by queue_bounds as of it, in the version that
@@ -79,13 +79,15 @@ class Found:
         head, bounds_version = placement.head, self.bounds_version
         if has_written_bounds:
             head, bounds_version = replace(head, bounds_append_seq=head.append_seq), bounds_version + 1
-        return Found(head.append_seq, bounds_version, head, parts, parts.keys())
+        return BatchProgress(head.append_seq, bounds_version, head, parts, parts.keys())
 
 
-def find(at: Snapshot, batch_id: str) -> Found:
+def find(snapshot: Snapshot, batch_id: str) -> BatchProgress:
     """What the log holds of a batch, as of the snapshot."""
-    head = read_head(at)
-    return Found(at.number(COMMITLOG), at.version(QUEUE_BOUNDS), head, appended(at, batch_id))
+    head = read_head(snapshot)
+    return BatchProgress(
+        snapshot.number(COMMITLOG), snapshot.version(QUEUE_BOUNDS), head, appended(snapshot, batch_id)
+    )
 
 
 @dataclass(frozen=True)
@@ -101,8 +103,8 @@ class Put:
 
     def plan(
         self,
-        at: Snapshot,
-        found: Found,
+        snapshot: Snapshot,
+        found: BatchProgress,
         first_row: int,
         splits: Sequence[CountedSplit],
         clock: Callable[[], int],
@@ -120,34 +122,34 @@ class Put:
         another put of the same batch id has put other content.
         """
         settings = self.counted.given.rules.settings
-        if not self.counted.is_counted_for(PutTopics(read_topics(at), settings)):
+        if not self.counted.is_counted_for(PutTopics(read_topics(snapshot), settings)):
             raise QueuesChanged
-        found = self.known(at, found)
+        found = self.known(snapshot, found)
         head = found.head
         first_row, splits = self._left(first_row, splits, found.parts)
         if not any(split.good_rows for split in splits):
             return Plan((), {"next_offset": head.next_offset})
-        expect_whole_import(at, head.next_offset)
+        expect_whole_import(snapshot, head.next_offset)
         placement = self.counted.place(splits, first_row, head, max(clock(), head.last_store_timestamp))
         self.counted.expect_unchanged(splits)
-        writes = append_writes(at, self.log_rows(placement), placement.planned, placement.head)
+        writes = append_writes(snapshot, self.log_rows(placement), placement.planned, placement.head)
         result = {"next_offset": placement.head.next_offset, "placement": placement, "found": found}
         return Plan(writes, result)
 
-    def known(self, at: Snapshot, found: Found) -> Found:
+    def known(self, snapshot: Snapshot, found: BatchProgress) -> BatchProgress:
         """What the log holds of the batch as of the snapshot, read again where others have written since `found`.
 
         Raises BadInput where another put has put other content under an id that the user chose.
         """
         # Pinned before the log: it may be older than the log, never newer.
-        bounds_version = at.version(QUEUE_BOUNDS)
-        if found.append_seq != at.number(COMMITLOG):
-            found = replace(find(at, self.batch_id), same=found.same)
+        bounds_version = snapshot.version(QUEUE_BOUNDS)
+        if found.append_seq != snapshot.number(COMMITLOG):
+            found = replace(find(snapshot, self.batch_id), same=found.same)
         elif found.bounds_version != bounds_version:
-            found = replace(found, head=read_head(at), bounds_version=bounds_version)
+            found = replace(found, head=read_head(snapshot), bounds_version=bounds_version)
         if not self.is_own_id or found.is_compared:
             return found
-        self._expect_same_content(at, found.parts)
+        self._expect_same_content(snapshot, found.parts)
         return replace(found, same=found.parts.keys())
 
     def _left(
@@ -203,7 +205,7 @@ class Put:
         append_id = f"{self.batch_id}:{placement.from_row}-{placement.to_row}"
         return log_rows(placed, columns, placement.head, append_id, rules.settings.segment_bytes)
 
-    def _expect_same_content(self, at: Snapshot, parts: Collection[InputRows]) -> None:
+    def _expect_same_content(self, snapshot: Snapshot, parts: Collection[InputRows]) -> None:
         """Raises BadInput where the rows that the batch id has put differ from the input's.
 
         Its first rows may have expired: then those that are left must be the input's last.
@@ -218,9 +220,9 @@ class Put:
             raise _other_parts(self.batch_id, parts)
         placement = self.counted.place(self.counted.with_sizes(splits), 0, EMPTY_HEAD, 0)
         is_mine = F.col("append_id").isin([f"{self.batch_id}:{first}-{to}" for first, to in parts])
-        planned, there = self.log_rows(placement), at.read(COMMITLOG).where(is_mine)
+        planned, there = self.log_rows(placement), snapshot.read(COMMITLOG).where(is_mine)
         expected, found = self._content(planned), self._content(there)
-        if found[0] < expected[0] and _begins_the_log(at, there):
+        if found[0] < expected[0] and _begins_the_log(snapshot, there):
             expected = self._content(planned.orderBy(F.desc("physical_offset")).limit(found[0]))
         if found != expected:
             raise BadInput(
@@ -242,19 +244,19 @@ class Put:
         return tuple(found)
 
 
-def _begins_the_log(at: Snapshot, rows: DataFrame) -> bool:
+def _begins_the_log(snapshot: Snapshot, rows: DataFrame) -> bool:
     """Whether messages of a batch may have expired: those before its first row have, if it is the log's first."""
     first = rows.agg(F.min("physical_offset")).collect()[0][0]
-    return first is not None and 0 < first == read_head(at).min_offset
+    return first is not None and 0 < first == read_head(snapshot).min_offset
 
 
-def appended(at: Snapshot, batch_id: str) -> dict[InputRows, int]:
+def appended(snapshot: Snapshot, batch_id: str) -> dict[InputRows, int]:
     """The appends of a batch id: their input_rows -> number of rows in the log.
 
     Statistics of the files (Delta data skipping) leave out files without such rows.
     """
     # Collects one row an append.
-    found = at.read(COMMITLOG).where(is_put_by(batch_id)).groupBy("append_id").count().collect()
+    found = snapshot.read(COMMITLOG).where(is_put_by(batch_id)).groupBy("append_id").count().collect()
     parts = {}
     for name, rows in found:
         first, dash, end = name.removeprefix(f"{batch_id}:").partition("-")
@@ -263,10 +265,10 @@ def appended(at: Snapshot, batch_id: str) -> dict[InputRows, int]:
     return parts
 
 
-def end_of(at: Snapshot, batch_id: str) -> int:
+def end_of(snapshot: Snapshot, batch_id: str) -> int:
     """Where the last message of a batch id ends in the log, bytes; 0 without one."""
     ends = F.max(F.col("physical_offset") + F.col("size_bytes"))
-    return at.read(COMMITLOG).where(is_put_by(batch_id)).agg(ends).collect()[0][0] or 0
+    return snapshot.read(COMMITLOG).where(is_put_by(batch_id)).agg(ends).collect()[0][0] or 0
 
 
 def _other_parts(batch_id: str, parts: Collection[InputRows]) -> BadInput:

@@ -20,7 +20,7 @@ from commitlake.pipelines.plugins.loading import load_function
 from commitlake.pipelines.produce.accepted_input import AcceptedInput
 from commitlake.pipelines.produce.arrange import arrange
 from commitlake.pipelines.produce.counted_input import CountedInput, count_for, count_input, overrun_queues
-from commitlake.pipelines.produce.put import Found, Put, QueuesChanged, end_of, find
+from commitlake.pipelines.produce.put import BatchProgress, Put, QueuesChanged, end_of, find
 from commitlake.pipelines.produce.put_topics import PutTopics
 from commitlake.pipelines.produce.quarantine import first_bad_rows, plan_quarantine
 from commitlake.pipelines.produce.send_hooks import tell_after, tell_before
@@ -28,11 +28,11 @@ from commitlake.pipelines.produce.send_status import await_replicas
 from commitlake.pipelines.produce.violations import AcceptRules
 from commitlake.pipelines.retry.send_back import plan_group
 from commitlake.pipelines.rocketmq.compression import Codec
-from commitlake.pipelines.store.context import Work
+from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.head import read_head
 from commitlake.pipelines.store.replicas import expect_enough_copies
 from commitlake.pipelines.store.role import expect_master
-from commitlake.pipelines.store.threads import beside
+from commitlake.pipelines.store.threads import spark_thread_pool
 from commitlake.schemas import COMMITLOG, QUEUE_BOUNDS
 
 BAD_ROWS_LISTED = 20
@@ -65,24 +65,24 @@ class PutOptions:
         return self.selector not in ("round_robin", "hash")
 
 
-def put_input(work: Work, options: PutOptions) -> dict[str, Any]:
+def put_input(context: JobContext, options: PutOptions) -> dict[str, Any]:
     """The counts that put_messages reports, and `batch_id`, after putting an input into the store."""
     _expect_one_of("--on-bad", options.on_bad, ("reject", "quarantine"))
     select = None
     if options.selects and options.selector != "random":
         select = load_function("--selector", options.selector, "round_robin, hash, random or ")
-    store = work.store
-    at = store.snapshot()
-    expect_master(at)
+    store = context.store
+    snapshot = store.snapshot()
+    expect_master(snapshot)
     expect_store_writable(store.settings)
-    expect_enough_copies(at)
-    at.preload(COMMITLOG)
-    source = freeze(work.spark, options.path, options.format)
+    expect_enough_copies(snapshot)
+    snapshot.preload(COMMITLOG)
+    source = freeze(context.spark, options.path, options.format)
     batch_id = options.batch_id or source.digest
-    topics = PutTopics(read_topics(at), store.settings, read_groups(at).keys())
+    topics = PutTopics(read_topics(snapshot), store.settings, read_groups(snapshot).keys())
     rules = AcceptRules(
         store.settings,
-        work.now_ms,
+        context.now_ms,
         topics.there,
         options.compress_over,
         options.compression,
@@ -90,11 +90,11 @@ def put_input(work: Work, options: PutOptions) -> dict[str, Any]:
         multi_tag_topics=topics.multi_tag,
         new_are_multi_tag=topics.new_are_multi_tag,
     )
-    staging = f"{store.path_of('_staging')}/{work.run_id}"
+    staging = f"{store.path_of('_staging')}/{context.run_id}"
     with ExitStack() as at_end:
-        with beside(work.spark) as thread, work.progress("counting", None, "rows"):
+        with spark_thread_pool(context.spark) as thread, context.progress("counting", None, "rows"):
             before = thread.submit(find, store.snapshot(), batch_id)
-            counted = count_input(AcceptedInput(work.spark, source, rules), topics, options.split_batches)
+            counted = count_input(AcceptedInput(context.spark, source, rules), topics, options.split_batches)
             if options.on_bad == "reject" and counted.bad_rows:
                 counted = _judged_with_its_batch(counted, before.result(), topics, options)
             # Before a copy is written: its rows have no file and no line. Whether a batch has one queue is known only after
@@ -102,7 +102,7 @@ def put_input(work: Work, options: PutOptions) -> dict[str, Any]:
             if not (options.selects and "batch" in source.columns):
                 _refuse_bad_rows(counted, options, before)
             if options.selects or counted.is_out_of_order:
-                work.say(
+                context.info(
                     "writing the input down once, in order"
                     if counted.is_out_of_order
                     else "calling the selector once for each row"
@@ -115,11 +115,11 @@ def put_input(work: Work, options: PutOptions) -> dict[str, Any]:
             counted = _judged_with_its_batch(counted, before.result(), topics, options)
         _refuse_bad_rows(counted, options, before)
         put = Put(counted, batch_id, is_own_id=options.batch_id is not None)
-        return _put_counted(work, put, topics, before.result(), options)
+        return _put_counted(context, put, topics, before.result(), options)
 
 
 def _judged_with_its_batch(
-    counted: CountedInput, found: Found, topics: PutTopics, options: PutOptions
+    counted: CountedInput, found: BatchProgress, topics: PutTopics, options: PutOptions
 ) -> CountedInput:
     """The counted input, where rows that the log holds are not bad because of what has changed since they were put.
 
@@ -132,7 +132,7 @@ def _judged_with_its_batch(
         return counted
     rules = replace(counted.given.rules, has_begun=True)
     if found.covers(counted.rows):
-        whole = replace(rules, is_whole=True, topic_complaints=None, queues_by_topic=None)
+        whole = replace(rules, is_whole=True, topic_violations=None, queues_by_topic=None)
         again = count_for(replace(counted.given, rules=whole), topics, options.split_batches)
     else:
         again = count_input(replace(counted.given, rules=rules), topics, options.split_batches)
@@ -143,7 +143,7 @@ def _judged_with_its_batch(
 
 
 def _put_counted(
-    work: Work, put: Put, topics: PutTopics, found: Found, options: PutOptions
+    context: JobContext, put: Put, topics: PutTopics, found: BatchProgress, options: PutOptions
 ) -> dict[str, Any]:
     """The counts, after appending the rows that the log does not hold.
 
@@ -152,29 +152,29 @@ def _put_counted(
     hook = options.hook
     counted = put.counted
     with _as_counted():
-        found = put.known(work.store.snapshot(), found)
+        found = put.known(context.store.snapshot(), found)
         if counted.bad_rows:
-            work.commit(lambda at: plan_quarantine(at, counted, put.batch_id))
+            context.commit(lambda snapshot: plan_quarantine(snapshot, counted, put.batch_id))
     # Nothing is made for a batch that is there: its topics may have been deleted since.
     appends = () if found.covers(counted.rows) else counted.topics
     for group in topics.missing_groups(appends):
-        work.commit(partial(plan_group, group=group))
+        context.commit(partial(plan_group, group=group))
     if new := topics.missing(appends):
-        work.commit(lambda at: plan_make_topics(at, new))
+        context.commit(lambda snapshot: plan_make_topics(snapshot, new))
         made = ", ".join(f"{topic.topic} ({topic.write_queue_nums} queues)" for topic in new)
-        work.say(f"made on the fly: {made}")
+        context.info(f"made on the fly: {made}")
     if hook is not None and appends and found.rows < counted.good_rows:
         tell_before(counted.given.given_rows(), hook)
-    counts = _append(work, put, found)
+    counts = _append(context, put, found)
     if hook is not None and counts["appended"]:
         new_rows = F.col("physical_offset") >= counts["first_offset"]
-        put_rows = work.store.snapshot().read(COMMITLOG).where(is_put_by(put.batch_id) & new_rows)
-        tell_after(put_rows, hook, work.store.settings["maxUnpackedBytes"])
+        put_rows = context.store.snapshot().read(COMMITLOG).where(is_put_by(put.batch_id) & new_rows)
+        tell_after(put_rows, hook, context.store.settings["maxUnpackedBytes"])
 
     def end() -> int:
         if counts["appended"]:
             return int(counts["next_offset"])
-        return end_of(work.store.snapshot(), put.batch_id)
+        return end_of(context.store.snapshot(), put.batch_id)
 
     return {
         "appended": counts["appended"],
@@ -182,23 +182,23 @@ def _put_counted(
         "already": counted.good_rows - counts["appended"],
         "rejected": counted.bad_rows,
         **counts,
-        "send_status": str(await_replicas(work, end, options.wait_for_replicas_ms)),
+        "send_status": str(await_replicas(context, end, options.wait_for_replicas_ms)),
         "batch_id": put.batch_id,
     }
 
 
-def _append(work: Work, put: Put, found: Found) -> dict[str, Any]:
+def _append(context: JobContext, put: Put, found: BatchProgress) -> dict[str, Any]:
     counts: dict[str, Any] = {"appended": 0, "first_offset": None, "next_offset": None}
-    with work.progress("appending", put.counted.good_rows) as advance:
+    with context.progress("appending", put.counted.good_rows) as advance:
         while True:
             try:
                 with _as_counted():
-                    _append_all(work, put, found, counts, advance)
+                    _append_all(context, put, found, counts, advance)
                 break
             except QueuesChanged:
-                put = replace(put, counted=_counted_again(work, put))
+                put = replace(put, counted=_counted_again(context, put))
     if counts["next_offset"] is None:
-        counts["next_offset"] = read_head(work.store.snapshot()).next_offset
+        counts["next_offset"] = read_head(context.store.snapshot()).next_offset
     return counts
 
 
@@ -217,7 +217,11 @@ def _as_counted() -> Iterator[None]:
 
 
 def _append_all(
-    work: Work, put: Put, found: Found, counts: dict[str, Any], advance: Callable[[int], None]
+    context: JobContext,
+    put: Put,
+    found: BatchProgress,
+    counts: dict[str, Any],
+    advance: Callable[[int], None],
 ) -> None:
     """Append the rows that are not in the log yet, and add them to `counts`."""
     for first_row, splits in put.counted.appends():
@@ -225,9 +229,9 @@ def _append_all(
         appended_to = first_row
         while appended_to < end:
             planner = partial(
-                put.plan, found=found, first_row=first_row, splits=sized, clock=lambda: work.now_ms
+                put.plan, found=found, first_row=first_row, splits=sized, clock=lambda: context.now_ms
             )
-            committed = work.commit(planner)
+            committed = context.commit(planner)
             counts["next_offset"] = committed.result["next_offset"]
             placement = committed.result.get("placement")
             if placement is None:
@@ -240,11 +244,11 @@ def _append_all(
             advance(placement.rows)
 
 
-def _counted_again(work: Work, put: Put) -> CountedInput:
+def _counted_again(context: JobContext, put: Put) -> CountedInput:
     """The input counted with its topics' queues of now. Raises StoreError where a topic no longer takes its messages."""
-    work.say("topics have other queues than when the input was counted: counting again")
-    at = work.store.snapshot()
-    topics = PutTopics(read_topics(at), work.store.settings, read_groups(at).keys())
+    context.info("topics have other queues than when the input was counted: counting again")
+    snapshot = context.store.snapshot()
+    topics = PutTopics(read_topics(snapshot), context.store.settings, read_groups(snapshot).keys())
     counted = count_for(put.counted.given, topics, put.counted.rules.split_batches)
     complaints = [
         *topics.complaints(counted.topics).values(),
@@ -261,7 +265,7 @@ def _counted_again(work: Work, put: Put) -> CountedInput:
     return counted
 
 
-def _refuse_bad_rows(counted: CountedInput, options: PutOptions, found: Future[Found]) -> None:
+def _refuse_bad_rows(counted: CountedInput, options: PutOptions, found: Future[BatchProgress]) -> None:
     """Raises BadInput with the first bad rows, where --on-bad is reject."""
     if not counted.bad_rows or options.on_bad != "reject":
         return

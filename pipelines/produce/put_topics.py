@@ -8,10 +8,10 @@ from commitlake.pipelines.log.count import QueueNums
 from commitlake.pipelines.metadata.topics import (
     TopicConfig,
     default_topic,
-    no_queues_complaint,
+    no_queues_violation,
     topic_made_on_the_fly,
 )
-from commitlake.pipelines.rocketmq.names import group_name_complaint, group_of_retry_topic
+from commitlake.pipelines.rocketmq.names import group_name_violation, group_of_retry_topic
 from commitlake.pipelines.rocketmq.settings import Settings
 
 
@@ -62,7 +62,7 @@ class PutTopics:
         groups = {group for topic in topics if (group := group_of_retry_topic(topic)) is not None}
         return sorted(groups - set(self.groups))
 
-    def _group_complaint(self, topic: str) -> str | None:
+    def _group_violation(self, topic: str) -> str | None:
         """Why a topic of retries belongs to no group and to none that may be made; None where it does, and for others."""
         (group,) = self.missing_groups([topic]) or (None,)
         if group is None:
@@ -72,7 +72,7 @@ class PutTopics:
                 f"topic {topic} holds retries of group {group}, which does not exist, and autoCreateSubscriptionGroup is "
                 "false; create it with `topics create-group`"
             )
-        return group_name_complaint(group)
+        return group_name_violation(group)
 
     def complaints(self, topics: Iterable[str]) -> dict[str, str]:
         """Topic -> why nothing can be put to it: it does not exist and is not made on the fly, is not writable, or has no
@@ -90,8 +90,8 @@ class PutTopics:
                     f"topic {topic} is not writable (perm {config.perm}); `topics update {topic} --perm RW` allows it"
                 )
             elif config.write_queue_nums < 1:
-                complaints[topic] = no_queues_complaint(config)
-            elif (complaint := self._group_complaint(topic)) is not None:
+                complaints[topic] = no_queues_violation(config)
+            elif (complaint := self._group_violation(topic)) is not None:
                 complaints[topic] = complaint
         return complaints
 

@@ -71,7 +71,7 @@ def _lines(counted: CountedInput, files_of: Mapping[int, int]) -> dict[int, int]
     return {each.row: each.line - before[files_of[each.row]] for each in found}
 
 
-def plan_quarantine(at: Snapshot, counted: CountedInput, batch_id: str) -> Plan:
+def plan_quarantine(snapshot: Snapshot, counted: CountedInput, batch_id: str) -> Plan:
     """A plan that sets bad rows aside with their reasons, each once for a batch id.
 
     Raises BadInput where the batch id has set aside rows with other content.
@@ -87,9 +87,9 @@ def plan_quarantine(at: Snapshot, counted: CountedInput, batch_id: str) -> Plan:
         F.coalesce("reason", batch_reason).alias("reason"),
         "raw",
     )
-    mine = at.read(REJECTED_MESSAGES).where(F.col("batch_id") == batch_id)
+    mine = snapshot.read(REJECTED_MESSAGES).where(F.col("batch_id") == batch_id)
     if mine.isEmpty():
-        return Plan((at.append(REJECTED_MESSAGES, rows),))
+        return Plan((snapshot.append(REJECTED_MESSAGES, rows),))
     known = mine.select("arrival", F.col("raw").alias("known_raw"))
     if not rows.join(known, "arrival").where(~F.col("raw").eqNullSafe(F.col("known_raw"))).isEmpty():
         raise BadInput(
@@ -97,4 +97,4 @@ def plan_quarantine(at: Snapshot, counted: CountedInput, batch_id: str) -> Plan:
             "nothing was written, give this input an id of its own"
         )
     new = rows.join(known, "arrival", "left_anti").select(*REJECTED_MESSAGES.names)
-    return Plan() if new.isEmpty() else Plan((at.append(REJECTED_MESSAGES, new),))
+    return Plan() if new.isEmpty() else Plan((snapshot.append(REJECTED_MESSAGES, new),))

@@ -5,7 +5,7 @@ from enum import StrEnum
 
 from tenacity import RetryError, Retrying, retry_if_result, stop_after_delay, wait_fixed
 
-from commitlake.pipelines.store.context import Work
+from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.replicas import is_acknowledged, read_slaves
 from commitlake.pipelines.store.role import settings_now
 from commitlake.pipelines.store.snapshot import Snapshot
@@ -24,34 +24,34 @@ class SendStatus(StrEnum):
     FLUSH_SLAVE_TIMEOUT = "FLUSH_SLAVE_TIMEOUT"
 
 
-def await_replicas(work: Work, end: Callable[[], int], wait_ms: int | None) -> SendStatus:
+def await_replicas(context: JobContext, end: Callable[[], int], wait_ms: int | None) -> SendStatus:
     """Wait until enough slaves have the log up to an end, at most `wait_ms`; None: only a SYNC_MASTER looks, once.
 
     So a put of an ASYNC_MASTER without --wait-for-replicas is done as soon as its messages are in the log.
     """
-    at = work.store.snapshot()
-    if wait_ms is None and settings_now(at)["brokerRole"] != "SYNC_MASTER":
+    snapshot = context.store.snapshot()
+    if wait_ms is None and settings_now(snapshot)["brokerRole"] != "SYNC_MASTER":
         return SendStatus.SEND_OK
     offset = end()
-    if is_acknowledged(at, offset):
+    if is_acknowledged(snapshot, offset):
         return SendStatus.SEND_OK
     if wait_ms:
-        work.say(f"waiting at most {wait_ms:,} ms until slaves have the log up to byte {offset:,}")
+        context.info(f"waiting at most {wait_ms:,} ms until slaves have the log up to byte {offset:,}")
     looks = Retrying(
         stop=stop_after_delay((wait_ms or 0) / 1_000),
         wait=wait_fixed(SECONDS_BETWEEN_LOOKS),
         retry=retry_if_result(lambda is_there: not is_there),
     )
     try:
-        looks(lambda: is_acknowledged(work.store.snapshot(), offset))
+        looks(lambda: is_acknowledged(context.store.snapshot(), offset))
     except RetryError:
-        work.warn(f"FLUSH_SLAVE_TIMEOUT: {_who_lacks(work.store.snapshot(), offset)}")
+        context.warn(f"FLUSH_SLAVE_TIMEOUT: {_who_lacks(context.store.snapshot(), offset)}")
         return SendStatus.FLUSH_SLAVE_TIMEOUT
     return SendStatus.SEND_OK
 
 
-def _who_lacks(at: Snapshot, offset: int) -> str:
-    settings, slaves = settings_now(at), read_slaves(at)
+def _who_lacks(snapshot: Snapshot, offset: int) -> str:
+    settings, slaves = settings_now(snapshot), read_slaves(snapshot)
     lacking = [f"{name} has it up to byte {each.acked_offset}" for name, each in sorted(slaves.items())]
     need = (
         "all copies that are in sync"

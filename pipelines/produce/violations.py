@@ -11,7 +11,7 @@ from pyspark.sql import Column
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.inputs.messages import Input
-from commitlake.pipelines.produce.divert import diversion_complaints, may_divert, out_of_years
+from commitlake.pipelines.produce.divert import diversion_violations, may_divert, out_of_years
 from commitlake.pipelines.rocketmq.compression import Codec
 from commitlake.pipelines.rocketmq.flags import COMPRESSION_BITS, INNER_BATCH, TRANSACTION_BITS, ZLIB
 from commitlake.pipelines.rocketmq.names import (
@@ -80,7 +80,7 @@ class AcceptRules:
     compress_over     compress bodies of at least this many bytes; None: never
     codec             the codec for it
     queues_are_selected  whether a Python selector has chosen queues; `selector_problem` has its errors
-    topic_complaints  topic -> why nothing can be put to it
+    topic_violations  topic -> why nothing can be put to it
     queues_by_topic   topic -> number of its queues, max of read and write; only topics where a row's queue_id is too large
     multi_tag_topics  topics of the store whose filter type is MULTI_TAG
     new_are_multi_tag  whether a topic that is made on the fly is one of these
@@ -95,7 +95,7 @@ class AcceptRules:
     codec: Codec = Codec.zlib
     needs_sharding_key: bool = False
     queues_are_selected: bool = False
-    topic_complaints: Mapping[str, str] | None = None
+    topic_violations: Mapping[str, str] | None = None
     queues_by_topic: Mapping[str, int] | None = None
     multi_tag_topics: Collection[str] = ()
     new_are_multi_tag: bool = False
@@ -103,22 +103,22 @@ class AcceptRules:
     is_whole: bool = False
 
 
-def complaints_of(source: Input, rules: AcceptRules, properties_bytes: Column) -> list[Column]:
+def violations_of(source: Input, rules: AcceptRules, properties_bytes: Column) -> list[Column]:
     """Sentences, each null where the row is fine, in the order in which a person would fix them."""
     has = source.columns.__contains__
     complaints = [F.col("problem")] if source.has_problems else []
     if rules.queues_are_selected:
         complaints.append(F.col("selector_problem"))
     complaints.append(F.col("bad_number"))
-    complaints += _topic_complaints(rules)
-    complaints += _body_complaints(source, rules)
-    complaints += _property_complaints(source)
+    complaints += _topic_violations(rules)
+    complaints += _body_violations(source, rules)
+    complaints += _property_violations(source)
     if source.given_format in ("parquet", "delta"):
-        complaints += _text_complaints(source)
+        complaints += _text_violations(source)
     if has("born_timestamp"):
         complaints.append(out_of_years("born_timestamp"))
     if may_divert(source):
-        complaints += diversion_complaints(
+        complaints += diversion_violations(
             source, rules.settings, rules.now_ms, rules.has_begun, rules.is_whole
         )
     if has("batch"):
@@ -131,7 +131,7 @@ def complaints_of(source: Input, rules: AcceptRules, properties_bytes: Column) -
             )
         )
     if has("queue_id"):
-        complaints += _queue_complaints(rules)
+        complaints += _queue_violations(rules)
     if rules.needs_sharding_key:
         missing = F.col("shard").isNull() if has("sharding_key") else F.lit(True)
         if has("queue_id"):
@@ -148,18 +148,18 @@ def complaints_of(source: Input, rules: AcceptRules, properties_bytes: Column) -
             )
         )
     if has("sys_flag"):
-        complaints += _sys_flag_complaints()
+        complaints += _sys_flag_violations()
     complaints.append(
         F.when(
             properties_bytes > MAX_PROPERTIES_BYTES,
             F.format_string(f"its properties are %d bytes; at most {MAX_PROPERTIES_BYTES}", properties_bytes),
         )
     )
-    complaints += _size_complaints(source, rules.settings)
+    complaints += _size_violations(source, rules.settings)
     return complaints
 
 
-def _size_complaints(source: Input, settings: Settings) -> list[Column]:
+def _size_violations(source: Input, settings: Settings) -> list[Column]:
     size, fits = F.col("size_bytes"), settings.segment_bytes - BLANK_BYTES
     limits = [(settings.max_record_bytes, "maxMessageSize and 65,536 more", F.lit(True))]
     limits.append((fits, "mappedFileSizeCommitLog less 8", F.lit(True)))
@@ -181,7 +181,7 @@ def shown(text: Column) -> Column:
     return F.replace(F.replace(text, F.lit("\n"), F.lit(r"\n")), F.lit("\r"), F.lit(r"\r"))
 
 
-def _topic_complaints(rules: AcceptRules) -> list[Column]:
+def _topic_violations(rules: AcceptRules) -> list[Column]:
     topic = F.col("topic")
     is_long_kind = topic.startswith(RETRY_PREFIX) | topic.startswith(DEAD_LETTER_PREFIX)
     # Checked in bytes: a valid name is ASCII, so its bytes are its characters.
@@ -205,8 +205,8 @@ def _topic_complaints(rules: AcceptRules) -> list[Column]:
     )
     fine = [name for name in rules.topics if _is_fine(name)]
     complaints = [F.when(number_of(fine, topic) < 0, complaint)]
-    for name, its_complaint in (rules.topic_complaints or {}).items():
-        complaints.append(F.when(topic == name, F.lit(its_complaint)))
+    for name, its_violation in (rules.topic_violations or {}).items():
+        complaints.append(F.when(topic == name, F.lit(its_violation)))
     return complaints
 
 
@@ -219,7 +219,7 @@ def _is_fine(topic: str) -> bool:
     )
 
 
-def _body_complaints(source: Input, rules: AcceptRules) -> list[Column]:
+def _body_violations(source: Input, rules: AcceptRules) -> list[Column]:
     has = source.columns.__contains__
     complaints = []
     if has("body_base64"):
@@ -242,7 +242,7 @@ def _body_complaints(source: Input, rules: AcceptRules) -> list[Column]:
     return complaints
 
 
-def _property_complaints(source: Input) -> list[Column]:
+def _property_violations(source: Input) -> list[Column]:
     has = source.columns.__contains__
     complaints = []
     if has("properties"):
@@ -300,7 +300,7 @@ def _property_complaints(source: Input) -> list[Column]:
     return complaints
 
 
-def _text_complaints(source: Input) -> list[Column]:
+def _text_violations(source: Input) -> list[Column]:
     """Sentences about strings that are not UTF-8: readers of tables do not check them, and these become properties."""
     names = ("tags", "keys", "unique_key", "properties_raw", "cancel_unique_key", "producer_group")
     complaints = [
@@ -316,7 +316,7 @@ def _text_complaints(source: Input) -> list[Column]:
     return complaints
 
 
-def _queue_complaints(rules: AcceptRules) -> list[Column]:
+def _queue_violations(rules: AcceptRules) -> list[Column]:
     queue_id, topic = F.col("queue_id"), F.col("topic")
     complaints = [F.when(queue_id < 0, F.format_string("queue_id is %d; expected 0 or more", queue_id))]
     for name, queues in (rules.queues_by_topic or {}).items():
@@ -330,7 +330,7 @@ def _queue_complaints(rules: AcceptRules) -> list[Column]:
     return complaints
 
 
-def _sys_flag_complaints() -> list[Column]:
+def _sys_flag_violations() -> list[Column]:
     flag = F.col("sys_flag")
     return [
         F.when(

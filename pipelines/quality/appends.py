@@ -4,26 +4,26 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.admin.cut import APPEND_ONLY as PROPERTY
 from commitlake.pipelines.admin.cut import is_append_only
-from commitlake.pipelines.quality.invariant import Check, Promise, check
+from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck, check
 from commitlake.pipelines.spark_internals.arrow import frame_of
 from commitlake.pipelines.store.planned import damage_of, lost_in_words
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
-PLANNED = Promise("planned", "the last append holds what was planned", "critical")
-APPEND_ONLY = Promise("append_only", "rows are added to the log and never taken out", "warning")
+PLANNED = Invariant("planned", "the last append holds what was planned", "critical")
+APPEND_ONLY = Invariant("append_only", "rows are added to the log and never taken out", "warning")
 
 
-def last_append(at: Snapshot) -> Check:
+def last_append(snapshot: Snapshot) -> InvariantCheck:
     """The log's last append, and what Delta lets be done to the log."""
-    damage = damage_of(at)
+    damage = damage_of(snapshot)
     complaints = (
-        lost_in_words(at) if damage is None else str(damage),
-        None if is_append_only(at) else f"commitlog has {PROPERTY} off",
+        lost_in_words(snapshot) if damage is None else str(damage),
+        None if is_append_only(snapshot) else f"commitlog has {PROPERTY} off",
     )
     rows = frame_of(
-        at.store.spark,
-        [(at.number(COMMITLOG), *complaints)],
+        snapshot.store.spark,
+        [(snapshot.number(COMMITLOG), *complaints)],
         "append_seq long, planned string, append_only string",
     )
     columns = {PLANNED: F.col("planned"), APPEND_ONLY: F.col("append_only")}

@@ -10,7 +10,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.plugins.loading import load_function, text_of
 from commitlake.pipelines.quality.expectations import Validator
-from commitlake.pipelines.quality.invariant import Check, Promise, check, complaint, record
+from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck, check, complaint, record
 from commitlake.pipelines.store.plan import Plan
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.views.read import read_view
@@ -22,9 +22,9 @@ OPTION = "--expectations"
 LADDER, GIVE_UP = 0, -1
 
 
-def messages_of(at: Snapshot, topic: str) -> DataFrame:
+def messages_of(snapshot: Snapshot, topic: str) -> DataFrame:
     """The messages of a topic: rows of the view messages."""
-    return read_view(at, "messages").where(F.col("topic") == topic)
+    return read_view(snapshot, "messages").where(F.col("topic") == topic)
 
 
 def expectations_named(name: str) -> Callable[[], Any]:
@@ -42,7 +42,7 @@ def expectations_named(name: str) -> Callable[[], Any]:
     return expected
 
 
-def content_check(name: str, given: Any, messages: DataFrame, validator: Validator) -> Check:
+def content_check(name: str, given: Any, messages: DataFrame, validator: Validator) -> InvariantCheck:
     """What a team expects of `messages`, as a check.
 
     given  a sentence -> what must hold of a message (Column, boolean; unknown counts as broken), or an ExpectationSuite of
@@ -53,7 +53,9 @@ def content_check(name: str, given: Any, messages: DataFrame, validator: Validat
     try:
         if isinstance(given, Mapping):
             complaints = {
-                Promise(f"promise_{number}", str(sentence), "warning"): complaint(holds, _told(str(sentence)))
+                Invariant(f"promise_{number}", str(sentence), "warning"): complaint(
+                    holds, _told(str(sentence))
+                )
                 for number, (sentence, holds) in enumerate(given.items(), start=1)
             }
         else:
@@ -76,7 +78,7 @@ def _told(sentence: str) -> Column:
     return F.concat(record(), F.lit(f" does not keep: {sentence}"))
 
 
-def failed_messages(content: Check) -> DataFrame:
+def failed_messages(content: InvariantCheck) -> DataFrame:
     """The messages that break an expectation: `physical_offset` and `reason`, all that is wrong with each."""
     reasons = [F.col(promise.column) for promise in content.promises]
     return content.rows.where(F.coalesce(*reasons).isNotNull()).select(
@@ -84,9 +86,9 @@ def failed_messages(content: Check) -> DataFrame:
     )
 
 
-def plan_quarantine(at: Snapshot, name: str, failed: DataFrame, messages: DataFrame) -> Plan:
+def plan_quarantine(snapshot: Snapshot, name: str, failed: DataFrame, messages: DataFrame) -> Plan:
     """Keep failed messages in rejected_messages with their reasons, each once under the name of its expectations."""
-    known = at.read(REJECTED_MESSAGES).where(F.col("batch_id") == name).select("arrival")
+    known = snapshot.read(REJECTED_MESSAGES).where(F.col("batch_id") == name).select("arrival")
     text = F.coalesce("body_text", base64_text(F.col("body")))
     new = (
         failed.join(messages.select("physical_offset", text.alias("raw")), "physical_offset")
@@ -94,7 +96,7 @@ def plan_quarantine(at: Snapshot, name: str, failed: DataFrame, messages: DataFr
         .join(known, "arrival", "left_anti")
         .select(*REJECTED_MESSAGES.names)
     )
-    return Plan(() if new.isEmpty() else (at.append(REJECTED_MESSAGES, new),))
+    return Plan(() if new.isEmpty() else (snapshot.append(REJECTED_MESSAGES, new),))
 
 
 def send_back_requests(failed: DataFrame, is_given_up: bool) -> DataFrame:

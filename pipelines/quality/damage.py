@@ -17,13 +17,13 @@ from commitlake.pipelines.admin.damaged import NEEDED, REBUILT, SET_ASIDE, Damag
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import moment
 from commitlake.pipelines.quality.caches import plan_bounds
-from commitlake.pipelines.quality.expectations import COMPLAINTS_KEPT, Finding
-from commitlake.pipelines.quality.invariant import Promise
+from commitlake.pipelines.quality.expectations import VIOLATIONS_KEPT, Finding
+from commitlake.pipelines.quality.invariant import Invariant
 from commitlake.pipelines.spark_internals.arrow import frame_of
 from commitlake.pipelines.spark_internals.delta_files import TableFiles, forget_logs, take_out
 from commitlake.pipelines.spark_internals.delta_log import DeltaSnapshot
 from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.context import Work
+from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.epochs import LOG_BEGINS
 from commitlake.pipelines.store.holes import holes_of_log, lost_ends
 from commitlake.pipelines.store.lock import under_lock
@@ -46,9 +46,9 @@ from commitlake.schemas import (
 from commitlake.schemas.queue_bounds import LOG_BOUNDS_QUEUE, LOG_TOPIC
 
 SUITE = "files"
-FILES = Promise("files", "each table has the files that its log names, as long as they were", "critical")
-WOULD_LOSE = Promise("would_lose", "nothing is given up by --cut-damaged", "info")
-LOST = Promise("lost", "no part of the log is lost", "info")
+FILES = Invariant("files", "each table has the files that its log names, as long as they were", "critical")
+WOULD_LOSE = Invariant("would_lose", "nothing is given up by --cut-damaged", "info")
+LOST = Invariant("lost", "no part of the log is lost", "info")
 
 # Rows are added to these and follow from nothing in them: without a damaged file the others are as they were.
 ADDED_TO = (CUT_ROWS, REJECTED_MESSAGES)
@@ -61,23 +61,23 @@ def findings_of(damaged: Sequence[DamagedTable]) -> list[Finding]:
     complaints = [complaint for each in damaged for complaint in each.complaints()]
     if not complaints:
         return []
-    return [Finding(SUITE, FILES, len(complaints), len(complaints), tuple(complaints[:COMPLAINTS_KEPT]))]
+    return [Finding(SUITE, FILES, len(complaints), len(complaints), tuple(complaints[:VIOLATIONS_KEPT]))]
 
 
-def holes_found(at: Snapshot) -> list[Finding]:
+def holes_found(snapshot: Snapshot) -> list[Finding]:
     """What validate says of parts of the log that were taken out before; empty without any."""
-    holes = holes_of_log(at)
+    holes = holes_of_log(snapshot)
     if not holes:
         return []
     complaints = [
         f"bytes {row.from_offset} to {row.to_offset} of the log: {row.reason}; it was taken out on {moment(row.cut_ms)} UTC"
-        for row in holes[:COMPLAINTS_KEPT]
+        for row in holes[:VIOLATIONS_KEPT]
     ]
     return [Finding(SUITE, LOST, len(holes), len(holes), tuple(complaints))]
 
 
 def repair_files(
-    run: Work, store: Store, damaged: Sequence[DamagedTable], dispatch: Callable[..., Any]
+    context: JobContext, store: Store, damaged: Sequence[DamagedTable], dispatch: Callable[..., Any]
 ) -> None:
     """Write again what can be: files of Delta logs, derived tables and caches. The rest stays as it is.
 
@@ -86,7 +86,7 @@ def repair_files(
     for each in damaged:
         if each.log:
             fix = _set_table_aside if each.table in (*DERIVED, PROGRESS) else _repair_log
-            under_lock(store.spark, store.uri, partial(fix, run, store, each))
+            under_lock(store.spark, store.uri, partial(fix, context, store, each))
     forget_logs(store.spark)
     gone = [each for each in damaged if each.table in (*DERIVED, PROGRESS) and (each.log or each.is_gone)]
     damaged = damaged_tables(store)  # with data files of the logs just repaired
@@ -99,38 +99,38 @@ def repair_files(
         make_again(store, [table for table in TABLES if table != QUEUE_BOUNDS])
     else:
         if bounds is not None:
-            _repair_bounds(run, bounds, all(each.table != CONSUMER_OFFSETS for each in damaged))
+            _repair_bounds(context, bounds, all(each.table != CONSUMER_OFFSETS for each in damaged))
         make_tables(store)
     if any(each.table == PROGRESS and each.data for each in damaged):
         store_rows = frame_of(store.spark, [], PROGRESS.columns)
-        run.commit(lambda at: Plan((at.replace(PROGRESS, store_rows),)))
-        run.say("progress: written again from nothing; followers find by the log what is done")
+        context.commit(lambda snapshot: Plan((snapshot.replace(PROGRESS, store_rows),)))
+        context.info("progress: written again from nothing; followers find by the log what is done")
     is_derived = any(each.table in (*DERIVED, PROGRESS) for each in (*gone, *damaged))
     if is_derived and _log_of(damaged) is None:
         dispatch(rebuild=True)
-        run.say("consume_queue, message_index, parked, claims: rebuilt from the log")
+        context.info("consume_queue, message_index, parked, claims: rebuilt from the log")
 
 
 def cut_damaged_files(
-    run: Work, damaged: Sequence[DamagedTable], dispatch: Callable[..., Any], now_ms: int
+    context: JobContext, damaged: Sequence[DamagedTable], dispatch: Callable[..., Any], now_ms: int
 ) -> None:
     """Give up what no file has any more: rows of the log, and the last changes of other tables."""
-    store, log = run.store, _log_of(damaged)
+    store, log = context.store, _log_of(damaged)
     for each in _given_up(damaged):
-        run.say(_give_up(store, each, is_dry_run=False))
-        run.wrote = True
+        context.info(_give_up(store, each, is_dry_run=False))
+        context.wrote = True
     if log is not None and log.data:
         damage = cut_out_last_append(store, log)
         if damage is not None:
-            run.say(f"{damage}. Its rows are in cut_rows now: run the job that wrote them again")
+            context.info(f"{damage}. Its rows are in cut_rows now: run the job that wrote them again")
         for line in _loss(store, log, damaged):
-            run.say(line)
+            context.info(line)
         if _bounds_of(damaged) is not None:
-            _begin_bounds(run, _lost_files(store, log, damaged))
+            _begin_bounds(context, _lost_files(store, log, damaged))
         cut_out(store, log, _queues_are_whole(damaged), now_ms)
-        run.wrote = True
+        context.wrote = True
         dispatch(rebuild=True)
-        run.say("the rest of the log is as it was; what is derived from it was rebuilt")
+        context.info("the rest of the log is as it was; what is derived from it was rebuilt")
 
 
 def losses_found(store: Store, damaged: Sequence[DamagedTable]) -> list[Finding]:
@@ -182,7 +182,7 @@ def _loss(store: Store, log: DamagedTable, damaged: Sequence[DamagedTable]) -> l
     return said + ["… and further queues"] * (len(named) > QUEUES_NAMED)
 
 
-def _repair_log(run: Work, store: Store, damaged: DamagedTable) -> None:
+def _repair_log(context: JobContext, store: Store, damaged: DamagedTable) -> None:
     """Write commits of a Delta log again, and do without a checkpoint; where it cannot be, say so."""
     name = damaged.name
     files = TableFiles(store.spark, store.path(damaged.table))
@@ -190,37 +190,39 @@ def _repair_log(run: Work, store: Store, damaged: DamagedTable) -> None:
     for each in damaged.log:
         if each.version is None:
             if not files.can_do_without_checkpoint():
-                run.say(f"{name}: the commits before {each.name} are gone too: a backup has the table")
+                context.info(f"{name}: the commits before {each.name} are gone too: a backup has the table")
                 continue
             files.set_aside(each.name, aside)
-            run.say(f"{name}: read without {each.name}, from the commits before it")
-            run.wrote = True
+            context.info(f"{name}: read without {each.name}, from the commits before it")
+            context.wrote = True
             continue
         actions = files.commit_from_checksums(each.version)
         if actions is None and damaged.table == COMMITLOG:  # its commits only add
             actions = files.append_from_data_files(each.version, COMMITLOG.statistics)
         if actions is None:
-            run.say(f"{name}: {each.name} {each.wrong}, and no file tells what was in it: a backup has it")
+            context.info(
+                f"{name}: {each.name} {each.wrong}, and no file tells what was in it: a backup has it"
+            )
             continue
         files.set_aside(each.name, aside)
         files.write_commit(each.version, actions)
-        run.say(f"{name}: {each.name} was written again from the files beside it")
-        run.wrote = True
+        context.info(f"{name}: {each.name} was written again from the files beside it")
+        context.wrote = True
 
 
-def _set_table_aside(run: Work, store: Store, damaged: DamagedTable) -> None:
+def _set_table_aside(context: JobContext, store: Store, damaged: DamagedTable) -> None:
     """Move the log of a table that is built from another: the table is made again."""
     store.move(damaged.name, f"{SET_ASIDE}/{damaged.name}")
-    run.say(f"{damaged.name}: its Delta log cannot be read; the table was set aside and is made again")
-    run.wrote = True
+    context.info(f"{damaged.name}: its Delta log cannot be read; the table was set aside and is made again")
+    context.wrote = True
 
 
-def _repair_bounds(run: Work, damaged: DamagedTable, offsets_are_whole: bool) -> None:
+def _repair_bounds(context: JobContext, damaged: DamagedTable, offsets_are_whole: bool) -> None:
     """Put back the bounds as of an earlier append: the log's later ones are added when they are read.
 
     offsets_are_whole  whether consumer_offsets can be read
     """
-    store = run.store
+    store = context.store
     before = _held_before(store, damaged)
     if before is not None:
         rows = before.read(store.spark).select(*QUEUE_BOUNDS.names)
@@ -230,29 +232,33 @@ def _repair_bounds(run: Work, damaged: DamagedTable, offsets_are_whole: bool) ->
         rows = frame_of(store.spark, [], QUEUE_BOUNDS.columns)
     _expect_no_expiry_since(store.snapshot(), rows)
     make_again(store, [QUEUE_BOUNDS])  # where it is gone
-    run.commit(lambda at: Plan((at.replace(QUEUE_BOUNDS, _with_lost_ends(at, rows).coalesce(1)),)))
+    context.commit(
+        lambda snapshot: Plan((snapshot.replace(QUEUE_BOUNDS, _with_lost_ends(snapshot, rows).coalesce(1)),))
+    )
     if before is None:
-        run.commit(lambda at: plan_bounds(at, store.settings))
-        run.say("queue_bounds: written again from the records of the log")
+        context.commit(lambda snapshot: plan_bounds(snapshot, store.settings))
+        context.info("queue_bounds: written again from the records of the log")
     else:
-        run.say("queue_bounds: put back as of an earlier append; the log has the later ones")
+        context.info("queue_bounds: put back as of an earlier append; the log has the later ones")
 
 
-def _begin_bounds(run: Work, lost: LostFiles) -> None:
+def _begin_bounds(context: JobContext, lost: LostFiles) -> None:
     """Write bounds of what the log's rows do not say; the cut adds what is known of all rows, also of the lost ones."""
     _expect_not_after(lost.head.min_offset, LOG_BEGINS)
     rows = _read_by_groups(lost.at, lost.left)
-    make_again(run.store, [QUEUE_BOUNDS])
-    run.commit(lambda at: Plan((at.replace(QUEUE_BOUNDS, _with_lost_ends(at, rows).coalesce(1)),)))
-    run.say("queue_bounds: written again from the log and what is known of its lost rows")
+    make_again(context.store, [QUEUE_BOUNDS])
+    context.commit(
+        lambda snapshot: Plan((snapshot.replace(QUEUE_BOUNDS, _with_lost_ends(snapshot, rows).coalesce(1)),))
+    )
+    context.info("queue_bounds: written again from the log and what is known of its lost rows")
 
 
-def _read_by_groups(at: Snapshot, log: DataFrame) -> DataFrame:
+def _read_by_groups(snapshot: Snapshot, log: DataFrame) -> DataFrame:
     """Bounds of queues without messages that groups have read: a broker may have had some, and they are not given again.
 
     log  its rows that can be read
     """
-    read = at.read(CONSUMER_OFFSETS).where(F.col("next_offset") > 0)
+    read = snapshot.read(CONSUMER_OFFSETS).where(F.col("next_offset") > 0)
     read_to = read.groupBy("topic", "queue_id").agg(F.max("next_offset").alias("end"))
     of_log = log.select("topic", "queue_id").distinct()
     return read_to.join(of_log, ["topic", "queue_id"], "left_anti").select(
@@ -264,12 +270,12 @@ def _read_by_groups(at: Snapshot, log: DataFrame) -> DataFrame:
     )
 
 
-def _with_lost_ends(at: Snapshot, bounds: DataFrame) -> DataFrame:
+def _with_lost_ends(snapshot: Snapshot, bounds: DataFrame) -> DataFrame:
     """Bounds that end neither the log nor a queue before what was cut out: its offsets are not given again."""
-    if not holes_of_log(at):
+    if not holes_of_log(snapshot):
         return bounds
     as_of = F.max("append_seq").over(Window.partitionBy())  # a row a queue
-    both = bounds.join(lost_ends(at), ["topic", "queue_id"], "full")
+    both = bounds.join(lost_ends(snapshot), ["topic", "queue_id"], "full")
     return both.select(
         "topic",
         "queue_id",
@@ -279,10 +285,10 @@ def _with_lost_ends(at: Snapshot, bounds: DataFrame) -> DataFrame:
     )
 
 
-def _expect_no_expiry_since(at: Snapshot, bounds: DataFrame) -> None:
+def _expect_no_expiry_since(snapshot: Snapshot, bounds: DataFrame) -> None:
     """Raises StoreError where messages have expired that came after the bounds: their offsets would be given again."""
     ends = bounds.where((F.col("topic") == LOG_TOPIC) & (F.col("queue_id") == LOG_BOUNDS_QUEUE)).first()
-    first = at.read(COMMITLOG).agg(F.min("physical_offset")).collect()[0][0]
+    first = snapshot.read(COMMITLOG).agg(F.min("physical_offset")).collect()[0][0]
     # A broker's log that was imported from a later byte on has lost messages too: they had expired at the broker.
     begins = LOG_BEGINS if ends is None else ends.next_offset
     _expect_not_after(first or 0, begins)
@@ -346,7 +352,7 @@ def _put_back(store: Store, damaged: DamagedTable, before: DeltaSnapshot) -> Non
     table = damaged.table
     rows = before.read(store.spark).select(*table.names)
     if not table.partition_by:
-        commit(store, lambda at: Plan((at.replace(table, rows),)))
+        commit(store, lambda snapshot: Plan((snapshot.replace(table, rows),)))
         return
     for file in damaged.data:  # a handful: of one partition each
         is_it = " AND ".join(
@@ -357,8 +363,8 @@ def _put_back(store: Store, damaged: DamagedTable, before: DeltaSnapshot) -> Non
         commit(store, write)
 
 
-def _replaced(at: Snapshot, table: Table, rows: DataFrame, where: str, key: str) -> Plan:
-    return Plan((at.replace(table, rows.coalesce(1), where, key=key),))
+def _replaced(snapshot: Snapshot, table: Table, rows: DataFrame, where: str, key: str) -> Plan:
+    return Plan((snapshot.replace(table, rows.coalesce(1), where, key=key),))
 
 
 def _held_before(store: Store, damaged: DamagedTable) -> DeltaSnapshot | None:

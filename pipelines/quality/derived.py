@@ -10,7 +10,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.dispatch.entries import consume_queue_entries, message_index_entries
 from commitlake.pipelines.log.claims import claims_of
 from commitlake.pipelines.log.park import parked_messages
-from commitlake.pipelines.quality.invariant import Check, Promise, Severity, check
+from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck, Severity, check
 from commitlake.pipelines.quality.scope import Scope
 from commitlake.pipelines.rocketmq.settings import Settings
 from commitlake.pipelines.store.head import head_as_found
@@ -32,15 +32,15 @@ class Derived:
     table: Table
     entries: Callable[[DataFrame, Settings], DataFrame]
     named: tuple[str, ...]
-    missing: Promise
-    surplus: Promise
+    missing: Invariant
+    surplus: Invariant
 
 
-def _promises(table: Table, missing: Severity, surplus: Severity) -> tuple[Promise, Promise]:
+def _promises(table: Table, missing: Severity, surplus: Severity) -> tuple[Invariant, Invariant]:
     name = table.name
     return (
-        Promise(f"{name}_misses", f"{name} has every row the log gives it", missing),
-        Promise(f"{name}_surplus", f"{name} has no row but those the log gives it, once each", surplus),
+        Invariant(f"{name}_misses", f"{name} has every row the log gives it", missing),
+        Invariant(f"{name}_surplus", f"{name} has no row but those the log gives it, once each", surplus),
     )
 
 
@@ -76,16 +76,16 @@ DERIVED_TABLES = (
 )
 
 
-def derived_table(at: Snapshot, scope: Scope, settings: Settings, derived: Derived) -> Check:
+def derived_table(snapshot: Snapshot, scope: Scope, settings: Settings, derived: Derived) -> InvariantCheck:
     """A row for each different row of a derived table or of those the log derives; both must have it equally often.
 
     Only appends the table has followed are compared. What it still has of segments that have expired does not count.
     """
     table = derived.table
-    followed = covered(at, table)
-    log_start = head_as_found(at).min_offset
-    log = scope.of(at.read(COMMITLOG)).where(F.col("append_seq") <= followed)
-    there = scope.of(followed_rows(at, table)).where(
+    followed = covered(snapshot, table)
+    log_start = head_as_found(snapshot).min_offset
+    log = scope.of(snapshot.read(COMMITLOG)).where(F.col("append_seq") <= followed)
+    there = scope.of(followed_rows(snapshot, table)).where(
         F.coalesce(F.col("physical_offset") >= log_start, F.lit(True))
     )
     rows = (
@@ -133,13 +133,13 @@ def _values(table: Table) -> Column:
 def derived_checks(suite: str) -> list[Callable[..., Any]]:
     """The checks of the derived tables that belong to a suite."""
     return [
-        lambda at, scope, settings, derived=derived: derived_table(at, scope, settings, derived)
+        lambda snapshot, scope, settings, derived=derived: derived_table(snapshot, scope, settings, derived)
         for derived in DERIVED_TABLES
         if derived.suite == suite
     ]
 
 
-def derived_promises(suite: str) -> list[Promise]:
+def derived_promises(suite: str) -> list[Invariant]:
     """The promises of these checks."""
     return [
         promise

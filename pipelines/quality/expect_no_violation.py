@@ -12,16 +12,16 @@ from great_expectations.expectations.metrics.metric_provider import metric_parti
 from great_expectations.expectations.metrics.table_metric_provider import TableMetricProvider
 from pyspark.sql import functions as F
 
-ROWS, COMPLAINTS = "table.row_count", "table.complaint_count"
+ROWS, VIOLATIONS = "table.row_count", "table.violation_count"
 
 
-class ComplaintCount(TableMetricProvider):
+class ViolationCount(TableMetricProvider):
     """The rows with a value in a column, as an aggregate of the rows of the table.
 
     Great Expectations' own metrics about columns need the number of rows first, in a query of its own.
     """
 
-    metric_name = COMPLAINTS
+    metric_name = VIOLATIONS
     value_keys = ("column",)
 
     @metric_partial(
@@ -33,12 +33,12 @@ class ComplaintCount(TableMetricProvider):
         return F.count(metric_value_kwargs["column"]), metric_domain_kwargs, {}
 
 
-class ExpectNoComplaint(BatchExpectation):
+class ExpectNoViolation(BatchExpectation):
     """Expect a column of complaints to be null in all rows."""
 
     column: str
 
-    metric_dependencies = (ROWS, COMPLAINTS)
+    metric_dependencies = (ROWS, VIOLATIONS)
     success_keys = ("column",)
 
     def _validate(
@@ -47,7 +47,7 @@ class ExpectNoComplaint(BatchExpectation):
         runtime_configuration: dict[str, Any] | None = None,
         execution_engine: Any = None,
     ) -> dict[str, Any]:
-        broken = metrics[COMPLAINTS]
+        broken = metrics[VIOLATIONS]
         return {
             "success": broken == 0,
             "result": {"element_count": metrics[ROWS], "unexpected_count": broken},

@@ -1,6 +1,6 @@
 """Great Expectations: each promise an expectation, each check's promises a suite that it validates over Spark.
 
-An expectation is that a complaint column is null (`expect_no_complaint.py`). Great Expectations counts the rows and the
+An expectation is that a complaint column is null (`expect_no_violation.py`). Great Expectations counts the rows and the
 broken ones of all expectations of a check in one aggregate; the rows stay where they are. Only where something is broken
 another query fetches the first complaints, in the order of the log. It is slow to import, so only those who validate do.
 """
@@ -15,12 +15,12 @@ from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.quality.invariant import Check, Promise
+from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck
 
 # Read when it is imported: nothing is sent anywhere.
 os.environ["GX_ANALYTICS_ENABLED"] = "false"
 
-COMPLAINTS_KEPT = 20
+VIOLATIONS_KEPT = 20
 
 
 @dataclass(frozen=True)
@@ -28,7 +28,7 @@ class Finding:
     """What was found of one promise: rows looked at, rows that break it, and what is wrong with the first of them."""
 
     suite: str
-    promise: Promise
+    promise: Invariant
     checked: int
     broken: int
     complaints: tuple[str, ...] = ()
@@ -47,11 +47,11 @@ class Validator:
         from great_expectations.data_context.types.base import ProgressBarsConfig
         from great_expectations.expectations.metadata_types import FailureSeverity
 
-        from commitlake.pipelines.quality.expect_no_violation import ExpectNoComplaint
+        from commitlake.pipelines.quality.expect_no_violation import ExpectNoViolation
 
         # When imported it sets a level of its own, and tells of each directory it makes.
         logging.getLogger("great_expectations").setLevel(logging.ERROR)
-        self._gx, self._severity, self._expect = gx, FailureSeverity, ExpectNoComplaint
+        self._gx, self._severity, self._expect = gx, FailureSeverity, ExpectNoViolation
         self._context = context = gx.get_context(mode="ephemeral")
         context.variables.progress_bars = ProgressBarsConfig(globally=False)
         # It would keep every frame for ever; here each is kept while it is looked at. All frames are batches of one asset,
@@ -59,7 +59,7 @@ class Validator:
         source = context.data_sources.add_spark("store", persist=False)
         self._frames = source.add_dataframe_asset("rows").add_batch_definition_whole_dataframe("all")
 
-    def findings(self, check: Check) -> list[Finding]:
+    def findings(self, check: InvariantCheck) -> list[Finding]:
         """What is found of each promise of a check."""
         try:
             counts = self._counts(check)
@@ -68,13 +68,13 @@ class Validator:
             check.rows.agg(*(F.count(promise.column) for promise in check.promises)).collect()
             raise
         broken = [promise for promise, (_, count) in counts.items() if count]
-        complaints = first_complaints(check, broken) if broken else {}
+        complaints = first_violations(check, broken) if broken else {}
         return [
             Finding(check.suite, promise, checked, count, complaints.get(promise.column, ()))
             for promise, (checked, count) in counts.items()
         ]
 
-    def conditions(self, suite: Any, rows: DataFrame) -> dict[Promise, Column]:
+    def conditions(self, suite: Any, rows: DataFrame) -> dict[Invariant, Column]:
         """Of each expectation of a suite about single rows: whether a row is what it does not expect.
 
         Raises TypeError for what is no suite, BadInput for expectations that are not about single rows.
@@ -83,7 +83,7 @@ class Validator:
             raise TypeError("it is neither")
         asked = self._context.get_validator(batch=self._batch(rows))
         return {
-            Promise(f"promise_{number}", _sentence_of(each), each.severity.value): self._condition(
+            Invariant(f"promise_{number}", _sentence_of(each), each.severity.value): self._condition(
                 asked, each
             )
             for number, each in enumerate(suite.expectations, start=1)
@@ -122,7 +122,7 @@ class Validator:
         """A frame as Great Expectations takes it."""
         return self._frames.get_batch({"dataframe": rows})
 
-    def _counts(self, check: Check) -> dict[Promise, tuple[int, int]]:
+    def _counts(self, check: InvariantCheck) -> dict[Invariant, tuple[int, int]]:
         """Rows and broken rows of each promise: each expectation's own result tells, whatever its severity."""
         suite = self._gx.ExpectationSuite(
             name=check.suite,
@@ -164,7 +164,7 @@ def _raised(info: dict[str, Any]) -> str | None:
     return next((str(part["exception_message"]) for part in parts if part["raised_exception"]), None)
 
 
-def first_complaints(check: Check, broken: Sequence[Promise]) -> dict[str, tuple[str, ...]]:
+def first_violations(check: InvariantCheck, broken: Sequence[Invariant]) -> dict[str, tuple[str, ...]]:
     """The first complaints of each broken promise, in the order of the check's places; all in one job."""
     told = F.explode(
         F.array(
@@ -180,7 +180,7 @@ def first_complaints(check: Check, broken: Sequence[Promise]) -> dict[str, tuple
         .select("place", "told.*")
         .where(F.col("complaint").isNotNull())
         .withColumn("rank", F.row_number().over(in_order))
-        .where(F.col("rank") <= COMPLAINTS_KEPT)
+        .where(F.col("rank") <= VIOLATIONS_KEPT)
         .orderBy("promise", "rank")
     )
     complaints: dict[str, tuple[str, ...]] = {}

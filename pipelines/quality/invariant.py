@@ -17,7 +17,7 @@ SEVERITIES: tuple[Severity, ...] = ("critical", "warning", "info")
 
 
 @dataclass(frozen=True)
-class Promise:
+class Invariant:
     """One thing that must hold of every row of a frame.
 
     column    the frame's complaint column: null, or what is wrong with the row
@@ -31,7 +31,7 @@ class Promise:
 
 
 @dataclass(frozen=True)
-class Check:
+class InvariantCheck:
     """Rows and the promises that must hold of them.
 
     suite  the suite's name, as `--suite` takes it
@@ -41,14 +41,16 @@ class Check:
 
     suite: str
     rows: DataFrame
-    promises: tuple[Promise, ...]
+    promises: tuple[Invariant, ...]
 
 
-def check(suite: str, rows: DataFrame, place: Column, complaints: Mapping[Promise, Column]) -> Check:
+def check(
+    suite: str, rows: DataFrame, place: Column, complaints: Mapping[Invariant, Column]
+) -> InvariantCheck:
     """A check of `rows`: a complaint column for each promise."""
     columns = [complaint.cast("string").alias(promise.column) for promise, complaint in complaints.items()]
     with_place = rows.select(place.cast("long").alias("place"), *columns)
-    return Check(suite, with_place, tuple(complaints))
+    return InvariantCheck(suite, with_place, tuple(complaints))
 
 
 def complaint(holds: Column, sentence: Column) -> Column:

@@ -8,7 +8,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.log.claims import MARK, SETTLE, lies_in, spans_of
 from commitlake.pipelines.log.park import is_parking_topic, level_delay_ms
-from commitlake.pipelines.quality.invariant import Check, Promise, check, complaint, record
+from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck, check, complaint, record
 from commitlake.pipelines.quality.scope import Scope
 from commitlake.pipelines.rocketmq.names import SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.rocketmq.properties import property_value
@@ -20,16 +20,16 @@ from commitlake.pipelines.store.holes import is_in_a_hole
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
-DUE = Promise("due", "each parked message says when it is due", "critical")
-NOT_DUE = Promise("not_due", "no message waits but in a parking topic", "warning")
+DUE = Invariant("due", "each parked message says when it is due", "critical")
+NOT_DUE = Invariant("not_due", "no message waits but in a parking topic", "warning")
 
-SAID = Promise("said", "each copy says what it was made from, why, and what it took", "critical")
-SOURCE = Promise("source", "each copy's source is in the log and lies before it", "critical")
-ORIGIN = Promise("origin", "each copy has the origin of its source", "warning")
-ONCE = Promise("once", "nothing of a record is claimed twice", "critical")
-CLAIM_FITS = Promise("claim_fits", "each copy claims what its purpose takes", "warning")
-SETTLES = Promise("settles", "only what waits is settled", "warning")
-NOT_EARLY = Promise("not_early", "no message is delivered before it is due", "warning")
+SAID = Invariant("said", "each copy says what it was made from, why, and what it took", "critical")
+SOURCE = Invariant("source", "each copy's source is in the log and lies before it", "critical")
+ORIGIN = Invariant("origin", "each copy has the origin of its source", "warning")
+ONCE = Invariant("once", "nothing of a record is claimed twice", "critical")
+CLAIM_FITS = Invariant("claim_fits", "each copy claims what its purpose takes", "warning")
+SETTLES = Invariant("settles", "only what waits is settled", "warning")
+NOT_EARLY = Invariant("not_early", "no message is delivered before it is due", "warning")
 OF_COPIES = (SAID, SOURCE, ORIGIN, ONCE, CLAIM_FITS, SETTLES, NOT_EARLY)
 
 # What a copy claims of its source, by its purpose: a word, or the beginning of one.
@@ -48,7 +48,7 @@ CLAIMS_OF_PURPOSES = {
 LINEAGE = ("source_offset", "origin_offset", "purpose", "claim")
 
 
-def waiting_records(at: Snapshot, scope: Scope) -> Check:
+def waiting_records(snapshot: Snapshot, scope: Scope) -> InvariantCheck:
     """What lies in a parking topic or has a due time."""
     is_parked, has_due = is_parking_topic(F.col("topic")), F.col("due_ms").isNotNull()
     # A broker's timer stops for ever at a row without its slot; here such a row is never due.
@@ -59,7 +59,7 @@ def waiting_records(at: Snapshot, scope: Scope) -> Check:
     )
     return check(
         "parked",
-        scope.of(at.read(COMMITLOG)).where(is_parked | has_due),
+        scope.of(snapshot.read(COMMITLOG)).where(is_parked | has_due),
         F.col("physical_offset"),
         {
             DUE: F.when(
@@ -74,9 +74,9 @@ def waiting_records(at: Snapshot, scope: Scope) -> Check:
     )
 
 
-def copies(at: Snapshot, scope: Scope, settings: Settings) -> Check:
+def copies(snapshot: Snapshot, scope: Scope, settings: Settings) -> InvariantCheck:
     """What was made from a record of the log, beside its source and all that claims something of that."""
-    log = at.read(COMMITLOG).drop("body", "properties")
+    log = snapshot.read(COMMITLOG).drop("body", "properties")
     rows = scope.of(log).where(reduce(or_, [F.col(name).isNotNull() for name in LINEAGE]))
     spans = spans_of(rows.where(F.col("source_offset").isNotNull()))
     source = F.struct(
@@ -98,12 +98,12 @@ def copies(at: Snapshot, scope: Scope, settings: Settings) -> Check:
         .agg(F.min("physical_offset").alias("first_claimant"))
     )
     joined = rows.join(sources, "source_offset", "left").join(claimants, ["source_offset", "claim"], "left")
-    is_lost = is_in_a_hole(at, F.col("source_offset"), F.col("source_offset") + 1)
-    complaints = _complaints(head_as_found(at).min_offset, is_lost, settings)
+    is_lost = is_in_a_hole(snapshot, F.col("source_offset"), F.col("source_offset") + 1)
+    complaints = _violations(head_as_found(snapshot).min_offset, is_lost, settings)
     return check("lineage", joined, F.col("physical_offset"), complaints)
 
 
-def _complaints(log_start: int, is_lost: Column, settings: Settings) -> dict[Promise, Column]:
+def _violations(log_start: int, is_lost: Column, settings: Settings) -> dict[Invariant, Column]:
     source_offset, source = F.col("source_offset"), F.col("source")
     missing = F.filter(
         F.array(*[F.when(F.col(name).isNull(), name) for name in LINEAGE]), lambda name: name.isNotNull()

@@ -5,7 +5,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.dispatch.entries import consume_queue_entries, has_queue_entry
 from commitlake.pipelines.log.copies import record_bytes
-from commitlake.pipelines.quality.invariant import Check, Promise, check, complaint, record
+from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck, check, complaint, record
 from commitlake.pipelines.quality.scope import Scope
 from commitlake.pipelines.rocketmq.flags import BORN_HOST_IPV6, INNER_BATCH, STORE_HOST_IPV6
 from commitlake.pipelines.rocketmq.queue_slots import next_in_queue
@@ -17,19 +17,19 @@ from commitlake.pipelines.store.progress import covered, followed_rows
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, QUEUE_BOUNDS
 
-WHOLE = Promise("whole", "each record has all that a record has", "critical")
-IN_SEGMENT = Promise("in_segment", "each record lies in the segment its offset says", "critical")
-LENGTH = Promise("length", "each record's length is that of its parts", "critical")
-CRC = Promise("crc", "each body is the one its CRC was made of", "critical")
-FITS = Promise("fits", "no record straddles two segments, and 8 bytes stay free after it", "critical")
-HOSTS = Promise("hosts", "each record's flag says which of its hosts are IPv6", "warning")
+WHOLE = Invariant("whole", "each record has all that a record has", "critical")
+IN_SEGMENT = Invariant("in_segment", "each record lies in the segment its offset says", "critical")
+LENGTH = Invariant("length", "each record's length is that of its parts", "critical")
+CRC = Invariant("crc", "each body is the one its CRC was made of", "critical")
+FITS = Invariant("fits", "no record straddles two segments, and 8 bytes stay free after it", "critical")
+HOSTS = Invariant("hosts", "each record's flag says which of its hosts are IPv6", "warning")
 
-FOLLOWS = Promise("follows", "each record starts where the one before ends", "critical")
-ROLLS = Promise("rolls", "a segment is left only when the next record does not fit", "warning")
-CLOCK = Promise("clock", "store times never go back", "warning")
-APPENDS = Promise("appends", "appends lie in the log in their order", "critical")
-NO_GAP = Promise("no_gap", "queue offsets have no gap inside a segment", "critical")
-GOES_ON = Promise("goes_on", "each queue goes on in a segment where it stopped before", "critical")
+FOLLOWS = Invariant("follows", "each record starts where the one before ends", "critical")
+ROLLS = Invariant("rolls", "a segment is left only when the next record does not fit", "warning")
+CLOCK = Invariant("clock", "store times never go back", "warning")
+APPENDS = Invariant("appends", "appends lie in the log in their order", "critical")
+NO_GAP = Invariant("no_gap", "queue offsets have no gap inside a segment", "critical")
+GOES_ON = Invariant("goes_on", "each queue goes on in a segment where it stopped before", "critical")
 
 PROMISES = (WHOLE, IN_SEGMENT, LENGTH, CRC, FITS, HOSTS, FOLLOWS, ROLLS, CLOCK, APPENDS, NO_GAP, GOES_ON)
 
@@ -39,7 +39,7 @@ OPTIONAL = ("due_ms", "source_offset", "origin_offset", "purpose", "claim")
 QUEUES_NAMED = 200
 
 
-def whole_records(at: Snapshot, scope: Scope, settings: Settings) -> Check:
+def whole_records(snapshot: Snapshot, scope: Scope, settings: Settings) -> InvariantCheck:
     """Each record by itself. The one pass that reads bodies: it moves none of them."""
     offset, size = F.col("physical_offset"), F.col("size_bytes")
     segment_bytes = F.lit(settings.segment_bytes)
@@ -55,7 +55,7 @@ def whole_records(at: Snapshot, scope: Scope, settings: Settings) -> Check:
     left = segment_bytes - offset % segment_bytes - size
     return check(
         "log",
-        scope.of(at.read(COMMITLOG)),
+        scope.of(snapshot.read(COMMITLOG)),
         offset,
         {
             WHOLE: complaint(
@@ -101,9 +101,9 @@ def _says(bit: int, host: str) -> Column:
     return (F.col("sys_flag").bitwiseAND(bit) != 0) == is_ipv6(F.col(host))
 
 
-def records_in_order(at: Snapshot, scope: Scope, settings: Settings) -> Check:
+def records_in_order(snapshot: Snapshot, scope: Scope, settings: Settings) -> InvariantCheck:
     """Each record beside the one before it, in the log and in its queue: slim columns, sorted segment by segment."""
-    log = at.read(COMMITLOG).select(
+    log = snapshot.read(COMMITLOG).select(
         "segment",
         "physical_offset",
         "size_bytes",
@@ -125,7 +125,7 @@ def records_in_order(at: Snapshot, scope: Scope, settings: Settings) -> Check:
         .withColumn("batch_goes_on", F.lead(_batch()).over(in_segment) == _batch())
         .withColumn("queue_goes_on_at", F.lag("next_in_queue").over(in_queue))
         .withColumn("queue_left_at", F.lag("physical_offset").over(in_queue))
-        .join(F.broadcast(_segment_ends(at, scope, settings)), "segment", "left")
+        .join(F.broadcast(_segment_ends(snapshot, scope, settings)), "segment", "left")
         .withColumn("before", F.coalesce("before", "segment_before"))
     )
     offset, segment = F.col("physical_offset"), F.col("segment")
@@ -134,13 +134,13 @@ def records_in_order(at: Snapshot, scope: Scope, settings: Settings) -> Check:
     gap = offset - F.col("before.end")
     room = segment - F.col("before.end")
     # What was lost and taken out is said by a finding of its own.
-    is_after_hole = is_in_a_hole(at, F.col("before.end"), offset)
+    is_after_hole = is_in_a_hole(snapshot, F.col("before.end"), offset)
     return check(
         "log",
         rows,
         offset,
         {
-            FOLLOWS: F.when(is_first, _first_complaint(at)).otherwise(
+            FOLLOWS: F.when(is_first, _first_violation(snapshot)).otherwise(
                 complaint(
                     gap.isin(0, ENTRY_HEADER_BYTES) | is_after_hole,
                     F.format_string(
@@ -159,7 +159,7 @@ def records_in_order(at: Snapshot, scope: Scope, settings: Settings) -> Check:
                     (F.col("size_bytes") + BLANK_BYTES > room)
                     # DLedger begins with a segment of its own, however much room there is before it.
                     | (offset - segment == ENTRY_HEADER_BYTES)
-                    | touches_a_hole(at, F.col("before.end"), offset),
+                    | touches_a_hole(snapshot, F.col("before.end"), offset),
                     F.format_string(
                         "%s takes %d bytes and opens a segment; %d were left in the one before",
                         record(),
@@ -196,7 +196,7 @@ def records_in_order(at: Snapshot, scope: Scope, settings: Settings) -> Check:
                 F.col("has_queue_slot") & F.col("queue_goes_on_at").isNotNull(),
                 complaint(
                     (F.col("queue_offset") == F.col("queue_goes_on_at"))
-                    | touches_a_hole(at, F.col("queue_left_at"), offset),
+                    | touches_a_hole(snapshot, F.col("queue_left_at"), offset),
                     F.format_string(
                         "%s comes where its queue goes on at offset %d", record(), "queue_goes_on_at"
                     ),
@@ -217,24 +217,30 @@ def _batch() -> Column:
     return F.struct("topic", "queue_id", "store_timestamp", "append_id")
 
 
-def _first_complaint(at: Snapshot) -> Column:
+def _first_violation(snapshot: Snapshot) -> Column:
     """A segment's first record lies at its start, and after another segment unless the log begins with it."""
-    segment, offset, log_start = F.col("segment"), F.col("physical_offset"), head_as_found(at).min_offset
+    segment, offset, log_start = (
+        F.col("segment"),
+        F.col("physical_offset"),
+        head_as_found(snapshot).min_offset,
+    )
     return F.coalesce(
         complaint(
-            (offset - segment).isin(0, ENTRY_HEADER_BYTES) | is_in_a_hole(at, segment, offset),
+            (offset - segment).isin(0, ENTRY_HEADER_BYTES) | is_in_a_hole(snapshot, segment, offset),
             F.format_string("%s is the first of a segment that starts at byte %d", record(), segment),
         ),
         complaint(
-            (segment == log_start) | F.col("before").isNotNull() | is_in_a_hole(at, segment - 1, segment),
+            (segment == log_start)
+            | F.col("before").isNotNull()
+            | is_in_a_hole(snapshot, segment - 1, segment),
             F.format_string("%s opens segment %d; the segment before has no record", record(), segment),
         ),
     )
 
 
-def _segment_ends(at: Snapshot, scope: Scope, settings: Settings) -> DataFrame:
+def _segment_ends(snapshot: Snapshot, scope: Scope, settings: Settings) -> DataFrame:
     """A row a segment: `segment`, and of the one before `segment_before`: end, time and append of its last record."""
-    log = at.read(COMMITLOG)
+    log = snapshot.read(COMMITLOG)
     if scope.first_segment is not None:
         log = log.where(F.col("segment") >= scope.first_segment - settings.segment_bytes)
     elif not scope.is_everything:
@@ -243,10 +249,10 @@ def _segment_ends(at: Snapshot, scope: Scope, settings: Settings) -> DataFrame:
     return ends.withColumn("segment", F.col("segment") + settings.segment_bytes)
 
 
-def queues_over_segments(at: Snapshot, scope: Scope) -> Check:
+def queues_over_segments(snapshot: Snapshot, scope: Scope) -> InvariantCheck:
     """Where each queue goes on in a segment, beside where it stopped in those before: a row a queue and segment."""
-    followed = covered(at, CONSUME_QUEUE)
-    log = at.read(COMMITLOG).where(has_queue_entry())
+    followed = covered(snapshot, CONSUME_QUEUE)
+    log = snapshot.read(COMMITLOG).where(has_queue_entry())
     by_segment = Window.partitionBy("topic", "queue_id").orderBy("segment")
     parts = (
         scope.of(log)
@@ -264,12 +270,12 @@ def queues_over_segments(at: Snapshot, scope: Scope) -> Check:
     if not scope.is_everything:
         later = scope.before(log).where(F.col("append_seq") > followed)
         entries = (
-            scope.before(followed_rows(at, CONSUME_QUEUE))
+            scope.before(followed_rows(snapshot, CONSUME_QUEUE))
             .select("topic", "queue_id", "queue_offset")
             .unionByName(consume_queue_entries(later, ()).select("topic", "queue_id", "queue_offset"))
         )
         parts = _with_entries_before(parts, entries)
-    bounds = at.read(QUEUE_BOUNDS).select("topic", "queue_id", "min_offset")
+    bounds = snapshot.read(QUEUE_BOUNDS).select("topic", "queue_id", "min_offset")
     goes_on_at = F.coalesce("stopped_at", "min_offset", F.lit(0).cast("long"))
     first, is_start = F.col("queue_offset"), F.col("stopped_at").isNull()
     # An inner batch takes several places, and the entry before it does not say how many it took.
@@ -285,7 +291,7 @@ def queues_over_segments(at: Snapshot, scope: Scope) -> Check:
                     # Where nothing is known to come before, earlier rows may have expired but not gone missing.
                     (first == goes_on_at)
                     | (is_start & (first < goes_on_at))
-                    | touches_a_hole(at, F.coalesce("left_at", F.lit(0)), F.col("physical_offset")),
+                    | touches_a_hole(snapshot, F.coalesce("left_at", F.lit(0)), F.col("physical_offset")),
                     F.format_string(
                         "queue %s:%d goes on at offset %d, but the record at byte %d has offset %d",
                         "topic",

@@ -39,22 +39,22 @@ class Scope:
         return F.lit(False) if self.first_segment is None else F.col("segment") >= self.first_segment
 
 
-def scope_after(at: Snapshot, after_append: int) -> Scope:
+def scope_after(snapshot: Snapshot, after_append: int) -> Scope:
     """The scope of what came after an append; appends go to the log's end, so it reaches from one segment to the last."""
-    to_append = at.number(COMMITLOG)
+    to_append = snapshot.number(COMMITLOG)
     if after_append < 0 or after_append >= to_append:
         return Scope(max(after_append, -1), to_append, None)
-    new = at.read_after(COMMITLOG, after_append)
+    new = snapshot.read_after(COMMITLOG, after_append)
     found = new.agg(F.min("segment")).first()
     return Scope(after_append, to_append, None if found is None else found[0])
 
 
-def sound_up_to(at: Snapshot, suite: str, expectations: Sequence[str]) -> int:
+def sound_up_to(snapshot: Snapshot, suite: str, expectations: Sequence[str]) -> int:
     """The append up to which runs have found all these expectations of a suite met, and none has found one broken since.
 
     One run may go on where another ended. -1: none. Complaints that are only worth knowing (`info`) do not count.
     """
-    of_suite = at.read(VALIDATIONS).where(
+    of_suite = snapshot.read(VALIDATIONS).where(
         (F.col("suite") == suite) & F.col("expectation").isin([*expectations])
     )
     is_broken = (F.col("broken") > 0) & (F.col("severity") != "info")
@@ -104,7 +104,7 @@ def joined(spans: Iterable[tuple[int, int]]) -> int:
 
 
 def scopes_of(
-    at: Snapshot, suites: Mapping[str, Sequence[str]], after_append: int | None
+    snapshot: Snapshot, suites: Mapping[str, Sequence[str]], after_append: int | None
 ) -> dict[str, Scope]:
     """What each suite checks: what came after an append; None: what came since the suite was last found sound.
 
@@ -112,12 +112,12 @@ def scopes_of(
 
     Raises BadInput for an append after the log's last.
     """
-    last = at.number(COMMITLOG)
+    last = snapshot.number(COMMITLOG)
     if after_append is not None and after_append > max(last, -1):
         raise BadInput(f"--since-append-seq is {after_append}; the log's last append is {last}")
     after = {
-        name: sound_up_to(at, name, expectations) if after_append is None else after_append
+        name: sound_up_to(snapshot, name, expectations) if after_append is None else after_append
         for name, expectations in suites.items()
     }
-    scope_of = {append: scope_after(at, append) for append in set(after.values())}
+    scope_of = {append: scope_after(snapshot, append) for append in set(after.values())}
     return {name: scope_of[append] for name, append in after.items()}

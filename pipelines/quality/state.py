@@ -7,7 +7,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.quality.invariant import Check, Promise, check, complaint
+from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck, check, complaint
 from commitlake.pipelines.rocketmq.settings import Settings
 from commitlake.pipelines.spark_internals.arrow import frame_of
 from commitlake.pipelines.store.head import bounds_of, head_as_found
@@ -29,11 +29,11 @@ from commitlake.schemas import (
     TOPICS,
 )
 
-READ = Promise("read", "no group has read further than its queue goes", "warning")
-GONE = Promise("gone", "no group waits at messages that have expired", "info")
-IN_WORK = Promise("in_work", "messages in flight lie in their queue", "warning")
-SETTING = Promise("setting", "each setting is known and has a value it may have", "critical")
-KEYS = Promise("keys", "no key comes twice in a table of state", "critical")
+READ = Invariant("read", "no group has read further than its queue goes", "warning")
+GONE = Invariant("gone", "no group waits at messages that have expired", "info")
+IN_WORK = Invariant("in_work", "messages in flight lie in their queue", "warning")
+SETTING = Invariant("setting", "each setting is known and has a value it may have", "critical")
+KEYS = Invariant("keys", "no key comes twice in a table of state", "critical")
 
 KEYED = (
     STORE_SETTINGS, TOPICS, SUBSCRIPTION_GROUPS, SUBSCRIPTIONS, CONSUMER_OFFSETS, IN_FLIGHT, PROGRESS, QUEUE_BOUNDS,
@@ -41,7 +41,7 @@ KEYED = (
 )  # fmt: skip
 
 
-def group_offsets(at: Snapshot) -> Check:
+def group_offsets(snapshot: Snapshot) -> InvariantCheck:
     """Each group's offset of each queue, beside the queue's bounds."""
     queue = F.format_string(
         "group %s%s in queue %s:%d",
@@ -53,7 +53,7 @@ def group_offsets(at: Snapshot) -> Check:
     next_offset = F.col("next_offset")
     return check(
         "offsets",
-        at.read(CONSUMER_OFFSETS).join(current_bounds(at), ["topic", "queue_id"], "left"),
+        snapshot.read(CONSUMER_OFFSETS).join(current_bounds(snapshot), ["topic", "queue_id"], "left"),
         F.col("queue_id"),
         {
             READ: complaint(
@@ -75,12 +75,12 @@ def group_offsets(at: Snapshot) -> Check:
     )
 
 
-def in_flight(at: Snapshot) -> Check:
+def in_flight(snapshot: Snapshot) -> InvariantCheck:
     """Each orderly message that is being tried again, beside its queue's bounds."""
     offset = F.col("queue_offset")
     return check(
         "offsets",
-        at.read(IN_FLIGHT).join(current_bounds(at), ["topic", "queue_id"], "left"),
+        snapshot.read(IN_FLIGHT).join(current_bounds(snapshot), ["topic", "queue_id"], "left"),
         F.col("queue_id"),
         {
             IN_WORK: complaint(
@@ -100,10 +100,10 @@ def in_flight(at: Snapshot) -> Check:
     )
 
 
-def current_bounds(at: Snapshot) -> DataFrame:
+def current_bounds(snapshot: Snapshot) -> DataFrame:
     """Each queue's bounds now: `topic`, `queue_id`, `start`, `end`; queue_bounds and the appends since."""
-    known = at.read(QUEUE_BOUNDS).select("topic", "queue_id", "min_offset", "next_offset")
-    since = at.read_after(COMMITLOG, head_as_found(at).bounds_append_seq)
+    known = snapshot.read(QUEUE_BOUNDS).select("topic", "queue_id", "min_offset", "next_offset")
+    since = snapshot.read_after(COMMITLOG, head_as_found(snapshot).bounds_append_seq)
     return (
         known.unionByName(bounds_of(since))
         .groupBy("topic", "queue_id")
@@ -111,10 +111,10 @@ def current_bounds(at: Snapshot) -> DataFrame:
     )
 
 
-def settings_given(at: Snapshot) -> Check:
+def settings_given(snapshot: Snapshot) -> InvariantCheck:
     """Each setting that the store was given."""
-    given = [(row.name, row.value, _fault(row.name, row.value)) for row in at.rows(STORE_SETTINGS)]
-    rows = frame_of(at.store.spark, given, "name string, value string, fault string")
+    given = [(row.name, row.value, _fault(row.name, row.value)) for row in snapshot.rows(STORE_SETTINGS)]
+    rows = frame_of(snapshot.store.spark, given, "name string, value string, fault string")
     return check("settings", rows, F.lit(0), {SETTING: F.col("fault")})
 
 
@@ -131,14 +131,14 @@ def usable_settings(given: Mapping[str, str]) -> Settings:
     return Settings.of({name: value for name, value in given.items() if _fault(name, value) is None})
 
 
-def keys_of_state(at: Snapshot) -> Check:
+def keys_of_state(snapshot: Snapshot) -> InvariantCheck:
     """Each key of each table of a few rows."""
 
     def keys(table: str, key: tuple[str, ...], rows: DataFrame) -> DataFrame:
         names = F.array(*[F.coalesce(F.col(f"`{name}`").cast("string"), F.lit("null")) for name in key])
         return rows.select(F.lit(table).alias("table"), F.array_join(names, ", ").alias("key"))
 
-    rows = reduce(DataFrame.unionAll, [keys(table.name, table.key, at.read(table)) for table in KEYED])
+    rows = reduce(DataFrame.unionAll, [keys(table.name, table.key, snapshot.read(table)) for table in KEYED])
     twice = F.format_string("%s has %d rows with the key %s", "table", "count", "key")
     counts = rows.groupBy("table", "key").count()
     return check("settings", counts, F.lit(0), {KEYS: complaint(F.col("count") == 1, twice)})

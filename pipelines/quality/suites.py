@@ -6,12 +6,12 @@ from dataclasses import dataclass
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.quality import appends, caches, lineage, records, state
 from commitlake.pipelines.quality.derived import derived_checks, derived_promises
-from commitlake.pipelines.quality.invariant import Check, Promise
+from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck
 from commitlake.pipelines.quality.scope import Scope
 from commitlake.pipelines.rocketmq.settings import Settings
 from commitlake.pipelines.store.snapshot import Snapshot
 
-MakeCheck = Callable[[Snapshot, Scope, Settings], Check]
+MakeCheck = Callable[[Snapshot, Scope, Settings], InvariantCheck]
 
 
 @dataclass(frozen=True)
@@ -25,7 +25,7 @@ class Suite:
 
     about: str
     checks: Sequence[MakeCheck]
-    promises: Sequence[Promise]
+    promises: Sequence[Invariant]
 
 
 SUITES: Mapping[str, Suite] = {

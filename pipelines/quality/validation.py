@@ -32,30 +32,30 @@ DERIVED_PROMISES = frozenset(
 
 
 def validate_suites(
-    validator: Validator, at: Snapshot, scopes: Mapping[str, Scope], looked: Callable[[int], None]
+    validator: Validator, snapshot: Snapshot, scopes: Mapping[str, Scope], looked: Callable[[int], None]
 ) -> list[Finding]:
     """The findings for each promise of the suites named in `scopes`.
 
     looked  called after each check
     """
     for table in FOLLOWING_THE_LOG:
-        at.version(table)
-    settings = usable_settings({row.name: row.value for row in at.rows(STORE_SETTINGS)})
+        snapshot.version(table)
+    settings = usable_settings({row.name: row.value for row in snapshot.rows(STORE_SETTINGS)})
 
     def found() -> Iterator[Finding]:
         for name, scope in scopes.items():
             for make_check in SUITES[name].checks:
-                yield from validator.findings(make_check(at, scope, settings))
+                yield from validator.findings(make_check(snapshot, scope, settings))
                 looked(1)
 
     return list(found())
 
 
 def plan_record(
-    at: Snapshot, findings: Sequence[Finding], scopes: Mapping[str, Scope], run_id: str, now_ms: int
+    snapshot: Snapshot, findings: Sequence[Finding], scopes: Mapping[str, Scope], run_id: str, now_ms: int
 ) -> Plan:
     """Keep the findings, later than all that were kept before: the clocks of two machines differ."""
-    latest = at.read(VALIDATIONS).agg(F.max("checked_ms").alias("ms")).collect()[0].ms
+    latest = snapshot.read(VALIDATIONS).agg(F.max("checked_ms").alias("ms")).collect()[0].ms
     checked_ms = now_ms if latest is None else max(now_ms, latest + 1)
     rows = [
         (
@@ -72,5 +72,5 @@ def plan_record(
         )
         for finding in findings
     ]
-    written = frame_of(at.store.spark, rows, VALIDATIONS.columns).coalesce(1)
-    return Plan((at.append_unnumbered(VALIDATIONS, written),))
+    written = frame_of(snapshot.store.spark, rows, VALIDATIONS.columns).coalesce(1)
+    return Plan((snapshot.append_unnumbered(VALIDATIONS, written),))

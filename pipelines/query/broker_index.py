@@ -66,22 +66,27 @@ class IndexFile:
 
 
 def broker_messages_by_key(
-    at: Snapshot, topic: str, key: str, begin: int = 0, end: int = MAX_TIMESTAMP, limit: int = MOST_MESSAGES
+    snapshot: Snapshot,
+    topic: str,
+    key: str,
+    begin: int = 0,
+    end: int = MAX_TIMESTAMP,
+    limit: int = MOST_MESSAGES,
 ) -> Answer:
     """Rows a broker finds by the key's hash, by ascending offset, the newest of them where `limit` cuts.
 
     Rows of other keys with the same hash are among them, and a row that has the key twice comes twice.
     """
-    expect_topic(at, topic)
-    entries = _entries(at)
-    items_in_a_file = int(at.store.settings["maxIndexNum"]) - 1  # item 0 of a file is never used
-    files, items = _files_and_items(at, entries, key_hash(topic, key), items_in_a_file)
+    expect_topic(snapshot, topic)
+    entries = _entries(snapshot)
+    items_in_a_file = int(snapshot.store.settings["maxIndexNum"]) - 1  # item 0 of a file is never used
+    files, items = _files_and_items(snapshot, entries, key_hash(topic, key), items_in_a_file)
     most = min(limit, MOST_MESSAGES)
     found = query(files, items, begin, end, most)
     offsets = [(item.physical_offset,) for item in found]
-    chosen = frame_of(at.store.spark, offsets, "physical_offset long")
-    segment = F.col("physical_offset") - F.col("physical_offset") % at.store.settings.segment_bytes
-    rows = messages_of(at, chosen.withColumn("segment", segment)).orderBy("physical_offset")
+    chosen = frame_of(snapshot.store.spark, offsets, "physical_offset long")
+    segment = F.col("physical_offset") - F.col("physical_offset") % snapshot.store.settings.segment_bytes
+    rows = messages_of(snapshot, chosen.withColumn("segment", segment)).orderBy("physical_offset")
     everything = query(files, items, begin, end, len(items))
     return Answer(rows, complete=len(found) == len(everything))
 
@@ -120,7 +125,7 @@ class Indexed:
 
 
 def _files_and_items(
-    at: Snapshot, entries: DataFrame, hash_of_key: int, items_in_a_file: int
+    snapshot: Snapshot, entries: DataFrame, hash_of_key: int, items_in_a_file: int
 ) -> tuple[list[IndexFile], list[Item]]:
     """The index files, oldest first, and the items with the hash."""
     messages = _messages_that_matter(entries, hash_of_key, items_in_a_file)
@@ -128,7 +133,7 @@ def _files_and_items(
         item
         for message in messages
         if message.hits
-        for item in _items(at, message, hash_of_key, items_in_a_file)
+        for item in _items(snapshot, message, hash_of_key, items_in_a_file)
     ]
 
 
@@ -189,7 +194,7 @@ def _files(messages: Sequence[Indexed], items_in_a_file: int) -> list[IndexFile]
     return files
 
 
-def _items(at: Snapshot, message: Indexed, hash_of_key: int, items_in_a_file: int) -> list[Item]:
+def _items(snapshot: Snapshot, message: Indexed, hash_of_key: int, items_in_a_file: int) -> list[Item]:
     """The message's items with the hash.
 
     Which of its keys they belong to matters only where a file ends or begins inside the message: then its
@@ -198,7 +203,11 @@ def _items(at: Snapshot, message: Indexed, hash_of_key: int, items_in_a_file: in
     numbers = list(message.numbers())
     files = {(number - 1) // items_in_a_file for number in (numbers[0] - 1, *numbers)}
     if len(files) > 1:
-        row = messages_at_offset(at, message.physical_offset).select("topic", "unique_key", "keys").first()
+        row = (
+            messages_at_offset(snapshot, message.physical_offset)
+            .select("topic", "unique_key", "keys")
+            .first()
+        )
         assert row is not None
         keys = [key for key in (row.unique_key, *row["keys"]) if key is not None]
         numbers = [
@@ -211,12 +220,12 @@ def _items(at: Snapshot, message: Indexed, hash_of_key: int, items_in_a_file: in
     ]
 
 
-def _entries(at: Snapshot) -> DataFrame:
+def _entries(snapshot: Snapshot) -> DataFrame:
     """The index entries, also those of appends that dispatch has not followed yet."""
     columns = ("segment", "physical_offset", "key_hash", "store_timestamp")
-    entries = followed_rows(at, MESSAGE_INDEX).select(*columns)
-    followed = behind(at, MESSAGE_INDEX)
+    entries = followed_rows(snapshot, MESSAGE_INDEX).select(*columns)
+    followed = behind(snapshot, MESSAGE_INDEX)
     if followed is None:
         return entries
-    waiting = at.read(COMMITLOG).where(F.col("append_seq") > followed)
+    waiting = snapshot.read(COMMITLOG).where(F.col("append_seq") > followed)
     return entries.unionByName(message_index_entries(waiting).select(*columns))

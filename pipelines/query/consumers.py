@@ -11,7 +11,7 @@ from commitlake.pipelines.views.read import read_view
 from commitlake.schemas import CONSUMER_OFFSETS, IN_FLIGHT, SUBSCRIPTIONS
 
 
-def consumer_status(at: Snapshot, group: str) -> DataFrame:
+def consumer_status(snapshot: Snapshot, group: str) -> DataFrame:
     """A row a queue and client of a group: its filter, its offset, and the message that an orderly queue waits at.
 
     gives `group`, `client_id` ('' for the group as a whole), `topic`, `queue_id`, `expression_type`, `expression`,
@@ -19,11 +19,11 @@ def consumer_status(at: Snapshot, group: str) -> DataFrame:
           that waits `waits_at` (queue offset), `tries` and `due_time`, else null
     """
     queue = ["topic", "queue_id"]
-    ends = read_view(at, "topic_status").select(*queue, "max_offset")
-    asked = at.read(SUBSCRIPTIONS).where(F.col("group") == group)
+    ends = read_view(snapshot, "topic_status").select(*queue, "max_offset")
+    asked = snapshot.read(SUBSCRIPTIONS).where(F.col("group") == group)
     # Messages of a batch fail together: the queue waits at the first.
     waiting = (
-        at.read(IN_FLIGHT)
+        snapshot.read(IN_FLIGHT)
         .where(F.col("group") == group)
         .groupBy(*queue)
         .agg(
@@ -38,7 +38,7 @@ def consumer_status(at: Snapshot, group: str) -> DataFrame:
     # An imported offset may lie beyond its queue's end.
     lag = F.greatest(F.coalesce(behind, F.lit(LONG_MAX)), F.lit(0))
     return (
-        at.read(CONSUMER_OFFSETS)
+        snapshot.read(CONSUMER_OFFSETS)
         .where(F.col("group") == group)
         .join(ends, queue, "left")
         .join(asked.select("topic", "expression_type", "expression"), "topic", "left")

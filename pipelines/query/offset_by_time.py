@@ -31,7 +31,7 @@ class QueueFile:
 
 
 def messages_from_time(
-    at: Snapshot,
+    snapshot: Snapshot,
     topic: str,
     queue_id: int,
     timestamp: int,
@@ -39,24 +39,24 @@ def messages_from_time(
     limit: int | None = None,
 ) -> Answer:
     """`offset` of the time, and the queue's rows from there on, at most one more than `limit`."""
-    queue = read_queue(at, topic, queue_id)
-    offset = offset_by_time(at, queue, timestamp, boundary)
+    queue = read_queue(snapshot, topic, queue_id)
+    offset = offset_by_time(snapshot, queue, timestamp, boundary)
     end = queue.max_offset if limit is None else min(offset + limit + 1, queue.max_offset)
-    rows = messages_of(at, queue.entries(at, offset, end)).orderBy("queue_offset")
+    rows = messages_of(snapshot, queue.entries(snapshot, offset, end)).orderBy("queue_offset")
     return Answer(rows, queue.is_up_to_date, {"offset": offset})
 
 
-def offset_by_time(at: Snapshot, queue: Queue, timestamp: int, boundary: Boundary) -> int:
+def offset_by_time(snapshot: Snapshot, queue: Queue, timestamp: int, boundary: Boundary) -> int:
     """The offset of the first message not older than the time (LOWER), or of the last one not newer (UPPER).
 
     It is always inside the queue's bounds.
     """
     chosen, found = None, 0
     if queue.max_offset:
-        files = queue_files(queue, at.store.settings.queue_file_bytes // CONSUME_QUEUE_UNIT_BYTES)
-        chosen = choose_file(files, _times_at_ends(at, queue, files), timestamp, boundary)
+        files = queue_files(queue, snapshot.store.settings.queue_file_bytes // CONSUME_QUEUE_UNIT_BYTES)
+        chosen = choose_file(files, _times_at_ends(snapshot, queue, files), timestamp, boundary)
     if chosen is not None:
-        found = bisect(chosen, queue, _units(at, queue, chosen), timestamp, boundary)
+        found = bisect(chosen, queue, _units(snapshot, queue, chosen), timestamp, boundary)
     return min(max(found, queue.min_offset), queue.max_offset)
 
 
@@ -167,25 +167,25 @@ def _end_of_run(units: Units, place: int, floor: int, ceiling: int, is_lower: bo
     return place
 
 
-def _times_at_ends(at: Snapshot, queue: Queue, files: QueueFiles) -> dict[int, int]:
+def _times_at_ends(snapshot: Snapshot, queue: Queue, files: QueueFiles) -> dict[int, int]:
     """Store times of the first and last entries of the files, by queue offset."""
     if len(files.starts) == 1:
         # Lower takes the last file anyway; upper takes it unless its first message is newer.
-        ends = queue.entries(at, files[0].first_offset, files[0].first_offset + 1)
+        ends = queue.entries(snapshot, files[0].first_offset, files[0].first_offset + 1)
     else:
         size = files.starts.step
         place = F.col("queue_offset") % size
-        ends = queue.entries(at, files[0].first_offset, queue.max_offset).where(place.isin(0, size - 1))
+        ends = queue.entries(snapshot, files[0].first_offset, queue.max_offset).where(place.isin(0, size - 1))
     is_kept = F.col("physical_offset") >= queue.log_start
     # Two entries of a queue file of 300,000.
     return {row.queue_offset: row.store_timestamp for row in ends.where(is_kept).collect()}
 
 
-def _units(at: Snapshot, queue: Queue, file: QueueFile) -> Units:
+def _units(snapshot: Snapshot, queue: Queue, file: QueueFile) -> Units:
     """The entries of one file: 300,000 by default, two numbers each."""
     places = file.end_offset - file.first_offset
     physical_offsets, times = [0] * places, [UNKNOWN_TIME] * places
-    entries = queue.entries(at, file.first_offset, file.end_offset).toArrow().to_pydict()
+    entries = queue.entries(snapshot, file.first_offset, file.end_offset).toArrow().to_pydict()
     for place, physical_offset, time in zip(
         entries["queue_offset"], entries["physical_offset"], entries["store_timestamp"], strict=True
     ):

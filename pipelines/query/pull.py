@@ -7,7 +7,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.metadata.permissions import reading_complaint
+from commitlake.pipelines.metadata.permissions import reading_violation
 from commitlake.pipelines.query.lookup import few_rows, messages_at_offsets, messages_of
 from commitlake.pipelines.query.queues import Queue, expect_topic, read_queue
 from commitlake.pipelines.rocketmq.settings import CONSUME_QUEUE_UNIT_BYTES
@@ -21,7 +21,7 @@ DEFAULT_MESSAGES = 32
 NO_PERMISSION, NO_PERMISSION_CODE = "NO_PERMISSION", 16
 
 
-def pull(at: Snapshot, topic: str, queue_id: int, offset: int, max_messages: int) -> Answer:
+def pull(snapshot: Snapshot, topic: str, queue_id: int, offset: int, max_messages: int) -> Answer:
     """At most `max_messages` rows of the queue from `offset` on; `pull_status` and `next_offset` as a broker's.
 
     A broker also ends a page at the end of a queue file and after some bytes; here only `max_messages` limits it. Where
@@ -30,34 +30,34 @@ def pull(at: Snapshot, topic: str, queue_id: int, offset: int, max_messages: int
     """
     if max_messages < 1:
         raise BadInput(f"--max is {max_messages}; expected at least 1")
-    expect_topic(at, topic)
-    nothing = read_view(at, "messages").where(F.lit(False))
-    forbidden = reading_complaint(at, topic)
+    expect_topic(snapshot, topic)
+    nothing = read_view(snapshot, "messages").where(F.lit(False))
+    forbidden = reading_violation(snapshot, topic)
     if forbidden is not None:
         said = {"response_code": NO_PERMISSION_CODE, "remark": forbidden}
         return Answer(nothing, result={"pull_status": NO_PERMISSION, "next_offset": offset, **said})
-    queue = read_queue(at, topic, queue_id)
+    queue = read_queue(snapshot, topic, queue_id)
     outside = status_outside(queue, offset)
     if outside is not None:
         status, next_offset = outside
         return _answer(nothing, queue, status, next_offset)
     end = min(offset + max_messages, queue.max_offset)
-    units = queue.entries(at, offset, end)
-    page, rows = _page(at, units, queue.log_start)
+    units = queue.entries(snapshot, offset, end)
+    page, rows = _page(snapshot, units, queue.log_start)
     rows = rows.orderBy("queue_offset")
     if page.last is None:
-        units_in_a_file = at.store.settings.queue_file_bytes // CONSUME_QUEUE_UNIT_BYTES
+        units_in_a_file = snapshot.store.settings.queue_file_bytes // CONSUME_QUEUE_UNIT_BYTES
         next_file = offset + units_in_a_file - offset % units_in_a_file
         # An inner batch takes several offsets and has an entry at the first alone: the next entry must not be skipped.
-        following = queue.entries(at, end).agg(F.min("queue_offset").alias("first")).first()
+        following = queue.entries(snapshot, end).agg(F.min("queue_offset").alias("first")).first()
         assert following is not None
         next_offset = min(next_file, queue.max_offset) if following["first"] is None else following["first"]
-        lost = lost_in_queue(at, topic, queue_id, offset, next_offset)
+        lost = lost_in_queue(snapshot, topic, queue_id, offset, next_offset)
         return _answer(rows, queue, "OFFSET_FOUND_NULL", next_offset, lost)
     next_offset = page.last + 1
     # An inner batch leaves offsets without an entry too.
     has_gaps = page.found < next_offset - offset
-    lost = lost_in_queue(at, topic, queue_id, offset, next_offset) if has_gaps else None
+    lost = lost_in_queue(snapshot, topic, queue_id, offset, next_offset) if has_gaps else None
     return _answer(rows, queue, "FOUND" if page.kept else "MESSAGE_WAS_REMOVING", next_offset, lost)
 
 
@@ -70,16 +70,16 @@ class _Page:
     kept: int
 
 
-def _page(at: Snapshot, units: DataFrame, log_start: int) -> tuple[_Page, DataFrame]:
+def _page(snapshot: Snapshot, units: DataFrame, log_start: int) -> tuple[_Page, DataFrame]:
     """What there is of these entries of a queue, and the rows of the view messages that they point at."""
     few = few_rows(units)
     if few is not None:
         kept = [unit.physical_offset for unit in few if unit.physical_offset >= log_start]
         last = max((unit.queue_offset for unit in few), default=None)
-        return _Page(last, len(few), len(kept)), messages_at_offsets(at, kept)
+        return _Page(last, len(few), len(kept)), messages_at_offsets(snapshot, kept)
     is_kept = F.col("physical_offset") >= log_start
     (page,) = units.agg(F.max("queue_offset"), F.count("*"), F.count_if(is_kept)).collect()
-    return _Page(*page), messages_of(at, units.where(is_kept))
+    return _Page(*page), messages_of(snapshot, units.where(is_kept))
 
 
 def status_outside(queue: Queue, offset: int) -> tuple[str, int] | None:

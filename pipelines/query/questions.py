@@ -76,10 +76,10 @@ class Question:
         _, options = _QUESTIONS[self.kind]
         self._expect_only("limit", *options)
 
-    def answered(self, at: Snapshot) -> Answer:
+    def answered(self, snapshot: Snapshot) -> Answer:
         """The answer as of a snapshot. Raises BadInput for an option that is missing."""
         answer, _ = _QUESTIONS[self.kind]
-        return answer(at, self)
+        return answer(snapshot, self)
 
     def need(self, *names: str) -> list[Any]:
         """The values of these options. Raises BadInput for those that are missing."""
@@ -107,45 +107,45 @@ def _flag(name: str) -> str:
     return f"--{name.replace('_', '-')}"
 
 
-def _by_id(at: Snapshot, question: Question) -> Answer:
+def _by_id(snapshot: Snapshot, question: Question) -> Answer:
     (message_id,) = question.need("key")
-    answer = message_by_id(at, message_id)
+    answer = message_by_id(snapshot, message_id)
     return answer if question.topic is None else Answer(answer.rows.where(F.col("topic") == question.topic))
 
 
-def _by_key(at: Snapshot, question: Question) -> Answer:
+def _by_key(snapshot: Snapshot, question: Question) -> Answer:
     if question.keys_from is not None:
         (topic,) = question.need("topic")
         question.expect_alone("keys_from", "key", "as_broker", "max")
-        return messages_by_keys(at, topic, _keys(at, question), question.begin, question.end)
+        return messages_by_keys(snapshot, topic, _keys(snapshot, question), question.begin, question.end)
     topic, key = question.need("topic", "key")
     if not question.as_broker:
-        return messages_by_key(at, topic, key, question.begin, question.end)
+        return messages_by_key(snapshot, topic, key, question.begin, question.end)
     begin = 0 if question.begin is None else question.begin
     end = MAX_TIMESTAMP if question.end is None else question.end
     most = _first(question.limit, question.max, MOST_MESSAGES)
-    return broker_messages_by_key(at, topic, key, begin, end, most)
+    return broker_messages_by_key(snapshot, topic, key, begin, end, most)
 
 
-def _by_unique_key(at: Snapshot, question: Question) -> Answer:
+def _by_unique_key(snapshot: Snapshot, question: Question) -> Answer:
     if question.keys_from is not None:
         question.expect_alone("keys_from", "key")
-        return messages_by_unique_keys(at, _keys(at, question), question.topic)
+        return messages_by_unique_keys(snapshot, _keys(snapshot, question), question.topic)
     (key,) = question.need("key")
-    return messages_by_unique_key(at, key, question.topic)
+    return messages_by_unique_key(snapshot, key, question.topic)
 
 
-def _keys(at: Snapshot, question: Question) -> DataFrame:
-    return read_keys(at.store.spark, question.keys_from)
+def _keys(snapshot: Snapshot, question: Question) -> DataFrame:
+    return read_keys(snapshot.store.spark, question.keys_from)
 
 
-def _by_offset(at: Snapshot, question: Question) -> Answer:
+def _by_offset(snapshot: Snapshot, question: Question) -> Answer:
     (offset,) = question.need("offset")
     if question.topic is None and question.queue_id is None:
-        return _or_why_not(Answer(messages_at_offset(at, offset)), lost_at(at, offset))
+        return _or_why_not(Answer(messages_at_offset(snapshot, offset)), lost_at(snapshot, offset))
     topic, queue_id = question.need("topic", "queue_id")
-    answer = message_at(at, topic, queue_id, offset)
-    return _or_why_not(answer, lost_in_queue(at, topic, queue_id, offset, offset + 1))
+    answer = message_at(snapshot, topic, queue_id, offset)
+    return _or_why_not(answer, lost_in_queue(snapshot, topic, queue_id, offset, offset + 1))
 
 
 def _or_why_not(answer: Answer, lost: str | None) -> Answer:
@@ -153,64 +153,64 @@ def _or_why_not(answer: Answer, lost: str | None) -> Answer:
     return answer if lost is None else replace(answer, result={**answer.result, "remark": lost})
 
 
-def _by_time(at: Snapshot, question: Question) -> Answer:
+def _by_time(snapshot: Snapshot, question: Question) -> Answer:
     topic, queue_id, timestamp = question.need("topic", "queue_id", "timestamp")
     boundary: Boundary = "upper" if question.boundary == BoundaryOption.last_not_newer else "lower"
-    return messages_from_time(at, topic, queue_id, timestamp, boundary, question.limit)
+    return messages_from_time(snapshot, topic, queue_id, timestamp, boundary, question.limit)
 
 
-def _pull(at: Snapshot, question: Question) -> Answer:
+def _pull(snapshot: Snapshot, question: Question) -> Answer:
     topic, queue_id, offset = question.need("topic", "queue_id", "offset")
     # The shorter of both: what is not shown is not passed over by `next_offset` either.
     given = [most for most in (question.max, question.limit) if most is not None]
     most = min(given, default=DEFAULT_MESSAGES)
-    return pull(at, topic, queue_id, offset, most)
+    return pull(snapshot, topic, queue_id, offset, most)
 
 
-def _of_queues(at: Snapshot, question: Question, view: str) -> tuple[DataFrame, bool]:
+def _of_queues(snapshot: Snapshot, question: Question, view: str) -> tuple[DataFrame, bool]:
     """A view of queues, now or at --as-of, and whether dispatch had followed the whole log."""
     if question.as_of is None:
-        return read_view(at, view), is_up_to_date(at)
+        return read_view(snapshot, view), is_up_to_date(snapshot)
     return read_view(question.as_of, view), was_up_to_date(question.as_of)
 
 
-def _of_topic(at: Snapshot, question: Question, rows: DataFrame) -> DataFrame:
+def _of_topic(snapshot: Snapshot, question: Question, rows: DataFrame) -> DataFrame:
     if question.topic is None:
         return rows
-    expect_topic(at, question.topic)
+    expect_topic(snapshot, question.topic)
     return rows.where(F.col("topic") == question.topic)
 
 
-def _topic_status(at: Snapshot, question: Question) -> Answer:
-    rows, complete = _of_queues(at, question, "topic_status")
-    rows = _of_topic(at, question, rows).orderBy("topic", "queue_id")
+def _topic_status(snapshot: Snapshot, question: Question) -> Answer:
+    rows, complete = _of_queues(snapshot, question, "topic_status")
+    rows = _of_topic(snapshot, question, rows).orderBy("topic", "queue_id")
     if question.queue_id is not None:
         rows = rows.where(F.col("queue_id") == question.queue_id)
     return Answer(rows, complete)
 
 
-def _consumer_progress(at: Snapshot, question: Question) -> Answer:
-    rows, complete = _of_queues(at, question, "consumer_progress")
-    rows = _of_topic(at, question, rows).orderBy("group", "topic", "queue_id")
+def _consumer_progress(snapshot: Snapshot, question: Question) -> Answer:
+    rows, complete = _of_queues(snapshot, question, "consumer_progress")
+    rows = _of_topic(snapshot, question, rows).orderBy("group", "topic", "queue_id")
     if question.group is not None:
         rows = rows.where(F.col("group") == question.group)
     return Answer(rows, complete)
 
 
-def _consumer_status(at: Snapshot, question: Question) -> Answer:
+def _consumer_status(snapshot: Snapshot, question: Question) -> Answer:
     (group,) = question.need("group")
-    return Answer(_of_topic(at, question, consumer_status(at, group)), is_up_to_date(at))
+    return Answer(_of_topic(snapshot, question, consumer_status(snapshot, group)), is_up_to_date(snapshot))
 
 
-def _trace(at: Snapshot, question: Question) -> Answer:
+def _trace(snapshot: Snapshot, question: Question) -> Answer:
     (key,) = question.need("key")
     if question.topic is not None:
-        expect_topic(at, question.topic)
+        expect_topic(snapshot, question.topic)
     if is_message_id(key):
-        by_id = message_by_id(at, key).rows
+        by_id = message_by_id(snapshot, key).rows
         if not by_id.isEmpty():
-            return copies_of(at, with_brokers_copies(at, by_id))
-    return copies_of(at, rows_with_key(at, key, question.topic))
+            return copies_of(snapshot, with_brokers_copies(snapshot, by_id))
+    return copies_of(snapshot, rows_with_key(snapshot, key, question.topic))
 
 
 def _first(*given: int | None) -> int:

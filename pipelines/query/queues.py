@@ -13,7 +13,7 @@ from commitlake.pipelines.metadata.topics import read_topics
 from commitlake.pipelines.store.head import LogHead, head_as_found
 from commitlake.pipelines.store.progress import covered, expect_intact, followed_rows
 from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.views.read import Readable
+from commitlake.pipelines.views.read import TableSource
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, Table
 
 
@@ -32,9 +32,9 @@ class Queue:
     log_start: int
     is_up_to_date: bool
 
-    def entries(self, at: Snapshot, from_offset: int, to_offset: int | None = None) -> DataFrame:
+    def entries(self, snapshot: Snapshot, from_offset: int, to_offset: int | None = None) -> DataFrame:
         """Entries of the consume queue in [from_offset, to_offset), in no order."""
-        entries = followed_rows(at, CONSUME_QUEUE).where(
+        entries = followed_rows(snapshot, CONSUME_QUEUE).where(
             (F.col("topic") == self.topic)
             & (F.col("queue_id") == self.queue_id)
             & (F.col("queue_offset") >= from_offset)
@@ -44,25 +44,25 @@ class Queue:
         return entries.select("segment", "physical_offset", "queue_offset", "store_timestamp")
 
 
-def read_queue(at: Snapshot, topic: str, queue_id: int) -> Queue:
+def read_queue(snapshot: Snapshot, topic: str, queue_id: int) -> Queue:
     """The queue's bounds. Raises BadInput for a topic or a queue the store does not have."""
-    _expect_queue(at, head_as_found(at), topic, queue_id)
-    return read_queues(at, [(topic, queue_id)])[topic, queue_id]
+    _expect_queue(snapshot, head_as_found(snapshot), topic, queue_id)
+    return read_queues(snapshot, [(topic, queue_id)])[topic, queue_id]
 
 
-def read_queues(at: Snapshot, queues: Collection[tuple[str, int]]) -> dict[tuple[str, int], Queue]:
+def read_queues(snapshot: Snapshot, queues: Collection[tuple[str, int]]) -> dict[tuple[str, int], Queue]:
     """The bounds of some queues; those that have never had a message are empty.
 
     Raises StoreError where the consume queue has lost its entries: without this check all queues would look empty.
     """
-    expect_intact(at, CONSUME_QUEUE)
-    head = head_as_found(at)
-    followed = behind(at, CONSUME_QUEUE)
+    expect_intact(snapshot, CONSUME_QUEUE)
+    head = head_as_found(snapshot)
+    followed = behind(snapshot, CONSUME_QUEUE)
     ends = {queue: head.next_of(*queue) for queue in queues}
     if followed is not None:
         # A queue ends, for now, at its first message that dispatch has not followed.
         is_of_topics = F.col("topic").isin(*sorted({topic for topic, _ in queues}))
-        waiting = at.read(COMMITLOG).where(
+        waiting = snapshot.read(COMMITLOG).where(
             (F.col("append_seq") > followed) & is_of_topics & has_queue_entry()
         )
         # A row a queue.
@@ -78,18 +78,18 @@ def read_queues(at: Snapshot, queues: Collection[tuple[str, int]]) -> dict[tuple
     return found
 
 
-def behind(at: Snapshot, follower: Table) -> int | None:
+def behind(snapshot: Snapshot, follower: Table) -> int | None:
     """The last append that a derived table has followed; None when it has followed all appends."""
-    followed = covered(at, follower)
-    return followed if followed < at.number(COMMITLOG) else None
+    followed = covered(snapshot, follower)
+    return followed if followed < snapshot.number(COMMITLOG) else None
 
 
-def is_up_to_date(at: Snapshot) -> bool:
+def is_up_to_date(snapshot: Snapshot) -> bool:
     """Whether dispatch has followed the whole log, so that answers about queues lack nothing."""
-    return behind(at, CONSUME_QUEUE) is None
+    return behind(snapshot, CONSUME_QUEUE) is None
 
 
-def was_up_to_date(tables: Readable) -> bool:
+def was_up_to_date(tables: TableSource) -> bool:
     """Whether dispatch had followed the whole log in tables of a past version, judged by their rows."""
     last = tables.read(COMMITLOG).where(has_queue_entry()).agg(F.max("append_seq").alias("last"))
     followed = tables.read(CONSUME_QUEUE).agg(F.max("append_seq").alias("followed"))
@@ -97,12 +97,12 @@ def was_up_to_date(tables: Readable) -> bool:
     return lags.isEmpty()
 
 
-def expect_topic(at: Snapshot, topic: str, head: LogHead | None = None) -> None:
+def expect_topic(snapshot: Snapshot, topic: str, head: LogHead | None = None) -> None:
     """Raises BadInput for a topic that is not configured and has never had a message."""
-    known = {*read_topics(at)}
+    known = {*read_topics(snapshot)}
     if topic in known:
         return
-    known |= {name for name, _ in (head or head_as_found(at)).next_queue_offsets}
+    known |= {name for name, _ in (head or head_as_found(snapshot)).next_queue_offsets}
     if topic in known:
         return
     nearest = difflib.get_close_matches(topic, sorted(known), n=1, cutoff=0.5)
@@ -110,11 +110,11 @@ def expect_topic(at: Snapshot, topic: str, head: LogHead | None = None) -> None:
     raise BadInput(f"no topic {topic!r} in this store{hint}")
 
 
-def _expect_queue(at: Snapshot, head: LogHead, topic: str, queue_id: int) -> None:
+def _expect_queue(snapshot: Snapshot, head: LogHead, topic: str, queue_id: int) -> None:
     if (topic, queue_id) in head.next_queue_offsets:
         return
-    expect_topic(at, topic, head)
-    configured = read_topics(at).get(topic)
+    expect_topic(snapshot, topic, head)
+    configured = read_topics(snapshot).get(topic)
     queues = max(configured.read_queue_nums, configured.write_queue_nums) if configured is not None else 0
     if not 0 <= queue_id < queues:
         used = sorted(found for name, found in head.next_queue_offsets if name == topic)

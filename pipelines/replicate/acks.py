@@ -23,7 +23,7 @@ from commitlake.schemas import REPLICAS
 HEARTBEAT_MS = 60_000
 
 
-def replica_id_of(at: Snapshot, slave: Store, given: str | None, broker_id: int) -> str:
+def replica_id_of(snapshot: Snapshot, slave: Store, given: str | None, broker_id: int) -> str:
     """The id of a slave at its master: the one given, the one it has there, its brokerId, or the next that is free.
 
     at  a snapshot of the master
@@ -32,12 +32,12 @@ def replica_id_of(at: Snapshot, slave: Store, given: str | None, broker_id: int)
     """
     if given is not None:
         _expect_valid(given)
-    known = read_replicas(at)
+    known = read_replicas(snapshot)
     mine = [each.replica_id for each in known.values() if is_same_directory(each.uri, slave.uri)]
     replica_id = given or (mine[0] if mine else None) or (str(broker_id) if broker_id > 0 else None)
     if replica_id is None:
         return str(next(number for number in range(1, len(known) + 2) if str(number) not in known))
-    _expect_of_no_other(at, known, replica_id, slave.uri)
+    _expect_of_no_other(snapshot, known, replica_id, slave.uri)
     return replica_id
 
 
@@ -51,10 +51,14 @@ def _expect_valid(replica_id: str) -> None:
         )
 
 
-def _expect_of_no_other(at: Snapshot, known: Mapping[str, Replica], replica_id: str, uri: str) -> None:
+def _expect_of_no_other(snapshot: Snapshot, known: Mapping[str, Replica], replica_id: str, uri: str) -> None:
     """Raises BadInput where an id is that of another store, and that store is still there."""
     other = known.get(replica_id)
-    if other is None or is_same_directory(other.uri, uri) or not Store(at.store.spark, other.uri).exists():
+    if (
+        other is None
+        or is_same_directory(other.uri, uri)
+        or not Store(snapshot.store.spark, other.uri).exists()
+    ):
         return
     raise BadInput(
         f"the replica id {replica_id} is that of the store at {other.uri}; run this again with another --replica-id for "
@@ -63,7 +67,7 @@ def _expect_of_no_other(at: Snapshot, known: Mapping[str, Replica], replica_id: 
 
 
 def plan_ack(
-    at: Snapshot, replica_id: str, uri: str, acked_offset: int, now_ms: int, is_whole: bool = True
+    snapshot: Snapshot, replica_id: str, uri: str, acked_offset: int, now_ms: int, is_whole: bool = True
 ) -> Plan:
     """The plan by which a master records up to where a slave has its log; empty for the same as a moment ago.
 
@@ -72,49 +76,51 @@ def plan_ack(
     A slave that reports under another id than before has one row. Raises BadInput where the id is another slave's by now:
     two that were made at the same time may have been given one.
     """
-    known = read_replicas(at)
-    _expect_of_no_other(at, known, replica_id, uri)
+    known = read_replicas(snapshot)
+    _expect_of_no_other(snapshot, known, replica_id, uri)
     # Its end now: the master may have taken messages since the slave began.
-    in_sync = is_whole and is_in_sync(at, acked_offset, head_as_found(at).next_offset)
+    in_sync = is_whole and is_in_sync(snapshot, acked_offset, head_as_found(snapshot).next_offset)
     now = Replica(replica_id, uri, SLAVE, acked_offset, in_sync, now_ms)
     others = {name: each for name, each in known.items() if not is_same_directory(each.uri, uri)}
-    return Plan(_write_news(at, known, {**others, replica_id: now}))
+    return Plan(_write_news(snapshot, known, {**others, replica_id: now}))
 
 
-def plan_first_ack(at: Snapshot, replica_id: str, uri: str, now_ms: int, has_log: bool) -> Plan:
+def plan_first_ack(snapshot: Snapshot, replica_id: str, uri: str, now_ms: int, has_log: bool) -> Plan:
     """The plan by which a master records a slave before that copies anything; empty for one that it has.
 
     It counts as in sync once it reports; one that has no log (any more) does not count until it reports again. Raises
     BadInput for the id of another store: of two that are made at the same time the second is refused before it has begun.
     """
-    known = read_replicas(at)
-    _expect_of_no_other(at, known, replica_id, uri)
+    known = read_replicas(snapshot)
+    _expect_of_no_other(snapshot, known, replica_id, uri)
     before = [each for each in known.values() if is_same_directory(each.uri, uri)]
     if before and (has_log or not any(each.acked_offset for each in before)):
         return Plan()
     others = {name: each for name, each in known.items() if each not in before}
     new = Replica(replica_id, uri, SLAVE, 0, False, now_ms)
-    return Plan(write_if_changed(at, REPLICAS, known, {**others, replica_id: new}))
+    return Plan(write_if_changed(snapshot, REPLICAS, known, {**others, replica_id: new}))
 
 
-def before_the_role(at: Snapshot, now_ms: int) -> tuple[Write, ...]:
+def before_the_role(snapshot: Snapshot, now_ms: int) -> tuple[Write, ...]:
     """The write after which has_followed() is false, before a store takes the role of a slave; none where it is.
 
     The offset up to which consumers may read stays known. A store that was a master keeps its role: promoted again before it
     has followed another, it has that role again.
     """
-    known = read_replicas(at)
-    if not is_slave(at):
-        confirmed = confirm_offset(at, head_as_found(at).next_offset)
-        before = Replica(MASTERS_ID, NO_MASTER, str(settings_now(at)["brokerRole"]), confirmed, True, now_ms)
+    known = read_replicas(snapshot)
+    if not is_slave(snapshot):
+        confirmed = confirm_offset(snapshot, head_as_found(snapshot).next_offset)
+        before = Replica(
+            MASTERS_ID, NO_MASTER, str(settings_now(snapshot)["brokerRole"]), confirmed, True, now_ms
+        )
     elif MASTERS_ID in known:
         before = replace(known[MASTERS_ID], uri=NO_MASTER)
     else:
         return ()
-    return write_if_changed(at, REPLICAS, known, {**known, MASTERS_ID: before})
+    return write_if_changed(snapshot, REPLICAS, known, {**known, MASTERS_ID: before})
 
 
-def plan_set(at: Snapshot, master: Snapshot, now_ms: int) -> Plan:
+def plan_set(snapshot: Snapshot, master: Snapshot, now_ms: int) -> Plan:
     """The plan by which a slave keeps its master's replicas, and up to where consumers may read there.
 
     master  a snapshot of the master after this slave has reported
@@ -122,12 +128,12 @@ def plan_set(at: Snapshot, master: Snapshot, now_ms: int) -> Plan:
     confirmed = confirm_offset(master, read_head(master).next_offset)
     role = str(settings_now(master)["brokerRole"])
     itself = Replica(MASTERS_ID, master.store.uri, role, confirmed, True, now_ms)
-    writes = _write_news(at, read_replicas(at), {**read_replicas(master), MASTERS_ID: itself})
+    writes = _write_news(snapshot, read_replicas(snapshot), {**read_replicas(master), MASTERS_ID: itself})
     return Plan(writes, follows_master=master.store.uri)
 
 
 def _write_news(
-    at: Snapshot, before: Mapping[str, Replica], after: Mapping[str, Replica]
+    snapshot: Snapshot, before: Mapping[str, Replica], after: Mapping[str, Replica]
 ) -> tuple[Write, ...]:
     """The write of what has changed; none for the same as less than HEARTBEAT_MS ago."""
 
@@ -141,4 +147,4 @@ def _write_news(
     )
     if is_recent and said(before) == said(after):
         return ()
-    return write_if_changed(at, REPLICAS, before, after)
+    return write_if_changed(snapshot, REPLICAS, before, after)

@@ -28,7 +28,7 @@ from commitlake.pipelines.rocketmq.times import LAST_MS
 from commitlake.pipelines.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.store.head import LogHead, Queue, bounds_of, bounds_write, has_begun, read_head
 from commitlake.pipelines.store.holes import holes_of_log
-from commitlake.pipelines.store.plan import Plan, Planned
+from commitlake.pipelines.store.plan import Plan, PlannedContents
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 from commitlake.schemas.queue_bounds import LOG_TOPIC
@@ -41,7 +41,7 @@ NOT_WHOLE = "the master's record at byte"
 
 
 @dataclass(frozen=True)
-class Stretch:
+class SegmentSpan:
     """Rows of one segment: where the first starts and the last ends, and the bytes of all."""
 
     segment: int
@@ -66,7 +66,7 @@ class QueueRows:
 
 
 @dataclass(frozen=True)
-class Survey:
+class BatchSummary:
     """What a part of the master's log holds, by its slim columns.
 
     clock   the greatest store timestamp, epoch milliseconds
@@ -78,12 +78,12 @@ class Survey:
     end_offset: int
     clock: int
     has_imports: bool
-    stretches: Sequence[Stretch]
+    stretches: Sequence[SegmentSpan]
     queues: Mapping[Queue, QueueRows]
 
 
 @dataclass(frozen=True)
-class Part:
+class ReplicationBatch:
     """Whole appends of the master that go into one commit of the slave.
 
     start    where the slave's log ends before it
@@ -93,49 +93,51 @@ class Part:
     start: int
     rows: DataFrame
     is_last: bool
-    survey: Survey
+    survey: BatchSummary
 
 
-def start_of(at: Snapshot, master: Master, from_last_file: bool) -> int:
+def start_of(snapshot: Snapshot, master: Master, from_last_file: bool) -> int:
     """Where a slave's next row is to lie: at the end of its log; for an empty one where that is to begin."""
-    if has_begun(at):
-        return read_head(at).next_offset
+    if has_begun(snapshot):
+        return read_head(snapshot).next_offset
     if from_last_file:
         return master.end - master.end % master.store.settings.segment_bytes
     return master.head.min_offset
 
 
-def plan_start(at: Snapshot, master: Master, from_last_file: bool) -> Plan:
+def plan_start(snapshot: Snapshot, master: Master, from_last_file: bool) -> Plan:
     """The plan that says where an empty slave's log begins: at the master's first byte, or with its last segment.
 
     It is empty once the slave has rows.
     """
-    if has_begun(at):
+    if has_begun(snapshot):
         return Plan()
-    start = start_of(at, master, from_last_file)
+    start = start_of(snapshot, master, from_last_file)
     # A log from byte 0 has all messages of all queues: each begins at 0.
     begins = master.queues_from(start) if start else {}
-    found = read_head(at)  # a fence has a number too
+    found = read_head(snapshot)  # a fence has a number too
     head = LogHead(found.append_seq, start, start, 0, begins, begins, found.bounds_append_seq)
     if found == head:
         return Plan()
-    return Plan((bounds_write(at, head),), follows_master=master.uri)
+    return Plan((bounds_write(snapshot, head),), follows_master=master.uri)
 
 
-def plan_copy(at: Snapshot, master: Master, part_bytes: int = PART_BYTES, ahead: Part | None = None) -> Plan:
+def plan_copy(
+    snapshot: Snapshot, master: Master, part_bytes: int = PART_BYTES, ahead: ReplicationBatch | None = None
+) -> Plan:
     """The plan that appends the next whole appends of the master, followed by the bounds as of them.
 
     ahead  a part that was read before, which is taken where the slave's log still ends where it starts
 
     The plan's result: `copied` rows, `reached`, the end of the slave's log after it, and `more`, whether rows are left.
     """
-    head = read_head(at)
+    head = read_head(snapshot)
     master = master.reaching(head.next_offset)
     part = ahead
     if part is None or part.start != head.next_offset:
         part = next_part(master, head.next_offset, part_bytes)
     if part is None:
-        return _plan_end(at, head, master)
+        return _plan_end(snapshot, head, master)
     found = part.survey
     _expect_going_on(head, found, master)
     after = _head_after(head, found)
@@ -143,13 +145,13 @@ def plan_copy(at: Snapshot, master: Master, part_bytes: int = PART_BYTES, ahead:
         _expect_no_lost_end(found.end_offset, master)
         after = _as_the_master(after, master)
     rows = copied_rows(part.rows, after.append_seq)
-    planned = Planned(found.rows, found.first_offset, found.last_offset, after.next_offset)
-    append = at.append(COMMITLOG, rows, planned=planned)
+    planned = PlannedContents(found.rows, found.first_offset, found.last_offset, after.next_offset)
+    append = snapshot.append(COMMITLOG, rows, planned=planned)
     result = {"copied": found.rows, "reached": after.next_offset, "more": not part.is_last}
-    return Plan((append, bounds_write(at, after)), result, follows_master=master.uri)
+    return Plan((append, bounds_write(snapshot, after)), result, follows_master=master.uri)
 
 
-def next_part(master: Master, start: int, part_bytes: int) -> Part | None:
+def next_part(master: Master, start: int, part_bytes: int) -> ReplicationBatch | None:
     """The next whole appends from an offset on; None where the master has no more."""
     if master.end <= start:
         return None
@@ -163,10 +165,10 @@ def next_part(master: Master, start: int, part_bytes: int) -> Part | None:
             return None
         rows, is_last = rows.where(F.col("append_seq") <= to_append), to_append == master.head.append_seq
     found = survey(rows)
-    return None if found is None else Part(start, rows, is_last, found)
+    return None if found is None else ReplicationBatch(start, rows, is_last, found)
 
 
-def survey(part: DataFrame) -> Survey | None:
+def survey(part: DataFrame) -> BatchSummary | None:
     """What a part of the log holds; None without a row. Reads neither bodies nor, but for inner batches, properties."""
     start, size = F.col("physical_offset"), F.col("size_bytes")
     end = start + size
@@ -208,7 +210,7 @@ def survey(part: DataFrame) -> Survey | None:
             for row in bounds_of(part).collect()
             if row.topic != LOG_TOPIC
         }
-    return Survey(
+    return BatchSummary(
         rows=sum(group.rows for group in groups),
         first_offset=min(group.first_offset for group in groups),
         last_offset=max(group.last_offset for group in groups),
@@ -236,7 +238,7 @@ def _queues(groups: Sequence[Any]) -> dict[Queue, QueueRows]:
     return queues
 
 
-def _stretches(groups: Sequence[Any]) -> list[Stretch]:
+def _stretches(groups: Sequence[Any]) -> list[SegmentSpan]:
     """The rows of each segment, from those of its queues."""
     stretches = []
     for segment in sorted({group.segment for group in groups}):
@@ -248,11 +250,11 @@ def _stretches(groups: Sequence[Any]) -> list[Stretch]:
             chain ^= group.chain
         size = sum(group.size_bytes for group in mine)
         is_chain = chain == first.first_hash ^ last.end_hash and size == last.end_offset - first.first_offset
-        stretches.append(Stretch(segment, first.first_offset, last.end_offset, size, is_chain))
+        stretches.append(SegmentSpan(segment, first.first_offset, last.end_offset, size, is_chain))
     return stretches
 
 
-def _expect_going_on(head: LogHead, found: Survey, master: Master) -> None:
+def _expect_going_on(head: LogHead, found: BatchSummary, master: Master) -> None:
     """Raises StoreError where the rows do not go on where the slave's log ends, or not each where the one before ends.
 
     A broker's damage is imported as it is, and copied, but not what the master has lost since.
@@ -298,7 +300,7 @@ def _lost(master: Master, what: str) -> StoreError:
     )
 
 
-def _first_gap(head: LogHead, found: Survey, segment_bytes: int) -> str | None:
+def _first_gap(head: LogHead, found: BatchSummary, segment_bytes: int) -> str | None:
     """What does not lie where the record or the queue's message before it ends, in words; None where all does."""
     ends_at = head.next_offset
     for stretch in found.stretches:
@@ -322,7 +324,7 @@ def _first_gap(head: LogHead, found: Survey, segment_bytes: int) -> str | None:
     return None
 
 
-def _head_after(head: LogHead, found: Survey) -> LogHead:
+def _head_after(head: LogHead, found: BatchSummary) -> LogHead:
     following = dict(head.next_queue_offsets)
     least = dict(head.min_queue_offsets)
     for queue, rows in found.queues.items():
@@ -359,7 +361,7 @@ def _as_the_master(head: LogHead, master: Master) -> LogHead:
     )
 
 
-def _plan_end(at: Snapshot, head: LogHead, master: Master) -> Plan:
+def _plan_end(snapshot: Snapshot, head: LogHead, master: Master) -> Plan:
     """The plan for a slave that has all rows of its master: what rows do not say may still be missing."""
     result = {"copied": 0, "reached": head.next_offset, "more": False}
     if head.next_offset > master.end:
@@ -372,7 +374,7 @@ def _plan_end(at: Snapshot, head: LogHead, master: Master) -> Plan:
     after = _as_the_master(head, master)
     if replace(after, bounds_append_seq=head.bounds_append_seq) == head:
         return Plan((), result)
-    write = bounds_write(at, after)
+    write = bounds_write(snapshot, after)
     return Plan((write,), {**result, "reached": after.next_offset}, follows_master=master.uri)
 
 

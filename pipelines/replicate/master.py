@@ -37,16 +37,17 @@ class Master:
         Raises BadInput for a store that is a slave itself, and StoreError where its last append is not as planned: a slave
         must not have what a repair will cut off.
         """
-        at = store.snapshot()
-        if is_slave(at):
+        snapshot = store.snapshot()
+        if is_slave(snapshot):
             raise BadInput(
-                f"--master is {store.uri}, which is a slave itself{_of(at)}: a slave follows a master. Name that one; where "
+                f"--master is {store.uri}, which is a slave itself{_of(snapshot)}: a slave follows "
+                f"a master. Name that one; where "
                 f"a promotion was stopped halfway, `commitlake promote --store {store.uri}` ends it"
             )
         # Pinned before the log, so that no group is further on than the rows that are copied.
-        at.version(CONSUMER_OFFSETS)
+        snapshot.version(CONSUMER_OFFSETS)
         try:
-            return cls(store, at, read_head(at), read_epochs(at))
+            return cls(store, snapshot, read_head(snapshot), read_epochs(snapshot))
         except StoreError as failure:
             raise StoreError(f"the master at {store.uri} must be repaired first: {failure}") from failure
 
@@ -72,23 +73,23 @@ class Master:
         return queues_from(self.at, self.head, offset)
 
 
-def rows_from(at: Snapshot, offset: int) -> DataFrame:
+def rows_from(snapshot: Snapshot, offset: int) -> DataFrame:
     """As Master.rows_from, of any log."""
-    first_segment = offset - offset % settings_now(at).segment_bytes
-    return at.read(COMMITLOG).where(
+    first_segment = offset - offset % settings_now(snapshot).segment_bytes
+    return snapshot.read(COMMITLOG).where(
         (F.col("segment") >= first_segment) & (F.col("physical_offset") >= offset)
     )
 
 
-def queues_from(at: Snapshot, head: LogHead, offset: int) -> Mapping[Queue, int]:
+def queues_from(snapshot: Snapshot, head: LogHead, offset: int) -> Mapping[Queue, int]:
     """As Master.queues_from, of any log."""
-    found = bounds_of(rows_from(at, offset)).collect()  # a row a queue, as in the head
+    found = bounds_of(rows_from(snapshot, offset)).collect()  # a row a queue, as in the head
     begins = {(row.topic, row.queue_id): row.min_offset for row in found if row.topic != LOG_TOPIC}
     return {**head.next_queue_offsets, **begins}
 
 
-def _of(at: Snapshot) -> str:
-    master = master_of(at)
+def _of(snapshot: Snapshot) -> str:
+    master = master_of(snapshot)
     return "" if master is None else f" (of {master})"
 
 

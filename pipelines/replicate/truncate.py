@@ -27,7 +27,7 @@ from commitlake.pipelines.store.epochs import epochs_before, read_epochs
 from commitlake.pipelines.store.head import LogHead, Queue, bounds_write, head_as_found
 from commitlake.pipelines.store.holes import ends_in_holes, holes_before
 from commitlake.pipelines.store.plan import Plan, Write
-from commitlake.pipelines.store.progress import plan_void
+from commitlake.pipelines.store.progress import plan_invalidate_progress
 from commitlake.pipelines.store.replicas import MASTERS_ID, acks_up_to, read_replicas
 from commitlake.pipelines.store.role import expect_role
 from commitlake.pipelines.store.small_tables import whole_table_write, write_if_changed
@@ -54,11 +54,11 @@ def truncate(
     Raises BadInput where the store follows another master by now.
     """
 
-    def record(at: Snapshot) -> Plan:
-        if unfinished(at) is not None:
+    def record(snapshot: Snapshot) -> Plan:
+        if unfinished(snapshot) is not None:
             return Plan(result={"is_other": True})
-        plan = _plan_record(at, point(at))
-        marks = _not_reported(at) if plan.writes else ()
+        plan = _plan_record(snapshot, point(snapshot))
+        marks = _not_reported(snapshot) if plan.writes else ()
         return replace(plan, writes=(*plan.writes, *marks), follows_master=master_uri)
 
     while (recorded := commit(store, record).result).get("is_other"):
@@ -81,78 +81,80 @@ def finish_truncation(store: Store, master: Master | None = None) -> int | None:
     return made
 
 
-def _not_reported(at: Snapshot) -> tuple[Write, ...]:
+def _not_reported(snapshot: Snapshot) -> tuple[Write, ...]:
     """The write by which it is known, until a run has ended well, that a cut was made since the last one that did."""
-    known = read_replicas(at)
+    known = read_replicas(snapshot)
     if MASTERS_ID not in known:
         return ()
     marked = replace(known[MASTERS_ID], updated_timestamp=NOT_REPORTED)
-    writes = write_if_changed(at, REPLICAS, known, {**known, MASTERS_ID: marked})
+    writes = write_if_changed(snapshot, REPLICAS, known, {**known, MASTERS_ID: marked})
     return tuple(replace(write, may_lose=True) for write in writes)
 
 
-def cut_not_reported(at: Snapshot) -> int | None:
+def cut_not_reported(snapshot: Snapshot) -> int | None:
     """The offset of the last cut, where the run that made it was killed before it had reported it."""
-    itself = read_replicas(at).get(MASTERS_ID)
+    itself = read_replicas(snapshot).get(MASTERS_ID)
     if itself is None or itself.updated_timestamp != NOT_REPORTED:
         return None
-    last = at.number(COMMITLOG)
-    cuts = [(row.append_seq, row.physical_offset) for row in at.rows(CUTS) if row.append_seq <= last]
+    last = snapshot.number(COMMITLOG)
+    cuts = [(row.append_seq, row.physical_offset) for row in snapshot.rows(CUTS) if row.append_seq <= last]
     return max(cuts)[1] if cuts else None
 
 
 def _make_cut(store: Store, offset: int, master: Master | None) -> None:
     """Try to make a recorded cut; it is not made where another commit has taken its number."""
-    commit(store, lambda at: _plan_record_again(at, offset))
-    commit(store, lambda at: _plan_bounds(at, offset, master))
+    commit(store, lambda snapshot: _plan_record_again(snapshot, offset))
+    commit(store, lambda snapshot: _plan_bounds(snapshot, offset, master))
     # A dispatch before that may have followed the rows. One that is still under way finds that its progress comes too late.
-    commit(store, partial(plan_void, tables=DERIVED))
+    commit(store, partial(plan_invalidate_progress, tables=DERIVED))
     for group in _groups(store.snapshot()):
-        commit(store, lambda at, group=group: _plan_offsets(at, group))  # type: ignore[misc]
-    commit(store, lambda at: Plan(acks_up_to(at, offset) if unfinished(at) == offset else ()))
-    commit(store, lambda at: _plan_epochs(at, offset))
-    commit(store, lambda at: _plan_holes(at, offset))
-    take_out(store, lambda at: _plan_cut(at, offset))
+        commit(store, lambda snapshot, group=group: _plan_offsets(snapshot, group))  # type: ignore[misc]
+    commit(
+        store, lambda snapshot: Plan(acks_up_to(snapshot, offset) if unfinished(snapshot) == offset else ())
+    )
+    commit(store, lambda snapshot: _plan_epochs(snapshot, offset))
+    commit(store, lambda snapshot: _plan_holes(snapshot, offset))
+    take_out(store, lambda snapshot: _plan_cut(snapshot, offset))
     # Where another commit had taken the number, the bounds have let a dispatch through in between.
-    commit(store, partial(plan_void, tables=DERIVED))
+    commit(store, partial(plan_invalidate_progress, tables=DERIVED))
 
 
-def _plan_record(at: Snapshot, offset: int) -> Plan:
+def _plan_record(snapshot: Snapshot, offset: int) -> Plan:
     """The plan that records a cut; empty where the log ends there. What it has lost after that has no rows."""
-    log_end, rows = head_as_found(at).next_offset, _rows_from(at, offset)
+    log_end, rows = head_as_found(snapshot).next_offset, _rows_from(snapshot, offset)
     if log_end <= offset and rows.isEmpty():
         return Plan()
-    return _recorded(at, offset)
+    return _recorded(snapshot, offset)
 
 
-def _recorded(at: Snapshot, offset: int) -> Plan:
-    return replace(plan_record_cut(at, _rows_from(at, offset), offset), result={"offset": offset})
+def _recorded(snapshot: Snapshot, offset: int) -> Plan:
+    return replace(plan_record_cut(snapshot, _rows_from(snapshot, offset), offset), result={"offset": offset})
 
 
-def _plan_record_again(at: Snapshot, offset: int) -> Plan:
+def _plan_record_again(snapshot: Snapshot, offset: int) -> Plan:
     """The plan that records a cut with the next number where another commit has taken its own."""
-    return Plan() if _is_next(at) or unfinished(at) != offset else _recorded(at, offset)
+    return Plan() if _is_next(snapshot) or unfinished(snapshot) != offset else _recorded(snapshot, offset)
 
 
-def _is_next(at: Snapshot) -> bool:
+def _is_next(snapshot: Snapshot) -> bool:
     """Whether the log's next commit is to be a cut that is recorded."""
-    return any(row.append_seq == at.number(COMMITLOG) + 1 for row in at.rows(CUTS))
+    return any(row.append_seq == snapshot.number(COMMITLOG) + 1 for row in snapshot.rows(CUTS))
 
 
-def _rows_from(at: Snapshot, offset: int) -> DataFrame:
-    return at.read(COMMITLOG).where(F.col("physical_offset") >= offset)
+def _rows_from(snapshot: Snapshot, offset: int) -> DataFrame:
+    return snapshot.read(COMMITLOG).where(F.col("physical_offset") >= offset)
 
 
-def _plan_bounds(at: Snapshot, offset: int, master: Master | None = None) -> Plan:
+def _plan_bounds(snapshot: Snapshot, offset: int, master: Master | None = None) -> Plan:
     """The plan of the bounds as of the cut: each queue ends where its first message that is cut off or was lost lies."""
-    cut_seq = at.number(COMMITLOG) + 1
-    if not _is_next(at) or unfinished(at) != offset:
+    cut_seq = snapshot.number(COMMITLOG) + 1
+    if not _is_next(snapshot) or unfinished(snapshot) != offset:
         return Plan()
-    head = head_as_found(at)
+    head = head_as_found(snapshot)
     if head.bounds_append_seq >= cut_seq:
         return Plan()
     cut_off = (
-        _rows_from(at, offset)
+        _rows_from(snapshot, offset)
         .where(has_queue_slot())
         .groupBy("topic", "queue_id")
         .agg(F.min("queue_offset").alias("next_offset"))
@@ -161,9 +163,9 @@ def _plan_bounds(at: Snapshot, offset: int, master: Master | None = None) -> Pla
     of_rows = [((row.topic, row.queue_id), row.next_offset) for row in cut_off]
     # Never up again: an earlier try, whose number another commit has taken, may have forgotten the holes since.
     ends = dict(head.next_queue_offsets)
-    for queue, end in [*of_rows, *_ends_without_rows(at, offset, master).items()]:
+    for queue, end in [*of_rows, *_ends_without_rows(snapshot, offset, master).items()]:
         ends[queue] = min(end, ends.get(queue, end))
-    before = last_row(at, offset)
+    before = last_row(snapshot, offset)
     after = LogHead(
         append_seq=cut_seq,
         min_offset=min(head.min_offset, offset),
@@ -174,18 +176,20 @@ def _plan_bounds(at: Snapshot, offset: int, master: Master | None = None) -> Pla
             queue: min(least, ends.get(queue, least)) for queue, least in head.min_queue_offsets.items()
         },
     )
-    return Plan((_surely(bounds_write(at, after)),))
+    return Plan((_surely(bounds_write(snapshot, after)),))
 
 
-def _ends_without_rows(at: Snapshot, offset: int, master: Master | None) -> Mapping[Queue, int]:
+def _ends_without_rows(snapshot: Snapshot, offset: int, master: Master | None) -> Mapping[Queue, int]:
     """Where queues end at a cut, of which rows that were lost do not say it.
 
     The master knows of all queues: it has what lies before the cut. Without it, the holes know of some.
     """
-    if master is None or offset > master.end or record_apart(at, offset, master.at) is not None:
-        return ends_in_holes(at, offset)
+    if master is None or offset > master.end or record_apart(snapshot, offset, master.at) is not None:
+        return ends_in_holes(snapshot, offset)
     ends = master.queues_from(offset)
-    return {queue: ends.get(queue, least) for queue, least in head_as_found(at).min_queue_offsets.items()}
+    return {
+        queue: ends.get(queue, least) for queue, least in head_as_found(snapshot).min_queue_offsets.items()
+    }
 
 
 def _surely(write: Write) -> Write:
@@ -193,62 +197,62 @@ def _surely(write: Write) -> Write:
     return replace(write, may_lose=False)
 
 
-def _groups(at: Snapshot) -> Sequence[str]:
+def _groups(snapshot: Snapshot) -> Sequence[str]:
     """All groups: one that has recorded no offset may be about to."""
-    rows = [*at.rows(CONSUMER_OFFSETS), *at.rows(IN_FLIGHT)]  # a row a group, queue and client
-    return sorted({*read_groups(at), *(row.group for row in rows)})
+    rows = [*snapshot.rows(CONSUMER_OFFSETS), *snapshot.rows(IN_FLIGHT)]  # a row a group, queue and client
+    return sorted({*read_groups(snapshot), *(row.group for row in rows)})
 
 
-def _plan_offsets(at: Snapshot, group: str) -> Plan:
+def _plan_offsets(snapshot: Snapshot, group: str) -> Plan:
     """The plan that sets a group's offsets back to the ends of its queues: other messages will come there.
 
     They have not been tried yet, so what their queues wait at is forgotten. Both tables are written also where nothing
     changes: a consumer that planned its commit before the cut was recorded finds that another writer came first.
     """
-    ends = head_as_found(at).next_queue_offsets
+    ends = head_as_found(snapshot).next_queue_offsets
     offsets = []
-    for row in at.rows(CONSUMER_OFFSETS, group=group):
+    for row in snapshot.rows(CONSUMER_OFFSETS, group=group):
         values = row.asDict()
         values["next_offset"] = min(row.next_offset, ends.get((row.topic, row.queue_id), row.next_offset))
         offsets.append(tuple(values[name] for name in CONSUMER_OFFSETS.names))
     waiting = [
         tuple(row)
-        for row in at.rows(IN_FLIGHT, group=group)
+        for row in snapshot.rows(IN_FLIGHT, group=group)
         if row.queue_offset < ends.get((row.topic, row.queue_id), row.queue_offset + 1)
     ]
     return Plan(
         tuple(
-            keyed_write(at, table, rows, group, None, is_first=not at.rows(table, group=group))
+            keyed_write(snapshot, table, rows, group, None, is_first=not snapshot.rows(table, group=group))
             for table, rows in ((IN_FLIGHT, waiting), (CONSUMER_OFFSETS, offsets))
         )
     )
 
 
-def _plan_epochs(at: Snapshot, offset: int) -> Plan:
+def _plan_epochs(snapshot: Snapshot, offset: int) -> Plan:
     """The plan that forgets epochs of which no message is left."""
-    epochs = epochs_before(read_epochs(at), offset)
-    if unfinished(at) != offset:
+    epochs = epochs_before(read_epochs(snapshot), offset)
+    if unfinished(snapshot) != offset:
         return Plan()
-    if list(epochs) == list(read_epochs(at)):
+    if list(epochs) == list(read_epochs(snapshot)):
         return Plan()
-    return Plan((whole_table_write(at, EPOCHS, [(each.epoch, each.start_offset) for each in epochs]),))
+    return Plan((whole_table_write(snapshot, EPOCHS, [(each.epoch, each.start_offset) for each in epochs]),))
 
 
-def _is_bounded(at: Snapshot) -> bool:
+def _is_bounded(snapshot: Snapshot) -> bool:
     """Whether the bounds are as of the cut: another run may have put them back to the rows that are still there."""
-    return head_as_found(at).bounds_append_seq > at.number(COMMITLOG)
+    return head_as_found(snapshot).bounds_append_seq > snapshot.number(COMMITLOG)
 
 
-def _plan_holes(at: Snapshot, offset: int) -> Plan:
+def _plan_holes(snapshot: Snapshot, offset: int) -> Plan:
     """The plan that forgets what the log had lost from the cut on: other messages will lie there."""
-    if not _is_bounded(at) or unfinished(at) != offset:
+    if not _is_bounded(snapshot) or unfinished(snapshot) != offset:
         return Plan()
-    kept = holes_before(at, offset)
-    return Plan() if kept is None else Plan((at.replace(HOLES, kept),))
+    kept = holes_before(snapshot, offset)
+    return Plan() if kept is None else Plan((snapshot.replace(HOLES, kept),))
 
 
-def _plan_cut(at: Snapshot, offset: int) -> Plan:
-    if not _is_bounded(at) or not _is_next(at) or unfinished(at) != offset:
+def _plan_cut(snapshot: Snapshot, offset: int) -> Plan:
+    if not _is_bounded(snapshot) or not _is_next(snapshot) or unfinished(snapshot) != offset:
         return Plan()
-    nothing = at.read(COMMITLOG).limit(0)
-    return Plan((at.replace(COMMITLOG, nothing, where=f"physical_offset >= {offset}"),))
+    nothing = snapshot.read(COMMITLOG).limit(0)
+    return Plan((snapshot.replace(COMMITLOG, nothing, where=f"physical_offset >= {offset}"),))

@@ -44,16 +44,16 @@ def id_of(where: str, to_topic: str | None) -> str:
     return hashlib.sha256(f"{where}\n{to_topic or ''}".encode()).hexdigest()[:16]
 
 
-def matched(at: Snapshot, where: str, redrive_id: str, to_topic: str | None) -> DataFrame:
+def matched(snapshot: Snapshot, where: str, redrive_id: str, to_topic: str | None) -> DataFrame:
     """Rows of the view messages that meet a predicate, but for copies this redrive has made.
 
     Columns: `segment`, `source_offset`, `claim`, `target` (topic), `topic`, `queue_id`, `message_id`, `is_parked`.
 
     Raises BadInput for a text that is not a predicate, and for one that does more than read the view's columns.
     """
-    expect_predicate(at.store.spark, "--where", where)
+    expect_predicate(snapshot.store.spark, "--where", where)
     claim = f"redrive:{redrive_id}"
-    messages = read_view(at, "messages")
+    messages = read_view(snapshot, "messages")
     properties = F.col("properties")
     system = (SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC, DISCARD_TOPIC)
     own = F.when(
@@ -82,12 +82,12 @@ def matched(at: Snapshot, where: str, redrive_id: str, to_topic: str | None) -> 
         ) from failure
 
 
-def still_parked(at: Snapshot, rows: DataFrame) -> DataFrame:
+def still_parked(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
     """Those of matched rows that wait for their time or their transaction: a redrive would send them twice."""
     waiting = (
-        read_view(at, "scheduled_messages")
+        read_view(snapshot, "scheduled_messages")
         .select("physical_offset")
-        .unionByName(read_view(at, "half_messages").select("physical_offset"))
+        .unionByName(read_view(snapshot, "half_messages").select("physical_offset"))
     )
     return rows.where("is_parked").join(
         waiting.withColumnRenamed("physical_offset", "source_offset"), "source_offset", "left_semi"
@@ -95,7 +95,7 @@ def still_parked(at: Snapshot, rows: DataFrame) -> DataFrame:
 
 
 def plan_redrive(
-    at: Snapshot,
+    snapshot: Snapshot,
     rows: DataFrame,
     topics: Mapping[str, TopicConfig],
     now_ms: int,
@@ -110,7 +110,7 @@ def plan_redrive(
     if not spans:
         return Plan((), {"redriven": 0, "more": False})
     chosen = (
-        unclaimed(at, rows, spans)
+        unclaimed(snapshot, rows, spans)
         .select(
             "source_offset",
             "claim",
@@ -122,8 +122,10 @@ def plan_redrive(
         .limit(limit)
         .toArrow()
     )
-    settings = at.store.settings
-    planned = plan_copies(at, chosen, lambda log: redriven_copies(log, topics, settings), now_ms, append_id)
+    settings = snapshot.store.settings
+    planned = plan_copies(
+        snapshot, chosen, lambda log: redriven_copies(log, topics, settings), now_ms, append_id
+    )
     # Where nothing is copied, the log no longer has the chosen rows, and so none after them.
     more = chosen.num_rows == limit and bool(planned.writes)
     return Plan(planned.writes, {"redriven": planned.rows_by_purpose.get(REDRIVE, 0), "more": more})

@@ -7,11 +7,11 @@ from commitlake.pipelines.metadata.permissions import expect_store_writable
 from commitlake.pipelines.metadata.topics import (
     TopicConfig,
     default_topic,
-    no_queues_complaint,
+    no_queues_violation,
     read_topics,
     topic_made_on_the_fly,
 )
-from commitlake.pipelines.rocketmq.names import SEND_FORBIDDEN, topic_name_complaint
+from commitlake.pipelines.rocketmq.names import SEND_FORBIDDEN, topic_name_violation
 from commitlake.pipelines.store.snapshot import Snapshot
 
 
@@ -25,21 +25,21 @@ def expect_no_own_topic(names: Set[str]) -> None:
         )
 
 
-def topics_of(at: Snapshot, names: Set[str]) -> tuple[dict[str, TopicConfig], list[TopicConfig]]:
+def topics_of(snapshot: Snapshot, names: Set[str]) -> tuple[dict[str, TopicConfig], list[TopicConfig]]:
     """The topics by name, and those of them that are missing: they are made on the fly where a put would make them.
 
     Raises BadInput for a topic that may not be made or written to, and where the store may not be written to.
     """
-    settings = at.store.settings
+    settings = snapshot.store.settings
     expect_store_writable(settings)
-    topics = read_topics(at)
+    topics = read_topics(snapshot)
     missing = sorted(names - set(topics))
     if missing and not settings["autoCreateTopicEnable"]:
         raise BadInput(
             f"topic {missing[0]} does not exist and autoCreateTopicEnable is false; create it first"
         )
     for name in missing:
-        complaint = topic_name_complaint(name)
+        complaint = topic_name_violation(name)
         if complaint is not None:
             raise BadInput(
                 f"{complaint}. Say where the rows are to go with --to-topic, or leave them out of --where"
@@ -54,5 +54,5 @@ def topics_of(at: Snapshot, names: Set[str]) -> tuple[dict[str, TopicConfig], li
                 "allows it, or name another with --to-topic"
             )
         if config.write_queue_nums < 1:
-            raise BadInput(no_queues_complaint(config))
+            raise BadInput(no_queues_violation(config))
     return targets, made

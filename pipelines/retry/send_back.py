@@ -26,14 +26,14 @@ from commitlake.pipelines.metadata.groups import (
     read_groups,
     with_group_created,
 )
-from commitlake.pipelines.metadata.permissions import store_writing_complaint, topic_writing_complaint
+from commitlake.pipelines.metadata.permissions import store_writing_violation, topic_writing_violation
 from commitlake.pipelines.metadata.topics import plan_retry_topics, read_topics
 from commitlake.pipelines.rocketmq.message_ids import message_id
 from commitlake.pipelines.rocketmq.names import SCHEDULE_TOPIC, dead_letter_topic, retry_topic
 from commitlake.pipelines.rocketmq.properties import property_value, without
 from commitlake.pipelines.rocketmq.record import property_pair, with_store_host_bit
 from commitlake.pipelines.rocketmq.settings import INT_MAX, Settings
-from commitlake.pipelines.store.context import Work
+from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.plan import Plan
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import CONSUMER_OFFSETS
@@ -63,55 +63,59 @@ def claim_of(group: str, generation: Column) -> Column:
     return F.concat(F.lit(claim_prefix(group)), generation.cast("string"))
 
 
-def group_config(at: Snapshot, group: str) -> SubscriptionGroupConfig:
+def group_config(snapshot: Snapshot, group: str) -> SubscriptionGroupConfig:
     """A group's config, or the one that `plan_group` makes. Raises BadInput for a group that may not be made."""
-    groups = read_groups(at)
-    if group not in groups and not at.store.settings["autoCreateSubscriptionGroup"]:
+    groups = read_groups(snapshot)
+    if group not in groups and not snapshot.store.settings["autoCreateSubscriptionGroup"]:
         raise BadInput(
             f"group {group} does not exist and autoCreateSubscriptionGroup is false; create it with `topics create-group`"
         )
     return groups.get(group) or with_group_created(groups, SubscriptionGroupConfig(group))[group]
 
 
-def plan_group(at: Snapshot, group: str) -> Plan:
+def plan_group(snapshot: Snapshot, group: str) -> Plan:
     """The plan that makes a missing group, as a consumer that connects does. Raises BadInput as `group_config`."""
-    return Plan() if group in read_groups(at) else plan_create_group(at, group_config(at, group))
+    return (
+        Plan()
+        if group in read_groups(snapshot)
+        else plan_create_group(snapshot, group_config(snapshot, group))
+    )
 
 
-def sending_back_complaint(at: Snapshot, group: SubscriptionGroupConfig) -> str | None:
+def sending_back_violation(snapshot: Snapshot, group: SubscriptionGroupConfig) -> str | None:
     """Why nothing may be sent back for a group (4.3-3 to 6); None when it may."""
-    return store_writing_complaint(at.store.settings) or _retries_complaint(at, group)
+    return store_writing_violation(snapshot.store.settings) or _retries_violation(snapshot, group)
 
 
-def _retries_complaint(at: Snapshot, group: SubscriptionGroupConfig) -> str | None:
+def _retries_violation(snapshot: Snapshot, group: SubscriptionGroupConfig) -> str | None:
     """Why the group's retry topic may not be written to; None if it may, or if the group has no retry queues (4.3-4)."""
-    return topic_writing_complaint(at, retry_topic(group.group)) if group.retry_queue_nums > 0 else None
+    return topic_writing_violation(snapshot, retry_topic(group.group)) if group.retry_queue_nums > 0 else None
 
 
-def expect_sending_back(at: Snapshot, group: SubscriptionGroupConfig) -> None:
+def expect_sending_back(snapshot: Snapshot, group: SubscriptionGroupConfig) -> None:
     """Raises BadInput where nothing may be sent back for a group."""
-    complaint = sending_back_complaint(at, group)
+    complaint = sending_back_violation(snapshot, group)
     if complaint is not None:
         raise BadInput(
             f"failures of group {group.group} cannot be sent back: {complaint}. Nothing was written"
         )
 
 
-def expect_retries_writable(at: Snapshot, group: SubscriptionGroupConfig) -> None:
+def expect_retries_writable(snapshot: Snapshot, group: SubscriptionGroupConfig) -> None:
     """Raises BadInput where the group's retry topic may not be written to.
 
     A store that may only be read is no reason: brokers are drained like that. Its group reads until a message fails.
     """
-    complaint = _retries_complaint(at, group)
+    complaint = _retries_violation(snapshot, group)
     if complaint is not None:
         raise BadInput(
             f"what group {group.group} fails on could not be sent back: {complaint}. Nothing was read or written"
         )
 
 
-def _expect_still_allowed(at: Snapshot, group: SubscriptionGroupConfig) -> None:
+def _expect_still_allowed(snapshot: Snapshot, group: SubscriptionGroupConfig) -> None:
     """Raises StoreError where nothing may be sent back any more: what a run did before stays."""
-    complaint = sending_back_complaint(at, group)
+    complaint = sending_back_violation(snapshot, group)
     if complaint is not None:
         raise StoreError(
             f"failures of group {group.group} cannot be sent back: {complaint}. Nothing was written of them; run again once "
@@ -119,16 +123,16 @@ def _expect_still_allowed(at: Snapshot, group: SubscriptionGroupConfig) -> None:
         )
 
 
-def plan_group_topics(at: Snapshot, group: SubscriptionGroupConfig) -> Plan:
+def plan_group_topics(snapshot: Snapshot, group: SubscriptionGroupConfig) -> Plan:
     """The plan that makes the group's retry and dead letter topics, where they do not exist or have too few queues.
 
     Raises StoreError where nothing may be sent back.
     """
-    _expect_still_allowed(at, group)
-    return plan_retry_topics(at, group.group, group.retry_queue_nums)
+    _expect_still_allowed(snapshot, group)
+    return plan_retry_topics(snapshot, group.group, group.retry_queue_nums)
 
 
-def failures_of(at: Snapshot, requests: DataFrame, group: SubscriptionGroupConfig) -> DataFrame:
+def failures_of(snapshot: Snapshot, requests: DataFrame, group: SubscriptionGroupConfig) -> DataFrame:
     """One row a failed message: its claim and the decision about it.
 
     requests  `request` and the slim columns of the message, as with_rows returns them; of several for one, the first counts
@@ -140,7 +144,7 @@ def failures_of(at: Snapshot, requests: DataFrame, group: SubscriptionGroupConfi
         .select("asked.*")
     )
     generations = (
-        at.read(CONSUMER_OFFSETS, group=group.group)
+        snapshot.read(CONSUMER_OFFSETS, group=group.group)
         .where(F.col("client_id") == "")
         .select("topic", "queue_id", "generation")
     )
@@ -186,7 +190,7 @@ class SentTo:
 
 
 def plan_send_back(
-    at: Snapshot,
+    snapshot: Snapshot,
     failures: DataFrame,
     group: SubscriptionGroupConfig,
     now_ms: int,
@@ -203,12 +207,12 @@ def plan_send_back(
     of CopyPlan: a copy that fits no segment never will, and all other failures would wait for it), `more` (how far this
     append has come; None when nothing is left). Raises StoreError where nothing may be sent back.
     """
-    _expect_still_allowed(at, group)
+    _expect_still_allowed(snapshot, group)
     if after is not None:
         failures = failures.where(F.col("order") > after.order)
     spans = spans_of(failures)
     chosen = (
-        unclaimed(at, failures, spans).drop("segment").orderBy("order").limit(limit + 1).toArrow()
+        unclaimed(snapshot, failures, spans).drop("segment").orderBy("order").limit(limit + 1).toArrow()
         if spans
         else None
     )
@@ -218,13 +222,13 @@ def plan_send_back(
     if group.retry_queue_nums <= 0:  # RocketMQ answers SUCCESS and stores nothing (4.3-4)
         return Plan((), {**nothing, "dropped": chosen.num_rows})
     is_last, chosen = chosen.num_rows <= limit, _first(chosen, limit)
-    settings = at.store.settings
-    known_topic = read_topics(at).get(retry_topic(group.group))
+    settings = snapshot.store.settings
+    known_topic = read_topics(snapshot).get(retry_topic(group.group))
     if known_topic is not None:
         # A queue that the topic does not have is never chosen: no consumer would read it.
         group = replace(group, retry_queue_nums=min(group.retry_queue_nums, known_topic.write_queue_nums))
     planned = plan_copies(
-        at,
+        snapshot,
         chosen,
         lambda rows: sent_back_copies(rows, group, settings),
         now_ms,
@@ -244,13 +248,13 @@ def plan_send_back(
     )
 
 
-def warn_of_given_up(work: Work, group: str, part: Mapping[str, Any]) -> None:
+def warn_of_given_up(context: JobContext, group: str, part: Mapping[str, Any]) -> None:
     """Warn of failures that an append has given up because their copies do not fit a segment.
 
     part  the result of plan_send_back
     """
     warn_of_no_copy(
-        work, f"group {group} failed on a message that cannot be sent back, and it is given up", part
+        context, f"group {group} failed on a message that cannot be sent back, and it is given up", part
     )
 
 

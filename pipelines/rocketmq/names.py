@@ -117,21 +117,21 @@ def reply_topic(settings: Settings) -> str:
     return f"{settings['brokerClusterName']}_REPLY_TOPIC"
 
 
-def topic_name_complaint(name: str | None) -> str | None:
+def topic_name_violation(name: str | None) -> str | None:
     """Why a topic cannot have this name; None when it can.
 
-    >>> topic_name_complaint("a.b")
+    >>> topic_name_violation("a.b")
     'topic "a.b" has the character "."; allowed are letters, digits, and the characters % | - _'
     """
-    return _name_complaint("topic", name, RETRY_TOPIC_CHARS if belongs_to_group(name or "") else TOPIC_CHARS)
+    return _name_violation("topic", name, RETRY_TOPIC_CHARS if belongs_to_group(name or "") else TOPIC_CHARS)
 
 
-def group_name_complaint(name: str | None) -> str | None:
+def group_name_violation(name: str | None) -> str | None:
     """Why a group cannot have this name; None when it can."""
-    return _name_complaint("group", name, GROUP_CHARS)
+    return _name_violation("group", name, GROUP_CHARS)
 
 
-def _name_complaint(kind: str, name: str | None, at_most: int) -> str | None:
+def _name_violation(kind: str, name: str | None, at_most: int) -> str | None:
     if name is None or not name.strip():
         return f"the {kind} has no name"
     illegal = re.search(rf"[^{NAME_CHARS}]", name)

@@ -20,7 +20,7 @@ from tenacity import (
     wait_random_exponential,
 )
 
-from commitlake.pipelines.errors import HeadMoved, StoreError
+from commitlake.pipelines.errors import CommitConflictError, StoreError
 from commitlake.pipelines.spark_internals.conflicts import is_conflict
 from commitlake.pipelines.spark_internals.delta_log import CommitInfo, DeltaSnapshot, commit_file
 from commitlake.pipelines.store.lock import under_lock
@@ -29,7 +29,7 @@ from commitlake.pipelines.store.planned import expect_as_planned, expect_no_rows
 from commitlake.pipelines.store.role import expect_role
 from commitlake.pipelines.store.snapshot import Snapshot, app_id
 from commitlake.pipelines.store.store import Store
-from commitlake.pipelines.store.threads import beside
+from commitlake.pipelines.store.threads import spark_thread_pool
 from commitlake.schemas import COMMITLOG
 
 log = logging.getLogger(__name__)
@@ -41,7 +41,7 @@ LONGEST_PAUSE_SECONDS = 5
 
 
 @dataclass
-class Committed:
+class CommitResult:
     """What was written: the last plan, and the rows each table got over all attempts."""
 
     plan: Plan = field(default_factory=Plan)
@@ -57,34 +57,35 @@ class Committed:
         return bool(self.counts)
 
 
-def commit(store: Store, planner: Callable[[Snapshot], Plan], attempts: int = ATTEMPTS) -> Committed:
+def commit(store: Store, planner: Callable[[Snapshot], Plan], attempts: int = ATTEMPTS) -> CommitResult:
     """Plan from a snapshot and write the plan; when another writer came first, plan again from the new head.
 
     The planner may be called several times and must not have side effects. A write that is refused leaves nothing; the
     writes before it and side by side with it stay, and the next plan sees them.
 
-    Raises HeadMoved when every attempt lost the race, and BadInput for a plan that is not for a store of this role.
+    Raises CommitConflictError when every attempt lost the race, and BadInput for a plan that is
+    not for a store of this role.
     """
     store.expect_now()
-    committed = Committed()
+    committed = CommitResult()
 
     def note_lost_race(state: RetryCallState) -> None:
         committed.lost_races += 1
         log.info("another writer came first (attempt %d); planning again", state.attempt_number)
 
     for attempt in Retrying(
-        retry=retry_if_exception_type(HeadMoved),
+        retry=retry_if_exception_type(CommitConflictError),
         stop=stop_after_attempt(attempts),
         wait=wait_random_exponential(multiplier=0.1, max=LONGEST_PAUSE_SECONDS),
         before_sleep=note_lost_race,
         retry_error_callback=_advise,
     ):
         with attempt:
-            at = store.snapshot()
-            committed.plan = planner(at)
+            snapshot = store.snapshot()
+            committed.plan = planner(snapshot)
             # After the plan has pinned the log: whoever takes the role away appends to the log after that.
             expect_role(store.snapshot(), committed.plan)
-            at.preload(*(write.table for write in committed.plan.writes if write.number is not None))
+            snapshot.preload(*(write.table for write in committed.plan.writes if write.number is not None))
             for writes in committed.plan.in_turn:
                 _write(store, writes, committed)
             if committed.plan.afterwards is not None:
@@ -93,16 +94,16 @@ def commit(store: Store, planner: Callable[[Snapshot], Plan], attempts: int = AT
 
 
 def _advise(lost: RetryCallState) -> NoReturn:
-    """Raise HeadMoved with what the user can do when every attempt lost the race."""
+    """Raise CommitConflictError with what the user can do when every attempt lost the race."""
     assert lost.outcome is not None, "an attempt has ended"
     last = lost.outcome.exception()
-    raise HeadMoved(
+    raise CommitConflictError(
         f"another writer kept winning for {lost.attempt_number} attempts (the last one: {last}). Nothing is lost: run it "
         "again, and if that happens again, while fewer jobs write to this store"
     ) from last
 
 
-def _write(store: Store, writes: Sequence[Write], committed: Committed) -> None:
+def _write(store: Store, writes: Sequence[Write], committed: CommitResult) -> None:
     """Make writes side by side; the failure of one is raised when all have ended."""
     outcomes = under_lock(store.spark, store.uri, lambda: _outcomes(store, writes))
     failures = []
@@ -111,19 +112,19 @@ def _write(store: Store, writes: Sequence[Write], committed: Committed) -> None:
         if isinstance(outcome, CommitInfo):
             expect_as_planned(store, write, outcome)
             committed.counts[name] = committed.counts.get(name, 0) + outcome.rows
-        elif isinstance(outcome, HeadMoved) and write.may_lose:
+        elif isinstance(outcome, CommitConflictError) and write.may_lose:
             log.debug("another writer has advanced %s", name)
         else:
             failures.append(outcome)
     # Other failures are raised first: a lost race is planned again, which would hide them.
-    for failure in sorted(failures, key=lambda failure: isinstance(failure, HeadMoved)):
+    for failure in sorted(failures, key=lambda failure: isinstance(failure, CommitConflictError)):
         raise failure
 
 
 def _outcomes(store: Store, writes: Sequence[Write]) -> list[CommitInfo | Exception]:
     if len(writes) == 1:
         return [_outcome(store, writes[0])]
-    with beside(store.spark, len(writes)) as threads:
+    with spark_thread_pool(store.spark, len(writes)) as threads:
         return list(threads.map(partial(_outcome, store), writes))
 
 
@@ -184,7 +185,8 @@ def save(store: Store, write: Write, newest: DeltaSnapshot | None, token: str) -
 def expect_head(store: Store, write: Write) -> DeltaSnapshot | None:
     """Checked right before rows are written; the table's newest version, None for rows that may come after any.
 
-    Delta then knows of the version what it needs for the commit. Raises HeadMoved where another writer has come since the
+    Delta then knows of the version what it needs for the commit. Raises CommitConflictError where
+    another writer has come since the
     plan.
     """
     if write.after is None and write.replace_where is None:
@@ -215,7 +217,7 @@ def _expect_last(store: Store, write: Write, newest: DeltaSnapshot) -> None:
         expect_no_rows_lost_by(store.path(COMMITLOG), newest)
     found = newest.number(app_id(write.table, write.key))
     if found != write.after:
-        raise HeadMoved(
+        raise CommitConflictError(
             f"planned commit {write.number} of {write.table.name}, but its last commit is {found}"
         )
 
@@ -226,5 +228,5 @@ def find_commit(store: Store, write: Write, token: str) -> CommitInfo | None:
     return next((info for info in commits if info.token == token), None)
 
 
-def _moved(write: Write) -> HeadMoved:
-    return HeadMoved(f"another writer took commit {write.number} of {write.table.name}")
+def _moved(write: Write) -> CommitConflictError:
+    return CommitConflictError(f"another writer took commit {write.number} of {write.table.name}")

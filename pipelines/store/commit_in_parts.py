@@ -4,13 +4,13 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from commitlake.pipelines.store.commit import Committed
+from commitlake.pipelines.store.commit import CommitResult
 from commitlake.pipelines.store.plan import Plan
 from commitlake.pipelines.store.snapshot import Snapshot
 
 
 def commit_in_parts(
-    commit: Callable[[Callable[[Snapshot], Plan]], Committed],
+    commit: Callable[[Callable[[Snapshot], Plan]], CommitResult],
     plan_part: Callable[[Snapshot, Any], Plan],
     added_up: Sequence[str],
     left: str = "more",
@@ -40,5 +40,5 @@ def commit_in_parts(
             return {**result, **totals}
 
 
-def _plan_after(plan_part: Callable[[Snapshot, Any], Plan], rest: Any, at: Snapshot) -> Plan:
-    return plan_part(at, rest)
+def _plan_after(plan_part: Callable[[Snapshot, Any], Plan], rest: Any, snapshot: Snapshot) -> Plan:
+    return plan_part(snapshot, rest)

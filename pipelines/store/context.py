@@ -6,13 +6,13 @@ from typing import Protocol
 
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.store.commit import Committed
+from commitlake.pipelines.store.commit import CommitResult
 from commitlake.pipelines.store.plan import Plan
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.store.store import Store
 
 
-class Work(Protocol):
+class JobContext(Protocol):
     """A job run: its store, its clock, its commits, and what it reports to.
 
     run_id  differs for each job run
@@ -38,9 +38,9 @@ class Work(Protocol):
     @property
     def now_ms(self) -> int: ...
 
-    def commit(self, planner: Callable[[Snapshot], Plan]) -> Committed: ...
+    def commit(self, planner: Callable[[Snapshot], Plan]) -> CommitResult: ...
 
-    def say(self, text: str) -> None: ...
+    def info(self, text: str) -> None: ...
 
     def progress(
         self, what: str, total: int | None, unit: str = "rows"

@@ -29,12 +29,12 @@ FIRST_EPOCH = Epoch(1, LOG_BEGINS)
 Epochs = Sequence[Epoch]
 
 
-def read_epochs(at: Snapshot) -> Epochs:
+def read_epochs(snapshot: Snapshot) -> Epochs:
     """The epochs of a store, the oldest first.
 
     Every log has the first one. A store that an earlier version promoted while its log was empty has no row of it.
     """
-    return sorted({FIRST_EPOCH, *(Epoch(row.epoch, row.start_offset) for row in at.rows(EPOCHS))})
+    return sorted({FIRST_EPOCH, *(Epoch(row.epoch, row.start_offset) for row in snapshot.rows(EPOCHS))})
 
 
 def consistent_point(own: Epochs, own_end: int, masters: Epochs, masters_end: int) -> int | None:

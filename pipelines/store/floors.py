@@ -14,6 +14,6 @@ LOG_OF_FLOORS = "log"
 OF_AN_EXPORT = "export"
 
 
-def read_floors(at: Snapshot) -> Mapping[str, int]:
+def read_floors(snapshot: Snapshot) -> Mapping[str, int]:
     """Position by follower: one for each delay level and a few more; empty for a store without an import."""
-    return {row.follower: row.position for row in at.rows(FLOORS)}
+    return {row.follower: row.position for row in snapshot.rows(FLOORS)}

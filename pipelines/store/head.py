@@ -58,37 +58,39 @@ class LogHead:
 EMPTY_HEAD = LogHead(-1, 0, 0, 0)
 
 
-def read_head(at: Snapshot) -> LogHead:
+def read_head(snapshot: Snapshot) -> LogHead:
     """The head as of the snapshot: the bounds, and the appends since where there are any.
 
     Raises StoreError where the last append is not as planned, the log has lost rows to something other than a job, or the
     bounds are of appends that the log does not have or of before an expiry: no plan may be made from that.
     """
-    head = head_as_found(at)  # first, as it pins the bounds before the log
-    expect_no_rows_lost(at)
+    head = head_as_found(snapshot)  # first, as it pins the bounds before the log
+    expect_no_rows_lost(snapshot)
     if head.bounds_append_seq < head.append_seq:  # the writer of the bounds has checked
-        expect_whole(at)
-        expect_nothing_expired_since_bounds(at)
+        expect_whole(snapshot)
+        expect_nothing_expired_since_bounds(snapshot)
     if head.bounds_append_seq > head.append_seq:
-        _expect_in_log(at, head.bounds_append_seq)
+        _expect_in_log(snapshot, head.bounds_append_seq)
     return head
 
 
-def has_begun(at: Snapshot) -> bool:
+def has_begun(snapshot: Snapshot) -> bool:
     """Whether the log has had a row, or it is known where its first one is to lie; a fence is a commit without a row."""
-    if at.number(COMMITLOG) < 0:
+    if snapshot.number(COMMITLOG) < 0:
         return False
-    return not at.is_empty(COMMITLOG) or head_as_found(at).next_offset > 0
+    return not snapshot.is_empty(COMMITLOG) or head_as_found(snapshot).next_offset > 0
 
 
-def _expect_in_log(at: Snapshot, bounds_append_seq: int) -> None:
+def _expect_in_log(snapshot: Snapshot, bounds_append_seq: int) -> None:
     """Raises StoreError for bounds newer than the log itself: in a copy of different times offsets would be given twice.
 
     Bounds that are only newer than the snapshot's log are valid.
     """
-    last = at.store.delta(COMMITLOG).newest().number(app_id(COMMITLOG))
+    last = snapshot.store.delta(COMMITLOG).newest().number(app_id(COMMITLOG))
     if bounds_append_seq > last:
-        cut = next((row for row in at.rows(CUTS) if row.append_seq == bounds_append_seq == last + 1), None)
+        cut = next(
+            (row for row in snapshot.rows(CUTS) if row.append_seq == bounds_append_seq == last + 1), None
+        )
         if cut is not None:
             raise StoreError(
                 f"{half_cut(cut.physical_offset)}. Nothing was written; run that job again (`commitlake replicate` or "
@@ -97,7 +99,7 @@ def _expect_in_log(at: Snapshot, bounds_append_seq: int) -> None:
         raise StoreError(
             f"queue_bounds is as of append {bounds_append_seq}, but the log's last append is {last}: the store is a copy "
             "whose tables are of different times, or its log was put back as it was earlier. Nothing was written; run "
-            f"`commitlake validate --store {at.store.uri} --repair`, which puts queue_bounds right, then this again"
+            f"`commitlake validate --store {snapshot.store.uri} --repair`, which puts queue_bounds right, then this again"
         )
 
 
@@ -106,61 +108,64 @@ def half_cut(offset: int) -> str:
     return f"the log is to be cut at byte {offset}, and the job that does it was stopped halfway or is still at work"
 
 
-def expect_nothing_expired_since_bounds(at: Snapshot) -> None:
+def expect_nothing_expired_since_bounds(snapshot: Snapshot) -> None:
     """Raises StoreError where messages have expired that came after the bounds: nothing says how far their queues went.
 
     An expiry writes bounds that have all that expires. So the bounds are of an earlier time: restored, or from a backup.
     """
-    first, (begins, ends) = _found(at)[1], _log_bounds(at)
+    first, (begins, ends) = _found(snapshot)[1], _log_bounds(snapshot)
     # A log that goes on where the bounds end has lost nothing in between.
-    if first is None or first <= ends or holes_of_log(at):
+    if first is None or first <= ends or holes_of_log(snapshot):
         return
     if begins < ends:
         # Segments expire in order: the rows before the end of the bounds go first.
-        segments = [int(file.partition["segment"] or 0) for file in at.all_files(COMMITLOG)]
+        segments = [int(file.partition["segment"] or 0) for file in snapshot.all_files(COMMITLOG)]
         has_expired = min(segments, default=0) >= ends
     else:
         # A broker's log may have had no record in its first segments.
-        segment_bytes = at.store.settings.segment_bytes
-        has_expired = first >= ends - ends % segment_bytes + segment_bytes and not read_floors(at)
+        segment_bytes = snapshot.store.settings.segment_bytes
+        has_expired = first >= ends - ends % segment_bytes + segment_bytes and not read_floors(snapshot)
     if has_expired:
         raise StoreError(
             f"queue_bounds says that the log ends at byte {ends}, and what came after that has expired up to byte {first}: "
             "the table was put back as it was earlier, and offsets would be given twice. Nothing was written; put back the "
             "newest version that it had, in a Spark session with Delta: `DESCRIBE HISTORY` lists them, and `RESTORE TABLE "
-            f"{delta_table(at.store.path(QUEUE_BOUNDS))} TO VERSION AS OF N` puts one back. Where all are older, put the "
+            f"{delta_table(snapshot.store.path(QUEUE_BOUNDS))} TO VERSION AS OF N` puts one back. "
+            f"Where all are older, put the "
             "whole store back from a backup that was made after the messages had expired"
         )
 
 
-def _log_bounds(at: Snapshot) -> tuple[int, int]:
+def _log_bounds(snapshot: Snapshot) -> tuple[int, int]:
     """Where the log begins and ends, bytes, as of the bounds; (0, 0) without any."""
     log = (LOG_TOPIC, LOG_BOUNDS_QUEUE)
     found = (
-        (row.min_offset, row.next_offset) for row in at.rows(QUEUE_BOUNDS) if (row.topic, row.queue_id) == log
+        (row.min_offset, row.next_offset)
+        for row in snapshot.rows(QUEUE_BOUNDS)
+        if (row.topic, row.queue_id) == log
     )
     return next(found, (0, 0))
 
 
-def head_as_found(at: Snapshot) -> LogHead:
+def head_as_found(snapshot: Snapshot) -> LogHead:
     """The head as `read_head` returns it, without its checks: for what gives no offsets by it."""
-    return _found(at)[0]
+    return _found(snapshot)[0]
 
 
-def _found(at: Snapshot) -> tuple[LogHead, int | None]:
+def _found(snapshot: Snapshot) -> tuple[LogHead, int | None]:
     """The head, and where the first row after the bounds lies, bytes; None without such a row."""
     # Bounds are pinned before the log: they may be older than the log, never newer.
-    return at.cached("head", (QUEUE_BOUNDS, COMMITLOG), lambda: _read_head(at))
+    return snapshot.cached("head", (QUEUE_BOUNDS, COMMITLOG), lambda: _read_head(snapshot))
 
 
-def _read_head(at: Snapshot) -> tuple[LogHead, int | None]:
+def _read_head(snapshot: Snapshot) -> tuple[LogHead, int | None]:
     # There is a row for each queue, and two for the log, of a few bytes each.
-    found = at.rows(QUEUE_BOUNDS)
+    found = snapshot.rows(QUEUE_BOUNDS)
     bounds_append_seq = max((row.append_seq for row in found), default=-1)
     bounds = [(row.topic, row.queue_id, row.min_offset, row.next_offset) for row in found]
-    append_seq, first = at.number(COMMITLOG), None
+    append_seq, first = snapshot.number(COMMITLOG), None
     if bounds_append_seq < append_seq:
-        since = [tuple(row) for row in bounds_of(at.read_after(COMMITLOG, bounds_append_seq)).collect()]
+        since = [tuple(row) for row in bounds_of(snapshot.read_after(COMMITLOG, bounds_append_seq)).collect()]
         log = (LOG_TOPIC, LOG_BOUNDS_QUEUE)
         first = next((least for topic, queue_id, least, _ in since if (topic, queue_id) == log), None)
         bounds += since
@@ -227,7 +232,7 @@ def _head(append_seq: int, bounds_append_seq: int, found: list) -> LogHead:
     return head
 
 
-def bounds_write(at: Snapshot, head: LogHead) -> Write:
+def bounds_write(snapshot: Snapshot, head: LogHead) -> Write:
     """The write that brings queue_bounds to `head`; it may lose to another writer, and then nothing is lost."""
     queues = [
         (topic, queue_id, head.min_queue_offsets.get((topic, queue_id), 0), next_offset, head.append_seq)
@@ -237,4 +242,4 @@ def bounds_write(at: Snapshot, head: LogHead) -> Write:
         (LOG_TOPIC, LOG_BOUNDS_QUEUE, head.min_offset, head.next_offset, head.append_seq),
         (LOG_TOPIC, LOG_CLOCK_QUEUE, 0, head.last_store_timestamp, head.append_seq),
     ]
-    return whole_table_write(at, QUEUE_BOUNDS, log + queues, may_lose=True)
+    return whole_table_write(snapshot, QUEUE_BOUNDS, log + queues, may_lose=True)

@@ -10,7 +10,7 @@ from commitlake.schemas import Table
 
 
 @dataclass(frozen=True)
-class Planned:
+class PlannedContents:
     """What a commit will hold; the commit is compared with it once it is made (see planned.py).
 
     rows         how many rows it adds; None where only its bounds are known
@@ -48,7 +48,7 @@ class Write:
     replace_where: str | None = None
     key: str = ""
     may_lose: bool = False
-    planned: Planned | None = None
+    planned: PlannedContents | None = None
     partitions: Mapping[str, Sequence[str]] | None = None
 
     @property

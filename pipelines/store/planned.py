@@ -16,7 +16,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.spark_internals.delta_log import AddedRows, CommitInfo, DeltaSnapshot
 from commitlake.pipelines.spark_internals.lost_rows import LostRows
-from commitlake.pipelines.store.plan import Planned, Write
+from commitlake.pipelines.store.plan import PlannedContents, Write
 from commitlake.pipelines.store.snapshot import Snapshot, app_id
 from commitlake.pipelines.store.sql_text import delta_table
 from commitlake.pipelines.store.store import Store
@@ -28,7 +28,7 @@ class Damage:
     """An append that is not as it was planned."""
 
     append_seq: int
-    planned: Planned
+    planned: PlannedContents
     found: AddedRows
 
     def __str__(self) -> str:
@@ -38,22 +38,22 @@ class Damage:
         return f"append {self.append_seq} of the log holds {found}; planned were {_in_words(self.planned)}"
 
 
-def with_plan(token: str, planned: Planned | None) -> str:
+def with_plan(token: str, planned: PlannedContents | None) -> str:
     """A commit's user metadata: the token, and what was planned where that is known."""
     return token if planned is None else f"{token} {json.dumps(asdict(planned))}"
 
 
-def plan_of(metadata: str) -> Planned | None:
+def plan_of(metadata: str) -> PlannedContents | None:
     """What was planned, from a commit's user metadata; None where the metadata has no plan.
 
     >>> plan_of(with_plan("token", Planned(3, 0, 200, 300))), plan_of("token")
     (Planned(rows=3, first_offset=0, last_offset=200, next_offset=300), None)
     """
     _, _, planned = metadata.partition(" ")
-    return Planned(**json.loads(planned)) if planned.startswith("{") else None
+    return PlannedContents(**json.loads(planned)) if planned.startswith("{") else None
 
 
-def is_as_planned(planned: Planned, found: AddedRows) -> bool:
+def is_as_planned(planned: PlannedContents, found: AddedRows) -> bool:
     """Whether rows, first and last offset are the plan's, and none lies beyond the planned end.
 
     >>> planned = Planned(3, 0, 200, 300)
@@ -91,23 +91,23 @@ def expect_as_planned(store: Store, write: Write, ours: CommitInfo) -> None:
     )
 
 
-def has_lost_rows(at: Snapshot) -> bool:
+def has_lost_rows(snapshot: Snapshot) -> bool:
     """Whether something other than a job, such as a RESTORE, has taken rows out of the log after a job's last commit."""
-    return lost_in_words(at) is not None
+    return lost_in_words(snapshot) is not None
 
 
-def lost_in_words(at: Snapshot) -> str | None:
+def lost_in_words(snapshot: Snapshot) -> str | None:
     """What has taken rows out of the log, and how they come back; None where none are lost.
 
     The log's number stays then, and its last append was as planned. But the log ends earlier, and the offsets of the lost
     rows, which groups may have read, would be given again.
     """
-    return _loss(at.store.path(COMMITLOG), at.lost_rows(COMMITLOG, "physical_offset"))
+    return _loss(snapshot.store.path(COMMITLOG), snapshot.lost_rows(COMMITLOG, "physical_offset"))
 
 
-def expect_no_rows_lost(at: Snapshot) -> None:
+def expect_no_rows_lost(snapshot: Snapshot) -> None:
     """Raises StoreError where the log has lost rows to something other than a job."""
-    _refuse(lost_in_words(at))
+    _refuse(lost_in_words(snapshot))
 
 
 def expect_no_rows_lost_by(path: str, newest: DeltaSnapshot) -> None:
@@ -131,38 +131,38 @@ def _loss(path: str, lost: LostRows | None) -> str | None:
     )
 
 
-def expect_whole(at: Snapshot) -> None:
+def expect_whole(snapshot: Snapshot) -> None:
     """Raises StoreError where the log's last append is not as it was planned.
 
     The appends before it are: the writer of the next one has checked.
     """
-    damage = damage_of(at)
+    damage = damage_of(snapshot)
     if damage is not None:
         raise _refusal(damage)
 
 
-def damage_of(at: Snapshot) -> Damage | None:
+def damage_of(snapshot: Snapshot) -> Damage | None:
     """What is wrong with the log's last append; None where it is as planned, or its plan is not known."""
-    return at.cached("last append", (COMMITLOG,), lambda: _damage_of(at))
+    return snapshot.cached("last append", (COMMITLOG,), lambda: _damage_of(snapshot))
 
 
-def _damage_of(at: Snapshot) -> Damage | None:
-    append_seq = at.number(COMMITLOG)
+def _damage_of(snapshot: Snapshot) -> Damage | None:
+    append_seq = snapshot.number(COMMITLOG)
     if append_seq < 0:
         return None
-    table = at.store.delta(COMMITLOG)
-    commit = table.commit_numbered(app_id(COMMITLOG), append_seq, at.version(COMMITLOG))
+    table = snapshot.store.delta(COMMITLOG)
+    commit = table.commit_numbered(app_id(COMMITLOG), append_seq, snapshot.version(COMMITLOG))
     planned = None if commit is None else plan_of(commit.token)
     if commit is None or planned is None:
         return None
-    found = table.added_rows(commit.version, "physical_offset") or _counted(at, append_seq)
+    found = table.added_rows(commit.version, "physical_offset") or _counted(snapshot, append_seq)
     return None if is_as_planned(planned, found) else Damage(append_seq, planned, found)
 
 
-def _counted(at: Snapshot, append_seq: int) -> AddedRows:
+def _counted(snapshot: Snapshot, append_seq: int) -> AddedRows:
     """The counts and bounds of an append, from its rows: a session may have written files without statistics."""
     offset = F.col("physical_offset")
-    mine = at.read(COMMITLOG).where(F.col("append_seq") == append_seq)
+    mine = snapshot.read(COMMITLOG).where(F.col("append_seq") == append_seq)
     found = mine.agg(F.count("*"), F.min(offset), F.max(offset)).first()
     assert found is not None
     return AddedRows(*found)
@@ -175,7 +175,7 @@ def _refusal(damage: Damage) -> StoreError:
     )
 
 
-def _in_words(planned: Planned) -> str:
+def _in_words(planned: PlannedContents) -> str:
     offsets: Mapping[str, Any] = {
         "the first at byte": planned.first_offset,
         "the last at byte": planned.last_offset,

@@ -45,37 +45,37 @@ def without_role(given: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in given.items() if name not in ROLE}
 
 
-def settings_now(at: Snapshot) -> Settings:
+def settings_now(snapshot: Snapshot) -> Settings:
     """The settings as of the snapshot; those of an open store are as they were when it was opened."""
 
     def find() -> Settings:
-        return Settings.of({row.name: row.value for row in at.rows(STORE_SETTINGS)})
+        return Settings.of({row.name: row.value for row in snapshot.rows(STORE_SETTINGS)})
 
-    return at.cached("settings", (STORE_SETTINGS,), find)
-
-
-def is_slave(at: Snapshot) -> bool:
-    return bool(settings_now(at)["brokerRole"] == SLAVE)
+    return snapshot.cached("settings", (STORE_SETTINGS,), find)
 
 
-def master_of(at: Snapshot) -> str | None:
+def is_slave(snapshot: Snapshot) -> bool:
+    return bool(settings_now(snapshot)["brokerRole"] == SLAVE)
+
+
+def master_of(snapshot: Snapshot) -> str | None:
     """The URI of a slave's master; None for a master, and for a slave that has not followed one yet."""
-    return settings_now(at)["haMasterAddress"] or None if is_slave(at) else None
+    return settings_now(snapshot)["haMasterAddress"] or None if is_slave(snapshot) else None
 
 
-def follows(at: Snapshot, uri: str) -> bool:
+def follows(snapshot: Snapshot, uri: str) -> bool:
     """Whether the store is a slave of the one at a URI, by whichever path that is named; of nobody for NO_MASTER."""
-    master = master_of(at) or NO_MASTER
-    return is_slave(at) and (
+    master = master_of(snapshot) or NO_MASTER
+    return is_slave(snapshot) and (
         master == uri or (NO_MASTER not in (master, uri) and is_same_directory(master, uri))
     )
 
 
-def expect_master(at: Snapshot) -> None:
+def expect_master(snapshot: Snapshot) -> None:
     """Raises BadInput for a slave, which refuses every job that writes messages, topics or groups."""
-    if not is_slave(at):
+    if not is_slave(snapshot):
         return
-    store, master = at.store.uri, master_of(at)
+    store, master = snapshot.store.uri, master_of(snapshot)
     if master is None:
         raise BadInput(
             f"the store at {store} is a slave (brokerRole SLAVE) and has followed no master yet: messages, topics and "
@@ -87,16 +87,16 @@ def expect_master(at: Snapshot) -> None:
     )
 
 
-def expect_role(at: Snapshot, plan: Plan) -> None:
+def expect_role(snapshot: Snapshot, plan: Plan) -> None:
     """Raises BadInput for a plan that is not for a store of this role."""
     if plan.follows_master is not None:
-        if not follows(at, plan.follows_master):
+        if not follows(snapshot, plan.follows_master):
             raise BadInput(
-                f"the store at {at.store.uri} does not follow {plan.follows_master or 'a master'} any more: it was "
+                f"the store at {snapshot.store.uri} does not follow {plan.follows_master or 'a master'} any more: it was "
                 "promoted, or another run has made it the slave of another master. Nothing was written since then"
             )
     elif any(_is_of_the_master(write) for write in plan.writes):
-        expect_master(at)
+        expect_master(snapshot)
 
 
 def _is_of_the_master(write: Write) -> bool:

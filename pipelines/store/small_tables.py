@@ -11,7 +11,7 @@ from commitlake.schemas import Table
 
 
 def write_if_changed(
-    at: Snapshot, table: Table, before: Mapping[Any, Any], after: Mapping[Any, Any]
+    snapshot: Snapshot, table: Table, before: Mapping[Any, Any], after: Mapping[Any, Any]
 ) -> tuple[Write, ...]:
     """The write that replaces all rows of the table with `after`; an empty tuple where `after` equals `before`.
 
@@ -20,13 +20,17 @@ def write_if_changed(
     if after == before:
         return ()
     rows = [after[key] for key in sorted(after)]
-    return (whole_table_write(at, table, [row if isinstance(row, Mapping) else asdict(row) for row in rows]),)
+    return (
+        whole_table_write(
+            snapshot, table, [row if isinstance(row, Mapping) else asdict(row) for row in rows]
+        ),
+    )
 
 
-def whole_table_write(at: Snapshot, table: Table, rows: Sequence[Any], may_lose: bool = False) -> Write:
+def whole_table_write(snapshot: Snapshot, table: Table, rows: Sequence[Any], may_lose: bool = False) -> Write:
     """The write that replaces all rows of the table with these, in one file.
 
     rows  tuples in the order of the table's columns, or mappings with them
     """
-    frame = frame_of(at.store.spark, rows, table.columns)
-    return at.replace(table, frame.coalesce(1), may_lose=may_lose)
+    frame = frame_of(snapshot.store.spark, rows, table.columns)
+    return snapshot.replace(table, frame.coalesce(1), may_lose=may_lose)

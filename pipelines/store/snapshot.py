@@ -12,14 +12,14 @@ from pyspark.sql import DataFrame, Row, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import StringType, StructType
 
-from commitlake.pipelines.errors import TableMissing
+from commitlake.pipelines.errors import TableMissingError
 from commitlake.pipelines.rocketmq.settings import Settings
 from commitlake.pipelines.spark_internals.arrow import frame_of
 from commitlake.pipelines.spark_internals.delta_log import DeltaSnapshot, DeltaTable, ListedFile
 from commitlake.pipelines.spark_internals.files import read_bytes
 from commitlake.pipelines.spark_internals.lost_rows import LostRows
 from commitlake.pipelines.store.cache import StoreCache
-from commitlake.pipelines.store.plan import Planned, Write
+from commitlake.pipelines.store.plan import PlannedContents, Write
 from commitlake.pipelines.store.sql_text import quoted_name, text_literal
 from commitlake.pipelines.uris import literal_path
 from commitlake.schemas import DERIVED, PROGRESS, Table
@@ -240,7 +240,7 @@ class Snapshot:
         rows: DataFrame,
         key: str = "",
         may_lose: bool = False,
-        planned: Planned | None = None,
+        planned: PlannedContents | None = None,
     ) -> Write:
         """A write that adds rows, valid only while this snapshot's number of the table is the newest."""
         number, version = self.number(table, key), self.version(table)
@@ -257,7 +257,7 @@ class Snapshot:
         where: str = "true",
         key: str = "",
         may_lose: bool = False,
-        planned: Planned | None = None,
+        planned: PlannedContents | None = None,
     ) -> Write:
         """A write that replaces the rows that match `where` (all by default) with `rows`."""
         number, version = self.number(table, key), self.version(table)
@@ -287,7 +287,7 @@ class Snapshot:
             found = self.store.delta(table).newest()
             if not found.exists:
                 remedy = remedy_for_missing(self.store.uri, (table,))
-                raise TableMissing(f"the store at {self.store.uri} has no table {table.name}: {remedy}")
+                raise TableMissingError(f"the store at {self.store.uri} has no table {table.name}: {remedy}")
             self._pinned[table.name] = found
         return self._pinned[table.name]
 

@@ -15,7 +15,7 @@ SECONDS_BETWEEN_TRIES = 0.1
 
 
 @contextmanager
-def beside(spark: SparkSession, threads: int = 1) -> Iterator[ThreadPoolExecutor]:
+def spark_thread_pool(spark: SparkSession, threads: int = 1) -> Iterator[ThreadPoolExecutor]:
     """Threads with this session, all of which have ended when the block does.
 
     Where the block fails, by a Ctrl-C too, their Spark jobs are cancelled. Spark's own handler of Ctrl-C cancels the jobs

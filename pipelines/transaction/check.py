@@ -26,7 +26,7 @@ from commitlake.pipelines.rocketmq.record import property_pair
 from commitlake.pipelines.rocketmq.settings import MAX_UNPACKED_BYTES
 from commitlake.pipelines.store.head import read_head
 from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.progress import Seen, seen_by, seen_write
+from commitlake.pipelines.store.progress import ClockProgress, seen_by, seen_write
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.transaction.halves import CHECK, DISCARD, halves, has_imports, settled_before_import
 from commitlake.pipelines.transaction.state import TransactionState
@@ -41,7 +41,7 @@ FOLLOWER = "check_transactions"
 
 
 def plan_check(
-    at: Snapshot, now_ms: int, run_id: str, last_append: int, limit: int = COPIES_OF_AN_APPEND
+    snapshot: Snapshot, now_ms: int, run_id: str, last_append: int, limit: int = COPIES_OF_AN_APPEND
 ) -> Plan:
     """The plan that puts back the halves to be checked, and discards those that are checked often enough or too old.
 
@@ -51,15 +51,15 @@ def plan_check(
 
     last_append  halves of later appends wait, so that the parts and rounds of one step do not check a half twice
     """
-    settings = at.store.settings
-    seen = seen_by(at, FOLLOWER)
+    settings = snapshot.store.settings
+    seen = seen_by(snapshot, FOLLOWER)
     # A half that is due at that very clock was not checked yet: it has to be older than its limit.
     is_new = (F.col("append_seq") > seen.append_seq) | (F.col("due_ms") >= seen.clock_ms)
-    due = halves(at, is_new & (F.col("due_ms") < now_ms)).unionByName(
-        _born_in_the_future(at, now_ms, seen.append_seq)
+    due = halves(snapshot, is_new & (F.col("due_ms") < now_ms)).unionByName(
+        _born_in_the_future(snapshot, now_ms, seen.append_seq)
     )
-    if read_head(at).last_store_timestamp > now_ms or seen.clock_ms > now_ms:
-        due = halves(at, F.lit(True))  # the clock went back: some may be born in the future
+    if read_head(snapshot).last_store_timestamp > now_ms or seen.clock_ms > now_ms:
+        due = halves(snapshot, F.lit(True))  # the clock went back: some may be born in the future
     candidates = due.select(
         "segment", F.col("physical_offset").alias("source_offset"), F.lit(SETTLE).alias("claim")
     )
@@ -68,7 +68,7 @@ def plan_check(
     if not spans:
         return Plan((), nothing)
     slim = (
-        at.read(COMMITLOG)
+        snapshot.read(COMMITLOG)
         .where(lies_in("physical_offset", spans))
         .select(
             F.col("physical_offset").alias("source_offset"),
@@ -82,9 +82,9 @@ def plan_check(
             immunity_seconds(F.col("properties")).isNotNull().alias("is_immune"),
         )
     )
-    waiting = unclaimed(at, candidates, spans).drop("segment").join(slim, "source_offset")
-    if has_imports(at):
-        waiting = waiting.join(settled_before_import(at, waiting), "source_offset", "left_anti")
+    waiting = unclaimed(snapshot, candidates, spans).drop("segment").join(slim, "source_offset")
+    if has_imports(snapshot):
+        waiting = waiting.join(settled_before_import(snapshot, waiting), "source_offset", "left_anti")
     # Born timestamps are compared, not subtracted: that of an imported half may be any 64 bits.
     born = F.col("born_timestamp")
     times = F.coalesce("times", F.lit(0))
@@ -110,10 +110,10 @@ def plan_check(
     ).toArrow()
     ready = decided.filter(decided.column("purpose").is_valid()).sort_by("order")
     chosen = ready.slice(0, limit).drop_columns(["append_seq", "is_due"])
-    planned = plan_copies(at, chosen, checked_copies, now_ms, run_id, leaves_out_too_large=True)
+    planned = plan_copies(snapshot, chosen, checked_copies, now_ms, run_id, leaves_out_too_large=True)
     if not planned.writes:
         return Plan((), {**nothing, "too_large": planned.too_large})
-    at.preload(PROGRESS)
+    snapshot.preload(PROGRESS)
     all_seen = None
     more = ready.num_rows > limit
     if not more:
@@ -125,8 +125,12 @@ def plan_check(
         )
         left = decided.filter(is_left)
         first_left = pa.compute.min(left.column("append_seq")).as_py()
-        covered = at.number(COMMITLOG) if first_left is None else min(at.number(COMMITLOG), first_left - 1)
-        all_seen = partial(seen_write, job=FOLLOWER, seen=Seen(covered, now_ms))
+        covered = (
+            snapshot.number(COMMITLOG)
+            if first_left is None
+            else min(snapshot.number(COMMITLOG), first_left - 1)
+        )
+        all_seen = partial(seen_write, job=FOLLOWER, seen=ClockProgress(covered, now_ms))
     counts = planned.rows_by_purpose
     return Plan(
         planned.writes,
@@ -140,12 +144,12 @@ def plan_check(
     )
 
 
-def _born_in_the_future(at: Snapshot, now_ms: int, seen_appends: int) -> DataFrame:
+def _born_in_the_future(snapshot: Snapshot, now_ms: int, seen_appends: int) -> DataFrame:
     """Halves of the appends after one, born later than now and not due, with the columns of `parked`."""
     is_such = (
         (F.col("topic") == HALF_TOPIC) & (F.col("born_timestamp") > now_ms) & (F.col("due_ms") >= now_ms)
     )
-    log = at.read(COMMITLOG).where(F.col("append_seq") > seen_appends)
+    log = snapshot.read(COMMITLOG).where(F.col("append_seq") > seen_appends)
     return parked_messages(log.where(is_such))
 
 

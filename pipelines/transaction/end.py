@@ -41,7 +41,7 @@ REQUEST_COLUMNS: Mapping[str, str] = {
 REASONS_SHOWN = 20
 
 
-def ends_of(at: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
+def ends_of(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
     """One row an end request that is not UNKNOWN, with its outcome.
 
     requests  `request`, `state`, `producer_group` (null: not checked), `asked_queue_offset` (null: not checked),
@@ -52,7 +52,7 @@ def ends_of(at: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
     properties = F.col("properties")
     limit_ms = F.greatest(
         immunity_ms(immunity_seconds(properties)),
-        F.lit(min(at.store.settings["transactionTimeOut"], FARTHEST_MS)).cast("long"),
+        F.lit(min(snapshot.store.settings["transactionTimeOut"], FARTHEST_MS)).cast("long"),
     )
     is_late = (
         ~F.col("from_check")
@@ -106,7 +106,7 @@ def ends_of(at: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
     due = ends.agg(F.min("due_ms").alias("first"), F.max("due_ms").alias("last")).first()
     assert due is not None, "an aggregate has one row"
     is_near = F.lit(False) if due["first"] is None else F.col("due_ms").between(due["first"], due["last"])
-    near = halves(at, is_near)
+    near = halves(snapshot, is_near)
     spans = spans_of(near, "physical_offset")
     newest = (
         near.join(
@@ -118,11 +118,11 @@ def ends_of(at: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
         .agg(F.max("physical_offset").alias("newest"))
     )
     known = ends.join(newest, "origin", "left")
-    claims = settling_claims(at).drop("origin_offset").where(lies_in("source_offset", spans))
+    claims = settling_claims(snapshot).drop("origin_offset").where(lies_in("source_offset", spans))
     claims = claims.withColumnsRenamed({"source_offset": "newest", "purpose": "settled_as"})
     known = known.join(claims, "newest", "left")
-    if has_imports(at):
-        imported = settled_before_import(at, ends).withColumnRenamed("settled_as", "imported_as")
+    if has_imports(snapshot):
+        imported = settled_before_import(snapshot, ends).withColumnRenamed("settled_as", "imported_as")
         known = known.join(imported, "source_offset", "left").withColumn(
             "settled_as", F.coalesce("settled_as", "imported_as")
         )
@@ -157,7 +157,11 @@ def _of_one_half() -> WindowSpec:
 
 
 def plan_end(
-    at: Snapshot, requests: DataFrame, now_ms: int, append_id: str, limit: int = COPIES_OF_AN_APPEND // 2
+    snapshot: Snapshot,
+    requests: DataFrame,
+    now_ms: int,
+    append_id: str,
+    limit: int = COPIES_OF_AN_APPEND // 2,
 ) -> Plan:
     """The plan that carries out the end requests that are not refused, at most `limit` of them, in their order.
 
@@ -165,7 +169,7 @@ def plan_end(
 
     The result: `committed`, `rolled_back`, `refused` (how many), `reasons` (of the first of them), `more`.
     """
-    ends = ends_of(at, requests, now_ms)
+    ends = ends_of(snapshot, requests, now_ms)
     refused = ends.where(F.col("outcome") == "refused")
     reasons = [
         row.reason if row.source_offset is None else f"message at {row.asked_offset}: {row.reason}"
@@ -191,8 +195,10 @@ def plan_end(
     more = len(requests_left) > limit
     if more:
         chosen = chosen.filter(pc.is_in(chosen.column("order"), requests_left[:limit]))
-    settings = at.store.settings
-    planned = plan_copies(at, chosen, lambda rows: ending_rows(rows, now_ms, settings), now_ms, append_id)
+    settings = snapshot.store.settings
+    planned = plan_copies(
+        snapshot, chosen, lambda rows: ending_rows(rows, now_ms, settings), now_ms, append_id
+    )
     counts = planned.rows_by_purpose
     return Plan(
         planned.writes,

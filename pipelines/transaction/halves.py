@@ -19,18 +19,18 @@ from commitlake.schemas import COMMITLOG
 COMMIT, ROLLBACK, CHECK, ROLL, DISCARD = "commit", "rollback", "check", "roll", "discard"
 
 
-def halves(at: Snapshot, condition: Column) -> DataFrame:
+def halves(snapshot: Snapshot, condition: Column) -> DataFrame:
     """Rows of `parked` that are halves or copies of halves, dispatched or not, and meet a condition on its columns."""
-    return parked_rows(at, (F.col("kind") == "half") & condition)
+    return parked_rows(snapshot, (F.col("kind") == "half") & condition)
 
 
-def settling_claims(at: Snapshot) -> DataFrame:
+def settling_claims(snapshot: Snapshot) -> DataFrame:
     """Every settled row: its `source_offset`, the `origin_offset` of its half, the `purpose` of the row that settled it."""
-    settling = claims_taken(at).where(F.col("claim") == SETTLE)
+    settling = claims_taken(snapshot).where(F.col("claim") == SETTLE)
     return settling.select("source_offset", "origin_offset", "purpose")
 
 
-def settled_before_import(at: Snapshot, rows: DataFrame) -> DataFrame:
+def settled_before_import(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
     """Those of `rows` that an imported broker had settled, with `settled_as`: commit, or rollback for all other ends.
 
     rows  halves: `source_offset`, `queue_offset`, `append_id`; of several rows about one half, one comes back
@@ -44,7 +44,7 @@ def settled_before_import(at: Snapshot, rows: DataFrame) -> DataFrame:
         .select("source_offset", "queue_offset")
         .distinct()
     )
-    log = at.read(COMMITLOG).where(F.col("append_id").startswith(IMPORT_PREFIX))
+    log = snapshot.read(COMMITLOG).where(F.col("append_id").startswith(IMPORT_PREFIX))
     committed = (
         log.where(F.col("sys_flag").bitwiseAND(TRANSACTION_BITS) == COMMITTED)
         .select(
@@ -58,7 +58,7 @@ def settled_before_import(at: Snapshot, rows: DataFrame) -> DataFrame:
     marked = marks.select(
         F.col("mark").try_cast("long").alias("queue_offset"), F.lit(True).alias("is_marked")
     ).distinct()
-    floor = read_floors(at).get("half", 0)
+    floor = read_floors(snapshot).get("half", 0)
     found = imported.join(committed, "source_offset", "left").join(
         marked.where(F.col("queue_offset").isNotNull()), "queue_offset", "left"
     )
@@ -67,5 +67,5 @@ def settled_before_import(at: Snapshot, rows: DataFrame) -> DataFrame:
     return found.where(is_settled).select("source_offset", settled_as.alias("settled_as"))
 
 
-def has_imports(at: Snapshot) -> bool:
-    return bool(read_floors(at))
+def has_imports(snapshot: Snapshot) -> bool:
+    return bool(read_floors(snapshot))

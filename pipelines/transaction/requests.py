@@ -32,7 +32,7 @@ def read_end_requests(spark: SparkSession, path: str) -> DataFrame:
     """The requests in a file. Raises BadInput for a state that is unknown and for a producer group that is missing."""
     requests = read_requests(spark, path, REQUEST_COLUMNS).withColumn("state", F.upper(F.trim("state")))
     is_missing = F.col("producer_group").isNull()
-    complaint = F.coalesce(_state_complaint(), F.when(is_missing, F.lit("producer_group is missing")))
+    complaint = F.coalesce(_state_violation(), F.when(is_missing, F.lit("producer_group is missing")))
     refuse(requests.select(complaint.alias("complaint")).where(F.col("complaint").isNotNull()), path)
     renamed = requests.withColumnRenamed("queue_offset", "asked_queue_offset")
     return renamed.withColumn("from_check", F.lit(False))
@@ -43,12 +43,12 @@ def read_outcomes(spark: SparkSession, path: str) -> DataFrame:
     outcomes = read_requests(spark, path, OUTCOME_COLUMNS).withColumn("state", F.upper(F.trim("state")))
     names = [F.col(name) for name in ("unique_key", "transaction_id", "message_id")]
     nameless = F.lit("an outcome names no message: give unique_key, transaction_id or message_id")
-    complaint = F.coalesce(_state_complaint(), F.when(F.coalesce(*names).isNull(), nameless))
+    complaint = F.coalesce(_state_violation(), F.when(F.coalesce(*names).isNull(), nameless))
     refuse(outcomes.select(complaint.alias("complaint")).where(F.col("complaint").isNotNull()), path)
     return outcomes
 
 
-def _state_complaint() -> Column:
+def _state_violation() -> Column:
     """What is wrong with the column `state` of a request; null where nothing is."""
     is_known = F.coalesce(F.col("state").isin(*STATES), F.lit(False))
     given = F.coalesce("state", F.lit("missing"))
@@ -95,13 +95,13 @@ def requests_by_states(spark: SparkSession, states: pa.Table, from_check: bool) 
     )
 
 
-def open_halves_of(at: Snapshot, batch_id: str) -> DataFrame:
+def open_halves_of(snapshot: Snapshot, batch_id: str) -> DataFrame:
     """Log rows, as they were put, of the halves that a batch has put and nothing has ended.
 
     A half that a check or an expiry has put back is still open, and an end settles its newest copy. So what counts is
     whether any copy of it was ended.
     """
-    put = at.read_in_tasks(COMMITLOG).where(is_put_by(batch_id) & (F.col("topic") == HALF_TOPIC))
+    put = snapshot.read_in_tasks(COMMITLOG).where(is_put_by(batch_id) & (F.col("topic") == HALF_TOPIC))
     is_end = F.col("purpose").isin(COMMIT, ROLLBACK, DISCARD)
-    ended = settling_claims(at).where(is_end).select(F.col("origin_offset").alias("physical_offset"))
+    ended = settling_claims(snapshot).where(is_end).select(F.col("origin_offset").alias("physical_offset"))
     return put.join(ended, "physical_offset", "left_anti")

@@ -29,17 +29,17 @@ VIEWS: Mapping[str, View] = {
 }
 
 
-class Readable(Protocol):
+class TableSource(Protocol):
     """A source of tables' rows: a store, a snapshot, a store as of a past time."""
 
     def read(self, table: Table) -> DataFrame: ...
 
 
 @dataclass
-class Reading:
+class ViewReader:
     """Tables and views of one source, each made into a frame once."""
 
-    source: Readable
+    source: TableSource
     _frames: dict[str, DataFrame] = field(default_factory=dict)
 
     def frame(self, name: str) -> DataFrame:
@@ -57,9 +57,9 @@ class Reading:
         return spark.sql(view.text, **inputs)
 
 
-def read_view(source: Readable, name: str) -> DataFrame:
+def read_view(source: TableSource, name: str) -> DataFrame:
     """The rows of a view over the tables that `source` reads."""
-    return Reading(source).frame(name)
+    return ViewReader(source).frame(name)
 
 
 @dataclass(frozen=True)

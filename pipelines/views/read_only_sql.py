@@ -26,7 +26,7 @@ from commitlake.pipelines.spark_internals.parser import (
     reads_of_query,
 )
 from commitlake.pipelines.spark_internals.sessions import cloned, moved
-from commitlake.pipelines.views.read import VIEWS, Readable, Reading
+from commitlake.pipelines.views.read import VIEWS, TableSource, ViewReader
 from commitlake.schemas import TABLES
 
 # Spark raises these for a query that is wrong, or that meets a value it cannot take.
@@ -47,11 +47,11 @@ class QuerySession:
     They run in a session of their own: the caller's session gets neither the names nor the settings.
     """
 
-    def __init__(self, spark: SparkSession, tables: Readable) -> None:
+    def __init__(self, spark: SparkSession, tables: TableSource) -> None:
         self._spark = cloned(spark)
         for setting in ("spark.sql.runSQLOnFiles", "spark.sql.variable.substitute"):
             self._spark.conf.set(setting, "false")
-        self._reading = Reading(tables)
+        self._reading = ViewReader(tables)
         self._named: set[str] = set()
 
     def rows(self, statement: str) -> DataFrame:

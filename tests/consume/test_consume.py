@@ -9,7 +9,7 @@ import pytest
 from pyspark.sql import Row
 
 from commitlake.pipelines.consume import group_run, reader
-from commitlake.pipelines.consume.pages import Page
+from commitlake.pipelines.consume.pages import FetchBatch
 from commitlake.pipelines.query.consumers import consumer_status
 from commitlake.schemas import CONSUMER_OFFSETS
 from tests.consume.listeners import Listeners
@@ -196,7 +196,7 @@ def test_a_run_begins_no_further_page_after_its_seconds(
     store.job("dispatch", B)
     call_listener, pages = reader.Reader._call_listener, list[Any]()
 
-    def counted(self: reader.Reader, page: Page, waiting: Any) -> Any:
+    def counted(self: reader.Reader, page: FetchBatch, waiting: Any) -> Any:
         outcomes = call_listener(self, page, waiting)
         pages.append(page)
         return outcomes

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.consume.offsets import Reached, plan_commit, plan_import_offsets
+from commitlake.pipelines.consume.offsets import OffsetAdvance, plan_commit, plan_import_offsets
 from commitlake.pipelines.consume.queue_locks import CLOCKS_APART_MS
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.head import bounds_write, read_head
@@ -179,7 +179,7 @@ def test_an_import_and_a_consumer_that_record_a_groups_offsets_at_once_plan_agai
         return commit(store, planned_late).lost_races
 
     def consumer(at: Snapshot) -> Plan:
-        return plan_commit(at, "g", "", [Reached(other, 7)], B)
+        return plan_commit(at, "g", "", [OffsetAdvance(other, 7)], B)
 
     def importer(at: Snapshot) -> Plan:
         return plan_import_offsets(at, "g", {("T", 0): 4, other: 3}, B)
@@ -187,7 +187,7 @@ def test_an_import_and_a_consumer_that_record_a_groups_offsets_at_once_plan_agai
     assert beside(importer, consumer) == 1
     found = {(row.topic, row.queue_id): row.next_offset for row in store.consumer_offsets.collect()}
     assert found == {("T", 0): 4, other: 7}
-    assert beside(lambda at: plan_commit(at, "g", "", [Reached(other, 9)], B), lambda at: plan_import_offsets(
+    assert beside(lambda at: plan_commit(at, "g", "", [OffsetAdvance(other, 9)], B), lambda at: plan_import_offsets(
         at, "g", {("T", 0): 5}, B
     )) == 1  # fmt: skip
     found = {(row.topic, row.queue_id): row.next_offset for row in store.consumer_offsets.collect()}

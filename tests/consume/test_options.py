@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.consume.options import From, Model, Options
+from commitlake.pipelines.consume.options import ConsumeOptions, From, Model
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig
 
@@ -37,10 +37,10 @@ IN_ORDER = {"from_": From.last, "orderly": True, "consume_timeout": 2}
 def test_what_a_command_does_not_say_the_group_does(
     group: SubscriptionGroupConfig, said: dict[str, Any], expected: dict[str, Any]
 ) -> None:
-    found = Options("g", "T", **said).of_group(group)
+    found = ConsumeOptions("g", "T", **said).of_group(group)
     assert {name: getattr(found, name) for name in expected} == expected
 
 
 def test_a_group_may_not_begin_at_the_first_message_where_it_is_configured_so() -> None:
     with pytest.raises(BadInput, match="group g may not begin at the first message; say --from last"):
-        Options("g", "T", from_=From.first).of_group(CONFIGURED)
+        ConsumeOptions("g", "T", from_=From.first).of_group(CONFIGURED)

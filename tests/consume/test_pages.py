@@ -4,7 +4,14 @@ import pyarrow as pa
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.consume.pages import Page, Part, cut_to, next_parts, read_page, size_after
+from commitlake.pipelines.consume.pages import (
+    FetchBatch,
+    QueueRange,
+    cut_to,
+    next_parts,
+    read_page,
+    size_after,
+)
 from commitlake.pipelines.consume.subscriptions import Selection, Subscription
 from commitlake.pipelines.dispatch.follow import plan_dispatch
 from commitlake.pipelines.store.commit import commit
@@ -52,11 +59,11 @@ def test_a_slow_listener_gets_smaller_pages_and_a_fast_one_larger_ones_within_bo
     assert (size_after(1_000, 1_000, 0.0), size_after(1_000, 1_000, 1e9)) == (4_000, 10)
 
 
-def page(spark: SparkSession) -> Page:
+def page(spark: SparkSession) -> FetchBatch:
     """Four messages of queue 0 and two of queue 1, of 10, 20, … bytes; a filter has left out the first of queue 1."""
     rows = [(0, 5, 10), (0, 6, 20), (0, 7, 30), (0, 8, 40), (1, 1, 50), (1, 2, 60)]
     frame = spark.createDataFrame(rows, "queue int, queue_offset long, size_bytes int")
-    return Page((Part(A, 5, 9), Part(C, 0, 3, 2)), frame, 60, pa.table({}))
+    return FetchBatch((QueueRange(A, 5, 9), QueueRange(C, 0, 3, 2)), frame, 60, pa.table({}))
 
 
 @pytest.mark.parametrize(
@@ -102,7 +109,7 @@ def test_what_the_group_has_sent_back_is_not_handed_over_again(
     append(store, tagged, tagged, tagged, {**SENT_BACK, "claim": claim, "queue_offset": 0})
     commit(store, plan_dispatch)
     selection = Selection(Subscription("g", "orders", expression=expression), "%RETRY%g")
-    part = Part(("orders", 0), 0, 3)
+    part = QueueRange(("orders", 0), 0, 3)
     found = read_page(store.snapshot(), [part], "g", selection)
     assert sorted(row.queue_offset for row in found.rows.collect()) == handed
     assert (found.already.num_rows, found.largest_size) == (already, 100)

@@ -16,15 +16,15 @@ from commitlake.jobs.consume import consume_as
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.consume import held_queues, reader
 from commitlake.pipelines.consume.offsets import (
+    OffsetAdvance,
     Queue,
-    Reached,
     plan_commit,
     plan_in_flight,
     plan_reset,
     read_in_flight,
     read_offsets,
 )
-from commitlake.pipelines.consume.options import Options
+from commitlake.pipelines.consume.options import ConsumeOptions
 from commitlake.pipelines.consume.queue_locks import (
     CLOCKS_APART_MS,
     LOCK_MS,
@@ -122,31 +122,31 @@ def test_two_that_lock_at_once_do_not_both_get_the_queue(store: Store) -> None:
     assert (taken, committed.result["held"], committed.lost_races) == ([([FIRST], [])], [], 1)
 
 
-def record(store: Store, *reached: Reached, now_ms: int = 1) -> dict[str, Any]:
+def record(store: Store, *reached: OffsetAdvance, now_ms: int = 1) -> dict[str, Any]:
     return commit(store, lambda at: plan_commit(at, "g", "", reached, now_ms)).result
 
 
 def test_a_run_that_lost_its_queue_moves_it_neither_back_nor_on(store: Store) -> None:
-    record(store, Reached(FIRST, 2, was=0, is_alone=True))
-    record(store, Reached(FIRST, 4, was=2, is_alone=True))
+    record(store, OffsetAdvance(FIRST, 2, was=0, is_alone=True))
+    record(store, OffsetAdvance(FIRST, 4, was=2, is_alone=True))
     # One that began to read at 0, and is slow.
     for reached in (2, 3, 5):
-        slow = Reached(FIRST, reached, was=0, is_alone=True, goes_back=True)
+        slow = OffsetAdvance(FIRST, reached, was=0, is_alone=True, goes_back=True)
         assert record(store, slow)["taken"] == [FIRST]
-    assert record(store, Reached(FIRST, 4, was=0, is_alone=True))["recorded"] == {FIRST: 4}
+    assert record(store, OffsetAdvance(FIRST, 4, was=0, is_alone=True))["recorded"] == {FIRST: 4}
     # One of several that share the queues moves it on, never back.
-    assert record(store, Reached(FIRST, 3, was=0))["recorded"] == {FIRST: 4}
-    assert record(store, Reached(FIRST, 6, was=0))["recorded"] == {FIRST: 6}
+    assert record(store, OffsetAdvance(FIRST, 3, was=0))["recorded"] == {FIRST: 4}
+    assert record(store, OffsetAdvance(FIRST, 6, was=0))["recorded"] == {FIRST: 6}
     # Back from what was read, where that is what is there.
-    assert record(store, Reached(FIRST, 1, was=6, goes_back=True))["recorded"] == {FIRST: 1}
+    assert record(store, OffsetAdvance(FIRST, 1, was=6, goes_back=True))["recorded"] == {FIRST: 1}
     commit(store, lambda at: plan_reset(at, "g", {FIRST: 0}, 1))
-    assert record(store, Reached(FIRST, 3, was=1, is_alone=True))["reset"] == [FIRST]
+    assert record(store, OffsetAdvance(FIRST, 3, was=1, is_alone=True))["reset"] == [FIRST]
     assert read_offsets(store.snapshot(), "g")[FIRST].next_offset == 0
 
 
 def test_a_run_that_lost_its_queue_does_not_have_it_wait(store: Store) -> None:
-    record(store, Reached(FIRST, 4, was=0), Reached(SECOND, 1, was=0))
-    mine, lost = Reached(SECOND, 1, was=1, is_alone=True), Reached(FIRST, 2, was=0, is_alone=True)
+    record(store, OffsetAdvance(FIRST, 4, was=0), OffsetAdvance(SECOND, 1, was=0))
+    mine, lost = OffsetAdvance(SECOND, 1, was=1, is_alone=True), OffsetAdvance(FIRST, 2, was=0, is_alone=True)
     waits = {FIRST: ((2, 1, B),), SECOND: ((1, 1, B),)}
     commit(store, lambda at: plan_in_flight(at, "g", waits, [mine, lost]))
     assert read_in_flight(store.snapshot(), "g") == {SECOND: ((1, 1, B),)}
@@ -158,7 +158,9 @@ def test_names_of_a_broker_are_values_and_not_sql(store: Store) -> None:
     def plan_all(at: Snapshot, group: str, offset: int) -> Plan:
         locks = plan_lock(at, group, [(topics[0], offset)], MINE, lambda _: True)
         waits = plan_in_flight(at, group, {(topics[0], 0): ((0, offset, B),)}, [])
-        offsets = plan_commit(at, group, "", [Reached((topic, 0), offset) for topic in topics[:offset]], 1)
+        offsets = plan_commit(
+            at, group, "", [OffsetAdvance((topic, 0), offset) for topic in topics[:offset]], 1
+        )
         return Plan((*locks.writes, *waits.writes, *offsets.writes))
 
     for group, offset in (("g", 2), (name, 2), (name, 1), (name, 3)):
@@ -215,7 +217,7 @@ class Two:
     def begin(self, orderly: bool) -> threading.Thread:
         """The slow run, in a thread, up to its first message."""
         (self.directory / "hold").touch()
-        options = Options("g", "T", "listener_of_two:slow", orderly=orderly)
+        options = ConsumeOptions("g", "T", "listener_of_two:slow", orderly=orderly)
 
         def work() -> None:
             self.result = consume_as(Run("consume", self.store.store.uri, B, quiet=True), options)

@@ -13,7 +13,7 @@ from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.delay import deliver as module
 from commitlake.pipelines.delay.deliver import plan_deliver
 from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.progress import Seen, seen_by
+from commitlake.pipelines.store.progress import ClockProgress, seen_by
 from commitlake.schemas import PROGRESS
 from tests.life import HALF, SCHEDULE, WHEEL, B, Life, place, raw
 from tests.model.log import read_properties
@@ -264,7 +264,7 @@ def test_a_clock_that_an_earlier_version_kept_is_gone_on_with(with_a_clock: Life
     store = with_a_clock
     keep_clocks_as_rows(store.store)
     before = seen_by(store.store.snapshot(), "deliver")
-    assert before == Seen(0, B + 20_000)
+    assert before == ClockProgress(0, B + 20_000)
     assert store.deliver(B + 20_000)["delivered"] == 0
     if upgraded_by == "dispatch":
         store.job("dispatch", B + 20_000)

@@ -10,9 +10,9 @@ from pyspark.sql import DataFrame
 from commitlake.pipelines.dispatch import follow
 from commitlake.pipelines.dispatch.follow import plan_dispatch
 from commitlake.pipelines.errors import BadInput, StoreError
-from commitlake.pipelines.store.commit import Committed, commit
+from commitlake.pipelines.store.commit import CommitResult, commit
 from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.progress import Followed, covered
+from commitlake.pipelines.store.progress import DerivedProgress, covered
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.store.store import Store
 from commitlake.schemas import COMMITLOG, DERIVED, PARKED, Table
@@ -24,7 +24,7 @@ PARKED_MESSAGE = {"topic": "SCHEDULE_TOPIC_XXXX", "due_ms": 9, "properties": pro
 DELIVERED = {"claim": "settle", "source_offset": 0, "origin_offset": 0, "purpose": "deliver"}
 
 
-def dispatch(store: Store) -> Committed:
+def dispatch(store: Store) -> CommitResult:
     return commit(store, plan_dispatch)
 
 
@@ -98,7 +98,7 @@ def test_two_overlapping_runs_give_each_entry_once(store: Store) -> None:
 
 def test_two_runs_at_the_same_time_give_each_entry_once(store: Store) -> None:
     append(store, MESSAGE, MESSAGE, PARKED_MESSAGE)
-    found: list[Committed] = []
+    found: list[CommitResult] = []
     runs = [threading.Thread(target=lambda: found.append(dispatch(store))) for _ in range(2)]
     for run in runs:
         run.start()
@@ -150,7 +150,7 @@ def test_a_rebuild_that_is_overtaken_while_it_looks_around_loses_nothing(
     append(store, MESSAGE)
     look, looks = follow.followed_by, 0
 
-    def look_and_be_overtaken(at: Snapshot, table: Table) -> Followed:
+    def look_and_be_overtaken(at: Snapshot, table: Table) -> DerivedProgress:
         nonlocal looks
         looks += 1
         found = look(at, table)

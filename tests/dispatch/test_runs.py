@@ -7,7 +7,7 @@ import pytest
 from commitlake.pipelines.dispatch.follow import plan_dispatch
 from commitlake.pipelines.dispatch.runs import (
     FAN_IN,
-    Run,
+    SortedRun,
     joined_runs,
     mergeable,
     parts_of,
@@ -24,13 +24,16 @@ from tests.dispatch.log_rows import append, properties
 MESSAGE = {"properties": properties(UNIQ_KEY="u", TAGS="TagA", KEYS="k")}
 
 
-def runs(*rows: int) -> list[Run]:
-    return [Run(append, append, count) for append, count in enumerate(rows)]
+def runs(*rows: int) -> list[SortedRun]:
+    return [SortedRun(append, append, count) for append, count in enumerate(rows)]
 
 
 @pytest.mark.quick
 def test_files_with_rows_of_the_same_appends_are_one_run() -> None:
-    assert joined_runs([Run(4, 4, 5), Run(0, 3, 10), Run(2, 3, 10)]) == [Run(0, 3, 20, 2), Run(4, 4, 5)]
+    assert joined_runs([SortedRun(4, 4, 5), SortedRun(0, 3, 10), SortedRun(2, 3, 10)]) == [
+        SortedRun(0, 3, 20, 2),
+        SortedRun(4, 4, 5),
+    ]
 
 
 @pytest.mark.quick
@@ -44,15 +47,15 @@ def test_the_newest_runs_are_merged_as_far_back_as_none_is_much_larger() -> None
 
 @pytest.mark.quick
 def test_a_thousand_dispatches_leave_a_dozen_runs_and_write_a_row_a_few_times() -> None:
-    now: list[Run] = []
+    now: list[SortedRun] = []
     rewritten = 0
     for number in range(1000):
-        now.append(Run(number, number, 100))
+        now.append(SortedRun(number, number, 100))
         merged = mergeable(now)
         if merged:
             rewritten += sum(run.rows for run in merged)
             now = now[: len(now) - len(merged)] + joined_runs(
-                [Run(merged[0].first_append, number, sum(r.rows for r in merged))]
+                [SortedRun(merged[0].first_append, number, sum(r.rows for r in merged))]
             )
         assert len(now) <= FAN_IN + 4
     assert sum(run.rows for run in now) == 100_000
@@ -68,11 +71,11 @@ def test_merging_keeps_every_row_and_goes_on_after_it(store: Store, monkeypatch:
     assert len(runs_of(store.snapshot(), MESSAGE_INDEX)) == 3
     merged = commit(store, lambda at: plan_merge(at, MESSAGE_INDEX, fan_in=2))
     assert merged.result == {"files_compacted": 3}
-    assert runs_of(store.snapshot(), MESSAGE_INDEX) == [Run(0, 2, 12)]
+    assert runs_of(store.snapshot(), MESSAGE_INDEX) == [SortedRun(0, 2, 12)]
     assert sorted(store.message_index.collect()) == before
     append(store, MESSAGE)
     assert commit(store, plan_dispatch).counts["message_index"] == 2
-    assert runs_of(store.snapshot(), MESSAGE_INDEX) == [Run(0, 2, 12), Run(3, 3, 2)]
+    assert runs_of(store.snapshot(), MESSAGE_INDEX) == [SortedRun(0, 2, 12), SortedRun(3, 3, 2)]
     listed = parts_of(store.snapshot(), MESSAGE_INDEX)
     monkeypatch.setattr(Snapshot, "listed_files", lambda *_: None)  # as of a table of many files
     assert {*parts_of(store.snapshot(), MESSAGE_INDEX)} == {*listed}
@@ -97,7 +100,7 @@ def test_a_merge_that_a_dispatch_overtakes_plans_again(store: Store) -> None:
 
     commit(store, overtaken)
     assert plans == 2
-    assert runs_of(store.snapshot(), CONSUME_QUEUE) == [Run(0, 2, 3)]
+    assert runs_of(store.snapshot(), CONSUME_QUEUE) == [SortedRun(0, 2, 3)]
 
 
 @pytest.mark.slow

@@ -432,7 +432,7 @@ def test_a_store_made_without_a_retention_keeps_all_until_somebody_asks(
 ) -> None:
     run = mock.Mock(now_ms=FOUR, store=mock.Mock(settings=Settings.of(given)))
     assert hours_kept(run, *asked) == hours
-    assert run.say.called == (hours is None)
+    assert run.info.called == (hours is None)
 
 
 @pytest.mark.slow

@@ -159,11 +159,11 @@ def test_a_directory_is_the_same_for_the_job_its_jvm_and_its_executors(
 
 
 def test_an_index_file_read_back_has_its_chains() -> None:
-    from commitlake.pipelines.export.index import Message, file_content
+    from commitlake.pipelines.export.index import IndexedMessage, file_content
 
     hashes, offsets = np.array([7, 3, 7, 11]), np.array([0, 100, 200, 300])
     header, slots, items = file_content(
-        hashes, offsets, np.array([5_000, 5_000, 7_500, 8_000]), 4, Message(3_000, 0)
+        hashes, offsets, np.array([5_000, 5_000, 7_500, 8_000]), 4, IndexedMessage(3_000, 0)
     )
     assert np.frombuffer(slots, ">i4").tolist() == [0, 0, 0, 4]
     found = np.frombuffer(items, ITEM)[1:]

@@ -107,9 +107,9 @@ def test_delta_for_another_spark_is_refused(tmp_path):
 @pytest.mark.quick
 def test_a_package_of_another_version_is_named():
     found = version("pyspark")
-    assert machine.package_complaint(Requirement(f"pyspark=={found}")) is None
-    assert machine.package_complaint(Requirement("pyspark<4")) == f"pyspark is {found}, expected <4"
-    assert machine.package_complaint(Requirement("no-such-package-here")) == "no-such-package-here is missing"
+    assert machine.package_violation(Requirement(f"pyspark=={found}")) is None
+    assert machine.package_violation(Requirement("pyspark<4")) == f"pyspark is {found}, expected <4"
+    assert machine.package_violation(Requirement("no-such-package-here")) == "no-such-package-here is missing"
 
 
 @pytest.mark.quick

@@ -177,11 +177,11 @@ def test_the_late_cancel_of_a_put_that_was_cut_short_is_put_and_comes_to_nobody(
     monkeypatch.setattr(counted_input, "APPEND_BYTES", 1)
     monkeypatch.setattr(counted_input, "PARTS_OF_A_FILE", 2**40)
 
-    def killed(*_: object) -> put.Found:
+    def killed(*_: object) -> put.BatchProgress:
         raise RuntimeError("killed")
 
     with monkeypatch.context() as patched:
-        patched.setattr(put.Found, "and_also", killed)
+        patched.setattr(put.BatchProgress, "and_also", killed)
         assert store.run("put_messages", B, "--input", directory).exit_status == 1
     assert len(store.rows()) == 1
     assert store.deliver(B + 20_000)["delivered"] == 1
@@ -209,15 +209,17 @@ def test_queues_that_change_between_two_appends_of_a_batch_id_leave_each_message
         write_jsonl(directory / f"{file}.jsonl", rows)
     monkeypatch.setattr(counted_input, "APPEND_BYTES", 1)
     monkeypatch.setattr(counted_input, "PARTS_OF_A_FILE", 2**40)
-    go_on, changes = put.Found.and_also, [("update", "orders", "--queues", 2)]
+    go_on, changes = put.BatchProgress.and_also, [("update", "orders", "--queues", 2)]
 
-    def change_and_go_on(self: put.Found, placement: put.Placement, has_written_bounds: bool) -> put.Found:
+    def change_and_go_on(
+        self: put.BatchProgress, placement: put.Placement, has_written_bounds: bool
+    ) -> put.BatchProgress:
         if changes:
             run = store.commitlake("topics", "--store", store.store.uri, *changes.pop())
             assert run.exit_status == 0, run.stderr
         return go_on(self, placement, has_written_bounds)
 
-    monkeypatch.setattr(put.Found, "and_also", change_and_go_on)
+    monkeypatch.setattr(put.BatchProgress, "and_also", change_and_go_on)
     given = ("put_messages", B, "--input", directory, "--batch-id", "mine")
     assert store.job(*given).result["appended"] == 30
     assert len({bytes(row.body) for row in store.rows()}) == len(store.rows()) == 30

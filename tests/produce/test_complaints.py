@@ -133,6 +133,6 @@ def test_the_selector_hash_needs_a_key_or_a_queue(spark: SparkSession) -> None:
 
 def test_what_is_wrong_with_a_topic_is_said_of_its_rows_alone(spark: SparkSession) -> None:
     rows = accepted_rows(
-        spark, {"topic": "closed"}, {"topic": "open"}, topics=("closed", "open"), topic_complaints={"closed": "no"}
+        spark, {"topic": "closed"}, {"topic": "open"}, topics=("closed", "open"), topic_violations={"closed": "no"}
     )  # fmt: skip
     assert [row.reason for row in rows] == ["no", None]

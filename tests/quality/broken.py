@@ -9,7 +9,7 @@ from commitlake.pipelines.admin.cut import set_append_only
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.head import LogHead, bounds_write, read_head
-from commitlake.pipelines.store.plan import Plan, Planned
+from commitlake.pipelines.store.plan import Plan, PlannedContents
 from commitlake.pipelines.store.store import Store
 from commitlake.schemas import (
     COMMITLOG,
@@ -163,7 +163,7 @@ def add_short_append(store: Store) -> None:
         [tuple(row[name] for name in COMMITLOG.names) for row in records.rows], COMMITLOG.columns
     )
     with suppress(StoreError):
-        commit(store, lambda at: Plan((at.append(COMMITLOG, rows, planned=Planned(2)),)))
+        commit(store, lambda at: Plan((at.append(COMMITLOG, rows, planned=PlannedContents(2)),)))
 
 
 def overwrite(store: Store, table: Table, rows: list[tuple[Any, ...]]) -> None:

@@ -20,7 +20,7 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.quality import appends, caches, lineage, records, state
 from commitlake.pipelines.quality.damage import FILES, LOST
 from commitlake.pipelines.quality.expectations import Finding
-from commitlake.pipelines.quality.invariant import Promise, at_least
+from commitlake.pipelines.quality.invariant import Invariant, at_least
 from commitlake.pipelines.quality.scope import Scope, joined, sound_after, sound_up_to
 from commitlake.pipelines.quality.suites import SUITES, chosen_suites
 from commitlake.pipelines.quality.validation import DERIVED_PROMISES, plan_record
@@ -112,7 +112,7 @@ PROMISES = {
     promise
     for module in (appends, caches, lineage, records, state)
     for promise in vars(module).values()
-    if isinstance(promise, Promise)
+    if isinstance(promise, Invariant)
 } | DERIVED_PROMISES
 
 

@@ -91,7 +91,7 @@ def test_a_cut_of_a_lost_tail_that_was_killed_at_one_step_after_the_other_is_mad
     lost_tail: Split, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, new = lost_tail
-    for step in ("_plan_bounds", "plan_void", "_plan_holes", "take_out"):
+    for step in ("_plan_bounds", "plan_invalidate_progress", "_plan_holes", "take_out"):
         with killed_at(monkeypatch, truncate, step):
             replicate(old.store.uri, new.store.uri, exit_status=9)
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 1

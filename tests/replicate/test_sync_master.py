@@ -12,7 +12,7 @@ from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.dispatch.follow import plan_dispatch
 from commitlake.pipelines.produce import send_status
 from commitlake.pipelines.replicate import follow as replication
-from commitlake.pipelines.replicate.follow import Following, follow, join_master
+from commitlake.pipelines.replicate.follow import ReplicationOptions, follow, join_master
 from commitlake.pipelines.store import commit as committing
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.head import read_head
@@ -74,7 +74,9 @@ def test_a_sync_master_says_whether_its_slaves_have_what_was_put(
         looks.append(offset)
         if len(looks) == 3:
             run = Run("replicate", slave.store.uri, B, quiet=True)
-            follow(run, join_master(slave.store, Following(master.store.uri), B), from_last_file=False)
+            follow(
+                run, join_master(slave.store, ReplicationOptions(master.store.uri), B), from_last_file=False
+            )
         return is_acknowledged(at, offset)
 
     monkeypatch.setattr(send_status, "is_acknowledged", comes_at_the_third_look)

@@ -12,7 +12,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.consume.offsets import plan_in_flight
 from commitlake.pipelines.dispatch.follow import plan_dispatch
-from commitlake.pipelines.errors import BadInput, HeadMoved
+from commitlake.pipelines.errors import BadInput, CommitConflictError
 from commitlake.pipelines.expiry.retention import HOUR_MS
 from commitlake.pipelines.produce import put
 from commitlake.pipelines.replicate import copy_log, follow, truncate
@@ -58,7 +58,7 @@ def expect_one_log(old: Life, new: Life) -> None:
 
 # Once the bounds have gone back it is refused.
 @pytest.mark.parametrize(
-    "statuses", [{"plan_record_cut": 0}, {"_plan_bounds": 0}, {"plan_void": 1, "take_out": 1}]
+    "statuses", [{"plan_record_cut": 0}, {"_plan_bounds": 0}, {"plan_invalidate_progress": 1, "take_out": 1}]
 )
 def test_a_dispatch_beside_the_cut_leaves_nothing_of_what_was_cut_off(
     split: Split, monkeypatch: pytest.MonkeyPatch, statuses: dict[str, int]
@@ -253,7 +253,7 @@ def test_a_dispatch_of_a_log_that_was_cut_since_it_was_read_is_planned_again(spl
     at = old.store.snapshot()
     assert at.number(COMMITLOG) == 1
     replicate(old.store.uri, new.store.uri)
-    with pytest.raises(HeadMoved):
+    with pytest.raises(CommitConflictError):
         plan_dispatch(at)
 
 

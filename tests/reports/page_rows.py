@@ -3,7 +3,7 @@
 from typing import Any
 
 from commitlake.pipelines.reports.page import failures, log, readers, replicas, upkeep, waiting
-from commitlake.pipelines.reports.page.ask import Found
+from commitlake.pipelines.reports.page.ask import ReportRows
 
 NOW = 1_795_251_600_000  # 2026-11-21 09:00:00 UTC
 # What a page must show as it is: what a broker takes for a topic is narrow, what a log holds may be anything.
@@ -103,13 +103,13 @@ FULL: dict[str, list[dict[str, Any]]] = {
 }  # fmt: skip
 
 
-def found(rows: dict[str, list[dict[str, Any]]]) -> dict[str, Found]:
+def found(rows: dict[str, list[dict[str, Any]]]) -> dict[str, ReportRows]:
     """The rows as answers; a question without rows has found none."""
     asked = [
         log.LOG, log.HEAD, log.UNSEEN, log.GROUPS, readers.TOPICS, readers.LAG, *waiting.questions(NOW),
         failures.DEAD_LETTERS, failures.RETRIES, failures.REASONS, failures.REJECTED,
         upkeep.SEGMENTS, upkeep.JOBS, upkeep.RUNS, upkeep.GIVEN_SETTINGS,
         upkeep.NEWEST_VALIDATION, upkeep.VALIDATIONS_BEFORE, replicas.REPLICAS, replicas.EPOCHS,
-        log.throughput(Found(log.LOG, rows["log"])),
+        log.throughput(ReportRows(log.LOG, rows["log"])),
     ]  # fmt: skip
-    return {question.name: Found(question, rows.get(question.name, [])) for question in asked}
+    return {question.name: ReportRows(question, rows.get(question.name, [])) for question in asked}

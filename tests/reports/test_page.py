@@ -6,7 +6,7 @@ from html.parser import HTMLParser
 
 import pytest
 
-from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, Found
+from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, ReportRows
 from commitlake.pipelines.reports.page.log import MOST_BUCKETS, bucket_ms
 from commitlake.pipelines.reports.page.overview import Overview, sections
 from commitlake.pipelines.reports.page.render import render
@@ -160,6 +160,6 @@ def test_a_chart_has_the_rows_of_its_answer():
         values = chart.spec["data"]["values"]
         assert [value[name] for value in values] == [row[name] for row in FULL["throughput"]]
         assert len(values) <= MOST_BUCKETS
-    assert Found(growth.questions[0], FULL["throughput"]).total("messages") == sum(
+    assert ReportRows(growth.questions[0], FULL["throughput"]).total("messages") == sum(
         value["messages"] for value in messages.spec["data"]["values"]
     )

@@ -2,7 +2,7 @@
 
 import pytest
 
-from commitlake.pipelines.rocketmq.names import group_name_complaint, is_system_topic, topic_name_complaint
+from commitlake.pipelines.rocketmq.names import group_name_violation, is_system_topic, topic_name_violation
 from commitlake.pipelines.rocketmq.settings import Settings
 
 
@@ -11,7 +11,7 @@ from commitlake.pipelines.rocketmq.settings import Settings
     "name", ["orders", "%RETRY%group", "a|b-c_d%", "x" * 127, "%RETRY%" + "x" * 248, "%DLQ%" + "x" * 250]
 )
 def test_names_a_topic_can_have(name):
-    assert topic_name_complaint(name) is None
+    assert topic_name_violation(name) is None
 
 
 @pytest.mark.quick
@@ -30,13 +30,13 @@ def test_names_a_topic_can_have(name):
     ],
 )
 def test_names_a_topic_cannot_have(name, complaint):
-    assert topic_name_complaint(name) == complaint
+    assert topic_name_violation(name) == complaint
 
 
 @pytest.mark.quick
 def test_a_groups_name_leaves_room_for_its_retry_topics():
-    assert group_name_complaint("x" * 120) is None
-    assert group_name_complaint("x" * 121) == 'group "xxxxxxxxxxxxxxxxxxxx…" has 121 characters; at most 120'
+    assert group_name_violation("x" * 120) is None
+    assert group_name_violation("x" * 121) == 'group "xxxxxxxxxxxxxxxxxxxx…" has 121 characters; at most 120'
 
 
 @pytest.mark.quick

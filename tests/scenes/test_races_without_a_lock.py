@@ -14,7 +14,7 @@ import commitlake.pipelines.store.commit as module
 from commitlake.jobs.deliver import deliver_due
 from commitlake.jobs.dispatch import dispatch_store
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.consume.offsets import Reached, plan_commit, read_offsets
+from commitlake.pipelines.consume.offsets import OffsetAdvance, plan_commit, read_offsets
 from commitlake.pipelines.metadata.topics import TopicConfig, plan_create_topic, read_topics
 from commitlake.pipelines.produce.put_input import PutOptions, put_input
 from commitlake.pipelines.store.commit import commit
@@ -81,7 +81,7 @@ def test_two_members_of_a_group_record_their_offsets_at_once(
     store: Life, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def reach(queue: int) -> Callable[[], Any]:
-        reached = [Reached(("T", queue), 10 + queue)]
+        reached = [OffsetAdvance(("T", queue), 10 + queue)]
         return lambda: commit(store.store, lambda at: plan_commit(at, "g", "", reached, B))
 
     meet_before_saving(monkeypatch, 2, "consumer_offsets")

@@ -10,7 +10,7 @@ from threading import Event, Timer
 import pytest
 from pyspark.sql import DataFrame, SparkSession
 
-from commitlake.pipelines.store.threads import beside
+from commitlake.pipelines.store.threads import spark_thread_pool
 
 
 def slow(spark: SparkSession, seconds: int) -> DataFrame:
@@ -24,13 +24,13 @@ def failing(
     spark: SparkSession, failure: type[BaseException], begin: Callable[[ThreadPoolExecutor], None]
 ) -> None:
     """A block that fails once its threads have begun."""
-    with beside(spark) as threads:
+    with spark_thread_pool(spark) as threads:
         begin(threads)
         raise failure("in the block")
 
 
 def test_threads_have_ended_when_the_block_does(spark: SparkSession) -> None:
-    with beside(spark) as threads:
+    with spark_thread_pool(spark) as threads:
         counted = [threads.submit(spark.range(number).count) for number in range(3)]
     assert all(count.done() for count in counted)
     assert [count.result() for count in counted] == [0, 1, 2]
@@ -70,7 +70,7 @@ def test_a_control_c_while_threads_are_waited_for_cancels_what_they_begin(spark:
         slow(spark, 20).collect()
 
     def wait_for_it() -> None:
-        with beside(spark) as threads:
+        with spark_thread_pool(spark) as threads:
             begun.append(threads.submit(late))
 
     Timer(0.5, os.kill, (os.getpid(), signal.SIGINT)).start()
@@ -81,7 +81,7 @@ def test_a_control_c_while_threads_are_waited_for_cancels_what_they_begin(spark:
 
 
 def test_jobs_of_others_go_on(spark: SparkSession) -> None:
-    with beside(spark) as others:
+    with spark_thread_pool(spark) as others:
         counted = others.submit(slow(spark, 3).collect)
         with pytest.raises(ValueError, match="in the block"):
             failing(

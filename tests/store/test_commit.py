@@ -11,7 +11,7 @@ from pyspark.errors.exceptions import captured
 from pyspark.sql import DataFrame, DataFrameWriter, SparkSession
 
 import commitlake.pipelines.store.commit as module
-from commitlake.pipelines.errors import HeadMoved, StoreError
+from commitlake.pipelines.errors import CommitConflictError, StoreError
 from commitlake.pipelines.spark_internals.conflicts import CONFLICTS, is_conflict
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.plan import Plan, Write
@@ -71,7 +71,7 @@ def test_a_stale_write_is_refused_and_leaves_nothing(store: Store) -> None:
     stale = store.snapshot()
     stale.number(CUTS)
     commit(store, next_cut(store))
-    with pytest.raises(HeadMoved, match="planned commit 0 of cuts, but its last commit is 0"):
+    with pytest.raises(CommitConflictError, match="planned commit 0 of cuts, but its last commit is 0"):
         commit(store, lambda _: Plan((stale.append(CUTS, cut(store, 99)),)), attempts=2)
     assert [row.append_seq for row in store.cuts.collect()] == [0]
 
@@ -80,7 +80,7 @@ def test_who_loses_every_attempt_is_told_to_run_again(store: Store) -> None:
     stale = store.snapshot()
     stale.number(CUTS)
     commit(store, next_cut(store))
-    with pytest.raises(HeadMoved, match=r"kept winning for 2 attempts .* run it again") as refused:
+    with pytest.raises(CommitConflictError, match=r"kept winning for 2 attempts .* run it again") as refused:
         commit(store, lambda _: Plan((stale.append(CUTS, cut(store, 99)),)), attempts=2)
     assert "plan again" not in str(refused.value)
 
@@ -93,7 +93,7 @@ def test_delta_itself_refuses_a_number_taken_without_our_lock(
     stale.number(CUTS)
     commit(store, next_cut(store))
     monkeypatch.setattr(module, "expect_head", lambda store, write: None)
-    with pytest.raises(HeadMoved, match="another writer took commit 0 of cuts"):
+    with pytest.raises(CommitConflictError, match="another writer took commit 0 of cuts"):
         commit(store, lambda _: Plan((stale.append(CUTS, cut(store, 99)),)), attempts=1)
     assert [row.append_seq for row in store.cuts.collect()] == [0]
 

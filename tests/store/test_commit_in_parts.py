@@ -5,17 +5,17 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.store.commit import Committed
+from commitlake.pipelines.store.commit import CommitResult
 from commitlake.pipelines.store.commit_in_parts import commit_in_parts
 from commitlake.pipelines.store.plan import Plan
 
 pytestmark = pytest.mark.quick
 
 
-def committing(planner: Callable[[Any], Plan]) -> Committed:
+def committing(planner: Callable[[Any], Plan]) -> CommitResult:
     """Writes nothing; plans twice, as after a lost race."""
     planner(None)
-    return Committed(planner(None))
+    return CommitResult(planner(None))
 
 
 def test_parts_are_committed_until_nothing_is_left_and_their_counts_add_up() -> None:

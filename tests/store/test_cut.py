@@ -19,7 +19,7 @@ from commitlake.pipelines.admin.cut import (
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.produce import put
 from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.plan import Plan, Planned
+from commitlake.pipelines.store.plan import Plan, PlannedContents
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.store.store import Store
 from commitlake.schemas import COMMITLOG, CUT_ROWS, CUTS
@@ -49,7 +49,7 @@ def test_a_cut_whose_rebuild_was_killed(life: Callable[..., Life]) -> None:
     assert done.result["consumed"] == 2, done.result
 
 
-def append(store: Store, *offsets: int, planned: Planned) -> None:
+def append(store: Store, *offsets: int, planned: PlannedContents) -> None:
     """An append of these rows, whose writer was killed before it compared them with its plan."""
 
     def plan(at: Snapshot) -> Plan:
@@ -63,19 +63,19 @@ def append(store: Store, *offsets: int, planned: Planned) -> None:
 
 @pytest.mark.slow
 def test_an_append_is_cut_off_whatever_it_has_lost(store: Store) -> None:
-    append(store, 0, 100, planned=Planned(2, 0, 100, 200))
+    append(store, 0, 100, planned=PlannedContents(2, 0, 100, 200))
     versions = [store.snapshot().version(table) for table in (COMMITLOG, CUT_ROWS, CUTS)]
     assert cut_damaged_append(store) is None
     assert (plan_set_aside(store.snapshot()), plan_cut(store.snapshot())) == (Plan(), Plan())
     assert [store.snapshot().version(table) for table in (COMMITLOG, CUT_ROWS, CUTS)] == versions
 
-    append(store, 300, 400, planned=Planned(3, 200, 400, 500))  # its first row
+    append(store, 300, 400, planned=PlannedContents(3, 200, 400, 500))  # its first row
     fails = mock.patch("commitlake.pipelines.admin.cut.plan_cut", side_effect=RuntimeError("no room left"))
     with fails, pytest.raises(RuntimeError):
         cut_damaged_append(store)
     assert is_append_only(store.snapshot())
     assert cut_damaged_append(store) is not None
-    append(store, planned=Planned(2, 200, 300, 400))  # all
+    append(store, planned=PlannedContents(2, 200, 300, 400))  # all
     assert cut_damaged_append(store) is not None
 
     at = store.snapshot()
@@ -88,9 +88,11 @@ def test_an_append_is_cut_off_whatever_it_has_lost(store: Store) -> None:
 
 
 def test_rows_that_were_not_all_set_aside_stay_in_the_log(store: Store) -> None:
-    append(store, 0, 100, planned=Planned(3, 0, 200, 300))
+    append(store, 0, 100, planned=PlannedContents(3, 0, 200, 300))
 
-    def loses_a_row(at: Snapshot, rows: DataFrame, offset: int | None, planned: Planned | None) -> Plan:
+    def loses_a_row(
+        at: Snapshot, rows: DataFrame, offset: int | None, planned: PlannedContents | None
+    ) -> Plan:
         return plan_record_cut(at, rows.limit(1), offset, planned)
 
     with (

@@ -14,7 +14,7 @@ from commitlake.pipelines.spark_internals.delta_files import DataFile, forget_lo
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.head import Queue
 from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.progress import NOTHING_SEEN, Seen, seen_by, seen_write
+from commitlake.pipelines.store.progress import NOTHING_SEEN, ClockProgress, seen_by, seen_write
 from commitlake.pipelines.store.store import Store
 from tests.dispatch.log_rows import append
 from tests.quality.damages import data_files
@@ -55,8 +55,8 @@ def test_a_clock_that_is_recorded_while_files_are_taken_out_does_not_count(
     take_out = cut_out._take_out
 
     def after_a_deliver(store: Store, files: Sequence[DataFile]) -> None:
-        commit(store, lambda at: Plan((seen_write(at, "deliver", Seen(1, 9_000)),)))
-        assert seen_by(store.snapshot(), "deliver") == Seen(1, 9_000)
+        commit(store, lambda at: Plan((seen_write(at, "deliver", ClockProgress(1, 9_000)),)))
+        assert seen_by(store.snapshot(), "deliver") == ClockProgress(1, 9_000)
         take_out(store, files)
 
     monkeypatch.setattr(cut_out, "_take_out", after_a_deliver)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from commitlake.pipelines.admin.upkeep import pack
-from commitlake.pipelines.errors import HeadMoved, StoreError
+from commitlake.pipelines.errors import CommitConflictError, StoreError
 from commitlake.pipelines.quality.caches import plan_bounds
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.head import APPENDS_BETWEEN_BOUNDS, LogHead, bounds_write, read_head
@@ -89,7 +89,7 @@ def test_bounds_that_are_newer_than_a_snapshots_log_are_anothers_append(life: Ca
     store.put(B, {"topic": "T"})
     commit(store.store, lambda now: Plan((bounds_write(now, read_head(now)),)))
     assert read_head(at).bounds_append_seq == 1
-    with pytest.raises(HeadMoved):
+    with pytest.raises(CommitConflictError):
         commit(store.store, lambda _: Plan((at.append(COMMITLOG, at.read(COMMITLOG)),)), attempts=1)
 
 

@@ -11,18 +11,18 @@ from commitlake.pipelines.admin.create import make_tables
 from commitlake.pipelines.admin.upkeep import pack
 from commitlake.pipelines.dispatch.follow import plan_dispatch
 from commitlake.pipelines.dispatch.runs import plan_merge
-from commitlake.pipelines.errors import StoreError, TableMissing
+from commitlake.pipelines.errors import StoreError, TableMissingError
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.plan import Plan
 from commitlake.pipelines.store.progress import (
     NOTHING_SEEN,
-    Followed,
-    Seen,
+    ClockProgress,
+    DerivedProgress,
     covered,
     expect_intact,
     followed_by,
     followed_rows,
-    plan_void,
+    plan_invalidate_progress,
     progress_rows,
     seen_by,
     seen_write,
@@ -82,7 +82,7 @@ def test_progress_counts_while_its_table_and_its_log_are_the_same(store: Store) 
     dispatch(store)
     append(store, MESSAGE)
     at = store.snapshot()
-    assert [followed_by(at, table) for table in DERIVED] == [Followed(0, True)] * 4
+    assert [followed_by(at, table) for table in DERIVED] == [DerivedProgress(0, True)] * 4
     assert dispatch(store)["progress"] == 4
     assert dispatch(store) == {}
 
@@ -149,7 +149,7 @@ def test_packing_keeps_what_covers_a_table_and_a_restore_shows_in_a_store_of_an_
         append(store, MESSAGE)
         dispatch(store)
     assert pack(store, CONSUME_QUEUE) == 2
-    assert followed_by(store.snapshot(), CONSUME_QUEUE) == Followed(1, True)
+    assert followed_by(store.snapshot(), CONSUME_QUEUE) == DerivedProgress(1, True)
     unversioned = [{**row.asDict(), "table_version": None} for row in store.progress.collect()]
     commit(store, lambda at: Plan((whole_table_write(at, PROGRESS, unversioned),)))
     assert [covered(store.snapshot(), table) for table in DERIVED] == [1] * 4
@@ -206,9 +206,9 @@ def restore(store: Store, table: Table, version: int) -> None:
 def test_a_missing_table_is_named_and_nothing_is_written_in_its_place(store: Store) -> None:
     append(store, MESSAGE)
     delete(store, PROGRESS, CLAIMS)
-    with pytest.raises(TableMissing, match="has no table progress: `commitlake dispatch"):
+    with pytest.raises(TableMissingError, match="has no table progress: `commitlake dispatch"):
         store.snapshot().number(CLAIMS)
-    with pytest.raises(TableMissing):
+    with pytest.raises(TableMissingError):
         dispatch(store)
     assert not Path(store.path(CLAIMS)).exists()
 
@@ -258,17 +258,17 @@ def test_rows_of_appends_the_log_does_not_have_do_not_count_and_are_dropped(stor
 @pytest.mark.parametrize("is_old", [False, True])
 def test_what_a_job_remembers_counts_for_its_log_only(store: Store, tmp_path: Path, is_old: bool) -> None:
     append(store, MESSAGE)
-    see(store, Seen(0, 9_000))
-    assert seen_by(store.snapshot(), "deliver") == Seen(0, 9_000)
+    see(store, ClockProgress(0, 9_000))
+    assert seen_by(store.snapshot(), "deliver") == ClockProgress(0, 9_000)
 
     def jobs_go_on() -> None:
         append(store, MESSAGE)
-        see(store, Seen(1, 9_500))
+        see(store, ClockProgress(1, 9_500))
         if is_old:
             keep_clocks_as_rows(store)
 
     copy = copied(store, tmp_path / "copy", jobs_go_on, "commitlog")
-    assert seen_by(store.snapshot(), "deliver") == Seen(1, 9_500)
+    assert seen_by(store.snapshot(), "deliver") == ClockProgress(1, 9_500)
     append(copy, MESSAGE)
     assert seen_by(copy.snapshot(), "deliver") == NOTHING_SEEN
     dispatch(copy)  # which keeps the row as it is
@@ -279,8 +279,8 @@ def test_what_a_job_remembers_counts_for_its_log_only(store: Store, tmp_path: Pa
 @pytest.mark.quick
 def test_clocks_that_an_earlier_version_kept_as_rows_are_read_as_before_and_upgraded(store: Store) -> None:
     append(store, MESSAGE)
-    see(store, Seen(0, 9_000))
-    see(store, Seen(0, 7_000), "check_transactions")
+    see(store, ClockProgress(0, 9_000))
+    see(store, ClockProgress(0, 7_000), "check_transactions")
     dispatch(store)
     keep_clocks_as_rows(store)
     old = {row.follower: row.append_seq for row in store.progress.collect()}
@@ -289,7 +289,7 @@ def test_clocks_that_an_earlier_version_kept_as_rows_are_read_as_before_and_upgr
         9_000,
         False,
     )
-    assert seen_of_both(store) == [Seen(0, 9_000), Seen(0, 7_000)]
+    assert seen_of_both(store) == [ClockProgress(0, 9_000), ClockProgress(0, 7_000)]
     assert covered(store.snapshot(), CONSUME_QUEUE) == 0
     append(store, MESSAGE)
     assert dispatch(store)["progress"] == 6
@@ -299,22 +299,22 @@ def test_clocks_that_an_earlier_version_kept_as_rows_are_read_as_before_and_upgr
     assert found == {**of_tables, "deliver": (0, 9_000), "check_transactions": (0, 7_000)}
     # All are proven by the newest log: Delta cleans up the commit that proved them before.
     assert {row.log_version for row in store.progress.collect()} == {store.snapshot().version(COMMITLOG)}
-    assert seen_of_both(store) == [Seen(0, 9_000), Seen(0, 7_000)]
+    assert seen_of_both(store) == [ClockProgress(0, 9_000), ClockProgress(0, 7_000)]
 
 
 def test_a_job_whose_clock_an_earlier_version_has_dropped_has_seen_nothing(store: Store) -> None:
     append(store, MESSAGE)
-    see(store, Seen(0, 9_000))
+    see(store, ClockProgress(0, 9_000))
     forget_clocks(store)
     assert store.progress.columns == PROGRESS.names
     assert seen_by(store.snapshot(), "deliver") == NOTHING_SEEN
-    see(store, Seen(0, 9_500))
-    assert seen_by(store.snapshot(), "deliver") == Seen(0, 9_500)
+    see(store, ClockProgress(0, 9_500))
+    assert seen_by(store.snapshot(), "deliver") == ClockProgress(0, 9_500)
 
 
 def test_a_clock_without_the_proof_of_its_append_does_not_count(store: Store) -> None:
     append(store, MESSAGE)
-    see(store, Seen(0, 9_000))
+    see(store, ClockProgress(0, 9_000))
     keep_clocks_as_rows(store)
     others = F.when(F.col("follower") == "deliver", F.col("log_commit")).otherwise("another log's")
     rows = store.spark.createDataFrame(
@@ -326,11 +326,11 @@ def test_a_clock_without_the_proof_of_its_append_does_not_count(store: Store) ->
     assert seen_by(store.snapshot(), "deliver") == NOTHING_SEEN
 
 
-def see(store: Store, seen: Seen, job: str = "deliver") -> None:
+def see(store: Store, seen: ClockProgress, job: str = "deliver") -> None:
     commit(store, lambda at: Plan((seen_write(at, job, seen),)))
 
 
-def seen_of_both(store: Store) -> list[Seen]:
+def seen_of_both(store: Store) -> list[ClockProgress]:
     at = store.snapshot()
     return [seen_by(at, job) for job in ("deliver", "check_transactions")]
 
@@ -352,13 +352,14 @@ def test_progress_of_an_older_version_is_proven_by_the_rows_and_upgraded(
     for checksum in Path(store.path(PROGRESS)).rglob("*.crc"):
         checksum.unlink()  # then Delta is asked for the rows
     # Rows, or a row of progress, of appends that the log does not have.
-    assert followed_by(earlier, CONSUME_QUEUE) == Followed(-1, False, is_void=True)
+    assert followed_by(earlier, CONSUME_QUEUE) == DerivedProgress(-1, False, is_void=True)
     for is_known in (True, False):  # the greatest append of a table, by the statistics of its files
         at = Store(store.spark, store.uri).snapshot()
         if not is_known:
             monkeypatch.setattr(Snapshot, "greatest_by_statistics", lambda *_: None)
         assert [followed_by(at, table) for table in (CONSUME_QUEUE, MESSAGE_INDEX, PARKED, CLAIMS)] == [
-            Followed(1, True), Followed(1, True), Followed(-1, True, is_void=True), Followed(-1, True),
+            DerivedProgress(1, True), DerivedProgress(1, True), DerivedProgress(-1, True,
+            is_void=True), DerivedProgress(-1, True),
         ]  # fmt: skip
         assert seen_by(at, "deliver") == NOTHING_SEEN
     monkeypatch.undo()
@@ -383,14 +384,14 @@ def test_progress_newer_than_the_pinned_log_covers_that_log(store: Store) -> Non
 
 def test_progress_that_another_writer_has_brought_further_is_left_to_it(store: Store) -> None:
     append(store, MESSAGE)
-    see(store, Seen(0, 9_000))
+    see(store, ClockProgress(0, 9_000))
     at = store.snapshot()
-    late = seen_write(at, "deliver", Seen(0, 8_000))
+    late = seen_write(at, "deliver", ClockProgress(0, 8_000))
     dispatch(store)
     commit(store, lambda _: Plan((late,)), attempts=1)
     at = store.snapshot()
-    assert (seen_by(at, "deliver"), covered(at, CLAIMS)) == (Seen(0, 9_000), 0)
-    commit(store, lambda at: plan_void(at, [CONSUME_QUEUE]))
+    assert (seen_by(at, "deliver"), covered(at, CLAIMS)) == (ClockProgress(0, 9_000), 0)
+    commit(store, lambda at: plan_invalidate_progress(at, [CONSUME_QUEUE]))
     at = store.snapshot()
     assert [followed_by(at, table).is_void for table in DERIVED] == [
         table is CONSUME_QUEUE for table in DERIVED

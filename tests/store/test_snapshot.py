@@ -11,7 +11,7 @@ import pytest
 from pyspark.sql import DataFrame, Row, SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.consume.offsets import Reached, plan_commit
+from commitlake.pipelines.consume.offsets import OffsetAdvance, plan_commit
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.spark_internals.delta_files import forget_logs
 from commitlake.pipelines.spark_internals.sessions import cloned
@@ -41,7 +41,7 @@ GROUPS = {
 
 
 def record(store: Store, group: str, topics: list[str], next_offset: int) -> None:
-    reached = [Reached((topic, queue_id), next_offset) for topic in topics for queue_id in range(2)]
+    reached = [OffsetAdvance((topic, queue_id), next_offset) for topic in topics for queue_id in range(2)]
     commit(store, lambda at: plan_commit(at, group, "", reached, 1))
 
 

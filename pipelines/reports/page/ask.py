@@ -8,7 +8,7 @@ from typing import Any
 from pyspark.sql import DataFrame
 
 from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.store.threads import beside
+from commitlake.pipelines.store.threads import spark_thread_pool
 from commitlake.pipelines.views.read_only_sql import QuerySession
 
 # Rows of a list on the page; readers that need the others have the SQL.
@@ -18,7 +18,7 @@ AT_ONCE = 4
 
 
 @dataclass(frozen=True)
-class Question:
+class ReportQuery:
     """One query of the page.
 
     name  its name in the page, an anchor
@@ -30,10 +30,10 @@ class Question:
 
 
 @dataclass(frozen=True)
-class Found:
+class ReportRows:
     """A query and its rows: aggregates, at most LIMIT of them."""
 
-    question: Question
+    question: ReportQuery
     rows: Sequence[Mapping[str, Any]]
 
     @property
@@ -45,7 +45,7 @@ class Found:
         """Whether there may be more rows than the page shows."""
         return len(self.rows) >= ROWS_SHOWN
 
-    def parted(self, name: str) -> tuple["Found", "Found"]:
+    def parted(self, name: str) -> tuple["ReportRows", "ReportRows"]:
         """The rows with a value in a column, and ROWS_SHOWN of those without: the rows of two GROUPING SETS."""
         having = [row for row in self.rows if row[name] is not None]
         others = [row for row in self.rows if row[name] is None]
@@ -55,19 +55,19 @@ class Found:
         return sum(row[name] or 0 for row in self.rows)
 
 
-def question(name: str, sql: str) -> Question:
+def question(name: str, sql: str) -> ReportQuery:
     """A query from SQL with the indentation of the code around it."""
-    return Question(name, cleandoc(sql))
+    return ReportQuery(name, cleandoc(sql))
 
 
-def ask(at: Snapshot, questions: Iterable[Question]) -> dict[str, Found]:
+def ask(snapshot: Snapshot, questions: Iterable[ReportQuery]) -> dict[str, ReportRows]:
     """The rows of the queries, by their names; all are of the same version of every table."""
-    session = QuerySession(at.store.spark, at)
+    session = QuerySession(snapshot.store.spark, snapshot)
 
     def rows_of(frame: DataFrame) -> list[dict[str, Any]]:
         return [row.asDict(recursive=True) for row in frame.collect()]  # aggregates, bounded by the query
 
-    with beside(at.store.spark, AT_ONCE) as threads:
+    with spark_thread_pool(snapshot.store.spark, AT_ONCE) as threads:
         # The first ones run while the others are planned.
         running = {asked: threads.submit(rows_of, session.rows(asked.sql)) for asked in questions}
-        return {asked.name: Found(asked, rows.result()) for asked, rows in running.items()}
+        return {asked.name: ReportRows(asked, rows.result()) for asked, rows in running.items()}

@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 
 from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, Found, question
-from commitlake.pipelines.reports.page.parts import Column, Section, Table, table
+from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, ReportRows, question
+from commitlake.pipelines.reports.page.parts import ReportColumn, ReportTable, Section, table
 
 RETRIES = question(
     "retries",
@@ -64,7 +64,7 @@ REJECTED = question(
 )
 
 
-def failures(found: Mapping[str, Found], now_ms: int) -> Section:
+def failures(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     retries, dead, rejected = found["retries"], found["dead"], found["rejected"]
     reasons = found["reasons"]
     left = dead.total("dead_letters") - dead.total("redriven")
@@ -81,22 +81,22 @@ def failures(found: Mapping[str, Found], now_ms: int) -> Section:
     tables = []
     if dead.rows:
         counts = (
-            Column("dead_letters", "Dead letters", "count"),
-            Column("redriven", "Redriven", "count"),
+            ReportColumn("dead_letters", "Dead letters", "count"),
+            ReportColumn("redriven", "Redriven", "count"),
         )
         tables.append(_by_group("Dead letters", dead, *counts))
     if retries.rows:
-        counts = Column("retries", "Retries", "count"), Column("messages", "Messages", "count")
+        counts = ReportColumn("retries", "Retries", "count"), ReportColumn("messages", "Messages", "count")
         tables.append(_by_group("Retries", retries, *counts))
     if reasons.rows:
         tables.append(
             table(
                 "Listeners' errors",
                 reasons,
-                Column("group", "Group"),
-                Column("error", "Error"),
-                Column("times", "Times", "count"),
-                Column("last_ms", "Last run, UTC", "moment"),
+                ReportColumn("group", "Group"),
+                ReportColumn("error", "Error"),
+                ReportColumn("times", "Times", "count"),
+                ReportColumn("last_ms", "Last run, UTC", "moment"),
             )
         )
     if rejected.rows:
@@ -104,9 +104,9 @@ def failures(found: Mapping[str, Found], now_ms: int) -> Section:
             table(
                 "Rejected input",
                 rejected,
-                Column("reason", "Reason"),
-                Column("rows", "Rows", "count"),
-                Column("batches", "Batches", "count"),
+                ReportColumn("reason", "Reason"),
+                ReportColumn("rows", "Rows", "count"),
+                ReportColumn("batches", "Batches", "count"),
             )
         )
     lead = (
@@ -118,13 +118,13 @@ def failures(found: Mapping[str, Found], now_ms: int) -> Section:
     return Section("failures", "Retries and dead letters", lead, asked, (), (), tables, worries)
 
 
-def _by_group(title: str, found: Found, *counts: Column) -> Table:
+def _by_group(title: str, found: ReportRows, *counts: ReportColumn) -> ReportTable:
     return table(
         title,
         found,
-        Column("group", "Group"),
-        Column("original_topic", "Topic"),
+        ReportColumn("group", "Group"),
+        ReportColumn("original_topic", "Topic"),
         *counts,
-        Column("most_failures", "Failures, at most", "count"),
-        Column("last_ms", "Last, UTC", "moment"),
+        ReportColumn("most_failures", "Failures, at most", "count"),
+        ReportColumn("last_ms", "Last, UTC", "moment"),
     )

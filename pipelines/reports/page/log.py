@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 
 from commitlake.pipelines.formatting import count, duration, moment, plural, size
-from commitlake.pipelines.reports.page.ask import Found, Question, question
+from commitlake.pipelines.reports.page.ask import ReportQuery, ReportRows, question
 from commitlake.pipelines.reports.page.charts import over_time
 from commitlake.pipelines.reports.page.parts import Chart, Section, Tile
 from commitlake.pipelines.reports.page.readers import counted_topics
@@ -83,7 +83,7 @@ def bucket_ms(range_ms: int) -> int:
     return longest * -(-range_ms // ((MOST_BUCKETS - 1) * longest))
 
 
-def throughput(log: Found) -> Question:
+def throughput(log: ReportRows) -> ReportQuery:
     """The query for messages and bytes a bucket; its width follows from the log's range of times."""
     width = _bucket_of(log)
     return question(
@@ -97,11 +97,11 @@ def throughput(log: Found) -> Question:
     )
 
 
-def _bucket_of(log: Found) -> int:
+def _bucket_of(log: ReportRows) -> int:
     return bucket_ms((log.first["last_ms"] or 0) - (log.first["first_ms"] or 0))
 
 
-def glance(found: Mapping[str, Found], now_ms: int) -> Section:
+def glance(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     log, unseen, groups = found["log"].first, found["unseen"].first, found["all-groups"].first
     topics, with_messages = counted_topics(found["topics"])
     waiting = unseen["messages"]
@@ -128,7 +128,7 @@ def glance(found: Mapping[str, Found], now_ms: int) -> Section:
     return Section("glance", "At a glance", lead, questions, tiles, worries=worries)
 
 
-def growth(found: Mapping[str, Found]) -> Section:
+def growth(found: Mapping[str, ReportRows]) -> Section:
     buckets = found["throughput"]
     if not buckets.rows:
         return Section("throughput", "Throughput", "Nothing has been stored yet.", [buckets.question])

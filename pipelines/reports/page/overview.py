@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from commitlake.pipelines.reports.page import failures, log, readers, replicas, upkeep, waiting
-from commitlake.pipelines.reports.page.ask import Found, ask
+from commitlake.pipelines.reports.page.ask import ReportRows, ask
 from commitlake.pipelines.reports.page.parts import Section
 from commitlake.pipelines.spark_internals.delta_log import is_delta_table
 from commitlake.pipelines.store.snapshot import Snapshot
@@ -36,9 +36,9 @@ class Overview:
         return [Worry(text, section.anchor) for section in self.sections for text in section.worries]
 
 
-def overview(at: Snapshot, now_ms: int) -> Overview:
+def overview(snapshot: Snapshot, now_ms: int) -> Overview:
     """The overview of a store; everything is aggregated in Spark."""
-    found = ask(at, [log.LOG])
+    found = ask(snapshot, [log.LOG])
     questions = [
         log.HEAD, log.UNSEEN, log.GROUPS, log.throughput(found["log"]),
         readers.TOPICS, readers.LAG,
@@ -46,15 +46,15 @@ def overview(at: Snapshot, now_ms: int) -> Overview:
         failures.DEAD_LETTERS, failures.RETRIES, failures.REASONS, failures.REJECTED,
         upkeep.SEGMENTS, upkeep.JOBS, upkeep.RUNS, upkeep.GIVEN_SETTINGS,
     ]  # fmt: skip
-    if _is_validated(at):
+    if _is_validated(snapshot):
         questions += [upkeep.NEWEST_VALIDATION, upkeep.VALIDATIONS_BEFORE]
-    if not (at.is_empty(REPLICAS) and at.is_empty(EPOCHS)):
+    if not (snapshot.is_empty(REPLICAS) and snapshot.is_empty(EPOCHS)):
         questions += [replicas.REPLICAS, replicas.EPOCHS]
-    found |= ask(at, questions)
-    return Overview(at.store.uri, now_ms, sections(found, now_ms))
+    found |= ask(snapshot, questions)
+    return Overview(snapshot.store.uri, now_ms, sections(found, now_ms))
 
 
-def sections(found: Mapping[str, Found], now_ms: int) -> list[Section]:
+def sections(found: Mapping[str, ReportRows], now_ms: int) -> list[Section]:
     """The page's sections in the order in which a person reads them, from the rows of all queries."""
     told = [
         log.glance(found, now_ms),
@@ -73,7 +73,7 @@ def sections(found: Mapping[str, Found], now_ms: int) -> list[Section]:
     return [*told, upkeep.job_runs(found, now_ms), upkeep.settings(found, now_ms)]
 
 
-def _is_validated(at: Snapshot) -> bool:
+def _is_validated(snapshot: Snapshot) -> bool:
     """Whether the store has a table of checks; an older one may not."""
     table = next((table for table in TABLES if table.name == "validations"), None)
-    return table is not None and is_delta_table(at.store.spark, at.store.path(table))
+    return table is not None and is_delta_table(snapshot.store.spark, snapshot.store.path(table))

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, Found, Question
+from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, ReportQuery, ReportRows
 
 # How the values of a column are written; words.py formats numbers.
 Kind = Literal["text", "count", "size", "moment", "seconds", "code", "lines"]
@@ -31,18 +31,18 @@ class Chart:
 
 
 @dataclass(frozen=True)
-class Column:
+class ReportColumn:
     name: str
     label: str
     kind: Kind = "text"
 
 
 @dataclass(frozen=True)
-class Table:
+class ReportTable:
     """Rows to sort and filter; `note` is about those that were cut off."""
 
     title: str
-    columns: Sequence[Column]
+    columns: Sequence[ReportColumn]
     rows: Sequence[Mapping[str, Any]]
     question: str
     note: str = ""
@@ -60,14 +60,14 @@ class Section:
     anchor: str
     title: str
     lead: str
-    questions: Sequence[Question]
+    questions: Sequence[ReportQuery]
     tiles: Sequence[Tile] = ()
     charts: Sequence[Chart] = ()
-    tables: Sequence[Table] = ()
+    tables: Sequence[ReportTable] = ()
     worries: Sequence[str] = ()
 
 
-def table(title: str, found: Found, *columns: Column) -> Table:
+def table(title: str, found: ReportRows, *columns: ReportColumn) -> ReportTable:
     """The table of a query's rows, with a note about those that are left out."""
     note = f"Only the first {ROWS_SHOWN}; the SQL without its LIMIT has them all." if found.was_cut else ""
-    return Table(title, columns, found.rows, found.question.name, note)
+    return ReportTable(title, columns, found.rows, found.question.name, note)

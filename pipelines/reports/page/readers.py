@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 
 from commitlake.pipelines.formatting import count, plural
-from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, Found, question
+from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, ReportRows, question
 from commitlake.pipelines.reports.page.charts import by_name
-from commitlake.pipelines.reports.page.parts import Chart, Column, Section, table
+from commitlake.pipelines.reports.page.parts import Chart, ReportColumn, Section, table
 
 TOPICS = question(
     "topics",
@@ -44,12 +44,12 @@ LAG = question(
 )
 
 
-def counted_topics(asked: Found) -> tuple[int, int]:
+def counted_topics(asked: ReportRows) -> tuple[int, int]:
     """How many topics there are, and how many of them have messages; also those that the list has no room for."""
     return (asked.first["topics"], asked.first["topics_with_messages"]) if asked.rows else (0, 0)
 
 
-def topics(found: Mapping[str, Found], now_ms: int) -> Section:
+def topics(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     asked = found["topics"]
     topics, topics_with_messages = counted_topics(asked)
     with_messages = [row for row in asked.rows if row["messages"]]
@@ -67,18 +67,18 @@ def topics(found: Mapping[str, Found], now_ms: int) -> Section:
     shown = table(
         "Topics",
         asked,
-        Column("topic", "Topic"),
-        Column("queues", "Queues", "count"),
-        Column("messages", "Messages", "count"),
-        Column("largest_queue", "Largest queue", "count"),
-        Column("last_message_ms", "Last message, UTC", "moment"),
+        ReportColumn("topic", "Topic"),
+        ReportColumn("queues", "Queues", "count"),
+        ReportColumn("messages", "Messages", "count"),
+        ReportColumn("largest_queue", "Largest queue", "count"),
+        ReportColumn("last_message_ms", "Last message, UTC", "moment"),
     )
     return Section(
         "topics", "Topics and queues", lead, [asked.question], (), (chart,) if with_messages else (), (shown,)
     )
 
 
-def groups(found: Mapping[str, Found], now_ms: int) -> Section:
+def groups(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     asked = found["lag"]
     if not asked.rows:
         return Section("groups", "Groups", "No group has read anything yet.", [asked.question])
@@ -94,11 +94,11 @@ def groups(found: Mapping[str, Found], now_ms: int) -> Section:
     shown = table(
         "Lag",
         asked,
-        Column("group", "Group"),
-        Column("topic", "Topic"),
-        Column("queues", "Queues", "count"),
-        Column("lag", "To read", "count"),
-        Column("largest_lag", "Most in a queue", "count"),
-        Column("last_read_ms", "Last progress, UTC", "moment"),
+        ReportColumn("group", "Group"),
+        ReportColumn("topic", "Topic"),
+        ReportColumn("queues", "Queues", "count"),
+        ReportColumn("lag", "To read", "count"),
+        ReportColumn("largest_lag", "Most in a queue", "count"),
+        ReportColumn("last_read_ms", "Last progress, UTC", "moment"),
     )
     return Section("groups", "Groups", lead, [asked.question], (), (chart,) if behind else (), (shown,))

@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 
 from commitlake.pipelines.formatting import duration, plural, size
-from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, Found, question
+from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, ReportRows, question
 from commitlake.pipelines.reports.page.log import HEAD
-from commitlake.pipelines.reports.page.parts import Column, Section, Table, table
+from commitlake.pipelines.reports.page.parts import ReportColumn, ReportTable, Section, table
 from commitlake.pipelines.store.replicas import MASTERS_ID
 
 # A slave runs every minute or so: one that has not reported for longer has stopped.
@@ -26,7 +26,7 @@ EPOCHS = question(
 )
 
 
-def replicas(found: Mapping[str, Found], now_ms: int) -> Section:
+def replicas(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     known, epochs = found["replicas"], found["epochs"]
     log_end = found[HEAD.name].first["next_offset"] or 0
     masters_row = next((row for row in known.rows if row["replica_id"] == MASTERS_ID), None)
@@ -42,19 +42,19 @@ def replicas(found: Mapping[str, Found], now_ms: int) -> Section:
             f"replicated; consumers may read the log up to byte {masters_row['acked_offset']:,}."
         )
     columns = (
-        Column("replica_id", "Slave"),
-        Column("uri", "Where"),
-        Column("acked_offset", "Has the log up to", "count"),
-        Column("lag", "Lacks, bytes", "count"),
-        Column("in_sync", "In sync at its last report"),
-        Column("updated_timestamp", "Last report, UTC", "moment"),
+        ReportColumn("replica_id", "Slave"),
+        ReportColumn("uri", "Where"),
+        ReportColumn("acked_offset", "Has the log up to", "count"),
+        ReportColumn("lag", "Lacks, bytes", "count"),
+        ReportColumn("in_sync", "In sync at its last report"),
+        ReportColumn("updated_timestamp", "Last report, UTC", "moment"),
     )
-    shown = Table("Slaves", columns, rows, known.question.name)
+    shown = ReportTable("Slaves", columns, rows, known.question.name)
     masters = table(
         "Epochs",
         epochs,
-        Column("epoch", "Epoch", "count"),
-        Column("start_offset", "From byte", "count"),
+        ReportColumn("epoch", "Epoch", "count"),
+        ReportColumn("start_offset", "From byte", "count"),
     )
     worries = [
         f"Slave {row['replica_id']} has not reported for {duration(now_ms - row['updated_timestamp'])} and lacks "

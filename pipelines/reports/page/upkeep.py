@@ -4,14 +4,14 @@ from collections.abc import Mapping
 from typing import Any
 
 from commitlake.pipelines.formatting import count, moment, plural
-from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, Found, question
+from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, ReportRows, question
 from commitlake.pipelines.reports.page.charts import runs
-from commitlake.pipelines.reports.page.parts import Chart, Column, Section, Table, table
+from commitlake.pipelines.reports.page.parts import Chart, ReportColumn, ReportTable, Section, table
 from commitlake.pipelines.rocketmq.settings import SETTINGS, Settings
 from commitlake.schemas.job_runs import READERS, is_missed
 
 # Characters of a complaint and complaints of an expectation that are shown: enough to know what is wrong.
-TEXT_SHOWN, COMPLAINTS_SHOWN = 300, 5
+TEXT_SHOWN, VIOLATIONS_SHOWN = 300, 5
 HOUR_MS = 3_600_000
 
 # Each suite's own newest run: one of a few suites says nothing about the others.
@@ -19,7 +19,7 @@ NEWEST_VALIDATION = question(
     "quality",
     f"""
     SELECT suite, expectation, severity, checked, broken, checked_ms, from_append_seq, to_append_seq,
-           transform(slice(complaints, 1, {COMPLAINTS_SHOWN}), said -> substring(said, 1, {TEXT_SHOWN})) AS complaints
+           transform(slice(complaints, 1, {VIOLATIONS_SHOWN}), said -> substring(said, 1, {TEXT_SHOWN})) AS complaints
     FROM (
         SELECT *, max_by(run_id, struct(checked_ms, run_id)) OVER (PARTITION BY suite) AS newest_run FROM validations
     )
@@ -78,7 +78,7 @@ SEGMENTS = question(
 GIVEN_SETTINGS = question("settings", "SELECT name, value FROM store_settings ORDER BY name")
 
 
-def retention(found: Mapping[str, Found], now_ms: int) -> Section:
+def retention(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     segments, given = found["segments"], found["settings"]
     asked = [segments.question]
     if not segments.rows:
@@ -103,15 +103,15 @@ def retention(found: Mapping[str, Found], now_ms: int) -> Section:
     )
     lead += f"{plural(len(old), 'segment is', 'segments are')} old enough; " if old else ""
     lead += "the last one stays." if following is None else f"the next one is at {moment(following)} UTC."
-    listed = Table(
+    listed = ReportTable(
         "Segments, oldest first",
         (
-            Column("segment", "Segment"),
-            Column("messages", "Messages", "count"),
-            Column("bytes", "Size", "size"),
-            Column("first_ms", "First stored, UTC", "moment"),
-            Column("last_ms", "Last stored, UTC", "moment"),
-            Column("expires_ms", "Old enough, UTC", "moment"),
+            ReportColumn("segment", "Segment"),
+            ReportColumn("messages", "Messages", "count"),
+            ReportColumn("bytes", "Size", "size"),
+            ReportColumn("first_ms", "First stored, UTC", "moment"),
+            ReportColumn("last_ms", "Last stored, UTC", "moment"),
+            ReportColumn("expires_ms", "Old enough, UTC", "moment"),
         ),
         rows,
         segments.question.name,
@@ -119,7 +119,7 @@ def retention(found: Mapping[str, Found], now_ms: int) -> Section:
     return Section("retention", "Retention", lead, asked, (), (), (listed,))
 
 
-def quality(found: Mapping[str, Found], now_ms: int) -> Section:
+def quality(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     newest, before = found["quality"], found["quality-history"]
     asked = [newest.question, before.question]
     if not newest.rows:
@@ -135,28 +135,28 @@ def quality(found: Mapping[str, Found], now_ms: int) -> Section:
     results = table(
         "Newest check of each suite",
         newest,
-        Column("suite", "Suite"),
-        Column("expectation", "Expectation"),
-        Column("severity", "Severity"),
-        Column("checked_ms", "Checked at, UTC", "moment"),
-        Column("checked", "Checked", "count"),
-        Column("broken", "Broken", "count"),
-        Column("complaints", "Complaints", "lines"),
+        ReportColumn("suite", "Suite"),
+        ReportColumn("expectation", "Expectation"),
+        ReportColumn("severity", "Severity"),
+        ReportColumn("checked_ms", "Checked at, UTC", "moment"),
+        ReportColumn("checked", "Checked", "count"),
+        ReportColumn("broken", "Broken", "count"),
+        ReportColumn("complaints", "Complaints", "lines"),
     )
     history = table(
         "Checks before",
         before,
-        Column("checked_ms", "Checked, UTC", "moment"),
-        Column("expectations", "Expectations", "count"),
-        Column("not_met", "Not met", "count"),
-        Column("checked", "Rows checked", "count"),
-        Column("broken", "Broken rows", "count"),
+        ReportColumn("checked_ms", "Checked, UTC", "moment"),
+        ReportColumn("expectations", "Expectations", "count"),
+        ReportColumn("not_met", "Not met", "count"),
+        ReportColumn("checked", "Rows checked", "count"),
+        ReportColumn("broken", "Broken rows", "count"),
     )
     worries = [f"{plural(len(broken), 'expectation')} not met at the newest check."] if broken else []
     return Section("quality", "Quality", lead, asked, (), (), (results, history), worries)
 
 
-def job_runs(found: Mapping[str, Found], now_ms: int) -> Section:
+def job_runs(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     newest, by_job = found["runs"], found["jobs"]
     asked = [newest.question, by_job.question]
     if not newest.rows:
@@ -172,21 +172,21 @@ def job_runs(found: Mapping[str, Found], now_ms: int) -> Section:
     summary = table(
         "Jobs",
         by_job,
-        Column("job", "Job"),
-        Column("runs", "Runs", "count"),
-        Column("failed", "Failed", "count"),
-        Column("median_seconds", "Median seconds", "seconds"),
-        Column("last_status", "Last"),
-        Column("last_ms", "Last run, UTC", "moment"),
+        ReportColumn("job", "Job"),
+        ReportColumn("runs", "Runs", "count"),
+        ReportColumn("failed", "Failed", "count"),
+        ReportColumn("median_seconds", "Median seconds", "seconds"),
+        ReportColumn("last_status", "Last"),
+        ReportColumn("last_ms", "Last run, UTC", "moment"),
     )
     listed = table(
         "Newest runs",
         newest,
-        Column("started_ms", "Started, UTC", "moment"),
-        Column("job", "Job"),
-        Column("status", "Status"),
-        Column("seconds", "Seconds", "seconds"),
-        Column("result", "Result", "code"),
+        ReportColumn("started_ms", "Started, UTC", "moment"),
+        ReportColumn("job", "Job"),
+        ReportColumn("status", "Status"),
+        ReportColumn("seconds", "Seconds", "seconds"),
+        ReportColumn("result", "Result", "code"),
     )
     worries = [
         f"The last recorded run of {job} failed; run it again, unless a later one went well."
@@ -197,7 +197,7 @@ def job_runs(found: Mapping[str, Found], now_ms: int) -> Section:
     return Section("runs", "Job runs", lead, asked, (), (chart,), (summary, listed), worries)
 
 
-def settings(found: Mapping[str, Found], now_ms: int) -> Section:
+def settings(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     asked = found["settings"]
     given = Settings.of({row["name"]: row["value"] for row in asked.rows})
     rows: list[dict[str, Any]] = [
@@ -212,6 +212,12 @@ def settings(found: Mapping[str, Found], now_ms: int) -> Section:
     if not rows:
         return Section("settings", "Settings", "All settings have their defaults.", [asked.question])
     lead = f"{plural(len(rows), 'setting')} not at RocketMQ's default."
-    columns = (Column("name", "Setting"), Column("value", "Value"), Column("default", "Default"))
-    shown = Table("Settings", (*columns, Column("meaning", "What it is")), rows, asked.question.name)
+    columns = (
+        ReportColumn("name", "Setting"),
+        ReportColumn("value", "Value"),
+        ReportColumn("default", "Default"),
+    )
+    shown = ReportTable(
+        "Settings", (*columns, ReportColumn("meaning", "What it is")), rows, asked.question.name
+    )
     return Section("settings", "Settings", lead, [asked.question], (), (), (shown,))

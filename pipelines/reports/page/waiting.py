@@ -3,9 +3,9 @@
 from collections.abc import Mapping, Sequence
 
 from commitlake.pipelines.formatting import duration, moment, plural
-from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, Found, Question, question
+from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, ReportQuery, ReportRows, question
 from commitlake.pipelines.reports.page.charts import by_step
-from commitlake.pipelines.reports.page.parts import Chart, Column, Section, table
+from commitlake.pipelines.reports.page.parts import Chart, ReportColumn, Section, table
 
 _MINUTE, _HOUR, _DAY = 60_000, 3_600_000, 86_400_000
 OVERDUE, LATER = "overdue", "later"
@@ -22,7 +22,7 @@ OLDER = "older"
 MOST_STEPS = 2 * (len(HORIZONS) + 2)
 
 
-def questions(now_ms: int) -> list[Question]:
+def questions(now_ms: int) -> list[ReportQuery]:
     """The queries of both sections, all as of the same moment."""
     due = _steps([(name, f"due_ms <= {now_ms + most}") for name, most in ((OVERDUE, 0), *HORIZONS)], LATER)
     age = _steps([(name, f"born_timestamp >= {now_ms - most}") for name, most in AGES], OLDER)
@@ -60,7 +60,7 @@ def _steps(steps: Sequence[tuple[str, str]], beyond: str) -> str:
     return f"CASE {cases} ELSE '{beyond}' END"
 
 
-def delays(found: Mapping[str, Found], now_ms: int) -> Section:
+def delays(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     asked = [found["scheduled"].question]
     horizon, by_topic = found["scheduled"].parted("due")
     if not horizon.rows:
@@ -76,11 +76,11 @@ def delays(found: Mapping[str, Found], now_ms: int) -> Section:
     shown = table(
         "Waiting, by topic",
         by_topic,
-        Column("topic", "Topic"),
-        Column("kind", "Kind"),
-        Column("messages", "Messages", "count"),
-        Column("next_due_ms", "Next due, UTC", "moment"),
-        Column("last_due_ms", "Last due, UTC", "moment"),
+        ReportColumn("topic", "Topic"),
+        ReportColumn("kind", "Kind"),
+        ReportColumn("messages", "Messages", "count"),
+        ReportColumn("next_due_ms", "Next due, UTC", "moment"),
+        ReportColumn("last_due_ms", "Last due, UTC", "moment"),
     )
     worries = []
     if overdue:
@@ -89,7 +89,7 @@ def delays(found: Mapping[str, Found], now_ms: int) -> Section:
     return Section("delays", "Delays", lead, asked, (), (chart,), (shown,), worries)
 
 
-def transactions(found: Mapping[str, Found], now_ms: int) -> Section:
+def transactions(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     asked = [found["halves"].question]
     halves, pending = found["halves"].parted("age")
     if not halves.rows:
@@ -104,11 +104,11 @@ def transactions(found: Mapping[str, Found], now_ms: int) -> Section:
     shown = table(
         "Pending, by producer group",
         pending,
-        Column("producer_group", "Producer group"),
-        Column("topic", "Topic"),
-        Column("messages", "Half messages", "count"),
-        Column("most_questions", "Checks, at most", "count"),
-        Column("oldest_ms", "Oldest, UTC", "moment"),
+        ReportColumn("producer_group", "Producer group"),
+        ReportColumn("topic", "Topic"),
+        ReportColumn("messages", "Half messages", "count"),
+        ReportColumn("most_questions", "Checks, at most", "count"),
+        ReportColumn("oldest_ms", "Oldest, UTC", "moment"),
     )
     old = sum(row["messages"] for row in halves.rows if row["age"] == OLDER)
     worries = (

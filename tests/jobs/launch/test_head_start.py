@@ -12,7 +12,7 @@ import pytest
 
 from commitlake.jobs.launch.cli import main
 from commitlake.jobs.launch.head_start import start_java
-from commitlake.jobs.launch.size_of_work import Work, typed
+from commitlake.jobs.launch.size_of_work import Workload, typed
 from tests.conftest import PROJECT
 
 COMMAND = [sys.executable, "-c", "from commitlake.jobs.launch.cli import main; main()"]
@@ -141,7 +141,7 @@ def test_work_is_judged_alike_by_arguments_that_are_not_parsed_yet(
     with large.open("wb") as file:
         file.truncate(1 << 30)
     arguments = [part.format(store=store, large=large) for part in arguments]
-    parsed: list[Work] = []
+    parsed: list[Workload] = []
 
     def judged(run: object, *_: object) -> int:
         parsed.append(run.work)  # type: ignore[attr-defined]
@@ -150,7 +150,7 @@ def test_work_is_judged_alike_by_arguments_that_are_not_parsed_yet(
     monkeypatch.setattr("commitlake.jobs.launch.job._run", judged)
     with pytest.raises(SystemExit):
         run(arguments)
-    assert parsed == [Work.of(arguments[0], *typed(arguments[1:]))]
+    assert parsed == [Workload.of(arguments[0], *typed(arguments[1:]))]
 
 
 @pytest.mark.quick

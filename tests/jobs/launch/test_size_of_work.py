@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from commitlake.jobs.launch.cli import run as run_command
-from commitlake.jobs.launch.size_of_work import MODERATE_BYTES, SMALL_BYTES, Work, is_moderate, is_small
+from commitlake.jobs.launch.size_of_work import MODERATE_BYTES, SMALL_BYTES, Workload, is_moderate, is_small
 from commitlake.pipelines.errors import BadInput
 
 
@@ -94,7 +94,7 @@ def test_a_query_of_a_moderate_store_is_not_compiled_for_speed(store: Path) -> N
 def test_data_sources_in_python_are_looked_for_where_a_users_function_may_run(
     tmp_path: Path, job: str, options: dict[str, Any], may: bool
 ) -> None:
-    assert Work.of(job, str(tmp_path), options).runs_users_code == may
+    assert Workload.of(job, str(tmp_path), options).runs_users_code == may
 
 
 def test_a_small_store_is_small_for_all(tmp_path: Path) -> None:

@@ -7,14 +7,14 @@ from commitlake.jobs.launch.listings import list_groups, list_settings
 from commitlake.jobs.launch.output import Output
 from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig
 from commitlake.pipelines.quality.expectations import Finding
-from commitlake.pipelines.quality.invariant import Promise
+from commitlake.pipelines.quality.invariant import Invariant
 from commitlake.pipelines.rocketmq.settings import Settings
 
 ODD, AS_SHOWN = "or\x1b[31mders\u202e[/a]", "or\\x1b[31mders\\u202e[/a]"
 
 
 def test_findings(capsys: pytest.CaptureFixture[str]) -> None:
-    found = Finding("log", Promise("complaint", "it holds", "critical"), 1, 1, (ODD,))
+    found = Finding("log", Invariant("complaint", "it holds", "critical"), 1, 1, (ODD,))
     show_findings([found], Output.table, quiet=False)
     expect_shown(capsys)
 
