@@ -89,10 +89,10 @@ def main() -> None:
     options.add_argument("--messages", type=int, default=1_000_000)
     count = options.parse_args().messages
 
-    from commitlake.jobs.dispatch import dispatch_store
     from commitlake.jobs.launch.run import Run
     from commitlake.jobs.launch.session import session
     from commitlake.pipelines.broker_files.queue_files import UNIT_BYTES
+    from commitlake.pipelines.dispatch.operation import dispatch
     from commitlake.pipelines.export.index import HEADER, ITEM, SLOT_BYTES
     from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, MESSAGE_INDEX
 
@@ -102,7 +102,7 @@ def main() -> None:
         orders(spark, count).write.parquet(str(source))
         store = new_store(spark, Path(work, "store"))
         put(spark, store, source, "orders")
-        dispatch_store(Run("dispatch", store.uri, NOW_MS, quiet=True))
+        dispatch(Run("dispatch", store.uri, NOW_MS, quiet=True))
         lengths = store.commitlog.agg(F.sum("size_bytes"), F.avg(F.octet_length("body"))).first()
         assert lengths is not None
         slots, keys = store.settings["maxHashSlotNum"], store.settings["maxIndexNum"]

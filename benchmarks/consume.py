@@ -40,12 +40,12 @@ def main() -> None:
     asked = options.parse_args()
 
     from commitlake.jobs.consume import consume_as
-    from commitlake.jobs.dispatch import dispatch_store
     from commitlake.jobs.launch.run import Run
     from commitlake.jobs.launch.session import session
     from commitlake.pipelines.admin.create import make_store
     from commitlake.pipelines.consume.options import ConsumeOptions
     from commitlake.pipelines.consume.subscriptions import Selection, Subscription, plan_subscribe
+    from commitlake.pipelines.dispatch.operation import dispatch
     from commitlake.pipelines.metadata.topics import TopicConfig, plan_create_topic
     from commitlake.pipelines.retry.send_back import plan_group
     from commitlake.pipelines.store.commit import commit
@@ -68,7 +68,7 @@ def main() -> None:
         def run() -> Run:
             return Run("consume", store.uri, NOW, quiet=True)
 
-        dispatch_store(run())
+        dispatch(run())
         in_topic = store.commitlog.where("topic = 'topic-00'").count()
         groups = iter(range(1_000))
 

@@ -19,10 +19,10 @@ from pathlib import Path
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.jobs.deliver import deliver_due
-from commitlake.jobs.dispatch import dispatch_store
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.session import session
+from commitlake.pipelines.delay.operation import deliver
+from commitlake.pipelines.dispatch.operation import dispatch
 from commitlake.pipelines.store.store import Store
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
@@ -57,7 +57,7 @@ def parked_store(spark: SparkSession, work: Path, name: str, count: int, spread_
     numbered.withColumn("delay_ms", wait.cast("long")).drop("id").write.mode("overwrite").parquet(str(source))
     store = new_store(spark, work / name)
     put(spark, store, source, "parked")
-    dispatch_store(run_at(store, NOW))
+    dispatch(run_at(store, NOW))
     return store
 
 
@@ -65,9 +65,9 @@ def ticks(spark: SparkSession, work: Path, count: int) -> None:
     figures = {}
     for name, parked in (("few", min(10_000, count // 2)), ("many", count)):
         store = parked_store(spark, work, name, parked)
-        deliver_due(run_at(store, NOW))  # warm
-        idle = [timed(lambda store=store: deliver_due(run_at(store, NOW + 1)))[0] for _ in range(5)]
-        due, result = timed(lambda store=store: deliver_due(run_at(store, NOW + 61_000)))
+        deliver(run_at(store, NOW))  # warm
+        idle = [timed(lambda store=store: deliver(run_at(store, NOW + 1)))[0] for _ in range(5)]
+        due, result = timed(lambda store=store: deliver(run_at(store, NOW + 61_000)))
         figures[name] = due
         print(
             f"{parked:>9,} parked: {result['delivered']:,} due {due:5.2f} s; nothing due {statistics.median(idle):5.2f} s",
@@ -81,7 +81,7 @@ def ticks(spark: SparkSession, work: Path, count: int) -> None:
 
 def everything(spark: SparkSession, work: Path, in_order: Store, count: int) -> None:
     in_any_order = parked_store(spark, work, "any-order", count, HOUR_MS)
-    deliver_due(run_at(in_any_order, NOW + 61_000))
+    deliver(run_at(in_any_order, NOW + 61_000))
     source = work / "plain-input"
     messages(spark, count, False).write.parquet(str(source))
     plain = new_store(spark, work / "plain")
@@ -92,10 +92,10 @@ def everything(spark: SparkSession, work: Path, in_order: Store, count: int) -> 
             copy = work / f"copy-{turn}-{number}"
             shutil.copytree(store.uri, copy)
             due = run_at(Store(spark, str(copy)), NOW + 2 * DAY_MS)
-            seconds, result = timed(lambda due=due: deliver_due(due))
+            seconds, result = timed(lambda due=due: deliver(due))
             shutil.rmtree(copy)
             if turn >= WARMING:
-                speeds[what].append(result["delivered"] / seconds)
+                speeds[what].append(result.delivered / seconds)
         seconds = put(spark, plain, source, f"turn-{turn}")
         if turn >= WARMING:
             speeds["put"].append(count / seconds)

@@ -105,8 +105,8 @@ def new_store(spark: Any, path: Path, size: Size) -> Any:
 
 def fill(store: Any, size: Size) -> None:
     """Put the messages of a size into a store, and dispatch them."""
-    from commitlake.jobs.dispatch import dispatch_store
     from commitlake.jobs.launch.run import Run
+    from commitlake.pipelines.dispatch.operation import dispatch
     from commitlake.pipelines.produce.put_input import PutOptions, put_input
 
     path = Path(store.uri)
@@ -115,8 +115,8 @@ def fill(store: Any, size: Size) -> None:
         write_input(store.spark, path, number * each, each, size.topics)
         put_input(run, PutOptions(f"{path}-input", "parquet", f"part-{number}"))
         if number % 50 == 49:
-            dispatch_store(run)
-    dispatch_store(run)
+            dispatch(run)
+    dispatch(run)
 
 
 def write_input(spark: Any, path: Path, first: int, count: int, topics: int) -> None:
@@ -138,10 +138,10 @@ def topic_name(number: int) -> str:
 
 def measure(store: Any, size: Size, rounds: int) -> dict[str, float]:
     """Figure -> its value in a store: seconds, files, bytes."""
-    from commitlake.jobs.deliver import deliver_due
-    from commitlake.jobs.dispatch import dispatch_store
     from commitlake.jobs.launch.run import Run
     from commitlake.pipelines.consume.offsets import OffsetAdvance, plan_commit
+    from commitlake.pipelines.delay.operation import deliver
+    from commitlake.pipelines.dispatch.operation import dispatch
     from commitlake.pipelines.produce.put_input import PutOptions, put_input
     from commitlake.pipelines.query.lookup import messages_by_key
     from commitlake.pipelines.query.pull import pull
@@ -168,8 +168,8 @@ def measure(store: Any, size: Size, rounds: int) -> dict[str, float]:
     figures = files_of(path)
     steps: dict[str, Callable[[int], object]] = {
         "ten messages put": put,
-        "their dispatch": lambda _: dispatch_store(run),
-        "idle deliver": lambda _: deliver_due(run),
+        "their dispatch": lambda _: dispatch(run),
+        "idle deliver": lambda _: deliver(run),
         "a key": a_key,
         "a page of 32": a_page,
         "a group's offsets": offsets,

@@ -30,10 +30,10 @@ def main() -> None:
     options.add_argument("--rounds", type=int, default=7)
     asked = options.parse_args()
 
-    from commitlake.jobs.dispatch import dispatch_store
     from commitlake.jobs.launch.run import Run
     from commitlake.jobs.launch.session import session
     from commitlake.pipelines.admin.create import make_store
+    from commitlake.pipelines.dispatch.operation import dispatch
     from commitlake.pipelines.metadata.topics import TopicConfig, plan_make_topics
     from commitlake.pipelines.query.lookup import messages_by_key, messages_by_keys, read_keys
     from commitlake.pipelines.query.pull import pull
@@ -47,7 +47,7 @@ def main() -> None:
         topics = [TopicConfig(f"topic-{number:02d}", QUEUES, QUEUES) for number in range(TOPICS)]
         commit(store, lambda at: plan_make_topics(at, topics))
         append(store, asked.messages, APPENDS, is_hot=False)
-        dispatch_store(Run("dispatch", store.uri, 1_800_000_000_000, quiet=True))
+        dispatch(Run("dispatch", store.uri, 1_800_000_000_000, quiet=True))
         print(f"{asked.messages:,} messages, medians of {asked.rounds} rounds, the first three left out")
 
         def median(what: str, work: Callable[[int], Any]) -> float:

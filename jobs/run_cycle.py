@@ -7,13 +7,13 @@ from typing import Annotated, Any
 import typer
 
 from commitlake.jobs.check_transactions import Checker, Outcomes, check_halves, who_is_asked
-from commitlake.jobs.deliver import deliver_due
-from commitlake.jobs.dispatch import dispatch_store
 from commitlake.jobs.end_transactions import carry_out
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.ticks import expect_sense, repeat
 from commitlake.jobs.put_messages import BatchId, ForceClock, Format, OnBad, expect_clock_near
+from commitlake.pipelines.delay.operation import deliver
+from commitlake.pipelines.dispatch.operation import dispatch
 from commitlake.pipelines.log.append_ids import expect_batch_id
 from commitlake.pipelines.produce.put_input import PutOptions, put_input
 from commitlake.pipelines.store.role import expect_master
@@ -120,8 +120,8 @@ def _round(run: Run, counts: dict[str, Any], settle: Sequence[tuple[str, Settle]
     settle      steps that end and check transactions, each with the name of its counts
     before_all  the last append before the first round
     """
-    _add(counts, "dispatch", dispatch_store(run))
-    delivered = deliver_due(run)
+    _add(counts, "dispatch", dispatch(run).as_dict())
+    delivered = deliver(run).as_dict()
     _add(counts, "deliver", delivered)
     run.info(
         f"deliver: {delivered['delivered']:,} messages back in their topics, {delivered['skipped']:,} skipped"
@@ -132,7 +132,7 @@ def _round(run: Run, counts: dict[str, Any], settle: Sequence[tuple[str, Settle]
         run.info(
             f"{step}: {', '.join(f'{count:,} {name}' for name, count in found.items())}".replace("_", " ")
         )
-    dispatched = dispatch_store(run)
+    dispatched = dispatch(run).as_dict()
     _add(counts, "dispatch", dispatched)
     run.info(
         f"dispatch: {counts['dispatch']['queue_entries']:,} queue entries and "

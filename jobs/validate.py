@@ -10,7 +10,6 @@ from typing import Annotated, Any
 import typer
 from pyspark.sql import DataFrame
 
-from commitlake.jobs.dispatch import dispatch_store
 from commitlake.jobs.launch.command_line import EXIT_BROKEN_PROMISE
 from commitlake.jobs.launch.findings import show_findings
 from commitlake.jobs.launch.job import job, main
@@ -19,6 +18,7 @@ from commitlake.jobs.launch.run import Run
 from commitlake.jobs.send_back import send_requests
 from commitlake.pipelines.admin.create import make_tables
 from commitlake.pipelines.admin.damaged import DamagedTable, damaged_tables, is_a_store
+from commitlake.pipelines.dispatch.operation import dispatch
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.quality.content import (
     content_check,
@@ -194,10 +194,10 @@ def _damaged(run: Run, repair: bool, cut: bool) -> tuple[list[DamagedTable], boo
         Store.open(run.spark, run.store_uri)  # raises BadInput
     before = damaged = damaged_tables(store)
     if damaged and (repair or cut):
-        repair_files(run, store, damaged, partial(dispatch_store, run))
+        repair_files(run, store, damaged, partial(dispatch, run))
         damaged = damaged_tables(store)
     if damaged and cut:
-        cut_damaged_files(run, damaged, partial(dispatch_store, run), run.now_ms)
+        cut_damaged_files(run, damaged, partial(dispatch, run), run.now_ms)
         damaged = damaged_tables(store)
     return damaged, bool(before) and not damaged
 
@@ -213,7 +213,7 @@ def _validate_suites(
     if not repair:
         return findings, scopes, {}
     broken_before = {finding.promise for finding in findings if finding.broken}
-    if repair_broken(run, findings, partial(dispatch_store, run)):
+    if repair_broken(run, findings, partial(dispatch, run)):
         scopes = scopes_of(run.store.snapshot(), suites, after)  # a cut is a commit of the log
         findings = _validate(run, validator, scopes, f"{run.run_id}:repaired")
     broken_after = {finding.promise for finding in findings if finding.broken}

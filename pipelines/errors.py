@@ -1,32 +1,43 @@
-"""Errors, a class for each remedy. A message that reaches a user says what was expected, what was found, what to do next."""
+"""Exceptions raised by commitlake. Messages may change between releases; classes and codes do not."""
 
 
 class StoreError(Exception):
-    """A job run failed and nothing is lost. Remedy: do what the message says, if it says anything, and run it again."""
+    """An operation failed. Commits made before the failure remain. The CLI exits with status 1.
+
+    Attributes:
+        code: Stable identifier of the cause, such as `COMMIT_CONFLICT`.
+    """
+
+    code = "STORE_ERROR"
+
+    def __init__(self, *args: object, code: str | None = None) -> None:
+        super().__init__(*args)
+        if code is not None:
+            self.code = code
 
 
 class CommitConflictError(StoreError):
-    """Another writer came first, and this write added nothing to its table.
+    """A concurrent writer committed first. Reaches the caller only if every retry conflicted; safe to retry."""
 
-    Remedy: `commit` plans again from the new head. A user reads it only when every attempt has failed, and runs it again.
-    """
+    code = "COMMIT_CONFLICT"
 
 
 class TableMissingError(StoreError):
-    """A table of the store does not exist: its directory was deleted, or never finished.
+    """A table of the store was deleted or never created. The message names the command that creates it."""
 
-    Remedy: run the command that makes it, which the message names; dispatch makes derived tables by itself.
-    """
+    code = "TABLE_MISSING"
 
 
 class BadInput(StoreError):
-    """The arguments or the input are wrong; nothing was written. Remedy: correct them and run again."""
+    """An argument or the input is invalid, and nothing was written. The CLI exits with status 2."""
+
+    code = "BAD_INPUT"
 
 
 def describe_failure(failure: BaseException) -> str:
-    """What is wrong with the content of a file, in words: Python's own text of a KeyError, say, is the key alone."""
+    """Describe an exception raised while parsing a file. A KeyError's own text, for example, is only the key."""
     if isinstance(failure, KeyError):
-        return f"it has no {failure}"
+        return f"field {failure} is missing"
     if isinstance(failure, AttributeError | TypeError):
-        return "a value is of another kind than in RocketMQ's files"
+        return "a value has a different type than RocketMQ writes"
     return str(failure).strip().partition("\n")[0] or "it cannot be read"

@@ -9,7 +9,6 @@ from typer.core import TyperGroup
 
 from commitlake.jobs.launch.command_line import end_interrupted, open_what_is_closed, run_app, summary
 from commitlake.jobs.launch.examples import epilog
-from commitlake.jobs.launch.head_start import start_java
 
 # In the order a newcomer meets them.
 JOBS = (
@@ -90,8 +89,6 @@ def main() -> None:
     arguments = sys.argv[1:]
     open_what_is_closed()
     try:
-        if arguments and arguments[0] in JOBS:
-            start_java(arguments)
         run(arguments)
     except KeyboardInterrupt:
         end_interrupted(arguments[:1], arguments)

@@ -38,7 +38,6 @@ from commitlake.jobs.launch.command_line import (
 )
 from commitlake.jobs.launch.examples import epilog
 from commitlake.jobs.launch.failures import explain, first_line
-from commitlake.jobs.launch.head_start import work_begun
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.size_of_work import Workload
 from commitlake.pipelines.admin.damaged import damaged_tables, describe_damage
@@ -48,6 +47,7 @@ from commitlake.pipelines.spark_internals.arrow import frame_of
 from commitlake.pipelines.spark_internals.files import hadoop_path
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.result import OperationResult
 from commitlake.pipelines.store.store import Store
 from commitlake.schemas import JOB_RUNS
 
@@ -66,19 +66,19 @@ Quiet = Annotated[bool, typer.Option("--quiet", help="Print only the result and 
 Debug = Annotated[bool, typer.Option("--debug", help="Show the stack trace of an error.")]
 
 
-def job(function: Callable[..., dict[str, Any]]) -> Callable[..., None]:
+def job(function: Callable[..., dict[str, Any] | OperationResult]) -> Callable[..., None]:
     """A command made of `function(run, its own options) -> counts`, with the options that all jobs share."""
     return _command(function, inspect.Parameter("store", inspect.Parameter.KEYWORD_ONLY, annotation=StoreUri))
 
 
-def job_for_any_store(function: Callable[..., dict[str, Any]]) -> Callable[..., None]:
+def job_for_any_store(function: Callable[..., dict[str, Any] | OperationResult]) -> Callable[..., None]:
     """As `job`, for a function that can run without a store too."""
     store = inspect.Parameter("store", inspect.Parameter.KEYWORD_ONLY, annotation=StoreUri, default="")
     return _command(function, store)
 
 
 def _command(
-    function: Callable[..., dict[str, Any]], store_parameter: inspect.Parameter
+    function: Callable[..., dict[str, Any] | OperationResult], store_parameter: inspect.Parameter
 ) -> Callable[..., None]:
     @wraps(function)
     def command(**options: Any) -> None:
@@ -88,7 +88,7 @@ def _command(
             store_uri=common["store"],
             fixed_now_ms=common["now"],
             quiet=common["quiet"],
-            work=work_begun() or Workload.of(function.__name__, common["store"], options),
+            work=Workload.of(function.__name__, common["store"], options),
         )
         has_begun.set()
         raise SystemExit(_run(run, lambda: function(run, **options), common["result_path"], common["debug"]))
@@ -116,14 +116,17 @@ def main(command: Callable[..., None], arguments: Sequence[str] | None = None) -
     run_app(app, [command.__name__], list(sys.argv[1:] if arguments is None else arguments))
 
 
-def _run(run: Run, work: Callable[[], dict[str, Any]], result_path: str | None, debug: bool) -> int:
+def _run(
+    run: Run, work: Callable[[], dict[str, Any] | OperationResult], result_path: str | None, debug: bool
+) -> int:
     started_ms, started = time.time_ns() // 1_000_000, time.monotonic()
     logging.basicConfig(stream=sys.stderr, level=logging.WARNING, format="%(message)s")
     counts: dict[str, Any] = {}
     status, exit_status, has_failed = "ok", EXIT_DONE, False
     try:
         _expect_clock(run)
-        counts = work()
+        result = work()
+        counts = result.as_dict() if isinstance(result, OperationResult) else result
         exit_status = run.exit_status
         # The check itself was successful, also where it found a broken promise.
         status = "ok" if exit_status in (EXIT_DONE, EXIT_BROKEN_PROMISE) else "failed"
@@ -134,6 +137,7 @@ def _run(run: Run, work: Callable[[], dict[str, Any]], result_path: str | None, 
         status, exit_status = "failed", EXIT_BAD_INPUT if is_bad_input else EXIT_FAILED
         has_failed = not is_interrupted and not is_bad_input
         said = str(failure)
+        counts = {"error_code": failure.code if isinstance(failure, StoreError) else StoreError.code}
         damage = None
         if has_failed and run.store_uri and not isinstance(failure, StoreError):
             damage = _damage(run)

@@ -9,7 +9,6 @@ from contextlib import contextmanager
 from pyspark.errors import PySparkRuntimeError
 from pyspark.sql import SparkSession
 
-from commitlake.jobs.launch.head_start import java_taken
 from commitlake.jobs.launch.spark_settings import settings_of_small, settings_of_work, variables_of_java
 from commitlake.pipelines.broker_files.data_source import RocketmqStore
 from commitlake.pipelines.errors import StoreError
@@ -44,7 +43,7 @@ def session(
     for name, value in {**_settings(is_small, is_short), **more}.items():
         builder = builder.config(name, value)
     try:
-        with java_taken(), _with_environment(variables_of_java(runs_users_code)):
+        with _with_environment(variables_of_java(runs_users_code)):
             spark = builder.getOrCreate()
     except PySparkRuntimeError as failure:
         raise StoreError(

@@ -1,4 +1,4 @@
-"""What long work, such as reading as a group, needs of the job run it is part of."""
+"""The context in which an operation runs. The CLI and the Python API each implement it."""
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -13,39 +13,45 @@ from commitlake.pipelines.store.store import Store
 
 
 class JobContext(Protocol):
-    """A job run: its store, its clock, its commits, and what it reports to.
+    """The store, clock and progress reporter of one job run.
 
-    run_id  differs for each job run
-    wrote   whether it has written anything
-    fixed_now_ms  the clock where it is fixed; None: the machine's
-    now_ms  the clock, epoch milliseconds; read again for each plan
-    say     shows a line to the person who watches
-    progress  a bar for work of `total` units (None: unknown); it is called with the units done since its last call
-    warn    logs a line about something that may have been lost, also where nobody watches
-    is_interruption  whether a failure comes from a Ctrl-C
+    Attributes:
+        store_uri: Location of the store, which may not exist yet.
+        run_id: Unique id of this run.
+        wrote: Whether the run has committed anything.
+        fixed_now_ms: The clock if the caller fixed it; None for the system clock.
     """
 
+    store_uri: str
     run_id: str
     wrote: bool
     fixed_now_ms: int | None
 
     @property
-    def spark(self) -> SparkSession: ...
+    def spark(self) -> SparkSession:
+        """A session with the settings that the engine requires. Operations may change its settings."""
 
     @property
-    def store(self) -> Store: ...
+    def store(self) -> Store:
+        """The store, opened on first use. Raises BadInput if it does not exist."""
 
     @property
-    def now_ms(self) -> int: ...
+    def now_ms(self) -> int:
+        """The current time in epoch milliseconds. Read it for each plan, because other jobs append meanwhile."""
 
-    def commit(self, planner: Callable[[Snapshot], Plan]) -> CommitResult: ...
+    def commit(self, planner: Callable[[Snapshot], Plan]) -> CommitResult:
+        """Plan from a snapshot and commit, planning again after a conflict."""
 
-    def info(self, text: str) -> None: ...
+    def info(self, text: str) -> None:
+        """Report progress."""
+
+    def warn(self, text: str) -> None:
+        """Report a risk or a loss, even if progress output is off."""
 
     def progress(
         self, what: str, total: int | None, unit: str = "rows"
-    ) -> AbstractContextManager[Callable[[int], None]]: ...
+    ) -> AbstractContextManager[Callable[[int], None]]:
+        """Track `total` units of work (None if unknown). Yields a callback that takes newly completed units."""
 
-    def warn(self, text: str) -> None: ...
-
-    def is_interruption(self, failure: BaseException) -> bool: ...
+    def is_interruption(self, failure: BaseException) -> bool:
+        """Return whether Ctrl-C caused the failure."""

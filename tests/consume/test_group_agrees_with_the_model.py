@@ -77,7 +77,9 @@ class History:
         self.note(f"deliver at {clock - B}, {limit} an append")
 
         def from_the_store() -> None:
-            with patch("commitlake.jobs.deliver.plan_deliver", partial(plan_deliver, limit=limit)):
+            with patch(
+                "commitlake.pipelines.delay.operation.plan_deliver", partial(plan_deliver, limit=limit)
+            ):
                 self.store.deliver(clock)
 
         return from_the_store, lambda: self.model.deliver(clock)

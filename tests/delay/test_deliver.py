@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from commitlake.jobs import deliver
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.delay import deliver as module
+from commitlake.pipelines.delay import operation as deliver
 from commitlake.pipelines.delay.deliver import plan_deliver
 from commitlake.pipelines.store.plan import Plan
 from commitlake.pipelines.store.progress import ClockProgress, seen_by

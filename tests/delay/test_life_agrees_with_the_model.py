@@ -102,7 +102,7 @@ class History:
             many = patch.object(deliver, "MANY", 0 if len(self.told) % 2 else deliver.MANY)
             with (
                 many,
-                few_an_append("commitlake.jobs.deliver", "plan_deliver", limit),
+                few_an_append("commitlake.pipelines.delay.operation", "plan_deliver", limit),
                 overtaken("deliver", meanwhile),
             ):
                 delivered = self.store.deliver(clock)["delivered"]

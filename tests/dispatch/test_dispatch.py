@@ -202,7 +202,7 @@ def test_a_run_that_failed_is_in_job_runs_and_one_with_wrong_input_is_not(
         def planned(at: Snapshot, rebuild: bool) -> Plan:
             raise failure
 
-        monkeypatch.setattr("commitlake.jobs.dispatch.plan_dispatch", planned)
+        monkeypatch.setattr("commitlake.pipelines.dispatch.operation.plan_dispatch", planned)
         return commitlake("dispatch", "--store", store.uri)
 
     assert fails(BadInput("not that")).exit_status == 2

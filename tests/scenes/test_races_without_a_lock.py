@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 import commitlake.pipelines.store.commit as module
-from commitlake.jobs.deliver import deliver_due
-from commitlake.jobs.dispatch import dispatch_store
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.consume.offsets import OffsetAdvance, plan_commit, read_offsets
+from commitlake.pipelines.delay.operation import deliver
+from commitlake.pipelines.dispatch.operation import dispatch
 from commitlake.pipelines.metadata.topics import TopicConfig, plan_create_topic, read_topics
 from commitlake.pipelines.produce.put_input import PutOptions, put_input
 from commitlake.pipelines.store.commit import commit
@@ -62,7 +62,7 @@ def test_the_same_input_put_twice_at_once_is_in_the_log_once(
 def test_two_dispatches_at_once_give_each_entry_once(store: Life, monkeypatch: pytest.MonkeyPatch) -> None:
     store.put(B, *[{"topic": "T", "keys": f"k{row}"} for row in range(5)])
     meet_before_saving(monkeypatch, 2, "consume_queue")
-    in_threads(*[lambda: dispatch_store(run(store, "dispatch"))] * 2)
+    in_threads(*[lambda: dispatch(run(store, "dispatch"))] * 2)
     entries, keys = store.store.consume_queue, store.store.message_index
     assert entries.count() == entries.select("physical_offset").distinct().count() == 5
     assert keys.count() == keys.select("physical_offset", "key").distinct().count() == 10
@@ -71,8 +71,8 @@ def test_two_dispatches_at_once_give_each_entry_once(store: Life, monkeypatch: p
 def test_two_delivers_at_once_bring_each_back_once(store: Life, monkeypatch: pytest.MonkeyPatch) -> None:
     store.put(B, *[{"topic": "T", "delay_level": 1 + row % 2} for row in range(6)])
     meet_before_saving(monkeypatch, 2, "commitlog")
-    results = in_threads(*[lambda: deliver_due(run(store, "deliver", B + 30_000))] * 2)
-    assert sum(result["delivered"] for result in results) == 6
+    results = in_threads(*[lambda: deliver(run(store, "deliver", B + 30_000))] * 2)
+    assert sum(result.delivered for result in results) == 6
     assert sum(row.purpose == "deliver" for row in store.rows()) == 6
     store.expect_promises()
 

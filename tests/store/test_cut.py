@@ -39,7 +39,7 @@ def test_a_cut_whose_rebuild_was_killed(life: Callable[..., Life]) -> None:
             one.put(B, *[{"topic": "T", "queue_id": 0, "body": "v", "tags": "a"} for _ in range(2)])
         with mock.patch.object(log_head, "expect_whole"):
             one.job("dispatch", B + 1)  # as pipelines/quality/repair.py foresees
-    with mock.patch.object(validate_job, "dispatch_store", side_effect=RuntimeError("killed")):
+    with mock.patch.object(validate_job, "dispatch", side_effect=RuntimeError("killed")):
         one.job("validate", B + 2, "--suite", "log", "--repair", exit_status=1)
     one.put(B + 3, *[{"topic": "T", "queue_id": 0, "body": "w", "tags": "a"} for _ in range(2)])
     one.job("dispatch", B + 4)
