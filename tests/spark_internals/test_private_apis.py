@@ -22,6 +22,7 @@ from unittest import mock
 import numpy as np
 import pyarrow as pa
 import pytest
+from commitlake.pipelines.spark_internals.jvm_start import StartedJvm
 from py4j.java_gateway import JavaClass
 from pyspark.errors import PySparkTypeError, PySparkValueError
 from pyspark.sql import Column, DataFrame, SparkSession
@@ -44,7 +45,6 @@ from commitlake.pipelines.spark_internals import (
 )
 from commitlake.pipelines.spark_internals.delta_log import DeltaSnapshot, DeltaTable
 from commitlake.pipelines.spark_internals.java_properties import java_properties
-from commitlake.pipelines.spark_internals.jvm_start import StartedJvm
 from commitlake.pipelines.spark_internals.python_workers import without_spark_archives
 from commitlake.pipelines.store.sql_text import text_literal
 from tests.conftest import PROJECT
