@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from datetime import datetime
 from typing import Protocol
 
 from pyspark.sql import SparkSession
@@ -10,6 +11,7 @@ from commitlake.pipelines.store.commit import CommitResult
 from commitlake.pipelines.store.plan import Plan
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.times import format_time, parse_time
 
 
 class JobContext(Protocol):
@@ -55,3 +57,12 @@ class JobContext(Protocol):
 
     def is_interruption(self, failure: BaseException) -> bool:
         """Return whether Ctrl-C caused the failure."""
+
+
+def resolve_time(context: JobContext, name: str, value: int | str | datetime | None) -> int | None:
+    """Convert a time argument to epoch milliseconds, and report how it was understood. See `parse_time`."""
+    if value is None:
+        return None
+    time_ms = parse_time(value, name=name, now_ms=context.now_ms, zone=context.store.settings["timeZone"])
+    context.info(f"{name} is {format_time(time_ms)} ({time_ms})")
+    return time_ms
