@@ -1,6 +1,7 @@
-"""Queues as dispatch has followed them: what a consumer can read."""
+"""Queue bounds as consumers see them, which excludes messages that are not dispatched yet."""
 
 import difflib
+import shlex
 from collections.abc import Collection
 from dataclasses import dataclass
 
@@ -9,6 +10,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.dispatch.entries import has_queue_entry
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.metadata.topics import read_topics
 from commitlake.pipelines.store.head import LogHead, head_as_found
 from commitlake.pipelines.store.progress import covered, expect_intact, followed_rows
@@ -19,10 +21,11 @@ from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, Table
 
 @dataclass(frozen=True)
 class Queue:
-    """One queue: messages [min_offset, max_offset).
+    """A queue with the readable offsets [min_offset, max_offset).
 
-    log_start        where the log begins, in bytes: entries with a lower offset point at expired rows
-    is_up_to_date    whether dispatch has followed the whole log
+    Attributes:
+        log_start: Log start offset in bytes. Entries that point below it refer to expired messages.
+        is_up_to_date: Whether the whole log is dispatched.
     """
 
     topic: str
@@ -33,7 +36,7 @@ class Queue:
     is_up_to_date: bool
 
     def entries(self, snapshot: Snapshot, from_offset: int, to_offset: int | None = None) -> DataFrame:
-        """Entries of the consume queue in [from_offset, to_offset), in no order."""
+        """Return the consume queue entries in [from_offset, to_offset), unordered."""
         entries = followed_rows(snapshot, CONSUME_QUEUE).where(
             (F.col("topic") == self.topic)
             & (F.col("queue_id") == self.queue_id)
@@ -45,27 +48,28 @@ class Queue:
 
 
 def read_queue(snapshot: Snapshot, topic: str, queue_id: int) -> Queue:
-    """The queue's bounds. Raises BadInput for a topic or a queue the store does not have."""
+    """Read one queue's bounds. Raises BadInput if the topic or queue does not exist."""
     _expect_queue(snapshot, head_as_found(snapshot), topic, queue_id)
     return read_queues(snapshot, [(topic, queue_id)])[topic, queue_id]
 
 
 def read_queues(snapshot: Snapshot, queues: Collection[tuple[str, int]]) -> dict[tuple[str, int], Queue]:
-    """The bounds of some queues; those that have never had a message are empty.
+    """Read the bounds of several queues. A queue that never had a message is empty.
 
-    Raises StoreError where the consume queue has lost its entries: without this check all queues would look empty.
+    Raises:
+        StoreError: If `consume_queue` has lost entries, which would otherwise make every queue look empty.
     """
     expect_intact(snapshot, CONSUME_QUEUE)
     head = head_as_found(snapshot)
     followed = behind(snapshot, CONSUME_QUEUE)
     ends = {queue: head.next_of(*queue) for queue in queues}
     if followed is not None:
-        # A queue ends, for now, at its first message that dispatch has not followed.
+        # A queue is readable up to its first undispatched message.
         is_of_topics = F.col("topic").isin(*sorted({topic for topic, _ in queues}))
         waiting = snapshot.read(COMMITLOG).where(
             (F.col("append_seq") > followed) & is_of_topics & has_queue_entry()
         )
-        # A row a queue.
+        # Collects one row per queue.
         for row in waiting.groupBy("topic", "queue_id").agg(F.min("queue_offset").alias("first")).collect():
             ends[row.topic, row.queue_id] = row["first"]
     found = {}
@@ -78,19 +82,36 @@ def read_queues(snapshot: Snapshot, queues: Collection[tuple[str, int]]) -> dict
     return found
 
 
-def behind(snapshot: Snapshot, follower: Table) -> int | None:
-    """The last append that a derived table has followed; None when it has followed all appends."""
-    followed = covered(snapshot, follower)
+def behind(snapshot: Snapshot, derived: Table) -> int | None:
+    """Return the last append that a derived table covers, or None if it covers the whole log."""
+    followed = covered(snapshot, derived)
     return followed if followed < snapshot.number(COMMITLOG) else None
 
 
 def is_up_to_date(snapshot: Snapshot) -> bool:
-    """Whether dispatch has followed the whole log, so that answers about queues lack nothing."""
+    """Return whether the whole log is dispatched."""
     return behind(snapshot, CONSUME_QUEUE) is None
 
 
+def awaiting_dispatch(snapshot: Snapshot, topics: Collection[str] | None = None) -> int:
+    """Count the undispatched messages of these topics (default: all). Runs no Spark job if dispatch is up to date."""
+    followed = behind(snapshot, CONSUME_QUEUE)
+    if followed is None:
+        return 0
+    pending = snapshot.read_after(COMMITLOG, followed).where(has_queue_entry())
+    return (pending if topics is None else pending.where(F.col("topic").isin(*topics))).count()
+
+
+def dispatch_hint(messages: int, store_uri: str) -> str:
+    """Explain that undispatched messages are missing from the queues, and how to dispatch them."""
+    return (
+        f"{plural(messages, 'message awaits', 'messages await')} dispatch and cannot be read from a queue yet; "
+        f"run `commitlake dispatch --store {shlex.quote(store_uri)}`"
+    )
+
+
 def was_up_to_date(tables: TableSource) -> bool:
-    """Whether dispatch had followed the whole log in tables of a past version, judged by their rows."""
+    """Return whether the whole log was dispatched in a past version of the tables, judging by their rows."""
     last = tables.read(COMMITLOG).where(has_queue_entry()).agg(F.max("append_seq").alias("last"))
     followed = tables.read(CONSUME_QUEUE).agg(F.max("append_seq").alias("followed"))
     lags = last.crossJoin(followed).where(F.col("last") > F.coalesce("followed", F.lit(-1)))
@@ -98,7 +119,7 @@ def was_up_to_date(tables: TableSource) -> bool:
 
 
 def expect_topic(snapshot: Snapshot, topic: str, head: LogHead | None = None) -> None:
-    """Raises BadInput for a topic that is not configured and has never had a message."""
+    """Raise BadInput if the topic is not configured and never had a message."""
     known = {*read_topics(snapshot)}
     if topic in known:
         return
@@ -106,8 +127,8 @@ def expect_topic(snapshot: Snapshot, topic: str, head: LogHead | None = None) ->
     if topic in known:
         return
     nearest = difflib.get_close_matches(topic, sorted(known), n=1, cutoff=0.5)
-    hint = f"; did you mean {nearest[0]}?" if nearest else "; `commitlake topics list` shows what there is"
-    raise BadInput(f"no topic {topic!r} in this store{hint}")
+    hint = f"did you mean {nearest[0]}?" if nearest else "list the topics with `commitlake topics list`"
+    raise BadInput(f"no topic {topic!r} in this store; {hint}", code="TOPIC_NOT_FOUND")
 
 
 def _expect_queue(snapshot: Snapshot, head: LogHead, topic: str, queue_id: int) -> None:
@@ -119,4 +140,4 @@ def _expect_queue(snapshot: Snapshot, head: LogHead, topic: str, queue_id: int) 
     if not 0 <= queue_id < queues:
         used = sorted(found for name, found in head.next_queue_offsets if name == topic)
         have = f"queues 0 to {queues - 1}" if queues else f"queues {', '.join(map(str, used)) or 'none'}"
-        raise BadInput(f"topic {topic} has {have}, not {queue_id}")
+        raise BadInput(f"topic {topic} has {have}, not {queue_id}", code="QUEUE_NOT_FOUND")
