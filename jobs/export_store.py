@@ -1,22 +1,13 @@
-"""A store becomes a RocketMQ store directory that a real broker opens, or a part of it rows to put elsewhere."""
+"""The `export_store` command."""
 
-from enum import StrEnum
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.export.export import Export
-from commitlake.pipelines.export.rows import MessageSelection, write_rows
-from commitlake.pipelines.rocketmq.names import LIGHT_PREFIX
-
-
-class Format(StrEnum):
-    BROKER = "broker"
-    JSONL = "jsonl"
-    PARQUET = "parquet"
+from commitlake.pipelines.export import operation
+from commitlake.pipelines.export.operation import ExportFormat
 
 
 @job
@@ -24,56 +15,37 @@ def export_store(
     run: Run,
     to: Annotated[
         str,
-        typer.Option("--to", metavar="DIR", help="Empty, or an export of this store: what is new is added."),
+        typer.Option(
+            "--to", metavar="DIR", help="An empty directory, or an earlier broker export to update."
+        ),
     ],
     format: Annotated[
-        Format, typer.Option(help="broker: files that RocketMQ opens; else rows that put_messages takes.")
-    ] = Format.BROKER,
-    topic: Annotated[list[str] | None, typer.Option(help="Rows of this topic; may be repeated.")] = None,
+        ExportFormat,
+        typer.Option(
+            help="broker: files that RocketMQ opens. jsonl, parquet: rows that put_messages accepts."
+        ),
+    ] = ExportFormat.BROKER,
+    topic: Annotated[list[str] | None, typer.Option(help="Export only this topic. Repeatable.")] = None,
     from_offset: Annotated[
-        int | None, typer.Option(metavar="BYTE", help="Rows from this byte of the log on.")
+        int | None, typer.Option(metavar="BYTE", help="First physical offset to export.")
     ] = None,
     to_offset: Annotated[
-        int | None, typer.Option(metavar="BYTE", help="Rows before this byte of the log.")
+        int | None, typer.Option(metavar="BYTE", help="Physical offset to stop at, exclusive.")
     ] = None,
-    begin: Annotated[int | None, typer.Option(metavar="MS", help="Rows stored then or later.")] = None,
-    end: Annotated[int | None, typer.Option(metavar="MS", help="Rows stored then or before.")] = None,
-) -> dict[str, Any]:
-    """Export the store as a RocketMQ store directory, again to add what is new; or a part of it as rows."""
-    part = MessageSelection(tuple(topic or ()), from_offset, to_offset, begin, end)
-    if format is not Format.BROKER:
-        messages, files = write_rows(run.store.snapshot(), part, to, format.value)
-        return {"messages": messages, "files": files}
-    if part != MessageSelection():
-        raise BadInput(
-            "--topic, --from-offset, --to-offset, --begin and --end choose rows, and a broker's log is whole; "
-            "use them with --format jsonl or parquet"
-        )
-    export = Export(run.store, to, run.now_ms)
-    with run.progress("exporting", export.size, "bytes") as advance:
-        exported = export.write(advance)
-    for name in export.topics_without_files:
-        run.warn(
-            f"topic {name!r} has no queue files: its queue.type is BatchCQ, it is a light queue ({LIGHT_PREFIX}), or no "
-            "directory can have its name. Its messages are in the log, and a broker that starts on the directory without "
-            "its file `checkpoint`, and with an empty file `abort`, makes the queues from it"
-        )
-    if exported.settled.sooner:
-        run.warn(
-            f"{exported.settled.sooner} waiting messages are due at another time than their delay level says (a list of "
-            "levels, or retryDelayLevel): a broker knows only the level, and may deliver them sooner or later"
-        )
-    if exported.settled.again:
-        run.warn(
-            f"{exported.settled.again} messages that this store has delivered or settled lie after one that is still open "
-            "in their queue: a broker keeps one position a queue, and will do them once more"
-        )
-    return {
-        "messages": exported.messages,
-        "files": exported.files,
-        "segments": exported.segments,
-        "next_offset": exported.next_offset,
-    }
+    begin: Annotated[str | None, typer.Option(metavar="TIME", help="Earliest store time, inclusive.")] = None,
+    end: Annotated[str | None, typer.Option(metavar="TIME", help="Latest store time, inclusive.")] = None,
+) -> operation.ExportStoreResult:
+    """Export the store as a RocketMQ store directory, or selected messages as rows."""
+    return operation.export_store(
+        run,
+        to,
+        format=format,
+        topics=topic or (),
+        from_offset=from_offset,
+        to_offset=to_offset,
+        begin=begin,
+        end=end,
+    )
 
 
 if __name__ == "__main__":

@@ -296,7 +296,9 @@ def test_a_file_that_changes_between_the_look_and_the_reading_stops_the_import(
     changed = bytearray(sound)
     changed[small_log(10)[9].physical_offset % SEGMENT_BYTES + 4] ^= 0xFF
     with monkeypatch.context() as meanwhile:
-        meanwhile.setattr("commitlake.jobs.import_store.tell_end", lambda run, log: file.write_bytes(changed))
+        meanwhile.setattr(
+            "commitlake.pipelines.mirror.operation.tell_end", lambda run, log: file.write_bytes(changed)
+        )
         stopped = commitlake("import_store", "--store", store.uri, "--from", broker, "--quiet")
     assert stopped.exit_status == 1
     (told,) = stopped.stderr.splitlines()
@@ -333,7 +335,7 @@ def test_a_file_that_goes_away_while_it_is_read_stops_the_import_with_a_sentence
     def change(run: object, log: object) -> None:
         first.unlink() if what == "delete" else first.write_bytes(sound[:300])
 
-    monkeypatch.setattr("commitlake.jobs.import_store.tell_end", change)
+    monkeypatch.setattr("commitlake.pipelines.mirror.operation.tell_end", change)
     stopped = commitlake("import_store", "--store", store.uri, "--from", broker, "--quiet")
     assert stopped.exit_status == 1
     (told,) = stopped.stderr.splitlines()
