@@ -123,12 +123,12 @@ class History:
             asked = [
                 {"producer_group": "pg", "physical_offset": offset, "state": state} for offset, state in ends
             ]
-            with few_an_append("commitlake.jobs.end_transactions", "plan_end", limit):
+            with few_an_append("commitlake.pipelines.transaction.operation", "plan_end", limit):
                 self.store.job("end_transactions", clock, "--input", self.store.input(*asked))
             model.end(ends, clock)
         elif step == "check":
             self.note(f"check at {clock - B}, {limit} an append")
-            with few_an_append("commitlake.jobs.check_transactions", "plan_check", limit):
+            with few_an_append("commitlake.pipelines.transaction.operation", "plan_check", limit):
                 self.store.job("check_transactions", clock, "--checker", "answers_of_random:by_key")
             model.check(clock, {key: word for n in range(self.number) for key, word in answer(f"k{n}")})
         elif step == "dispatch":

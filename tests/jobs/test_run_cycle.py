@@ -11,12 +11,15 @@ from typing import Any
 
 import pytest
 
-from commitlake.jobs import check_transactions
 from commitlake.jobs.launch.run import Run
-from commitlake.jobs.run_cycle import _rounds
-from commitlake.pipelines.produce.put_input import put_input
+from commitlake.pipelines.cycle.operation import CycleResult, _run_round
+from commitlake.pipelines.delay.operation import DeliverResult
+from commitlake.pipelines.dispatch.operation import DispatchResult
+from commitlake.pipelines.produce.operation import PutResult, put_messages
 from commitlake.pipelines.transaction.check import plan_check
 from tests.life import HALF, SCHEDULE, B, Life, place
+
+IDLE_ROUND = CycleResult(dispatch=DispatchResult(0, 0, 0), deliver=DeliverResult(0, 0, None), rounds=1)
 
 
 @pytest.mark.slow
@@ -106,11 +109,11 @@ def test_ends_that_change_after_their_check_are_carried_out_as_checked(
     store.put(B, {"topic": "T", "transaction": True, "producer_group": "p", "born_timestamp": B})
     ends = store.input({"producer_group": "p", "physical_offset": 0, "state": "COMMIT"})
 
-    def put_while_the_producer_writes(*of_put: Any) -> dict[str, Any]:
+    def put_while_the_producer_writes(*arguments: Any, **options: Any) -> PutResult:
         ends.write_text(ends.read_text().replace("COMMIT", "COMMITTED"))
-        return put_input(*of_put)
+        return put_messages(*arguments, **options)
 
-    monkeypatch.setattr("commitlake.jobs.run_cycle.put_input", put_while_the_producer_writes)
+    monkeypatch.setattr("commitlake.pipelines.cycle.operation.put_messages", put_while_the_producer_writes)
     source = store.input({"topic": "T", "body": "put first"})
     found = store.job("run_cycle", B + 1_000, "--input", source, "--ends", ends).result
     assert found["end_transactions"] == {"committed": 1, "rolled_back": 0, "refused": 0}
@@ -126,7 +129,7 @@ def test_each_tick_of_a_session_checks_an_open_half_once(
     # A second passes wherever the clock is read, so by the interval alone each round and each part would check again.
     store = life(transactionCheckInterval="1")
     clock = count(B + 10_000, 1_000)
-    monkeypatch.setattr(check_transactions, "plan_check", partial(plan_check, limit=1))
+    monkeypatch.setattr("commitlake.pipelines.transaction.operation.plan_check", partial(plan_check, limit=1))
     half = {"topic": "T", "transaction": True, "producer_group": "p", "born_timestamp": B}
     store.put(B, *[{**half, "unique_key": key} for key in ("h1", "h2")])
     monkeypatch.setattr(Run, "now_ms", property(lambda _: next(clock)))
@@ -147,13 +150,13 @@ def test_a_session_runs_many_rounds(life: Callable[..., Life], monkeypatch: pyte
     store = life(messageDelayLevel="1s")
     ticks = []
 
-    def a_tick(*of_tick: Any) -> int:
+    def a_tick(*of_tick: Any) -> CycleResult:
         ticks.append(of_tick)
         if len(ticks) > 1 and len(store.rows()) == 2:
             os.kill(os.getpid(), signal.SIGTERM)
-        return _rounds(*of_tick)
+        return _run_round(*of_tick)
 
-    monkeypatch.setattr("commitlake.jobs.run_cycle._rounds", a_tick)
+    monkeypatch.setattr("commitlake.pipelines.cycle.operation._run_round", a_tick)
     source = store.input({"topic": "T", "body": "b", "delay_level": 1})
     run = store.commitlake(
         "run_cycle", "--store", store.store.uri, "--input", source, "--every", 0.5, "--for", 120, "--quiet"
@@ -172,12 +175,12 @@ def test_the_next_round_goes_by_a_setting_that_was_changed(
     store = life()
     seen = []
 
-    def a_round(run: Run, *_: object) -> int:
+    def a_round(run: Run, *_: object) -> CycleResult:
         seen.append(run.store.settings["transactionCheckMax"])
         store.job("settings", B, "set", "transactionCheckMax=3")
-        return 1
+        return IDLE_ROUND
 
-    monkeypatch.setattr("commitlake.jobs.run_cycle._rounds", a_round)
+    monkeypatch.setattr("commitlake.pipelines.cycle.operation._run_round", a_round)
     store.job("run_cycle", B, "--every", 0.1, "--for", 4)
     assert seen[:2] == [15, 3]
 
@@ -189,15 +192,15 @@ def test_a_session_of_rounds_ends_when_it_is_told_to(
     store = life()
     calls = []
 
-    def a_round(run: Run, *_: object) -> int:
+    def a_round(run: Run, *_: object) -> CycleResult:
         calls.append(run)
         if sent == signal.SIGTERM:  # which the step at hand survives
             os.kill(os.getpid(), sent)
         else:
             threading.Timer(0.3, os.kill, (os.getpid(), sent)).start()
-        return 1
+        return IDLE_ROUND
 
-    monkeypatch.setattr("commitlake.jobs.run_cycle._rounds", a_round)
+    monkeypatch.setattr("commitlake.pipelines.cycle.operation._run_round", a_round)
     before = signal.getsignal(signal.SIGTERM)
     run = store.commitlake("run_cycle", "--store", store.store.uri, "--every", 600)
     assert run.exit_status == 0, run.stderr

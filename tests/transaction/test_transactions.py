@@ -9,10 +9,10 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from commitlake.jobs import check_transactions, end_transactions
 from commitlake.pipelines.inputs.requests import with_rows
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.progress import seen_by
+from commitlake.pipelines.transaction import operation
 from commitlake.pipelines.transaction.check import plan_check
 from commitlake.pipelines.transaction.end import plan_end
 from commitlake.pipelines.transaction.requests import read_end_requests, read_outcomes, requests_by_states
@@ -241,7 +241,7 @@ def test_of_the_ends_of_one_half_the_first_counts_however_few_fit_an_append(
         {**u2, "state": "ROLLBACK"},
         {**u3, "state": "COMMIT"},
     )
-    monkeypatch.setattr(end_transactions, "plan_end", partial(plan_end, limit=2))
+    monkeypatch.setattr(operation, "plan_end", partial(plan_end, limit=2))
     result = store.job("end_transactions", B + 1_000, "--input", ends).result
     assert (result["committed"], result["rolled_back"], result["refused"]) == (2, 1, 2)
     assert [(row.append_seq, *lineage(row)) for row in store.rows()[3:]] == [
@@ -444,7 +444,7 @@ def test_more_halves_than_an_append_holds_are_all_asked_about(
     store = life()
     keys = [f"h{n}" for n in range(3)]
     store.put(B, *[half(key, born_timestamp=B) for key in keys])
-    monkeypatch.setattr(check_transactions, "plan_check", partial(plan_check, limit=2))
+    monkeypatch.setattr(operation, "plan_check", partial(plan_check, limit=2))
     for limit, more in ((2, True), (3, False)):
         assert plan_check(store.store.snapshot(), B + 7_000, "run", 0, limit).result["more"] is more
     assert checked(store, B + 7_000) == 3

@@ -1,0 +1,1 @@
+"""The cycle: put, dispatch, deliver, and end and check transactions in one run."""
