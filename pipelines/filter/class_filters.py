@@ -1,26 +1,24 @@
-"""Class filters: Python code of the user that sees the whole message (docs/rocketmq/consume-filter-ha.md 4.6).
+"""Class filters: user code that selects messages by their full content (docs/rocketmq/consume-filter-ha.md 4.6).
 
     class Large:
         def match(self, message, context) -> bool:
             return len(message.body) > 1_000
 
-The class is in a module of the user, or its source text was uploaded and is in the store.
+The class comes from a user's module, or from source text uploaded to the store.
 """
 
-import sys
 import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from types import ModuleType
-from typing import Any, Protocol
+from typing import Protocol
 
 import pyarrow as pa
-from pyspark import cloudpickle
 from pyspark.sql import DataFrame
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.log.message import Message, message_columns, messages_of
-from commitlake.pipelines.plugins.loading import expect_no_control_c, load_function, text_of
+from commitlake.pipelines.plugins.loading import describe_exception, expect_no_control_c, load_object
+from commitlake.pipelines.plugins.module_sources import import_source
 from commitlake.pipelines.rocketmq.compression import BodyTooLarge
 from commitlake.pipelines.rocketmq.settings import MAX_UNPACKED_BYTES, Settings
 
@@ -29,13 +27,13 @@ ERROR_CHARS = 300
 
 @dataclass(frozen=True)
 class FilterContext:
-    """What a class filter receives besides the message."""
+    """The second argument of a class filter's `match` method."""
 
     group: str
 
 
 class ClassFilter(Protocol):
-    """An object of the user's class."""
+    """The interface that a user's filter class implements."""
 
     def match(self, message: Message, context: FilterContext) -> bool: ...
 
@@ -52,80 +50,85 @@ class UploadedClass:
 
     @classmethod
     def of(cls, topic: str, group: str, class_name: str, source: str) -> "UploadedClass":
-        """The row for a new upload.
-
-        Raises BadInput when the source has no such filter; an earlier upload stays.
-        """
+        """Build the row for a new upload. Raises BadInput if the source does not define a valid filter."""
         uploaded = cls(topic, group, class_name, source, source_crc(source))
         uploaded.load()
         return uploaded
 
     def load(self) -> ClassFilter:
-        """An object of the class, made by running the source.
+        """Execute the source and instantiate the class.
 
-        Raises BadInput when the source differs from the uploaded one, does not run, or has no such filter.
+        Raises:
+            BadInput: If the source fails its CRC check, raises, or does not define the filter.
         """
         found = source_crc(self.source)
         if found != self.crc:
             raise BadInput(
-                f"the source of class filter {self.class_name} of group {self.group} has CRC {found}; recorded when it was "
-                f"uploaded is {self.crc}, so it was changed since; upload it again with `subscribe --filter-class`"
+                f"The source of class filter {self.class_name} of group {self.group} was changed after upload (CRC "
+                f"{found}, expected {self.crc}). Upload it again with `subscribe --filter-class`.",
+                code="FILTER_CLASS_MODIFIED",
             )
-        return _made(f"class filter {self.class_name}", self._class())
+        return load_class_filter("Class filter", self._class())
 
-    def _class(self) -> Callable[[], Any]:
-        # The name comes from the content, so that two sources are never taken for one module.
-        module = ModuleType(f"uploaded_class_filter_{self.crc}")
-        sys.modules[module.__name__] = module
+    def _class(self) -> type:
         try:
-            exec(compile(self.source, f"<class filter {self.class_name}>", "exec"), module.__dict__)
+            # The CRC in the name keeps different sources in different modules.
+            module = import_source(
+                f"uploaded_class_filter_{self.crc}", self.source, f"<class filter {self.class_name}>"
+            )
         except Exception as failure:
             raise BadInput(
-                f"the source of class filter {self.class_name} does not run: {type(failure).__name__}: {failure}; "
-                "fix it and upload it again"
+                f"The source of class filter {self.class_name} cannot be imported ({describe_exception(failure)}). "
+                "Fix it and upload it again.",
+                code="USER_CODE_IMPORT_FAILED",
             ) from failure
-        cloudpickle.register_pickle_by_value(module)  # the workers cannot import it
         found = getattr(module, self.class_name, None)
         if not isinstance(found, type):
             raise BadInput(
-                f"the source of class filter {self.class_name} has no class of that name; name one it has, and "
-                "upload it again"
+                f"The uploaded source has no class {self.class_name}. Check the name and upload it again.",
+                code="USER_CODE_NOT_FOUND",
             )
         return found
 
 
-def load_class_filter(option: str, name: str) -> ClassFilter:
-    """An object of the class `MODULE:NAME`; its module may be in the current directory.
+def load_class_filter(option: str, target: str | type) -> ClassFilter:
+    """Instantiate a filter from its class or `MODULE:NAME`. `option` names it in errors.
 
-    option  the option that names the class, for the error
-
-    Raises BadInput when it cannot be loaded or is not a filter.
+    Raises:
+        BadInput: If it cannot be loaded or has no `match` method.
     """
-    return _made(f"{option} {name}", load_function(option, name))
+    instance = load_object(option, target, calls_factories=True)
+    if not callable(getattr(instance, "match", None)):
+        raise BadInput(
+            f"{option} {getattr(target, '__name__', target)} has no method match(self, message, context).",
+            code="USER_CODE_INVALID",
+        )
+    return instance
 
 
 def expect_uploads(settings: Settings) -> None:
-    """Raises BadInput for a store that takes no source text: it is code, and would run with the rights of each reader."""
+    """Raise BadInput unless uploads are enabled. Uploaded code runs with the permissions of every consumer."""
     if not settings["filterSupportUpload"]:
         raise BadInput(
-            "this store takes no source of class filters (filterSupportUpload is false); name a class as MODULE:NAME, "
-            "or allow it with `commitlake settings set filterSupportUpload=true`"
+            "Uploaded class filters are disabled (filterSupportUpload is false). Name a class as MODULE:NAME, or enable "
+            "uploads with `commitlake settings set filterSupportUpload=true`.",
+            code="FILTER_UPLOAD_DISABLED",
         )
 
 
 def source_crc(source: str) -> int:
-    """CRC-32 of a source without its highest bit, as RocketMQ keeps all CRCs (docs/rocketmq/store.md 1.7)."""
+    """Return the CRC-32 of the source with the top bit cleared, like every RocketMQ CRC (docs/rocketmq/store.md 1.7)."""
     return zlib.crc32(source.encode()) & 0x7FFFFFFF
 
 
 def verdicts(
     rows: DataFrame, class_filter: ClassFilter, group: str, max_unpacked_bytes: int = MAX_UNPACKED_BYTES
 ) -> DataFrame:
-    """The verdict of a class filter on each row of the log, worked out on the executors.
+    """Evaluate a class filter on commit log rows, on the executors.
 
-    Returns `physical_offset`, `match` (boolean) and `error` (string). `error` is null where the filter returned true or
-    false; else `match` is null. One error fails the whole pull (4.6), so that no message is skipped unseen. A body that
-    unpacks to more than `max_unpacked_bytes` would fail it for ever: such a message matches, and fails in its listener.
+    Returns `physical_offset`, `match` and `error`; exactly one of the last two is null. An error fails the whole pull, so
+    that no message is skipped silently. A body that decompresses to more than `max_unpacked_bytes` would block its queue
+    forever, so it counts as a match and fails in the listener instead.
     """
     context = FilterContext(group)
 
@@ -154,20 +157,8 @@ def _verdict(
         return True, None
     except BaseException as failure:
         expect_no_control_c(failure)
-        return None, f"{type(failure).__name__}: {text_of(failure)}"[:ERROR_CHARS]
+        return None, describe_exception(failure)[:ERROR_CHARS]
     if not isinstance(match, bool):
-        # Most likely a return is missing: taken as False, it would skip messages.
+        # Usually a missing return statement. Treating it as False would skip messages.
         return None, f"match returned {match!r}; expected True or False"[:ERROR_CHARS]
     return match, None
-
-
-def _made(what: str, make: Callable[[], Any]) -> ClassFilter:
-    try:
-        made = make()
-    except Exception as failure:
-        raise BadInput(
-            f"{what} cannot be made: {type(failure).__name__}: {failure}; expected a class that is made without arguments"
-        ) from failure
-    if not callable(getattr(made, "match", None)):
-        raise BadInput(f"{what} has no method match(self, message, context); a class filter needs it")
-    return made

@@ -109,9 +109,7 @@ def test_a_class_of_a_module(spark: SparkSession, tmp_path: Path, monkeypatch: p
 def test_a_source_that_was_changed_is_not_run() -> None:
     uploaded = upload()
     changed = replace(uploaded, source="raise SystemExit(7)")
-    with pytest.raises(
-        BadInput, match=f"has CRC {source_crc(changed.source)}; recorded .* is {uploaded.crc}, so it was"
-    ):
+    with pytest.raises(BadInput, match=f"CRC {source_crc(changed.source)}.*{uploaded.crc}"):
         changed.load()
 
 
@@ -119,12 +117,12 @@ def test_a_source_that_was_changed_is_not_run() -> None:
 @pytest.mark.parametrize(
     ("class_name", "source", "complaint"),
     [
-        ("Large", "class Large:\nmatch", "source of class filter Large does not run: IndentationError: .*; fix it"),
-        ("Large", "import no_such_module", "does not run: ModuleNotFoundError: .*no_such_module"),
-        ("Missing", SOURCE, "source of class filter Missing has no class of that name"),
-        ("not_a_class", SOURCE, "source of class filter not_a_class has no class of that name"),
-        ("NoFilter", SOURCE, r"class filter NoFilter has no method match\(self, message, context\)"),
-        ("WantsMore", SOURCE, "class filter WantsMore cannot be made: TypeError: .*size.*; expected a class that is made"),
+        ("Large", "class Large:\nmatch", "Large.*IndentationError"),
+        ("Large", "import no_such_module", "ModuleNotFoundError: .*no_such_module"),
+        ("Missing", SOURCE, "no class Missing"),
+        ("not_a_class", SOURCE, "no class not_a_class"),
+        ("NoFilter", SOURCE, r"NoFilter has no method match\(self, message, context\)"),
+        ("WantsMore", SOURCE, "WantsMore.*TypeError: .*size"),
     ],
 )  # fmt: skip
 def test_an_upload_that_is_no_filter_is_refused(class_name: str, source: str, complaint: str) -> None:
@@ -135,7 +133,7 @@ def test_an_upload_that_is_no_filter_is_refused(class_name: str, source: str, co
 @pytest.mark.quick
 def test_uploads_are_refused_unless_the_store_takes_them() -> None:
     expect_uploads(Settings.of({"filterSupportUpload": "true"}))
-    with pytest.raises(BadInput, match=r"takes no source of class filters \(filterSupportUpload is false\)"):
+    with pytest.raises(BadInput, match=r"filterSupportUpload is false"):
         expect_uploads(Settings.of({}))
 
 

@@ -1,43 +1,162 @@
-"""Functions of the user's own, by their names."""
+"""User code is resolved on the driver and runs in a process that does not have the user's project."""
 
+import importlib
+import inspect
+import json
+import pickle
+import shutil
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from pyspark import cloudpickle
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.plugins.loading import load_function
+from commitlake.pipelines.filter.class_filters import UploadedClass
+from commitlake.pipelines.plugins.loading import load_driver_function, load_function, load_hook
+from commitlake.pipelines.plugins.module_sources import collect_sources
 
 pytestmark = pytest.mark.quick
 
+WORKER = (
+    "import json, pickle, sys; print(json.dumps([pickle.loads(t)(2) for t in pickle.load(sys.stdin.buffer)]))"
+)
+CONNECTED = """
+import sqlite3
+DB = sqlite3.connect(":memory:")
+DB.execute("create table calls (n)")
 
-def test_a_function_of_pythons_own_does_not_stop_the_session() -> None:
-    assert load_function("--checker", "builtins:print") is print
+def total(number):
+    DB.execute("insert into calls values (?)", (number * {factor},))
+    return DB.execute("select sum(n) from calls").fetchone()[0]
+
+class Client:
+    def __init__(self):
+        self.db = sqlite3.connect(":memory:")
+    def match(self, number):
+        return self.db.execute("select ? + 1", (number,)).fetchone()[0]
+    __call__ = match
+
+client = Client()
+"""
+Project = Callable[[dict[str, str]], None]
+
+
+@pytest.fixture
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Project]:
+    """Replace the files of a project on the driver's path. Its module names start with `shop`."""
+    root = tmp_path / "project"
+    monkeypatch.syspath_prepend(str(root))
+
+    def write(files: dict[str, str]) -> None:
+        shutil.rmtree(root, ignore_errors=True)
+        for name in [name for name in sys.modules if name.startswith("shop")]:
+            del sys.modules[name]
+        for name, source in files.items():
+            (root / name).parent.mkdir(parents=True, exist_ok=True)
+            (root / name).write_text(source)
+        importlib.invalidate_caches()
+
+    yield write
+    write({})
+
+
+def on_worker(tasks: list[bytes]) -> Any:
+    done = subprocess.run([sys.executable, "-c", WORKER], input=pickle.dumps(tasks), capture_output=True)
+    assert done.returncode == 0, done.stderr.decode()
+    return json.loads(done.stdout)
+
+
+def task(target: Any) -> bytes:
+    return cloudpickle.dumps(load_function("--listener", target))
+
+
+def test_standard_library_functions_load() -> None:
+    assert pickle.loads(task("builtins:print")) is print
     assert load_function("--hook", "os.path:join")("a", "b") == "a/b"
-    assert not {"builtins", "os.path"} & set(cloudpickle.list_registry_pickle_by_value())
 
 
-def test_a_function_of_the_users_travels_to_the_workers(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    (tmp_path / "code_of_the_user.py").write_text("def double(number):\n    return 2 * number\n")
-    monkeypatch.syspath_prepend(str(tmp_path))
-    load_function("--checker", "code_of_the_user:double")
-    assert "code_of_the_user" in cloudpickle.list_registry_pickle_by_value()
+def test_project_modules_are_shipped(project: Project) -> None:
+    project(
+        {
+            "shop/__init__.py": "",
+            "shop/rates.py": "import functools\n@functools.cache\ndef rate():\n    return 10",
+            "shop/plain/lazy.py": "BONUS = 1",
+            "shop/app.py": "from .rates import rate\nFEE = 0\n"
+            "def price(n):\n    from .plain import lazy\n    return n * rate() + lazy.BONUS + FEE",
+            "shop_tax.py": "TAX = 7",
+        }
+    )
+    app = importlib.import_module("shop.app")
+    app.FEE = 100
+    script = {"__name__": "__main__"}
+    exec(
+        "import shop.rates\ndef f(n):\n    import shop_tax\n    return shop_tax.TAX + shop.rates.rate()",
+        script,
+    )
+    rate = app.rate
+    tasks = [task(script["f"]), task("shop.app:price"), task(app.price), task(lambda n: n + rate())]
+    project({})
+    assert on_worker(tasks) == [17, 121, 121, 12]
+    assert "shop.app" not in cloudpickle.list_registry_pickle_by_value()
 
 
-def test_a_module_that_does_not_run_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It would fail the same way in a run of the job again, which is the advice after any other failure."""
-    monkeypatch.syspath_prepend(str(tmp_path))
-    for name, source in {"no_python": "def double(", "raises": "1 / 0"}.items():
-        (tmp_path / f"code_that_{name}.py").write_text(source)
-        with pytest.raises(
-            BadInput, match=f"code_that_{name} cannot be imported .(SyntaxError|ZeroDivisionError): "
-        ):
-            load_function("--listener", f"code_that_{name}:double")
+def test_worker_keeps_its_connection_until_the_module_changes(project: Project) -> None:
+    project({"shop.py": CONNECTED.format(factor=1)})
+    tasks = [task("shop:total"), task(sys.modules["shop"].total)]
+    project({"shop.py": CONNECTED.format(factor=50)})
+    tasks.append(task("shop:total"))
+    project({})
+    assert on_worker(tasks) == [2, 4, 100]
 
 
-@pytest.mark.parametrize("name", ["double", "no_such_module:f", "os:no_such_function", "os:sep"])
-def test_what_is_not_there_is_refused(name: str) -> None:
+def test_objects_with_connections_are_rebuilt_on_the_worker(project: Project) -> None:
+    source = CONNECTED.format(factor=1)
+    project({"shop.py": source})
+    objects = [load_hook("shop:Client"), UploadedClass.of("T", "g", "Client", source).load()]
+    tasks = [task("shop:client"), *map(cloudpickle.dumps, objects)]
+    project({})
+    assert on_worker(tasks) == [3, 3, 3]
+
+
+def test_installed_packages_are_not_shipped(project: Project) -> None:
+    project({"shop.py": "import json, numpy.linalg, pyspark, commitlake, google.protobuf, not_installed"})
+    assert set(collect_sources(["shop"])) == {"shop"}
+
+
+def test_unserializable_closure_runs_only_on_the_driver() -> None:
+    lock = threading.Lock()
+    with pytest.raises(BadInput) as raised:
+        load_function("--listener", lambda: lock.locked())
+    assert raised.value.code == "USER_CODE_NOT_SERIALIZABLE"
+    assert load_driver_function("--listener", lambda: lock.locked())() is False
+
+
+def test_signature_is_preserved() -> None:
+    for load in (load_function, load_driver_function):
+        assert list(inspect.signature(load("--listener", lambda a, b: None)).parameters) == ["a", "b"]
+
+
+@pytest.mark.parametrize(
+    ("source", "cause"),
+    [
+        ("def double(", "SyntaxError"),
+        ("1 / 0", "ZeroDivisionError"),
+        ("import not_installed", "not_installed"),
+    ],
+)
+def test_failing_import_names_the_cause(project: Project, source: str, cause: str) -> None:
+    project({"shop.py": source})
+    with pytest.raises(BadInput, match=cause) as raised:
+        load_function("--listener", "shop:double")
+    assert raised.value.code == "USER_CODE_IMPORT_FAILED"
+
+
+@pytest.mark.parametrize("name", ["double", "no_such_module:f", "os:no_such_function", "os:sep", 3])
+def test_missing_function_is_rejected(name: Any) -> None:
     with pytest.raises(BadInput, match="--checker"):
         load_function("--checker", name)
