@@ -1,4 +1,4 @@
-"""The tables of a store: one file each, with the columns, their meaning, and the key."""
+"""Table definitions, one module per table."""
 
 from commitlake.schemas.claims import CLAIMS
 from commitlake.schemas.commitlog import COMMITLOG
@@ -26,7 +26,7 @@ from commitlake.schemas.table import Table
 from commitlake.schemas.topics import TOPICS
 from commitlake.schemas.validations import VALIDATIONS
 
-# These tables are derived from the log: after they are dropped, `dispatch --rebuild` makes equal ones.
+# `dispatch --rebuild` recreates these tables from the log.
 DERIVED = (CONSUME_QUEUE, MESSAGE_INDEX, PARKED, CLAIMS)
 
 TABLES = (

@@ -1,18 +1,18 @@
-"""Claims: which rows have been settled, retried or redriven, and by which row."""
+"""The `claims` table, which records that a message was delivered, retried or redriven."""
 
 from commitlake.schemas.table import Table, columns
 
 CLAIMS = Table(
     "claims",
-    "One row per log row with a claim, laid out by its source. Derived from the log.",
+    "One row per commit log row with a claim, sorted by source offset. Derived from the log.",
     columns(
         ("segment", "long", "segment of physical_offset"),
-        ("origin_offset", "long", "physical offset of the first row of the chain"),
-        ("source_offset", "long", "physical offset of the row that is claimed"),
-        ("claim", "string", "what is claimed of the source: settle, a group's retry, a redrive, …"),
-        ("purpose", "string", "why the claiming row was made"),
-        ("physical_offset", "long", "where the claiming row starts in the log, bytes"),
-        ("append_seq", "long", "the append of the log that this row follows"),
+        ("origin_offset", "long", "physical offset of the original message in the lineage"),
+        ("source_offset", "long", "physical offset of the claimed message"),
+        ("claim", "string", "the action taken on the source: settle, mark, group:G#generation or redrive:ID"),
+        ("purpose", "string", "why the claiming row was appended"),
+        ("physical_offset", "long", "byte offset of the claiming row in the log"),
+        ("append_seq", "long", "the log append this row was derived from"),
     ),
     key=("source_offset", "claim"),
     statistics=("source_offset", "origin_offset", "claim", "physical_offset", "append_seq", "segment"),

@@ -1,4 +1,4 @@
-"""Cut rows: what was cut off the log."""
+"""The `cut_rows` table, which preserves messages removed by truncation."""
 
 from pyspark.sql import types as t
 
@@ -7,12 +7,12 @@ from commitlake.schemas.table import Table
 
 CUT_ROWS = Table(
     "cut_rows",
-    "One row per row that was cut off the log, as it lay there, kept for a person to read.",
+    "One row per message truncated from the log, kept unchanged for inspection.",
     t.StructType(
         [
             *COMMITLOG.columns.fields,
             t.StructField(
-                "cut_seq", t.LongType(), True, {"comment": "commit number of the cut that took it away"}
+                "cut_seq", t.LongType(), True, {"comment": "transaction version of the truncation"}
             ),
         ]
     ),

@@ -1,13 +1,13 @@
-"""Cuts: where the log was cut."""
+"""The `cuts` table, the history of log truncations."""
 
 from commitlake.schemas.table import Table, columns
 
 CUTS = Table(
     "cuts",
-    "One row per cut of the log: its commit number and the offset from which rows are gone.",
+    "One row per truncation of the log.",
     columns(
-        ("append_seq", "long", "the cut's commit number in the log"),
-        ("physical_offset", "long", "rows from here on were cut off and kept in cut_rows"),
+        ("append_seq", "long", "transaction version of the truncation in the log"),
+        ("physical_offset", "long", "messages from this offset on were moved to cut_rows"),
     ),
     key=("append_seq",),
 )

@@ -1,4 +1,4 @@
-"""Epochs: who was master from which offset on."""
+"""The `epochs` table: the start offset of each master's leader epoch."""
 
 from commitlake.schemas.table import Table, columns
 

@@ -1,10 +1,10 @@
-"""Job runs: when each ran, and its result."""
+"""The `job_runs` table, the history of job results."""
 
 from commitlake.schemas.table import Table, columns
 
 JOB_RUNS = Table(
     "job_runs",
-    "One row per job run that wrote or failed; readers and idle ticks leave none.",
+    "One row per job run that wrote or failed. Successful read-only and idle runs are not recorded.",
     columns(
         ("job", "string", "name of the job"),
         ("run_id", "string", "id of the job run"),
@@ -17,16 +17,16 @@ JOB_RUNS = Table(
     numbered_by="nothing",
 )
 
-# Jobs that change nothing in a store: their good runs leave no row, so none is known to have followed a failed one.
-READERS = ("backup", "doctor", "export_store", "query", "register", "report", "shell", "sql")
-# Of these, jobs that write elsewhere. Somebody misses what a failed one has not written.
+# Read-only jobs. Their successes are not recorded, so a recorded failure may already be resolved.
+READERS = ("backup", "doctor", "export_store", "metrics", "query", "register", "report", "shell", "sql", "tail")
+# Read-only jobs whose output outside the store is missing after a failure.
 WRITE_ELSEWHERE = ("backup", "export_store", "register")
 MISSED_MS = 24 * 3_600_000
 
 
 def is_missed(job: str, failed_ms: int, now_ms: int) -> bool:
-    """Whether a job whose newest run with a row failed is work that somebody should look after.
+    """Return whether a job whose last recorded run failed needs an operator's attention.
 
-    What a reader should have written elsewhere is missed for a day: one that fails each night is known on each morning.
+    A failed backup, export or registration counts for 24 hours, so that a nightly failure is visible each morning.
     """
     return job not in READERS or (job in WRITE_ELSEWHERE and failed_ms > now_ms - MISSED_MS)

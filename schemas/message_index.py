@@ -1,4 +1,4 @@
-"""The key index: messages by unique key and by the words of KEYS."""
+"""The `message_index` table, which maps message keys to log offsets."""
 
 from commitlake.schemas.table import Table, columns
 
@@ -10,9 +10,9 @@ MESSAGE_INDEX = Table(
         ("topic", "string", "topic of the row in the log"),
         ("key", "string", "UNIQ_KEY or one word of KEYS"),
         ("key_hash", "int", "RocketMQ's index hash of topic#key"),
-        ("physical_offset", "long", "where the record starts in the log, bytes"),
-        ("store_timestamp", "long", "the store's clock at the append, epoch milliseconds"),
-        ("append_seq", "long", "the append of the log that this row follows"),
+        ("physical_offset", "long", "byte offset of the record in the log"),
+        ("store_timestamp", "long", "append time, epoch milliseconds"),
+        ("append_seq", "long", "the log append this row was derived from"),
     ),
     key=("physical_offset", "key"),
     statistics=("key_hash", "append_seq", "segment"),

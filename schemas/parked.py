@@ -1,20 +1,20 @@
-"""Parked messages: they wait for their time or for a decision."""
+"""The `parked` table, an index of delayed, timed and half messages by due time."""
 
 from commitlake.schemas.table import Table, columns
 
 PARKED = Table(
     "parked",
-    "One row per log row with a due time, laid out by it. Derived from the log.",
+    "One row per commit log row with a due time, sorted by that time. Derived from the log.",
     columns(
         ("segment", "long", "segment of physical_offset"),
         ("kind", "string", "schedule, timer or half"),
         ("due_ms", "long", "when it is due, epoch milliseconds"),
-        ("physical_offset", "long", "where the record starts in the log, bytes"),
-        ("origin_offset", "long", "physical offset of the first row of its chain"),
-        ("real_topic", "string", "topic it goes to"),
+        ("physical_offset", "long", "byte offset of the record in the log"),
+        ("origin_offset", "long", "physical offset of the original message in the lineage"),
+        ("real_topic", "string", "target topic"),
         ("unique_key", "string", "its UNIQ_KEY"),
         ("cancels", "string", "unique key of the timed message it cancels"),
-        ("append_seq", "long", "the append of the log that this row follows"),
+        ("append_seq", "long", "the log append this row was derived from"),
     ),
     key=("physical_offset",),
     statistics=("kind", "due_ms", "physical_offset", "append_seq", "segment"),

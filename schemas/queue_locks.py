@@ -1,17 +1,17 @@
-"""Queue locks: which job run of a group reads a queue."""
+"""The `queue_locks` table: leases that keep concurrent runs of a group from consuming the same queue."""
 
 from commitlake.schemas.table import Table, columns
 
 QUEUE_LOCKS = Table(
     "queue_locks",
-    "One row per queue that a job run of a group reads alone.",
+    "One row per queue leased to a running consumer.",
     columns(
         ("group", "string", "consumer group"),
         ("topic", "string", "topic"),
         ("queue_id", "int", "queue of the topic"),
-        ("holder", "string", "id of the job run that reads it"),
-        ("process", "string", "the holder's JVM, where it reads on the machine of that JVM alone; else null"),
-        ("expires_ms", "long", "when the lock ends unless the holder has renewed it, epoch milliseconds"),
+        ("holder", "string", "id of the job run that holds the lease"),
+        ("process", "string", "identifies the holder's JVM if it runs in local mode; otherwise null"),
+        ("expires_ms", "long", "when the lease expires unless renewed, epoch milliseconds"),
     ),
     key=("group", "topic", "queue_id"),
     partition_by=("group",),

@@ -4,13 +4,13 @@ from commitlake.schemas.table import Table, columns
 
 REPLICAS = Table(
     "replicas",
-    "One row per replica: how far it has come.",
+    "One row per replica, with its replication progress.",
     columns(
         ("replica_id", "string", "name of the replica"),
-        ("uri", "string", "where its store is"),
+        ("uri", "string", "location of its store"),
         ("role", "string", "its broker role"),
-        ("acked_offset", "long", "physical offset up to which it has the log"),
-        ("in_sync", "boolean", "whether it counts for in-sync replicas"),
+        ("acked_offset", "long", "log end offset that it has acknowledged"),
+        ("in_sync", "boolean", "whether it is in the in-sync replica set"),
         ("updated_timestamp", "long", "when it last reported, epoch milliseconds"),
     ),
     key=("replica_id",),

@@ -4,7 +4,7 @@ from commitlake.schemas.table import Table, columns
 
 STORE_SETTINGS = Table(
     "store_settings",
-    "One row per setting that was given when the store was made or changed.",
+    "One row per explicitly configured setting.",
     columns(
         ("name", "string", "name as in broker.conf"),
         ("value", "string", "value as it was given"),

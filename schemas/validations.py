@@ -1,21 +1,21 @@
-"""Validations: which promises were checked, and how many rows broke them."""
+"""The `validations` table, the history of `validate` results."""
 
 from commitlake.schemas.table import Table, columns
 
 VALIDATIONS = Table(
     "validations",
-    "One row per promise and job run of validate: how many rows were checked, how many broke it, the first complaints.",
+    "One row per invariant and validate run, with row counts and sample violations.",
     columns(
-        ("run_id", "string", "the job run; after a repair it checks again as RUN_ID:repaired"),
-        ("checked_ms", "long", "the job run's clock, epoch milliseconds, but later than the run before"),
-        ("suite", "string", "suite the promise belongs to: log, queues, index, …"),
-        ("expectation", "string", "the promise, as a sentence"),
+        ("run_id", "string", "id of the job run; RUN_ID:repaired for the check after a repair"),
+        ("checked_ms", "long", "time of the run, epoch milliseconds; strictly increasing between runs"),
+        ("suite", "string", "suite of the invariant: log, queues, index, …"),
+        ("expectation", "string", "description of the invariant"),
         ("severity", "string", "critical, warning or info"),
         ("from_append_seq", "long", "segments with appends after this one were checked; -1: everything"),
         ("to_append_seq", "long", "the log's last append when it was checked"),
         ("checked", "long", "rows that were checked"),
-        ("broken", "long", "rows that break the promise"),
-        ("complaints", "strings", "what is wrong with the first of them, a sentence each, at most 20"),
+        ("broken", "long", "rows that violate the invariant"),
+        ("complaints", "strings", "descriptions of the first 20 violations"),
     ),
     key=("run_id", "suite", "expectation"),
     numbered_by="nothing",
