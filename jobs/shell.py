@@ -1,4 +1,4 @@
-"""Type commands one after the other in one session, each answered without a start."""
+"""The `shell` command."""
 
 import os
 import shlex
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from prompt_toolkit.history import History
 
 ENDS = ("exit", "quit")
-# They need a session of their own kind.
-NOT_HERE = ("register", "shell")
+# Commands that need their own process.
+UNAVAILABLE = ("demo", "install_dags", "register", "shell", "submit")
 
 
 @job_for_any_store
@@ -31,18 +31,18 @@ def shell(
         Path | None, typer.Option(exists=True, dir_okay=False, help="Read the commands from this file.")
     ] = None,
 ) -> dict[str, Any]:
-    """Type commands one after the other in one session, each answered without a start."""
+    """Run several commands in one Spark session, without the start-up time of each."""
     run.info("starting Spark")
     if run.store_uri:
-        run.store.snapshot()  # raises where there is none; and what the first read costs is paid now
+        run.store.snapshot()  # fails early if the store is missing, and warms up Delta
     else:
         run.spark.sparkContext  # noqa: B018
     if file is None and sys.stdin.isatty():
-        run.info("commands as after `commitlake`, without it; Tab completes, `exit` or Ctrl-D ends")
+        run.info("Type commands without `commitlake`. Tab completes; `exit` or Ctrl-D quits.")
     ran = failed = 0
     for line in _lines(run, file):
         ran += 1
-        exit_status = _ran(run, line)
+        exit_status = _run_line(run, line)
         if exit_status:
             failed += 1
             run.exit_status = exit_status
@@ -50,12 +50,12 @@ def shell(
 
 
 def _lines(run: Run, file: Path | None) -> Iterator[str]:
-    """The lines of the file, else those that are typed or, where nobody types, of stdin; no empty ones, no comments."""
+    """Yield commands from the file, the prompt or stdin, skipping blank lines and comments."""
     if file is not None:
         try:
             lines: Iterable[str] = file.read_text(encoding="utf-8").splitlines()
         except UnicodeDecodeError:
-            raise BadInput(f"{file} is not UTF-8 text; expected a command a line") from None
+            raise BadInput(f"{file} is not UTF-8 text; expected one command per line", code="USAGE") from None
     else:
         lines = _typed(run) if sys.stdin.isatty() else sys.stdin
     for line in map(str.strip, lines):
@@ -66,7 +66,7 @@ def _lines(run: Run, file: Path | None) -> Iterator[str]:
 
 
 def _typed(run: Run) -> Iterator[str]:
-    # Half a tenth of a second to import, which help does not need.
+    # Imported here to keep --help fast.
     from prompt_toolkit import PromptSession
     from prompt_toolkit.completion import NestedCompleter
 
@@ -79,13 +79,13 @@ def _typed(run: Run) -> Iterator[str]:
         try:
             yield session.prompt()
         except KeyboardInterrupt:
-            run.interruptions = 0  # only the line was given up
+            run.interruptions = 0  # Ctrl-C at the prompt only discards the line
         except EOFError:
             return
 
 
 def _history() -> "History":
-    """The lines typed before, in a file; those of this session alone where it cannot be written, as in a container."""
+    """Open the history file, or keep history in memory if the file is not writable."""
     from prompt_toolkit.history import FileHistory, InMemoryHistory
 
     try:
@@ -99,12 +99,12 @@ def _history() -> "History":
 
 
 def _words() -> dict[str, Any]:
-    """What can be typed: each job, and after it its options and the words of its arguments."""
+    """Map each command to its options and argument values, for completion."""
     group = typer.main.get_command(application())
     context = typer.Context(group)
     words: dict[str, Any] = {}
     for name in JOBS:
-        if name in NOT_HERE:
+        if name in UNAVAILABLE:
             continue
         command = group.resolve_command(context, [name])[1]  # type: ignore[attr-defined]
         of_command: list[str] = []
@@ -118,8 +118,8 @@ def _words() -> dict[str, Any]:
     return {**words, **dict.fromkeys(ENDS)}
 
 
-def _ran(run: Run, line: str) -> int:
-    """The exit status of one command, run in this session."""
+def _run_line(run: Run, line: str) -> int:
+    """Run one command line and return its exit status."""
     try:
         arguments = shlex.split(line)
     except ValueError as wrong:
@@ -127,11 +127,11 @@ def _ran(run: Run, line: str) -> int:
         return 2
     if arguments[:1] == ["commitlake"]:
         arguments = arguments[1:]
-    if arguments and arguments[0] in NOT_HERE:
-        print(f"error: {arguments[0]} is a command of its own; type it outside the shell", file=sys.stderr)
+    if arguments and arguments[0].replace("-", "_") in UNAVAILABLE:
+        print(f"error: {arguments[0]} needs its own process; run it outside the shell", file=sys.stderr)
         return 2
     if run.store_uri and arguments[:1] and not any(each.split("=")[0] == "--store" for each in arguments):
-        arguments[1:1] = ["--store", run.store_uri]  # not after a `--`
+        arguments[1:1] = ["--store", run.store_uri]  # first, in case the line contains `--`
     try:
         run_command(arguments)
     except SystemExit as leave:
@@ -140,7 +140,7 @@ def _ran(run: Run, line: str) -> int:
         print(f"error: {failure or 'interrupted'}", file=sys.stderr)
         return 1
     finally:
-        run.interruptions = 0  # of the command, not of the shell
+        run.interruptions = 0  # Ctrl-C ends the command, not the shell
     return 0
 
 

@@ -18,7 +18,18 @@ JOB_RUNS = Table(
 )
 
 # Read-only jobs. Their successes are not recorded, so a recorded failure may already be resolved.
-READERS = ("backup", "doctor", "export_store", "metrics", "query", "register", "report", "shell", "sql", "tail")
+READERS = (
+    "backup",
+    "doctor",
+    "export_store",
+    "metrics",
+    "query",
+    "register",
+    "report",
+    "shell",
+    "sql",
+    "tail",
+)
 # Read-only jobs whose output outside the store is missing after a failure.
 WRITE_ELSEWHERE = ("backup", "export_store", "register")
 MISSED_MS = 24 * 3_600_000

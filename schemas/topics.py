@@ -10,7 +10,11 @@ TOPICS = Table(
         ("read_queue_nums", "int", "number of readable queues"),
         ("write_queue_nums", "int", "number of writable queues"),
         ("perm", "int", "permission bits: 4 read, 2 write, 1 inherit"),
-        ("topic_filter_type", "string", "SINGLE_TAG, or MULTI_TAG, which sets a sys_flag bit on new messages"),
+        (
+            "topic_filter_type",
+            "string",
+            "SINGLE_TAG, or MULTI_TAG, which sets a sys_flag bit on new messages",
+        ),
         ("topic_sys_flag", "int", "bits: 1 unit, 2 unit-sub; stored but unused"),
         ("order", "boolean", "whether the topic is globally ordered; stored but unused"),
         ("attributes", "map", "queue.type, cleanup.policy, message.type, reserve.time; stored but unused"),

@@ -322,3 +322,11 @@ def life(
 def write_jsonl(path: Path, rows: list[dict[str, Any]]) -> Path:
     path.write_text("".join(json.dumps(row, ensure_ascii=False) + "\n" for row in rows), encoding="utf-8")
     return path
+
+
+@pytest.fixture(scope="session")
+def real_broker(spark: SparkSession, made_once: MadeOnce) -> Callable[[str], Any]:
+    """`real_broker("4.9.7-plain")`: a recorded broker's files and answers, and its store, imported once."""
+    from tests.broker_files.real_brokers import RealBroker
+
+    return lambda name: RealBroker(spark, made_once, name)

@@ -67,7 +67,7 @@ def modules_with_examples() -> list[str]:
 @pytest.mark.quick
 @pytest.mark.parametrize("module", modules_with_examples())
 def test_the_examples_of_docstrings_are_true(module: str) -> None:
-    ran = doctest.testmod(importlib.import_module(module))
+    ran = doctest.testmod(importlib.import_module(f"commitlake.{module}"))
     assert ran.attempted > 0
     assert ran.failed == 0
 

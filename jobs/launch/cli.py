@@ -1,87 +1,94 @@
-"""`commitlake JOB --store URI …`: every job under one name."""
+"""The `commitlake` entry point."""
 
 import sys
+from difflib import get_close_matches
 from importlib import import_module
-from typing import Any
+from typing import Annotated, Any
 
 import typer
 from typer.core import TyperGroup
 
-from commitlake.jobs.launch.command_line import end_interrupted, open_what_is_closed, run_app, summary
-from commitlake.jobs.launch.examples import epilog
-
-# In the order a newcomer meets them.
-JOBS = (
-    "create_store",
-    "settings",
-    "topics",
-    "put_messages",
-    "dispatch",
-    "deliver",
-    "subscribe",
-    "consume",
-    "reset_offsets",
-    "send_back",
-    "redrive",
-    "end_transactions",
-    "check_transactions",
-    "run_cycle",
-    "import_store",
-    "export_store",
-    "query",
-    "sql",
-    "register",
-    "maintain",
-    "backup",
-    "replicate",
-    "promote",
-    "validate",
-    "report",
-    "doctor",
-    "shell",
+import commitlake
+from commitlake.jobs.launch.command_line import (
+    HELP_OPTIONS,
+    JOBS_FOLDER,
+    command_app,
+    end_interrupted,
+    open_what_is_closed,
+    run_app,
+    summary,
 )
 
+# The sections of --help, in order.
+COMMAND_GROUPS = {
+    "Set up": ("demo", "create_store", "settings", "topics", "doctor"),
+    "Produce": ("send", "put_messages", "end_transactions"),
+    "Scheduled jobs": ("run_cycle", "dispatch", "deliver", "check_transactions", "maintain"),
+    "Consume": ("consume", "subscribe", "reset_offsets", "send_back", "redrive"),
+    "Query": ("tail", "query", "sql", "register", "shell"),
+    "Monitor": ("validate", "report", "metrics"),
+    "Migrate and replicate": ("import_store", "export_store", "backup", "replicate", "promote"),
+    "Deploy": ("submit", "install_dags"),
+}
+_GROUP_OF = {name: group for group, names in COMMAND_GROUPS.items() for name in names}
+JOBS = tuple(name for name in _GROUP_OF if (JOBS_FOLDER / f"{name}.py").exists())
 
-class Jobs(TyperGroup):
-    """The jobs, listed with their docstrings' first lines; only the code of the job that is run or completed is loaded."""
+
+class LazyCommands(TyperGroup):
+    """Lists commands without importing them, so that --help and completion do not load PySpark."""
 
     def list_commands(self, ctx: Any) -> list[str]:
         return list(JOBS)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
-        return _described(cmd_name) if cmd_name in JOBS else None
+        if cmd_name not in JOBS:
+            return None
+        app = command_app(cmd_name, lambda: None, help=summary(cmd_name), rich_help_panel=_GROUP_OF[cmd_name])
+        return typer.main.get_command(app)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        name, _, rest = super().resolve_command(ctx, args)
-        return name, None if name is None else _loaded(name), rest
+        alias = args[0].replace("-", "_")
+        if alias in JOBS:
+            return alias, load_command(alias), args[1:]
+        similar = [name for name in JOBS if name.startswith(alias)] or get_close_matches(alias, JOBS)
+        if similar and not ctx.resilient_parsing:
+            ctx.fail(f"No such command {args[0]!r}. Did you mean {' or '.join(similar)}?")
+        return super().resolve_command(ctx, args)
 
 
 def application() -> typer.Typer:
-    app = typer.Typer(cls=Jobs, no_args_is_help=True, pretty_exceptions_enable=False)
+    """Build the `commitlake` application."""
+    app = typer.Typer(
+        cls=LazyCommands, no_args_is_help=True, pretty_exceptions_enable=False, context_settings=HELP_OPTIONS
+    )
 
     @app.callback()
-    def commitlake() -> None:
-        """RocketMQ's message store as Delta tables and Spark jobs."""
+    def root(
+        version: Annotated[
+            bool,
+            typer.Option(
+                "--version", is_eager=True, callback=_print_version, help="Print the version and exit."
+            ),
+        ] = False,
+    ) -> None:
+        """Apache RocketMQ's message store as Delta tables and Spark jobs."""
 
     return app
 
 
-def _loaded(name: str) -> Any:
-    return _command(name, getattr(import_module(f"commitlake.jobs.{name}"), name), help=None)
+def _print_version(is_requested: bool) -> None:
+    if is_requested:
+        print(f"commitlake {commitlake.__version__}")
+        raise typer.Exit
 
 
-def _described(name: str) -> Any:
-    return _command(name, lambda: None, help=summary(name))
-
-
-def _command(name: str, function: Any, help: str | None) -> Any:
-    one = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
-    one.command(name=name, help=help, epilog=epilog(name))(function)
-    return typer.main.get_command(one)
+def load_command(name: str) -> Any:
+    """Import a command and build its parser."""
+    return typer.main.get_command(command_app(name, getattr(import_module(f"commitlake.jobs.{name}"), name)))
 
 
 def run(arguments: list[str]) -> None:
-    """Run one job."""
+    """Run one command line."""
     run_app(application(), arguments[:1], arguments)
 
 

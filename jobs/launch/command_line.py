@@ -1,4 +1,4 @@
-"""The command line without Spark: help, completion and misspelt options are answered at once, little is loaded."""
+"""Command-line handling that must not load PySpark: help, usage errors, closed streams and the result line."""
 
 import ast
 import io
@@ -6,7 +6,7 @@ import json
 import os
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NoReturn, TextIO
 from urllib.parse import urlparse
@@ -14,20 +14,30 @@ from urllib.parse import urlparse
 import typer
 import typer.exceptions
 
+from commitlake.jobs.launch.examples import epilog
 from commitlake.jobs.launch.printable import printable
-from commitlake.pipelines.uris import without_user
+from commitlake.pipelines.execution.result_line import result_line
 
 JOBS_FOLDER = Path(__file__).resolve().parent.parent
 EXIT_DONE, EXIT_FAILED, EXIT_BAD_INPUT, EXIT_BROKEN_PROMISE = 0, 1, 2, 3
-# What typer returns, and does not raise, after a Ctrl-C.
+# After Ctrl-C, typer returns this status instead of raising.
 _INTERRUPTED = 130
-SAFE_AGAIN = "nothing is lost, it is safe to run again"
-# Set once the command at hand does its work, of which a later Ctrl-C may leave a part.
+SAFE_TO_RETRY = "completed commits are kept and it is safe to retry"
+HELP_OPTIONS = {"help_option_names": ["-h", "--help"]}
+# Set once the current command may have written something.
 has_begun = threading.Event()
 
 
+def command_app(name: str, function: Callable[..., None], **options: Any) -> typer.Typer:
+    """Build the application of one command. `options` go to `Typer.command`."""
+    app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
+    settings = HELP_OPTIONS | getattr(function, "context_settings", {})
+    app.command(name=name, epilog=epilog(name), context_settings=settings, **options)(function)
+    return app
+
+
 def run_app(app: typer.Typer, job_name: Sequence[str], arguments: list[str]) -> None:
-    """Run a command-line application; wrong arguments end it with a sentence, a result line and exit status 2."""
+    """Run an application. A usage error prints a message and a result line, and exits with status 2."""
     has_begun.clear()
     try:
         status = app(arguments, standalone_mode=False)
@@ -36,19 +46,16 @@ def run_app(app: typer.Typer, job_name: Sequence[str], arguments: list[str]) -> 
     except typer.Exit as leave:
         raise SystemExit(leave.exit_code) from None
     except typer.exceptions.TyperException as wrong:
-        _fail(job_name, arguments, f"{printable(wrong.format_message())} See --help")
+        _fail(job_name, arguments, f"{printable(wrong.format_message())} See --help", "USAGE")
         raise SystemExit(EXIT_BAD_INPUT) from None
-    except KeyboardInterrupt:  # typer has not begun to look for one
+    except KeyboardInterrupt:  # raised before typer handles it
         status = _INTERRUPTED
     if status == _INTERRUPTED:
         end_interrupted(job_name, arguments)
 
 
 def open_what_is_closed() -> None:
-    """Have what a job prints go nowhere where nobody reads it.
-
-    Its output was closed by `>&-`, where Python has None, or the reader of stderr leaves while the job runs.
-    """
+    """Keep the job running if stdout or stderr was closed (`>&-`) or the reader of stderr exits."""
     for name in ("stdout", "stderr"):
         if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, "w", errors="backslashreplace"))  # noqa: SIM115
@@ -59,7 +66,7 @@ def open_what_is_closed() -> None:
 
 
 class Stderr(io.TextIOWrapper):
-    """A stderr whose reader may leave, as `head` does in `2>&1 | head`; the job goes on."""
+    """A stderr that ignores a broken pipe, as in `2>&1 | head`."""
 
     def write(self, text: str) -> int:
         try:
@@ -76,26 +83,26 @@ class Stderr(io.TextIOWrapper):
 
 
 def end_interrupted(job_name: Sequence[str], arguments: Sequence[str]) -> NoReturn:
-    """End a job after a Ctrl-C before it began, or once its work has ended, which says itself how."""
+    """Exit after a Ctrl-C that arrived before or after the operation itself."""
     before, after = (
         "interrupted before it began; nothing was changed",
-        f"interrupted at its end; {SAFE_AGAIN}",
+        f"interrupted while finishing; {SAFE_TO_RETRY}",
     )
-    _fail(job_name, arguments, after if has_begun.is_set() else before)
+    _fail(job_name, arguments, after if has_begun.is_set() else before, "INTERRUPTED")
     raise SystemExit(EXIT_FAILED)
 
 
-def _fail(job_name: Sequence[str], arguments: Sequence[str], sentence: str) -> None:
-    """Say why a job ends that has not begun, in words and by a result line."""
-    print(f"error: {sentence}", file=sys.stderr)
-    store = _given(arguments, "--store")
-    line = result_line(job_name[0] if job_name else "", "failed", store, 0.0, {})
-    _write_here(_given(arguments, "--result-path"), line)
+def _fail(job_name: Sequence[str], arguments: Sequence[str], message: str, code: str) -> None:
+    """Print the error and result line for a failure outside the operation."""
+    print(f"error: {message}", file=sys.stderr)
+    store = _option_value(arguments, "--store")
+    line = result_line(job_name[0] if job_name else "", "failed", store, 0.0, {"error_code": code})
+    _write_local_result(_option_value(arguments, "--result-path"), line)
     print_result(line)
 
 
-def _given(arguments: Sequence[str], option: str) -> str | None:
-    """The value of an option in arguments that could not be parsed as a whole."""
+def _option_value(arguments: Sequence[str], option: str) -> str | None:
+    """Find an option's value in a command line that failed to parse."""
     for place, argument in enumerate(arguments):
         name, equals, value = argument.partition("=")
         if name == option:
@@ -103,21 +110,14 @@ def _given(arguments: Sequence[str], option: str) -> str | None:
     return None
 
 
-def _write_here(path: str | None, line: dict[str, Any]) -> None:
-    """Write the result line to a local file; one elsewhere would need Spark, which has not started."""
+def _write_local_result(path: str | None, line: dict[str, Any]) -> None:
+    """Write the result line if the path is local. A remote path would need Spark, which has not started."""
     if path is None or len(urlparse(path).scheme) > 1:
         return
     try:
         Path(path).write_text(json.dumps(line, ensure_ascii=False) + "\n", encoding="utf-8")
     except OSError as failure:
         print(f"error: the result could not be written to {path}: {failure}", file=sys.stderr)
-
-
-def result_line(
-    job_name: str, status: str, store: str | None, seconds: float, counts: dict[str, Any]
-) -> dict[str, Any]:
-    store = None if store is None else without_user(store)
-    return {"job": job_name, "status": status, "store": store, "seconds": round(seconds, 3), **counts}
 
 
 def print_result(line: dict[str, Any]) -> None:
@@ -129,14 +129,14 @@ def print_result(line: dict[str, Any]) -> None:
 
 
 def leave(stream: TextIO) -> None:
-    """Have what is left to print on a stream go nowhere: its reader, such as `head`, has what it needs and is gone."""
+    """Redirect a stream to the null device after its reader has exited."""
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, stream.fileno())
     os.close(nowhere)
 
 
 def summary(job_name: str) -> str:
-    """The first line of a job's docstring, read without running its code."""
+    """Read the first line of a command's docstring without importing its module."""
     source = (JOBS_FOLDER / f"{job_name}.py").read_text(encoding="utf-8")
     functions = [node for node in ast.parse(source).body if isinstance(node, ast.FunctionDef)]
     described = next(node for node in functions if node.name == job_name)

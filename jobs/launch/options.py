@@ -1,4 +1,4 @@
-"""Options that several jobs have."""
+"""Options shared by several commands."""
 
 from collections.abc import Iterable
 from typing import Annotated
@@ -12,13 +12,13 @@ ReplicaOption = Annotated[
     typer.Option(
         "--replica",
         metavar="master|auto|ID",
-        help="The copy to read; auto: a slave, where slaves serve readers.",
+        help="The replica to read from. auto may choose a slave if slaveReadEnable is set.",
     ),
 ]
 
 
 def assigned(assignments: Iterable[str], named: str) -> dict[str, str]:
-    """Texts by name, of assignments NAME=VALUE; of a name that is given twice the last. Raises BadInput for other text.
+    """Parse NAME=VALUE arguments; the last value of a name wins. Raises BadInput for other text.
 
     >>> assigned(["a=1", "b=", "a=2=3"], "--set")
     {'a': '2=3', 'b': ''}
@@ -27,6 +27,6 @@ def assigned(assignments: Iterable[str], named: str) -> dict[str, str]:
     for assignment in assignments:
         name, equals, text = assignment.partition("=")
         if not equals or not name.strip():
-            raise BadInput(f'{named} is "{assignment}"; expected name=value')
+            raise BadInput(f'{named} is "{assignment}"; expected name=value', code="USAGE")
         texts[name.strip()] = text
     return texts

@@ -1,13 +1,13 @@
-"""Text for a terminal: rows and files may hold control characters that move the cursor or set a window's title."""
+"""Escape control characters, so that message content cannot send commands to the terminal."""
 
 import unicodedata
 
-# The control characters that commitlake's own sentences use.
+# The control characters that commitlake's own messages use.
 _KEPT = "\n\t"
 
 
 def printable(text: str) -> str:
-    """The text, with control characters escaped as in Python's source.
+    """Replace control characters with Python escape sequences.
 
     >>> printable("a\\x1b[2Jb\\u202ec\\n")
     'a\\\\x1b[2Jb\\\\u202ec\\n'

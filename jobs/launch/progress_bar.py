@@ -1,4 +1,4 @@
-"""A bar on a terminal: how much is done, how fast, and how many tasks of the current Spark stage are done."""
+"""Terminal progress bar with throughput and Spark task counts."""
 
 import sys
 from collections.abc import Callable, Iterator
@@ -24,7 +24,7 @@ from rich.text import Text
 def progress_bar(
     what: str, total: int | None, unit: str, tracker: Callable[[], StatusTracker], is_shown: bool
 ) -> Iterator[Callable[[int], None]]:
-    """A bar for work of `total` units, where there is a terminal; yields a function that takes the units done since."""
+    """Show a bar for `total` units if stderr is a terminal. Yields a callback that takes newly completed units."""
     bar = Progress(
         SpinnerColumn(),
         TextColumn("{task.description}"),
@@ -46,7 +46,7 @@ def progress_bar(
 
 
 class Speed(ProgressColumn):
-    """How many units a second are done."""
+    """Shows units per second."""
 
     def __init__(self, unit: str) -> None:
         super().__init__()
@@ -58,7 +58,7 @@ class Speed(ProgressColumn):
 
 
 class Tasks(ProgressColumn):
-    """How far Spark is with its current stage: an append of a million messages moves the bar only once."""
+    """Shows the completed tasks of running stages, because a large append advances the bar only once."""
 
     max_refresh = 0.5  # seconds
 
@@ -70,7 +70,7 @@ class Tasks(ProgressColumn):
         try:
             tracker = self.tracker()
             stages = [tracker.getStageInfo(stage) for stage in tracker.getActiveStageIds()]
-        except Exception:  # the session is just being made or ended; a bar must not be what fails
+        except Exception:  # the session is starting or stopping; the bar must not fail the job
             return Text("")
         running = [stage for stage in stages if stage is not None]
         done, tasks = (

@@ -1,13 +1,13 @@
-"""Whether a command's work is small, judged before Java starts: it is then planned for few rows, and not compiled for speed.
+"""Estimate the size of a job before the JVM starts, to choose its settings.
 
-Java's second compiler, and Spark's, take longer than most commands run. What works on many rows needs them, so they are left
-out only where files on this machine say that there are few. Nothing is known of a store or an input elsewhere.
+The JVM's C2 compiler and Spark's code generation cost more than they save in a short command. Large jobs need both, so
+they are turned off only if local file sizes show that the job is small. Remote stores and inputs count as large.
 """
 
 import json
 import os
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import accumulate, chain
 from pathlib import Path
@@ -15,14 +15,13 @@ from typing import Any
 
 from commitlake.pipelines.uris import local_path
 
-# Bytes of messages on which it makes no difference.
+# Up to this size, code generation and JIT optimization gain nothing.
 SMALL_BYTES = 16 * 1024 * 1024
-# Bytes up to which a job of READ_ONCE ends sooner with the fast compiler alone, by plans that are compiled. Of two million
-# messages (350 MB), as a process: a GROUP BY over slim columns 6.9 s, not 10.4; one over properties the same 14 s.
+# Up to this size, a READ_ONCE job is fastest with generated code but without the C2 compiler.
 MODERATE_BYTES = 512 * 1024 * 1024
-# Jobs that read a store once, by a query.
+# Jobs that scan the store once.
 READ_ONCE = frozenset(("sql",))
-# Jobs that read a few files of a store, however many it has.
+# Jobs that read a few files regardless of the size of the store.
 READ_LITTLE = frozenset(
     (
         "create_store",
@@ -36,24 +35,25 @@ READ_LITTLE = frozenset(
         "topics",
     )
 )
-# Jobs whose work is what waits, what their input has, and what the log has beyond what was dispatched.
+# Jobs whose cost depends on their input, the pending messages and the undispatched part of the log.
 FOLLOW_THE_LOG = frozenset(
-    ("check_transactions", "deliver", "dispatch", "end_transactions", "put_messages", "run_cycle")
+    ("check_transactions", "deliver", "dispatch", "end_transactions", "put_messages", "run_cycle", "send")
 )
-# Jobs that may call a user's function, which may read a data source written in Python, where no option names it.
+# Jobs that may run user code that no option names. Such code may read a Python data source.
 RUN_USERS_CODE = frozenset(("check_transactions", "consume", "run_cycle", "validate"))
 
-# As against MODULE:NAME, and words of a query.
+# Tells a URI from MODULE:NAME and from SQL text.
 _URI = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:/\S*\Z")
 
 
 @dataclass(frozen=True)
 class Workload:
-    """What a session is started for.
+    """The expected size of a job.
 
-    is_small         whether so little is to be done that plans and tasks cost more than rows
-    is_short         whether the session ends so soon that Java's second compiler would take longer than it saves
-    runs_users_code  whether something may read a data source written in Python
+    Attributes:
+        is_small: Planning and task overhead outweigh the per-row work.
+        is_short: The process ends before the C2 compiler pays off.
+        runs_users_code: The job may read a Python data source.
     """
 
     is_small: bool = False
@@ -62,53 +62,33 @@ class Workload:
 
     @classmethod
     def of(cls, job: str, store_uri: str, options: Mapping[str, Any]) -> "Workload":
-        """The work of a job with its own options."""
+        """Estimate the workload of a command from its options."""
         small = is_small(job, store_uri, options)
-        # The shell, a page that is updated and ticks go on after their first answer.
-        is_lasting = job == "shell" or bool(options.get("watch", options.get("every")))
+        # The shell, --watch, --every and --follow keep the session running.
+        is_lasting = job == "shell" or any(options.get(name) for name in ("watch", "every", "follow"))
         is_short = not is_lasting and (small or is_moderate(job, store_uri, options))
-        # MODULE:NAME, whatever a module is called.
-        names_code = any(
-            ":" in one and not _URI.match(one) for one in options.values() if isinstance(one, str)
-        )
+        # Any value with a colon, except a URI, may be MODULE:NAME.
+        names_code = any(":" in one and not _URI.match(one) for one in _text_values(options.values()))
         return cls(small, is_short, is_lasting or job in RUN_USERS_CODE or names_code)
 
 
-def typed(arguments: Sequence[str]) -> tuple[str, dict[str, Any]]:
-    """The store and the options of a command line that is not parsed yet, well enough to judge the work by.
-
-    >>> typed(["--store", "s", "--input=a.jsonl", "--rebuild"])
-    ('s', {'input': 'a.jsonl', 'rebuild': True})
-    """
-    options: dict[str, Any] = {}
-    name = ""
-    for place, argument in enumerate(arguments):
-        if argument.startswith("--"):
-            name, equals, value = argument.removeprefix("--").partition("=")
-            options[name] = value if equals else True
-        elif options.get(name) is True:
-            options[name] = argument
-        else:
-            options[str(place)] = argument
-    store = options.pop("store", "")
-    return (store if isinstance(store, str) else ""), options
-
-
 def is_small(job: str, store_uri: str, options: Mapping[str, Any]) -> bool:
-    """Whether a job has little to do, by the files of its store, and of its other options, on this machine.
-
-    options  the job's own; a file or directory of this machine counts, whichever option names it
-    """
+    """Return whether the job reads at most SMALL_BYTES. Any option that names a local path counts as input."""
     return _is_within(SMALL_BYTES, job, store_uri, options)
 
 
 def is_moderate(job: str, store_uri: str, options: Mapping[str, Any]) -> bool:
-    """Whether a job that reads a store once has so little to read that Java's second compiler would not pay; as is_small."""
+    """Return whether the job scans the store once and reads at most MODERATE_BYTES."""
     return job in READ_ONCE and _is_within(MODERATE_BYTES, job, store_uri, options)
 
 
 def _is_within(limit: int, job: str, store_uri: str, options: Mapping[str, Any]) -> bool:
-    named = [str(value) for value in options.values() if isinstance(value, str | Path)]
+    is_unsized = any(
+        path == "-" or re.search(r"[*?[{]", path) for path in _text_values([options.get("input_")])
+    )
+    if is_unsized or options.get("cluster"):  # stdin, a glob, or stores named in a file
+        return False
+    named = _text_values(options.values())
     places = [local_path(value) if _URI.match(value) else value for value in (store_uri, *named)]
     if any(place is None for place in places):
         return False
@@ -122,8 +102,16 @@ def _is_within(limit: int, job: str, store_uri: str, options: Mapping[str, Any])
     return all(total <= limit for total in accumulate(chain.from_iterable(sizes)))
 
 
+def _text_values(values: Iterable[Any]) -> Iterator[str]:
+    for value in values:
+        if isinstance(value, list | tuple):
+            yield from _text_values(value)
+        elif isinstance(value, str | Path):
+            yield str(value)
+
+
 def _committed(log: Path) -> float:
-    """When the last commit of a Delta log was made, by its own words: a copy of the store has files of another time."""
+    """Read the time of a Delta log's last commit from its content, because copying a store changes file times."""
     try:
         last = max(path for path in log.iterdir() if path.suffix == ".json")
         with last.open(encoding="utf-8") as actions:
@@ -141,10 +129,7 @@ def _modified(path: Path) -> float:
 
 
 def _bytes_in(path: Path, newer_than: float = 0.0) -> Iterator[int]:
-    """The bytes of each file in a directory, or of the file; none where there is nothing.
-
-    newer_than  folders to which nothing was added since are left out
-    """
+    """Yield the file sizes under a path, skipping the files of directories not modified after `newer_than`."""
     try:
         if path.is_file():
             yield path.stat().st_size

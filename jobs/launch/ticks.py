@@ -1,4 +1,4 @@
-"""Repeat a job's step in one session, until a time is over or somebody ends it."""
+"""Repeat a step at a fixed interval in one session, for `--every`."""
 
 import signal
 import threading
@@ -12,25 +12,24 @@ from commitlake.pipelines.errors import BadInput
 
 
 def expect_sense(every: float | None, lasting: float | None) -> None:
-    """Raises BadInput for --for without --every."""
+    """Reject `--for` without `--every`."""
     if every is None and lasting is not None:
-        raise BadInput("--for says how long to repeat the round, and needs --every SECONDS")
+        raise BadInput("--for limits how long rounds repeat, and needs --every SECONDS", code="USAGE")
 
 
 T = TypeVar("T")
 
 
 def repeat(run: Run, every: float, lasting: float | None, step: Callable[[], T]) -> list[T]:
-    """Call `step` now and then every `every` seconds; returns what it returned each time.
+    """Call `step` immediately and then every `every` seconds, for at most `lasting` seconds. Return its results.
 
-    No call begins once `lasting` seconds are over. SIGTERM and Ctrl-C end the repetition: SIGTERM after the call at hand,
-    Ctrl-C as it ends any job, but while it waits for the next call.
+    SIGTERM stops the loop after the current step. Ctrl-C stops it cleanly between steps and interrupts a running step.
     """
     began, results = time.monotonic(), list[T]()
     with _terminated() as ended:
         while True:
             results.append(step())
-            # The time of a call that took longer is left out, not made up for.
+            # Rounds missed during a long step are skipped.
             since = time.monotonic() - began
             waited = every - since % every
             if lasting is not None and since + waited >= lasting:
@@ -49,7 +48,7 @@ def repeat(run: Run, every: float, lasting: float | None, step: Callable[[], T])
 
 @contextmanager
 def _terminated() -> Iterator[threading.Event]:
-    """An event that SIGTERM sets, in place of ending the process."""
+    """Yield an event that SIGTERM sets instead of terminating the process."""
     ended = threading.Event()
     if threading.current_thread() is not threading.main_thread():
         yield ended

@@ -6,14 +6,16 @@ import re
 import shlex
 import subprocess
 import sys
+import tomllib
 from importlib import import_module
 
 import pytest
 import typer
 from pyspark.status import SparkStageInfo
 from rich.progress import Task
+from rich.text import Text
 
-from commitlake.jobs.launch.cli import JOBS, application
+from commitlake.jobs.launch.cli import COMMAND_GROUPS, JOBS, application, load_command
 from commitlake.jobs.launch.command_line import summary
 from commitlake.jobs.launch.examples import EXAMPLES, epilog
 from commitlake.jobs.launch.progress_bar import Speed, Tasks
@@ -29,7 +31,7 @@ def in_a_process(code: str, **environment: str) -> subprocess.CompletedProcess:
         capture_output=True,
         text=True,
         cwd=PROJECT,
-        env={**os.environ, "PYTHONPATH": str(PROJECT), **environment},
+        env={**os.environ, **environment},
     )
 
 
@@ -174,3 +176,35 @@ def test_what_a_file_holds_does_not_move_the_cursor():
     assert run.exit_status == 2
     assert "\x1b" not in run.stderr
     assert r"\x1b]0;title\x07\u202e" in run.stderr
+
+
+def test_version_is_the_package_version(capsys):
+    application()(["--version"], standalone_mode=False)
+    project = tomllib.loads((PROJECT / "pyproject.toml").read_text())["project"]
+    assert capsys.readouterr().out == f"commitlake {project['version']}\n"
+
+
+@pytest.mark.parametrize(("typed", "suggested"), [("dispach", "dispatch"), ("put", "put_messages")])
+def test_typo_gets_a_suggestion(typed, suggested):
+    run = run_job([typed])
+    assert run.result["error_code"] == "USAGE"
+    assert suggested in run.stderr
+
+
+def test_short_help_and_dashed_alias():
+    assert "--batch-id" in "".join(run_job(["put-messages", "-h"]).lines)
+    assert all(group in "".join(run_job(["-h"]).lines) for group in COMMAND_GROUPS)
+
+
+def test_store_defaults_to_the_environment(monkeypatch):
+    monkeypatch.setenv("COMMITLAKE_STORE", "from-environment")
+    parse = load_command("dispatch").make_context
+    assert parse("dispatch", []).params["store"] == "from-environment"
+    assert parse("dispatch", ["--store", "given"]).params["store"] == "given"
+
+
+@pytest.mark.parametrize("job", JOBS)
+def test_every_option_has_help_that_survives_markup(job):
+    for parameter in load_command(job).params:
+        assert parameter.help, parameter.name
+        assert Text.from_markup(parameter.help, emoji=False).plain == parameter.help

@@ -2,6 +2,7 @@
 
 import json
 import os
+import pickle
 import signal
 import subprocess
 import sys
@@ -12,8 +13,9 @@ import pytest
 from py4j.protocol import Py4JJavaError
 from pyspark.sql import SparkSession
 
-from commitlake.jobs.launch.failures import first_line
+from commitlake.jobs.launch.cli import main
 from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.execution.failures import classify, first_line
 from commitlake.pipelines.store.store import Store
 from tests.conftest import PROJECT, write_jsonl
 from tests.life import B
@@ -35,7 +37,7 @@ def raised(failing: Any) -> BaseException:
 def test_a_mistake_of_our_own_says_that_it_is_one(failure: BaseException) -> None:
     said = first_line(failure)
     assert said.startswith(type(failure).__name__)
-    assert said.endswith("this is a mistake in commitlake itself: please report it with what --debug shows")
+    assert "--debug" in said
 
 
 def test_a_mistake_says_where_it_is() -> None:
@@ -146,11 +148,45 @@ def test_a_control_c_once_the_work_has_ended_does_not_say_that_nothing_was_chang
         patch.setattr("commitlake.jobs.launch.job._write_result", interrupted)
         ended = commitlake(*put, "b", "--result-path", str(tmp_path / "result.json"))
     assert (ended.exit_status, ended.result["status"]) == (1, "failed")
-    assert "interrupted at its end; nothing is lost, it is safe to run again" in ended.stderr
+    assert ended.result["error_code"] == "INTERRUPTED"
     assert "nothing was changed" not in ended.stderr
     with monkeypatch.context() as patch:
-        patch.setattr("commitlake.jobs.launch.job.commit", interrupted)  # of the run's row in job_runs
+        patch.setattr(
+            "commitlake.pipelines.execution.history.commit", interrupted
+        )  # of the run's row in job_runs
         again = commitlake(*put, "c")
     assert (again.exit_status, again.result["appended"]) == (0, 1)
     assert "this run could not be recorded in job_runs: it was interrupted" in caplog.text
     assert store.commitlog.count() == 2
+
+
+@pytest.mark.parametrize(
+    ("failure", "code"),
+    [
+        (FileNotFoundError(2, "No such file or directory", "profile.conf"), "FILE_NOT_FOUND"),
+        (pickle.PicklingError("Could not serialize object"), "NOT_SERIALIZABLE"),
+        (
+            RuntimeError("Job aborted\nCaused by: java.lang.OutOfMemoryError: Java heap space"),
+            "OUT_OF_MEMORY",
+        ),
+        (ConnectionRefusedError(111, "Connection refused"), "JVM_DIED"),
+        (RuntimeError("anything else"), "UNEXPECTED_ERROR"),
+    ],
+)
+def test_failure_names_its_cause_without_promising_a_retry(failure, code):
+    error = classify("consume", failure)
+    assert error.code == code
+    assert str(failure).splitlines()[-1] in str(error)
+    assert "safe" not in str(error)
+
+
+@pytest.mark.parametrize("target", ["typer.main.get_command", "commitlake.jobs.launch.cli.application"])
+def test_ctrl_c_during_start_up_prints_a_result(target, monkeypatch, capsys):
+    def interrupted(*_, **__):
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(target, interrupted)
+    monkeypatch.setattr(sys, "argv", ["commitlake", "sql", "--store", "s", "SELECT 1"])
+    with pytest.raises(SystemExit) as ended:
+        main()
+    assert (ended.value.code, json.loads(capsys.readouterr().out)["error_code"]) == (1, "INTERRUPTED")

@@ -1,0 +1,67 @@
+"""The part of `JobContext` that the CLI and the Python API share."""
+
+import time
+import uuid
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import cached_property
+
+from pyspark.sql import SparkSession
+
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.rocketmq.times import FIRST_MS, LAST_MS
+from commitlake.pipelines.store.commit import CommitResult, commit
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.times import parse_time
+
+
+def system_time_ms() -> int:
+    """Read the system clock in epoch milliseconds."""
+    return time.time_ns() // 1_000_000
+
+
+@dataclass
+class BaseRun(ABC):
+    """One run of the command named `job`. `JobContext` documents the other members."""
+
+    job: str
+    store_uri: str
+    fixed_now_ms: int | None = None
+    run_id: str = field(default_factory=lambda: uuid.uuid4().hex, kw_only=True)
+    wrote: bool = field(default=False, kw_only=True)
+
+    @property
+    @abstractmethod
+    def spark(self) -> SparkSession: ...
+
+    @cached_property
+    def store(self) -> Store:
+        return Store.open(self.spark, self.store_uri)
+
+    @property
+    def now_ms(self) -> int:
+        return system_time_ms() if self.fixed_now_ms is None else self.fixed_now_ms
+
+    def fix_clock(self, name: str, value: int | str) -> None:
+        """Fix the clock at the time given as argument `name`. Raises BadInput outside the years 1970 to 9999."""
+        # Only mqadmin's format needs the store's time zone, and the store may not exist yet.
+        is_local = "#" in str(value) and self.store_uri and Store(self.spark, self.store_uri).exists()
+        zone = self.store.settings["timeZone"] if is_local else "UTC"
+        now_ms = parse_time(value, name=name, now_ms=system_time_ms(), zone=zone)
+        if not FIRST_MS <= now_ms <= LAST_MS:
+            raise BadInput(
+                f"{name} is {value}; expected epoch milliseconds of the years 1970 to 9999, such as {system_time_ms()}",
+                code="INVALID_TIME",
+            )
+        self.fixed_now_ms = now_ms
+
+    def commit(self, planner: Callable[[Snapshot], Plan]) -> CommitResult:
+        committed = commit(self.store, planner)
+        self.wrote = self.wrote or committed.wrote
+        return committed
+
+    def is_interruption(self, failure: BaseException) -> bool:
+        return isinstance(failure, KeyboardInterrupt)

@@ -1,0 +1,63 @@
+"""SQL settings that operations run with, whichever session or profile started them."""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+
+from pyspark.sql import SparkSession
+
+# Results depend on these, so they override the caller's values.
+REQUIRED = {
+    # A missing or corrupt file must fail the job instead of dropping its rows.
+    "spark.sql.files.ignoreMissingFiles": "false",
+    "spark.sql.files.ignoreCorruptFiles": "false",
+    # The dialect in which the engine's expressions are written.
+    "spark.sql.ansi.enabled": "true",
+    "spark.sql.ansi.doubleQuotedIdentifiers": "false",
+    "spark.sql.ansi.enforceReservedKeywords": "false",
+    "spark.sql.caseSensitive": "false",
+    "spark.sql.parser.escapedStringLiterals": "false",
+    "spark.sql.parser.quotedRegexColumnNames": "false",
+    "spark.sql.session.timeZone": "UTC",
+    "spark.sql.timestampType": "TIMESTAMP_LTZ",
+    # Replacing a table must also remove the partitions that have no new rows.
+    "spark.sql.sources.partitionOverwriteMode": "STATIC",
+    # Both would shuffle or merge files whose layout readers prune by.
+    "spark.databricks.delta.optimizeWrite.enabled": "false",
+    "spark.databricks.delta.autoCompact.enabled": "false",
+}
+
+# Only speed and file size depend on these, so the caller's values win. spark-conf/local.conf gives the reasons.
+PREFERRED = {
+    "spark.databricks.delta.snapshotPartitions": "2",
+    "spark.sql.execution.arrow.localRelationThreshold": "1MB",
+    "spark.sql.maxConcurrentOutputFileWriters": "64",
+    "spark.sql.parquet.compression.codec": "zstd",
+    "spark.sql.sources.parallelPartitionDiscovery.parallelism": "8",
+}
+
+
+def engine_overrides(configured: Mapping[str, str]) -> dict[str, str]:
+    """Return the settings to change in a session whose explicit settings are `configured`."""
+    wanted = {**PREFERRED, **configured, **REQUIRED}
+    return {name: value for name, value in wanted.items() if configured.get(name) != value}
+
+
+def configured_settings(spark: SparkSession) -> dict[str, str]:
+    """Read those of the settings above that are set explicitly in the session."""
+    values = {name: spark.conf.get(name, None) for name in PREFERRED | REQUIRED}
+    return {name: value for name, value in values.items() if value is not None}
+
+
+@contextmanager
+def engine_settings(spark: SparkSession) -> Iterator[None]:
+    """Apply the engine's settings to a session for the duration of the block."""
+    before = configured_settings(spark)
+    overrides = engine_overrides(before)
+    for name, value in overrides.items():
+        spark.conf.set(name, value)
+    try:
+        yield
+    finally:
+        with suppress(Exception):  # if the JVM has died, the original failure is the one to report
+            for name in overrides:
+                spark.conf.set(name, before[name]) if name in before else spark.conf.unset(name)
