@@ -5,7 +5,6 @@ name, position in the file); Spark's own order is largest file first. A text is 
 whose bytes are not UTF-8, or a JSON string with half of a surrogate pair, gets a complaint, where Spark would replace it.
 """
 
-import hashlib
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -22,18 +21,17 @@ from pyspark.sql.types import StringType, StructField, StructType
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.inputs.files import (
     InputFile,
-    delta_files,
-    delta_version,
+    InputListing,
     directory_at,
     files_at,
+    input_digest,
+    list_input,
     uri_hashes,
 )
 from commitlake.pipelines.inputs.json_lines import has_text, is_one_object
+from commitlake.pipelines.inputs.options import InputOptions
 from commitlake.pipelines.spark_internals.files import sizes_and_times
 from commitlake.pipelines.spark_internals.jvm import innermost_text
-from commitlake.pipelines.uris import expect_no_secret
-
-FORMATS = ("jsonl", "parquet", "delta", "csv")
 
 # Up to this size an input of plain text has few rows, and what a count needs of them comes to the driver.
 SHORT_BYTES = 1024**2
@@ -95,6 +93,8 @@ class Input:
     directory_columns: tuple[str, ...] = ()
     staged_from: str | None = None
     schema: StructType | None = None
+    is_subset: bool = False
+    warnings: tuple[str, ...] = ()
 
     @property
     def given_format(self) -> str:
@@ -117,8 +117,7 @@ class Input:
 
         Files in another directory are another input, even with the same bytes: daily exports often have them.
         """
-        facts = [(file.uri, file.size_bytes, file.modified_ms) for file in self.files]
-        return hashlib.sha256(repr((self.format, self.version, facts)).encode()).hexdigest()[:32]
+        return input_digest(self.format, self.version, self.files)
 
     @property
     def size_bytes(self) -> int:
@@ -151,7 +150,7 @@ class Input:
             return
         chosen = [self.files[number] for number in files]
         for file, found in zip(chosen, sizes_and_times(spark, [file.uri for file in chosen]), strict=True):
-            if found != (file.size_bytes, file.modified_ms):
+            if found is None or not file.has_status(*found):
                 there = "is gone" if found is None else f"has {found[0]} bytes, written at {found[1]}"
                 raise StoreError(
                     f"the input changed while it was put: {file.name} had {file.size_bytes} bytes, written at "
@@ -186,20 +185,31 @@ def _split() -> tuple[Column, Column]:
 
 
 def freeze(spark: SparkSession, path: str, format: str) -> Input:
+    """List and open an input."""
+    options = InputOptions(format)
+    return open_input(spark, list_input(spark, path, options), options)
+
+
+def open_input(spark: SparkSession, listing: InputListing, options: InputOptions | None = None) -> Input:
     """An input with its files, their order and its columns fixed.
 
     Raises BadInput when there is nothing at `path`, a column is unknown, or topic or body is missing.
     """
-    expect_no_secret(path)
-    if format not in FORMATS:
-        raise BadInput(f"--format is {format!r}; expected one of {', '.join(FORMATS)}")
-    version = delta_version(spark, path) if format == "delta" else None
-    files = delta_files(spark, path, version) if version is not None else files_at(spark, path)
+    path, files, version = listing.path, listing.files, listing.version
+    format = "delta" if version is not None else (options.format if options else None) or "jsonl"
     if not files:
         raise BadInput(
             f"no files at {path}, or only empty ones; expected a file or a directory with {format} files"
         )
-    unchecked = Input(path, format, files, frozenset(INPUT_COLUMNS), uri_hashes(spark, files), version)
+    unchecked = Input(
+        path,
+        format,
+        files,
+        frozenset(INPUT_COLUMNS),
+        uri_hashes(spark, files),
+        version,
+        is_subset=listing.is_subset,
+    )
     if format != "delta":
         in_directories = _directory_columns(path, files)
         directory = directory_at(spark, path) if in_directories else ""
@@ -237,7 +247,7 @@ def _expect_closed_quotes(spark: SparkSession, frozen: Input) -> None:
 
 
 @contextmanager
-def refusing_other_headers(source: Input) -> Iterator[None]:
+def reporting_read_errors(source: Input) -> Iterator[None]:
     """A context that reads an input: raises BadInput, not Spark's error, where CSV files have different headers."""
     try:
         yield
@@ -250,6 +260,9 @@ def refusing_other_headers(source: Input) -> Iterator[None]:
             f"{found[1]} has another header than the input's other files, which have {', '.join(map(_plain, columns))}; "
             "put it on its own, or give all files the same columns in the same order"
         ) from failure
+
+
+refusing_other_headers = reporting_read_errors
 
 
 def staged_input(spark: SparkSession, directory: str, source: Input) -> Input:
@@ -333,7 +346,7 @@ def _source(spark: SparkSession, frozen: Input, files: Sequence[InputFile]) -> D
         )
         return reader.csv(paths)
     table = given.format("delta").option("versionAsOf", str(frozen.version)).load(frozen.path)
-    if len(files) == len(frozen.files):
+    if len(files) == len(frozen.files) and not frozen.is_subset:
         return table
     chosen = [file_hash for file_hash, number in frozen.hashes.items() if frozen.files[number] in files]
     return table.where(F.xxhash64("_metadata.file_path").isin(chosen))

@@ -8,8 +8,10 @@ from pyspark.sql import functions as F
 from pyspark.sql.types import StringType, StructField, StructType
 
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.inputs.files import InputPaths, path_list
 from commitlake.pipelines.inputs.json_lines import has_text, is_one_object
 from commitlake.pipelines.inputs.numbers import whole_number
+from commitlake.pipelines.inputs.options import InputOptions
 from commitlake.pipelines.log.claims import lies_in, spans_of_offsets
 from commitlake.pipelines.log.park import is_parking_topic
 from commitlake.pipelines.rocketmq.message_ids import message_id, offset_in_id
@@ -24,7 +26,20 @@ BAD_REQUESTS_LISTED = 20
 _BROKEN = "_broken"
 
 
-def read_requests(spark: SparkSession, path: str, columns: Mapping[str, str]) -> DataFrame:
+RequestSource = InputPaths | DataFrame
+
+
+def describe_source(source: RequestSource) -> str:
+    """Name a source of requests for error messages."""
+    return "the DataFrame" if isinstance(source, DataFrame) else ", ".join(path_list(source))
+
+
+def read_requests(
+    spark: SparkSession,
+    source: RequestSource,
+    columns: Mapping[str, str],
+    options: InputOptions | None = None,
+) -> DataFrame:
     """The rows of JSON lines, CSV, Parquet or a Delta table, as the end of its name says, with `columns` alone.
 
     columns  name -> type; those the file does not have are null
@@ -35,9 +50,11 @@ def read_requests(spark: SparkSession, path: str, columns: Mapping[str, str]) ->
 
     Raises BadInput for a path where nothing is, a column that is not known, or a value of another type.
     """
-    existing_path(spark, expect_no_secret(path), "a file or directory of requests")
+    path = describe_source(source)
+    if not isinstance(source, DataFrame):
+        existing_path(spark, expect_no_secret(path), "a file or directory of requests")
     try:
-        rows = _rows(spark, path)
+        rows = source if isinstance(source, DataFrame) else _rows(spark, path)
     except AnalysisException as failure:
         raise BadInput(f"{path} cannot be read: {str(failure).splitlines()[0]}") from failure
     unknown = sorted(set(rows.columns) - {*columns, _BROKEN})
