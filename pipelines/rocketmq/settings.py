@@ -226,6 +226,7 @@ SETTINGS: Mapping[str, Setting] = {
     ),
     # In a broker.conf it is an address. Here it is kept up by replicate and promote.
     "haMasterAddress": Setting("", "of a slave: the URI of its master", str.strip),
+    "mirrorOf": Setting("", "Broker directory that this store mirrors.", str.strip),
     "haMaxGapNotInSync": Setting(
         268_435_456, "bytes a slave may lack and still be in sync", whole_number(0, LONG_MAX)
     ),
