@@ -1,98 +1,74 @@
-"""The Spark session of a job: made by spark-submit, or embedded with the settings of spark-conf/local.conf."""
+"""The SparkSession of a command, tuned for its workload."""
 
 import logging
-import os
-import sys
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
 
-from pyspark.errors import PySparkRuntimeError
 from pyspark.sql import SparkSession
 
-from commitlake.jobs.launch.spark_settings import settings_of_small, settings_of_work, variables_of_java
 from commitlake.pipelines.broker_files.data_source import RocketmqStore
-from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.spark_internals.jvm import (
-    forget_property_sources,
-    is_running,
-    leave_pandas_out,
-    remember_names,
-)
+from commitlake.pipelines.runtime.profiles import active_profile, add_java_options, merge_settings, parse_profile, read_settings
+from commitlake.pipelines.runtime.resources import PROFILES
+from commitlake.pipelines.runtime.session import start_session, starts_jvm
+from commitlake.pipelines.spark_internals.fast_paths import claim_process, fast_paths_enabled
+from commitlake.pipelines.spark_internals.jvm import cache_jvm_lookups, is_running, skip_pandas_import
+
+SMALL_PROFILE = PROFILES / "small.conf"
+# Use only the C1 compiler. That cuts the default code cache to a fifth, which fills within minutes, so restore its size.
+SHORT_RUN = "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m"
+# On the first table read, Spark spends about 0.7 s in a Python process that discovers data source packages. It skips
+# this if the driver's Python command does not exist.
+_SKIP_DATA_SOURCE_DISCOVERY = {"PYSPARK_DRIVER_PYTHON": "no-python-data-sources"}
 
 
 def session(
     app_name: str, is_small: bool = False, is_short: bool = False, runs_users_code: bool = True, **more: str
 ) -> SparkSession:
-    """The session a job runs in.
+    """Return `tuned_session(...)`, enabling the process-wide fast paths if this call starts Spark."""
+    if not is_running():
+        claim_process()
+    if fast_paths_enabled():
+        skip_pandas_import()
+        cache_jvm_lookups()
+    return tuned_session(app_name, is_small, is_short, runs_users_code, **more)
 
-    Under spark-submit it has the settings given there. Otherwise it is made here from the file COMMITLAKE_SPARK_CONF names,
-    else from spark-conf/local.conf. Where there is little to do spark-conf/small.conf is added. One that is there already,
-    because other commands ran in this process, is left as it is. `more` is added on top in any case.
 
-    is_small         whether so little is to be done that plans and tasks cost more than rows
-    is_short         whether the session ends so soon that Java's second compiler would take longer than it saves
-    runs_users_code  whether something may read a data source written in Python
+def tuned_session(
+    app_name: str, is_small: bool = False, is_short: bool = False, runs_users_code: bool = True, **more: str
+) -> SparkSession:
+    """Return the running session, or start one from the spark-submit configuration or the active profile.
 
-    Raises StoreError when Java is missing or the session cannot start.
+    Args:
+        app_name: The name of a new Spark application.
+        is_small: Planning and task overhead will outweigh row processing, so apply small.conf.
+        is_short: The session will end before the optimizing JIT compiler pays off.
+        runs_users_code: User code may read a Python data source.
+        more: Spark settings to apply in every case.
+
+    Raises:
+        StoreError: If the session cannot start.
     """
-    os.environ.setdefault(
-        "PYSPARK_PYTHON", sys.executable
-    )  # else workers lack the packages of this environment
-    leave_pandas_out()
-    builder = SparkSession.builder.appName(app_name)
-    for name, value in {**_settings(is_small, is_short), **more}.items():
-        builder = builder.config(name, value)
-    try:
-        with _with_environment(variables_of_java(runs_users_code)):
-            spark = builder.getOrCreate()
-    except PySparkRuntimeError as failure:
-        raise StoreError(
-            f"Spark did not start: {failure}. It needs Java 17 or newer: is JAVA_HOME set, does `java -version` answer?"
-        ) from failure
-    except Exception as failure:
-        if "BindException" in str(failure) or "Address already in use" in str(failure):
-            raise StoreError(
-                "Spark did not start: the port it was given is in use. Leave spark.driver.port and spark.ui.port unset, "
-                "or name a free one."
-            ) from failure
-        raise
-    remember_names()
-    forget_property_sources(spark)
+    settings = merge_settings(_startup_settings(is_small, is_short), more)
+    spark = start_session(app_name, settings, None if runs_users_code else _SKIP_DATA_SOURCE_DISCOVERY)
     spark.dataSource.register(RocketmqStore)
-    # Without it Spark refuses a Python data source with filter pushdown, and a user's own profile may not set it.
+    # Lets rocketmq_store skip files. A custom profile may not set it.
     spark.conf.set("spark.sql.python.filterPushdown.enabled", "true")
-    # A job fails where a file of a store or an input is missing or corrupt; it never goes on without its rows.
+    # A missing or corrupt file must fail the job instead of silently dropping rows.
     for name in ("ignoreMissingFiles", "ignoreCorruptFiles"):
         spark.conf.set(f"spark.sql.files.{name}", "false")
     spark.sparkContext.setLogLevel("ERROR")
     logging.getLogger("py4j").setLevel(logging.ERROR)
-    # PySpark logs every SQL error with the JVM's stack trace; the job prints the error itself.
+    # PySpark logs every SQL error with a JVM stack trace, but the command reports errors itself.
     for name in ("SQLQueryContextLogger", "DataFrameQueryContextLogger"):
         logging.getLogger(name).disabled = True
     return spark
 
 
-def _settings(is_small: bool, is_short: bool) -> dict[str, str]:
-    """What is added to the settings of the process's session, or, where it is made here, all of them."""
+def _startup_settings(is_small: bool, is_short: bool) -> dict[str, str]:
     if is_running():
         return {}
-    if (
-        "PYSPARK_GATEWAY_PORT" in os.environ
-    ):  # spark-submit has started the JVM, perhaps where only the packages are
-        return settings_of_small(is_small)
-    os.environ.pop("SPARK_HOME", None)  # scripts and jars of another Spark do not work with this PySpark
-    return settings_of_work(is_small, is_short)
-
-
-@contextmanager
-def _with_environment(variables: Mapping[str, str]) -> Iterator[None]:
-    """A context in which a JVM that starts has these variables."""
-    before = {name: os.environ.get(name) for name in variables}
-    os.environ.update(variables)
-    try:
-        yield
-    finally:
-        for name, value in before.items():
-            del os.environ[name]
-            if value is not None:
-                os.environ[name] = value
+    settings = read_settings(active_profile()) if starts_jvm() else {}
+    # On a cluster the package is imported from a zip, and the submitted profile applies unchanged.
+    if is_small and SMALL_PROFILE.exists():
+        settings |= parse_profile(SMALL_PROFILE)
+    if is_short and starts_jvm():
+        add_java_options(settings, SHORT_RUN)
+    return settings

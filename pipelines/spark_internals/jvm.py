@@ -1,7 +1,6 @@
-"""The JVM of a session, for the few things Spark's Python API does not offer.
+"""Access to a session's JVM, for features that Spark's Python API lacks.
 
-Only this folder uses it. Read from PySpark 4.1.4 and py4j 0.10.9.9: `_jvm`, `_jsparkSession`, `_gateway` and
-`convert_exception` are theirs.
+Relies on PySpark's private `_jvm`, `_jsparkSession`, `_gateway` and `convert_exception`.
 """
 
 from collections.abc import Callable, Iterator
@@ -18,20 +17,17 @@ from pyspark.sql.types import NumpyArrayConverter, NumpyScalarConverter
 
 
 def is_running() -> bool:
-    """Whether this process has a Spark context. The public ways to ask make one, or know only this thread's session."""
+    """Return whether this process has a SparkContext. The public APIs either create one or are thread-local."""
     return SparkContext._active_spark_context is not None
 
 
 def jvm(spark: SparkSession) -> Any:
-    """The JVM's packages, by name."""
+    """Return the py4j view of the JVM's packages."""
     return spark._jvm
 
 
-def leave_pandas_out() -> None:
-    """Keep PySpark from loading pandas before the first call of the JVM, 0.7 s, only to check that NumPy is installed.
-
-    What it does after that check is done here as PySpark 4.1.4 does it.
-    """
+def skip_pandas_import() -> None:
+    """Patch PySpark's NumPy converters, which otherwise import pandas (0.7 s) just to check that NumPy is installed."""
 
     def is_array(_: Any, value: Any) -> bool:
         return isinstance(value, np.ndarray) and value.ndim == 1
@@ -43,55 +39,36 @@ def leave_pandas_out() -> None:
     NumpyScalarConverter.can_convert = is_scalar  # type: ignore[assignment, method-assign]
 
 
-def remember_names() -> None:
-    """Have py4j cache the packages, classes and static methods of the JVM by name, once it has looked them up.
+def cache_jvm_lookups() -> None:
+    """Patch py4j to cache JVM packages, classes and static methods by name.
 
-    By default the JVM looks a name up each time it is used, in all of Spark's jars where the name is a package's: 2,000 of
-    the 6,700 calls of a put of five rows. What is cached never changes; the value of a static field is read each time.
-    Read from py4j 0.10.9.9: `__getattr__` is called for what an object does not have itself.
+    py4j otherwise resolves a name on every use, searching all jars for a package name. These lookups were 2,000 of the
+    6,700 JVM calls in a five-row put. Static field values are not cached.
     """
     for kind in (JVMView, JavaPackage, JavaClass):
         if not hasattr(kind.__getattr__, "__wrapped__"):
-            kind.__getattr__ = _remembering(kind.__getattr__)
+            kind.__getattr__ = _with_cache(kind.__getattr__)
 
 
-def _remembering(look_up: Callable[[Any, str], Any]) -> Callable[[Any, str], Any]:
+def _with_cache(look_up: Callable[[Any, str], Any]) -> Callable[[Any, str], Any]:
     @wraps(look_up)
-    def remembering(owner: Any, name: str) -> Any:
-        found = look_up(owner, name)
-        if isinstance(found, JavaPackage | JavaClass | JavaMember):
-            owner.__dict__[name] = found
-        return found
+    def cached(owner: Any, name: str) -> Any:
+        member = look_up(owner, name)
+        if isinstance(member, JavaPackage | JavaClass | JavaMember):
+            owner.__dict__[name] = member  # Python calls __getattr__ only for missing attributes.
+        return member
 
-    return remembering
-
-
-def forget_property_sources(spark: SparkSession) -> None:
-    """Have Hadoop's settings no longer carry, for each of a thousand properties, the file it came from.
-
-    Spark copies them for each query, and sends them with each stage, each source compressed alone: a tenth of Java's time in
-    commands on small stores. Read from Hadoop 3.4.2's Configuration: they are for `getPropertySources`, for copies of the
-    settings and for lists of them as XML, which all allow for properties without one.
-    """
-    settings = spark.sparkContext._jsc.hadoopConfiguration()
-    try:
-        sources = settings.getClass().getDeclaredField("updatingResource")
-        sources.setAccessible(True)
-        known = sources.get(settings)
-    except Py4JJavaError:  # another Hadoop, under spark-submit: they stay
-        return
-    if known is not None:
-        known.clear()
+    return cached
 
 
 def java_session(spark: SparkSession) -> Any:
-    """The session as the JVM knows it."""
+    """Return the JVM's SparkSession object."""
     return spark._jsparkSession
 
 
 def java_causes(failure: BaseException) -> Iterator[Any]:
-    """The Java exceptions that a Python one wraps, each followed by its cause."""
-    # py4j's own exceptions have the first name, those PySpark made of them the second.
+    """Yield the chain of Java exceptions that a Python exception wraps, outermost first."""
+    # py4j's exceptions use `java_exception`; those that PySpark converted use `_origin`.
     cause = getattr(failure, "java_exception", None) or getattr(failure, "_origin", None)
     while cause is not None:
         yield cause
@@ -99,7 +76,7 @@ def java_causes(failure: BaseException) -> Iterator[Any]:
 
 
 def spark_errors(failure: BaseException) -> Iterator[CapturedException]:
-    """What Spark itself has raised inside a failure, the outermost first: causes with a condition of its own."""
+    """Yield the causes of a failure that have a Spark error condition, outermost first."""
     for cause in java_causes(failure):
         error = convert_exception(cause)
         if error.getCondition() is not None:
@@ -107,16 +84,16 @@ def spark_errors(failure: BaseException) -> Iterator[CapturedException]:
 
 
 def is_java(exception: Any, class_name: str) -> bool:
-    """Whether a Java object is an instance of a class or of a subclass of it."""
+    """Return whether a Java object is an instance of the named class."""
     return bool(is_instance_of(SparkContext._gateway, exception, class_name))
 
 
 def is_java_failure(failure: BaseException) -> bool:
-    """Whether an exception is py4j's own, which wraps a Java exception that PySpark has no class for."""
+    """Return whether a failure is a Java exception that PySpark has no Python class for."""
     return isinstance(failure, Py4JJavaError)
 
 
 def innermost_text(failure: BaseException) -> str:
-    """The message of a failure's first cause, in one line: the exceptions around it only say that something has failed."""
-    said = [str(cause.getMessage() or "").strip().partition("\n")[0] for cause in java_causes(failure)]
-    return next((text for text in reversed(said) if text), str(failure).strip().partition("\n")[0])
+    """Return the first line of the root cause's message. The wrapping exceptions rarely add information."""
+    messages = [str(cause.getMessage() or "").strip().partition("\n")[0] for cause in java_causes(failure)]
+    return next((text for text in reversed(messages) if text), str(failure).strip().partition("\n")[0])

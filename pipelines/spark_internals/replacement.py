@@ -14,7 +14,7 @@ from pyspark.sql import DataFrame
 
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.spark_internals.jvm import java_session, jvm
-from commitlake.pipelines.spark_internals.snapshot_state import is_known
+from commitlake.pipelines.spark_internals.snapshot_state import has_known_layout
 
 
 @dataclass(frozen=True)
@@ -55,7 +55,7 @@ def replace_rows(
     in the log.
     """
     spark, java = rows.sparkSession, jvm(rows.sparkSession)
-    if not is_known(java) or rows._jdf.schema().catalogString() != snapshot.schema().catalogString():
+    if not has_known_layout(java) or rows._jdf.schema().catalogString() != snapshot.schema().catalogString():
         return False
     none, some, as_java, to_seq = (
         java.scala.Option.empty(),

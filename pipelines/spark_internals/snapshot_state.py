@@ -1,51 +1,58 @@
-"""The state of a table's version put where Delta keeps what it has found, so that Delta finds it there.
+"""Fill a Delta Snapshot's lazy fields from the version checksum, so that a commit need not replay the table's log.
 
-Read from Delta 4.4.0: a numbered commit needs all commit numbers of the Snapshot, one that replaces rows its domain
-metadata. Both are in its lazy value `computedState`, for which Delta replays the table's log: two Spark jobs, a quarter of a
-second or more for a table of ten rows, once a version. One that replaces rows also needs the version's files, from its lazy
-value `cachedState`: a replay again.
+A commit needs the transaction versions and domain metadata in `computedState`. Computing that takes two Spark jobs per table
+version, at least 0.25 s even for ten rows. An overwrite replays the log again for the files in `cachedState`.
+
+The field layout is compiler output, so this runs only against one exact jar, and only if fast paths are enabled.
 """
 
+import hashlib
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
+from pathlib import Path
 from typing import Any
 
+from py4j.protocol import Py4JJavaError
 from pyspark.sql import SparkSession
 
+from commitlake.pipelines.spark_internals.fast_paths import fast_paths_enabled
 from commitlake.pipelines.spark_internals.jvm import java_session
 
-# The version of which Snapshot's fields are known, and the bits that say that a lazy value was found.
-_DELTA_READ, _STATE_FOUND, _FILES_FOUND = "4.4.0", 1 << 20, 1 << 4
+# delta-spark_4.1_2.13-4.4.0.jar
+_DELTA_JAR_SHA256 = "75a9400986853c061f5109f012547de2545a5759e5e752e5ef633dabe16a4f10"
+# The bits of `bitmap$0` that mark `computedState` and `cachedState` as initialized.
+_STATE_BIT, _FILES_BIT = 1 << 20, 1 << 4
 
 
 def put_state(java: Any, snapshot: Any, checksum: Any) -> bool:
-    """Whether Delta's Snapshot has its state now; False, with nothing done, for another version of Delta.
+    """Initialize a Snapshot's `computedState`. Return False, changing nothing, if the fast path is unavailable.
 
-    checksum  the VersionChecksum of the snapshot's version, with commit numbers and domain metadata
+    `checksum` is the snapshot's VersionChecksum and must include transactions and domain metadata.
 
-    Where another thread has Delta find another lazy value meanwhile, its bit may be lost: then Delta finds that value again.
-    Delta compares state and checksum before it writes a checkpoint, so a snapshot that gets one must forget the state first.
+    If another thread initializes a lazy field concurrently, its bit may be lost and Delta recomputes that field. Delta
+    verifies the state against the checksum before a checkpoint, so call `forget_state` before writing one.
     """
-    if not is_known(java):
+    if not has_known_layout(java):
         return False
-    if not _found(snapshot) & _STATE_FOUND:
-        _put(snapshot, "computedState", _state(java, snapshot, checksum), _STATE_FOUND)
+    if not _bitmap(snapshot) & _STATE_BIT:
+        _put(snapshot, "computedState", _state(java, snapshot, checksum), _STATE_BIT)
     return True
 
 
 @contextmanager
 def put_files(spark: SparkSession, java: Any, snapshot: Any, checksum: Any) -> Iterator[bool]:
-    """A context in which Delta's Snapshot has the version's files and need not replay the log for them; whether it has.
+    """Initialize a Snapshot's `cachedState` temporarily, and yield whether that was possible.
 
-    checksum  as for put_state, which comes first, and with the files
+    Call `put_state` first. `checksum` must also list all files.
 
-    Only in the context: the tombstones, which a VACUUM needs, are not among the actions put. So not for a version of which
-    Delta writes a checkpoint, as another thread may be writing it.
+    The injected state lacks tombstones, which VACUUM and checkpoints need. It is therefore removed on exit, and never used
+    for a checkpoint version, which another thread may be writing.
     """
     if (
-        not is_known(java)
+        not has_known_layout(java)
         or _gets_checkpoint(snapshot)
-        or _found(snapshot) & (_FILES_FOUND | _STATE_FOUND) != _STATE_FOUND
+        or _bitmap(snapshot) & (_FILES_BIT | _STATE_BIT) != _STATE_BIT
     ):
         yield False
         return
@@ -60,10 +67,10 @@ def put_files(spark: SparkSession, java: Any, snapshot: Any, checksum: Any) -> I
     rows = java_session(spark).createDataset(actions, implicits.singleActionEncoder())
     try:
         state = snapshot.cacheDS(rows, f"version {snapshot.version()}")
-        _put(snapshot, "cachedState", state, _FILES_FOUND)
+        _put(snapshot, "cachedState", state, _FILES_BIT)
         yield True
     finally:
-        _forget(snapshot, _FILES_FOUND)
+        _forget(snapshot, _FILES_BIT)
 
 
 def _gets_checkpoint(snapshot: Any) -> bool:
@@ -72,34 +79,46 @@ def _gets_checkpoint(snapshot: Any) -> bool:
 
 
 def forget_state(java: Any, snapshot: Any) -> None:
-    """Have Delta replay the log for the Snapshot's state when it next needs it, whatever was put."""
-    if is_known(java):
-        _forget(snapshot, _STATE_FOUND | _FILES_FOUND)
+    """Discard any injected state, so that Delta replays the log on the next access."""
+    if has_known_layout(java):
+        _forget(snapshot, _STATE_BIT | _FILES_BIT)
 
 
-def is_known(java: Any) -> bool:
-    """Whether Delta is the version of which Snapshot's fields are known."""
-    return bool(java.io.delta.package.VERSION() == _DELTA_READ)
+def has_known_layout(java: Any) -> bool:
+    """Return whether fast paths are enabled and the JVM runs the exact Delta jar they were written for."""
+    return fast_paths_enabled() and _delta_jar_sha256(java) == _DELTA_JAR_SHA256
 
 
-def _found(snapshot: Any) -> int:
+@cache
+def _delta_jar_sha256(java: Any) -> str | None:
+    """Hash the jar that provides Delta's Snapshot class. None if that is not a readable local file."""
+    try:
+        snapshot_class = java.py4j.reflection.ReflectionUtil.classForName("org.apache.spark.sql.delta.Snapshot")
+        source = snapshot_class.getProtectionDomain().getCodeSource()
+        path = source and source.getLocation().toURI().getPath()
+        return hashlib.sha256(Path(path).read_bytes()).hexdigest() if path else None
+    except (Py4JJavaError, OSError):
+        return None
+
+
+def _bitmap(snapshot: Any) -> int:
     return int(_field(snapshot, "bitmap$0").getInt(snapshot))
 
 
 def _put(snapshot: Any, name: str, value: Any, bit: int) -> None:
     _field(snapshot, name).set(snapshot, value)
-    _field(snapshot, "bitmap$0").setInt(snapshot, _found(snapshot) | bit)
+    _field(snapshot, "bitmap$0").setInt(snapshot, _bitmap(snapshot) | bit)
 
 
 def _forget(snapshot: Any, bits: int) -> None:
-    # Another thread that sets another bit meanwhile may put these back.
-    while (found := _found(snapshot)) & bits:
-        _field(snapshot, "bitmap$0").setInt(snapshot, found & ~bits)
+    # A concurrent update of another bit can restore these, so repeat until they stay clear.
+    while (bitmap := _bitmap(snapshot)) & bits:
+        _field(snapshot, "bitmap$0").setInt(snapshot, bitmap & ~bits)
 
 
 def _state(java: Any, snapshot: Any, checksum: Any) -> Any:
     numbers = checksum.setTransactions().get()
-    # Tombstones are not counted there; Delta asks for their number only to split a checkpoint.
+    # The checksum has no tombstone count. Delta needs it only to split a checkpoint into parts.
     files, removed = checksum.numFiles(), 0
     return java.org.apache.spark.sql.delta.SnapshotState(
         checksum.tableSizeBytes(), numbers.size(), files, removed,

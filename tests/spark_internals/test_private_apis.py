@@ -22,7 +22,6 @@ from unittest import mock
 import numpy as np
 import pyarrow as pa
 import pytest
-from commitlake.pipelines.spark_internals.jvm_start import StartedJvm
 from py4j.java_gateway import JavaClass
 from pyspark.errors import PySparkTypeError, PySparkValueError
 from pyspark.sql import Column, DataFrame, SparkSession
@@ -54,6 +53,8 @@ pytestmark = pytest.mark.quick
 
 WRITTEN_FOR = {"pyspark": "4.1.4", "delta-spark": "4.4.0", "py4j": "0.10.9.9"}
 NO_END = np.full(1, 2**62, np.int64)
+# Modules with test files of their own.
+TESTED_SEPARATELY = {"fast_paths"}
 # They work on damaged tables, and no check here damages one: see tests/quality/test_damage.py.
 OF_DAMAGED_TABLES = {
     "delta_files.forget_logs",
@@ -441,7 +442,7 @@ def _(ground: Ground) -> None:
     other = Ground(ground.spark, f"{ground.path}-of-another-version")
     other.write()
     snapshot = other.snapshot
-    with mock.patch("commitlake.pipelines.spark_internals.snapshot_state._DELTA_READ", "another"):
+    with mock.patch("commitlake.pipelines.spark_internals.snapshot_state._DELTA_JAR_SHA256", "another"):
         snapshot.load_state()
     inner = snapshot._snapshot
     assert (inner.transactions().apply("app"), inner._computedStateTriggered()) == (7, True)
@@ -487,7 +488,7 @@ def _(ground: Ground) -> None:
     own.replace()
     own.snapshot.load_state()
     with (
-        mock.patch("commitlake.pipelines.spark_internals.snapshot_state._DELTA_READ", "another"),
+        mock.patch("commitlake.pipelines.spark_internals.snapshot_state._DELTA_JAR_SHA256", "another"),
         own.snapshot.with_files(ground.spark) as are_put,
     ):
         assert not are_put
@@ -564,7 +565,7 @@ def _(ground: Ground) -> None:
     own.replace()
     rows, before = ground.spark.range(5, 6).coalesce(1), own.snapshot
     before.load_state()
-    with mock.patch("commitlake.pipelines.spark_internals.snapshot_state._DELTA_READ", "another"):
+    with mock.patch("commitlake.pipelines.spark_internals.snapshot_state._DELTA_JAR_SHA256", "another"):
         assert not before.replace_rows(rows, "token", ("app", 7), {}, "true")
     for others in (rows.withColumnRenamed("id", "n"), rows.selectExpr("CAST(id AS INT) AS id")):
         assert not before.replace_rows(others, "token", ("app", 7), {}, "true"), (
@@ -612,9 +613,9 @@ def _(ground: Ground) -> None:
     assert own.snapshot.version == now.version
 
 
-@check("snapshot_state.is_known", "the version of Delta, io.delta.VERSION")
+@check("snapshot_state.has_known_layout", "the code source of the Snapshot class")
 def _(ground: Ground) -> None:
-    assert snapshot_state.is_known(jvm.jvm(ground.spark))
+    assert snapshot_state.has_known_layout(jvm.jvm(ground.spark))
 
 
 @check("delta_log.DeltaSnapshot.write_checkpoint", "DeltaLog.writeCheckpointFiles")
@@ -753,52 +754,21 @@ def _(ground: Ground) -> None:
     assert jvm.jvm(ground.spark).java.lang.Math.max(1, 2) == 2
 
 
-@check("jvm.remember_names", "`__getattr__` of py4j's JVMView, JavaPackage and JavaClass")
+@check("jvm.cache_jvm_lookups", "`__getattr__` of py4j's JVMView, JavaPackage and JavaClass")
 def _(ground: Ground) -> None:
-    jvm.remember_names()
+    jvm.cache_jvm_lookups()
     math = jvm.jvm(ground.spark).java.lang.Math
     assert isinstance(math, JavaClass)
     assert jvm.jvm(ground.spark).java.lang.Math is math
 
 
-@check("jvm.forget_property_sources", "the field `updatingResource` of Hadoop's Configuration")
+@check("jvm.skip_pandas_import", "`can_convert` of PySpark's converters for NumPy")
 def _(ground: Ground) -> None:
-    settings = ground.spark.sparkContext._jsc.hadoopConfiguration()
-    named = settings.size()
-    jvm.forget_property_sources(ground.spark)
-    assert settings.size() == named > 1000
-    assert settings.getPropertySources("io.file.buffer.size") is None
-    fresh = jvm.java_session(ground.spark).sessionState().newHadoopConf()
-    assert fresh.get("io.file.buffer.size") == settings.get("io.file.buffer.size")
-    assert fresh.getPropertySources("io.file.buffer.size") is None
-
-
-@check("jvm.leave_pandas_out", "`can_convert` of PySpark's converters for NumPy")
-def _(ground: Ground) -> None:
-    jvm.leave_pandas_out()
+    jvm.skip_pandas_import()
     arrays = jvm.jvm(ground.spark).java.util.Arrays
     assert arrays.toString(np.array([1, 2], np.int64)) == "[1, 2]"
     assert arrays.toString(np.array([0.5])) == "[0.5]"
     assert jvm.jvm(ground.spark).java.lang.Long.toHexString(np.int64(255)) == "ff"
-
-
-@check("jvm_start.StartedJvm.taken", "the file and the variables by which PySpark finds its JVM")
-def _(ground: Ground) -> None:
-    settings = {"spark.master": "local[1]", "spark.ui.enabled": "false", "spark.test.mark": "it's 1"}
-    code = f"""
-from commitlake.pipelines.spark_internals.jvm_start import StartedJvm
-started = StartedJvm({settings!r}, {{"MARK": "a b"}})
-import sys
-assert "pyspark" not in sys.modules
-from pyspark.sql import SparkSession
-with started.taken():
-    spark = SparkSession.builder.getOrCreate()
-is_same = spark._jvm.ProcessHandle.current().pid() == started._process.pid
-print(spark.conf.get("spark.test.mark"), spark._jvm.System.getenv("MARK"), is_same)
-"""
-    environment = {**os.environ, "PYTHONPATH": str(PROJECT)}
-    done = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True)
-    assert done.stdout == "it's 1 a b True\n", done.stderr
 
 
 @check("jvm.java_session", "SparkSession._jsparkSession")
@@ -970,7 +940,8 @@ def test_every_function_of_the_folder_has_a_check() -> None:
             if inspect.isfunction(one) and one.__module__ == loaded.__name__ and not name.startswith("_")
         }
         found |= {f"{module.name}.{name}" for name in functions}
-    for kind in (DeltaTable, DeltaSnapshot, StartedJvm):
+    for kind in (DeltaTable, DeltaSnapshot):
         members = {name for name in vars(kind) if not name.startswith("_")}
         found |= {f"{kind.__module__.rpartition('.')[2]}.{kind.__name__}.{name}" for name in members}
-    assert found - OF_DAMAGED_TABLES == set(CHECKS)
+    checked_here = {name for name in found if name.partition(".")[0] not in TESTED_SEPARATELY}
+    assert checked_here - OF_DAMAGED_TABLES == set(CHECKS)

@@ -9,7 +9,8 @@ import pytest
 from pyspark.sql import SparkSession
 
 from commitlake.jobs.launch.session import session
-from commitlake.jobs.launch.spark_settings import SHORT_RUN, read_settings
+from commitlake.jobs.launch.session import SHORT_RUN
+from commitlake.pipelines.runtime.profiles import read_settings
 from tests.conftest import PROJECT
 
 SAID = """

@@ -1,0 +1,1 @@
+"""Everything needed to start Spark: bundled files, profiles, jars and the session."""
