@@ -5,7 +5,13 @@ import logging
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.broker_files.data_source import RocketmqStore
-from commitlake.pipelines.runtime.profiles import active_profile, add_java_options, merge_settings, parse_profile, read_settings
+from commitlake.pipelines.runtime.profiles import (
+    active_profile,
+    add_java_options,
+    merge_settings,
+    parse_profile,
+    read_settings,
+)
 from commitlake.pipelines.runtime.resources import PROFILES
 from commitlake.pipelines.runtime.session import start_session, starts_jvm
 from commitlake.pipelines.spark_internals.fast_paths import claim_process, fast_paths_enabled

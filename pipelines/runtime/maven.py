@@ -16,7 +16,11 @@ from urllib.request import ProxyHandler, Request, build_opener
 from xml.etree import ElementTree
 
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.runtime.maven_settings import REPOSITORY_VARIABLE, MavenSettings, read_maven_settings
+from commitlake.pipelines.runtime.maven_settings import (
+    REPOSITORY_VARIABLE,
+    MavenSettings,
+    read_maven_settings,
+)
 
 log = logging.getLogger("commitlake")
 
@@ -149,7 +153,7 @@ def _verify(artifact: Artifact, source: str, actual: str, expected: str) -> None
 def _download_error(artifact: Artifact, settings: MavenSettings, reason: str) -> StoreError:
     return StoreError(
         f"Cannot download {artifact.file_name} from {settings.url}: {reason}. Set a mirror in ~/.m2/settings.xml or "
-        f"{REPOSITORY_VARIABLE}. To work offline, run `commitlake install jars --to DIR` on a connected machine, "
+        f"{REPOSITORY_VARIABLE}. To work offline, run `commitlake install_jars --to DIR` on a connected machine, "
         f"copy DIR here and set {CACHE_VARIABLE}=DIR.",
         code="JAR_DOWNLOAD_FAILED",
     )

@@ -80,7 +80,10 @@ def _merged_files() -> Element:
     """Concatenate the user's and the global settings. Lookups take the first match, so the user's win."""
     installation = os.environ.get("MAVEN_HOME") or os.environ.get("M2_HOME")
     merged = Element("settings")
-    for directory in (Path.home() / ".m2", Path(installation, "conf") if installation else Path("/etc/maven")):
+    for directory in (
+        Path.home() / ".m2",
+        Path(installation, "conf") if installation else Path("/etc/maven"),
+    ):
         path = directory / "settings.xml"
         try:
             merged.extend(ElementTree.parse(path).getroot())
@@ -112,7 +115,9 @@ def _server_login(settings: Element, server_id: str) -> str | None:
 
 def _proxy(settings: Element, host: str) -> str | None:
     for proxy in settings.iterfind("{*}proxies/{*}proxy"):
-        is_bypassed = any(fnmatch(host, pattern.strip()) for pattern in _text(proxy, "nonProxyHosts").split("|"))
+        is_bypassed = any(
+            fnmatch(host, pattern.strip()) for pattern in _text(proxy, "nonProxyHosts").split("|")
+        )
         if _text(proxy, "active") != "false" and not is_bypassed:
             user, password = (quote(_text(proxy, name), safe="") for name in ("username", "password"))
             user_info = f"{user}:{password}@" if user else ""

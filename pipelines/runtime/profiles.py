@@ -29,7 +29,9 @@ def parse_profile(path: Path) -> dict[str, str]:
     try:
         lines = path.read_text(encoding="utf-8").splitlines()
     except (OSError, UnicodeDecodeError) as failure:
-        raise StoreError(f"Cannot read the Spark profile {path}: {failure}.", code="PROFILE_UNREADABLE") from failure
+        raise StoreError(
+            f"Cannot read the Spark profile {path}: {failure}.", code="PROFILE_UNREADABLE"
+        ) from failure
     settings = {}
     for line in map(str.strip, lines):
         if line and not line.startswith("#"):
@@ -41,7 +43,8 @@ def parse_profile(path: Path) -> dict[str, str]:
 def resolve_paths(profile: Mapping[str, str]) -> dict[str, str]:
     """Replace a profile's checkout-relative paths with this installation's, downloading the Delta jars if necessary."""
     settings = {
-        name: value.replace("=spark-conf/", f"={shlex.quote(str(PROFILES))}/") for name, value in profile.items()
+        name: value.replace("=spark-conf/", f"={shlex.quote(str(PROFILES))}/")
+        for name, value in profile.items()
     }
     for name in ("spark.pyspark.python", "spark.pyspark.driver.python"):
         if settings.get(name) == ".venv/bin/python":

@@ -9,7 +9,13 @@ from pyspark.errors import PySparkRuntimeError
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.runtime.profiles import LOCAL_PROFILE, WAREHOUSE, active_profile, merge_settings, read_settings
+from commitlake.pipelines.runtime.profiles import (
+    LOCAL_PROFILE,
+    WAREHOUSE,
+    active_profile,
+    merge_settings,
+    read_settings,
+)
 from commitlake.pipelines.spark_internals.jvm import is_running
 
 # Settings of local.conf that would also affect an application's own UDFs, tables and streams.
@@ -58,7 +64,9 @@ def start_session(
         **(jvm_environment or {}),
     }
     if starts_jvm():
-        variables["SPARK_HOME"] = None  # Another installation's scripts and jars do not work with this PySpark.
+        variables["SPARK_HOME"] = (
+            None  # Another installation's scripts and jars do not work with this PySpark.
+        )
     try:
         with environment(variables):
             return builder.appName(settings.get("spark.app.name", app_name)).getOrCreate()

@@ -93,7 +93,9 @@ def has_known_layout(java: Any) -> bool:
 def _delta_jar_sha256(java: Any) -> str | None:
     """Hash the jar that provides Delta's Snapshot class. None if that is not a readable local file."""
     try:
-        snapshot_class = java.py4j.reflection.ReflectionUtil.classForName("org.apache.spark.sql.delta.Snapshot")
+        snapshot_class = java.py4j.reflection.ReflectionUtil.classForName(
+            "org.apache.spark.sql.delta.Snapshot"
+        )
         source = snapshot_class.getProtectionDomain().getCodeSource()
         path = source and source.getLocation().toURI().getPath()
         return hashlib.sha256(Path(path).read_bytes()).hexdigest() if path else None

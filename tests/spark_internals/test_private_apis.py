@@ -6,7 +6,6 @@ What fails here makes many other tests fail, so a failure is a sentence: what br
 import importlib
 import inspect
 import json
-import os
 import pkgutil
 import subprocess
 import sys
@@ -46,7 +45,6 @@ from commitlake.pipelines.spark_internals.delta_log import DeltaSnapshot, DeltaT
 from commitlake.pipelines.spark_internals.java_properties import java_properties
 from commitlake.pipelines.spark_internals.python_workers import without_spark_archives
 from commitlake.pipelines.store.sql_text import text_literal
-from tests.conftest import PROJECT
 from tests.newest_of_log import newest_of_log
 
 pytestmark = pytest.mark.quick
@@ -54,7 +52,7 @@ pytestmark = pytest.mark.quick
 WRITTEN_FOR = {"pyspark": "4.1.4", "delta-spark": "4.4.0", "py4j": "0.10.9.9"}
 NO_END = np.full(1, 2**62, np.int64)
 # Modules with test files of their own.
-TESTED_SEPARATELY = {"fast_paths"}
+TESTED_SEPARATELY = {"fast_paths", "partitioning"}
 # They work on damaged tables, and no check here damages one: see tests/quality/test_damage.py.
 OF_DAMAGED_TABLES = {
     "delta_files.forget_logs",

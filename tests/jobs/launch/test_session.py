@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.jobs.launch.session import session
-from commitlake.jobs.launch.session import SHORT_RUN
+from commitlake.jobs.launch.session import SHORT_RUN, session
 from commitlake.pipelines.runtime.profiles import read_settings
 from tests.conftest import PROJECT
 
