@@ -1,13 +1,12 @@
-"""Copy a store, while others write to it, into a directory that is a store too."""
+"""The `backup` command."""
 
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.admin.backup import Backup
-from commitlake.schemas import TABLES
+from commitlake.pipelines.admin import backup as operation
 
 
 @job
@@ -15,21 +14,13 @@ def backup(
     run: Run,
     to: Annotated[
         str,
-        typer.Option("--to", metavar="DIR", help="Empty, or a backup of this store: what is new is added."),
+        typer.Option(
+            "--to", metavar="DIR", help="An empty directory, or an earlier backup of this store to update."
+        ),
     ],
-) -> dict[str, Any]:
-    """Copy the store, while others write to it, into a directory that is a store too."""
-    store = run.store
-    planned = Backup(store, to, run.now_ms)
-    with run.progress("copying", planned.size, "bytes") as advance:
-        copied = planned.copy(advance)
-    return {
-        "tables": len(TABLES),
-        "files": copied.files,
-        "bytes": copied.bytes,
-        "already": copied.already,
-        "append_seq": planned.append_seq,
-    }
+) -> operation.BackupResult:
+    """Take an online, incremental backup that can be opened as a store."""
+    return operation.backup(run, to)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""Show and change the settings of a store."""
+"""The `settings` command."""
 
 from enum import StrEnum
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -10,10 +10,8 @@ from commitlake.jobs.launch.listings import list_settings
 from commitlake.jobs.launch.options import assigned
 from commitlake.jobs.launch.output import Output
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.admin.change_settings import plan_change
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.admin.change_settings import SettingsResult, change_settings, show_settings
 from commitlake.pipelines.rocketmq.settings import Settings
-from commitlake.pipelines.store.role import settings_now
 
 
 class SettingsAction(StrEnum):
@@ -25,36 +23,28 @@ class SettingsAction(StrEnum):
 @job
 def settings(
     run: Run,
-    action: Annotated[SettingsAction, typer.Argument(help="What to do.", show_choices=True)],
+    action: Annotated[
+        SettingsAction,
+        typer.Argument(help="Show settings, set them, or reset them to their defaults.", show_choices=True),
+    ],
     names: Annotated[
-        list[str] | None, typer.Argument(metavar="NAME=VALUE|NAME", help="Settings; none shows all.")
+        list[str] | None,
+        typer.Argument(metavar="NAME=VALUE|NAME", help="The settings to act on. `show` defaults to all."),
     ] = None,
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Say what would change, and change nothing.")
+        bool, typer.Option("--dry-run", help="Report the changes without applying them.")
     ] = False,
-    output: Annotated[Output, typer.Option(help="How settings are shown.")] = Output.table,
-) -> dict[str, Any]:
-    """Show and change the settings of a store."""
-    if action == SettingsAction.show:
-        list_settings(settings_now(run.store.snapshot()), names or (), output, run.quiet)
-        return {"changed": 0}
-    if not names:
-        raise BadInput(
-            f"{action} names no setting; expected {'NAME=VALUE' if action == SettingsAction.set else 'NAME'}"
-        )
-    changes: dict[str, Any] = (
-        assigned(names, "a setting") if action == SettingsAction.set else dict.fromkeys(names)
-    )
-    if dry_run:
-        result = plan_change(run.store.snapshot(), changes).result
-    else:
-        result = run.commit(lambda snapshot: plan_change(snapshot, changes)).result
-    for name, (before, after) in result["changes"].items():
-        run.info(f"{name}: {before or 'not set'} -> {after or 'not set'}")
+    output: Annotated[Output, typer.Option(help="Output format of `show`.")] = Output.table,
+) -> SettingsResult:
+    """Show or change the settings of a store."""
+    names = names or []
     if action == SettingsAction.set:
-        for line in Settings.of(changes).not_acting_told:
-            run.info(line)
-    return {"changed": 0 if dry_run else len(result["changes"])}
+        return change_settings(run, assigned(names, "a setting"), dry_run=dry_run)
+    if action == SettingsAction.unset:
+        return change_settings(run, dict.fromkeys(names), dry_run=dry_run)
+    result = show_settings(run)
+    list_settings(Settings.of(result.explicit), names, output, run.quiet)
+    return result
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What a table is: its name, its columns with their meaning, its key, and how its files are laid out."""
+"""Table definitions: name, documented columns, key and file layout."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -11,17 +11,20 @@ from pyspark.sql import types as t
 class Table:
     """One Delta table of a store.
 
-    name          its directory under the store, and its name in SQL
-    comment       what a row is, one sentence
-    columns       the columns, each with its meaning as the column's comment
-    key           columns that identify a row
-    partition_by  Delta's partition columns; none unless a reader prunes by them
-    statistics    columns whose least and greatest value every file keeps; none: Delta's own choice
-    properties    Delta table properties besides those every table has
-    numbered_by   which commits are numbered together: all of the table, or those of one group; nothing: no row follows
-                  from another, and commits have no numbers
-    generation    which tables were added together, 1 with the first version: a store has all of the generations before its
-                  newest
+    Attributes:
+        name: Directory name under the store, and table name in SQL.
+        comment: One sentence that describes a row.
+        columns: The schema, with a comment on each column.
+        key: Columns that identify a row.
+        partition_by: Partition columns. Only set if readers prune by them.
+        statistics: Columns with per-file minimum and maximum statistics. Empty for Delta's default.
+        properties: Delta table properties in addition to the common ones.
+        numbered_by: Scope of the transaction version that detects conflicts: the whole table, one consumer group, or
+            nothing if the rows are independent of each other.
+        generation: Tables introduced together share a generation, starting at 1. A store that has a table of one
+            generation has every required table of the earlier ones.
+        optional: The table was introduced after format 2, so a store may lack it. It then reads as empty, and the first
+            write creates it.
     """
 
     name: str
@@ -33,6 +36,7 @@ class Table:
     properties: Mapping[str, str] = field(default_factory=dict)
     numbered_by: Literal["table", "group", "nothing"] = "table"
     generation: int = 1
+    optional: bool = False
 
     @property
     def names(self) -> list[str]:
@@ -40,7 +44,7 @@ class Table:
 
 
 def columns(*described: tuple[str, str, str]) -> t.StructType:
-    """The columns of a table from (name, type, meaning); the meaning becomes the column's comment."""
+    """Build a schema from (name, type, comment) tuples."""
     return t.StructType(
         [
             t.StructField(name, TYPES[type_name], True, {"comment": meaning})
@@ -49,7 +53,7 @@ def columns(*described: tuple[str, str, str]) -> t.StructType:
     )
 
 
-# The types of columns, by the names that the docs use (a DDL parser would need a session).
+# Column types by their names in the documentation. Parsing DDL instead would need a Spark session.
 TYPES: dict[str, t.DataType] = {
     "string": t.StringType(),
     "int": t.IntegerType(),

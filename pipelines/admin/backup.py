@@ -1,13 +1,12 @@
-"""Backups: a copy of a store that is itself a store, made while other jobs write.
+"""Online, incremental backups. A backup is itself a store.
 
-Every table is pinned to one version, and the files of that version are copied: its data files, which are never changed
-once written, and of its log the last checkpoint and the commits since. A table that refers to another is pinned before it:
-progress before the derived tables it covers, those and the groups' offsets before the log they follow, the log before the
-topics and settings its messages were put by. So the copy is, at worst, like a store after a crash: the next run of each
-job goes on from there. On a local store all tables are pinned under its lock, at one moment.
+Each table is pinned to one version. Its immutable data files, latest checkpoint and later commits are then copied. A table
+is pinned before the tables it refers to: progress, then derived tables and consumer offsets, then the commit log, then
+topics and settings. The backup is therefore crash-consistent, and every job can resume from it. A local store is pinned
+under its lock, which gives a single point in time.
 
-Data files are copied first, while nothing refers to them; then the logs, that of `store_settings` last: without it a
-directory is not a store. An interrupted backup is run again, and a run that finds a backup adds what is new.
+Data files are copied before the Delta logs that refer to them. The log of `store_settings` comes last, so an incomplete
+backup cannot be opened as a store.
 """
 
 import json
@@ -20,7 +19,9 @@ from urllib.parse import unquote
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.spark_internals.delta_log import has_commit
 from commitlake.pipelines.spark_internals.files import copy_file, hadoop_path, length_of, read_text
+from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.lock import under_lock
+from commitlake.pipelines.store.result import OperationResult
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.store.store import BACKUP_FILE, Store, absolute
 from commitlake.schemas import (
@@ -37,21 +38,58 @@ from commitlake.schemas import (
 )
 
 SPEAK_OF_THE_LOG = (PROGRESS, *DERIVED, CONSUMER_OFFSETS, IN_FLIGHT, QUEUE_BOUNDS)
-# Files are copied by this many threads: copies wait for the storage, not for this machine.
-COPIED_SIDE_BY_SIDE = 8
+# Copying is I/O-bound, so this does not depend on the number of cores.
+COPY_THREADS = 8
 
 
 @dataclass(frozen=True)
-class File:
-    """A file of a table: its path relative to the store's directory, and its length in bytes."""
+class BackupResult(OperationResult):
+    """The outcome of a backup.
+
+    Attributes:
+        tables: Tables in the backup.
+        files: Files copied by this run.
+        bytes: Bytes copied by this run.
+        already: Files that the destination already had.
+        append_seq: Last commit log append in the backup, or -1 if the log is empty.
+    """
+
+    tables: int
+    files: int
+    bytes: int
+    already: int
+    append_seq: int
+
+
+def backup(context: JobContext, to: str) -> BackupResult:
+    """Copy the store to a directory that can then be opened as a store.
+
+    Other jobs may write meanwhile. Running it again resumes an interrupted backup or updates a complete one.
+
+    Args:
+        to: Path or URI of an empty directory, or of an earlier backup of this store.
+
+    Raises:
+        BadInput: If the destination overlaps the store, holds other data, or has diverged from the store.
+        StoreError: If a file cannot be copied.
+    """
+    planned = Backup(context.store, str(to), context.now_ms)
+    with context.progress("copying", planned.size, "bytes") as advance:
+        copied = planned.copy(advance)
+    return BackupResult(len(planned.tables), copied.files, copied.bytes, copied.already, planned.append_seq)
+
+
+@dataclass(frozen=True)
+class BackupFile:
+    """A file to copy: its path relative to the store, and its size in bytes."""
 
     name: str
     size: int
 
 
 @dataclass(frozen=True)
-class Pinned:
-    """The version of a table that a backup holds; `commit` is Delta's id of its last commit."""
+class PinnedVersion:
+    """The table id and version in a backup. `commit` is the Delta txnId of that version."""
 
     id: str
     version: int
@@ -59,8 +97,8 @@ class Pinned:
 
 
 @dataclass
-class Copied:
-    """The counts of a backup: files and bytes copied, and files that were there already."""
+class CopyCounts:
+    """Files and bytes copied, and files that the destination already had."""
 
     files: int = 0
     bytes: int = 0
@@ -68,47 +106,53 @@ class Copied:
 
 
 class Backup:
-    """One backup: a store as it is now, and the directory it is copied to.
+    """A pinned snapshot of a store and the directory to copy it to.
 
-    Raises BadInput where the directory holds anything but a backup of this store that has not been written to.
+    Raises:
+        BadInput: If the directory holds anything other than an unmodified backup of this store.
     """
 
     def __init__(self, store: Store, to: str, now_ms: int) -> None:
         self.store, self.to, self.now_ms = store, absolute(store.spark, to), now_ms
-        self._expect_apart()
-        self.before = self._read_note()
-        self._at = _pinned(store)
-        self.tables = {table.name: _version_of(self._at, table) for table in TABLES}
+        self._expect_no_overlap()
+        self.before = self._read_manifest()
+        self._snapshot = _pinned(store)
+        self._present = [table for table in TABLES if self._snapshot.version(table) >= 0]
+        self.tables = {table.name: _version_of(self._snapshot, table) for table in self._present}
         self._expect_same_store()
-        self.data = [file for table in TABLES for file in _data_files(self._at, table)]
+        self.data = [file for table in self._present for file in _data_files(self._snapshot, table)]
 
     @property
     def append_seq(self) -> int:
-        """The log's last append that the backup has; -1 for an empty log."""
-        return self._at.number(COMMITLOG)
+        """The last append in the backup, or -1 if the log is empty."""
+        return self._snapshot.number(COMMITLOG)
 
     @property
     def size(self) -> int:
-        """Bytes of the data files of all tables."""
+        """Total size of the data files in bytes."""
         return sum(file.size for file in self.data)
 
-    def copy(self, advance: Callable[[int], None]) -> Copied:
-        """Copy what is not there yet, and count it; `advance` is called with the bytes of each data file that is there."""
-        copied = Copied()
+    def copy(self, advance: Callable[[int], None]) -> CopyCounts:
+        """Copy the files that the destination lacks. Calls `advance` with the size of each finished data file."""
+        copied = CopyCounts()
         if self.before is None:
-            self._write_note("copying")
-        with ThreadPoolExecutor(COPIED_SIDE_BY_SIDE) as pool:
+            self._write_manifest("copying")
+        with ThreadPoolExecutor(COPY_THREADS) as pool:
             self._copy_all(pool, self.data, copied, advance)
-            # From here on the directory is not a store, until its last log is there.
-            self._write_note("copying")
-            self._remove(f"{STORE_SETTINGS.name}/_delta_log")
-            for table in (*(table for table in TABLES if table != STORE_SETTINGS), STORE_SETTINGS):
+            # The destination cannot be opened as a store until the last Delta log has been copied.
+            self._write_manifest("copying")
+            self.store.remove(f"{self.to}/{STORE_SETTINGS.name}/_delta_log")
+            for table in sorted(self._present, key=lambda table: table == STORE_SETTINGS):
                 self._copy_all(pool, list(self._log_files(table)), copied, lambda _: None)
-        self._write_note("complete")
+        self._write_manifest("complete")
         return copied
 
     def _copy_all(
-        self, pool: ThreadPoolExecutor, files: Sequence[File], copied: Copied, advance: Callable[[int], None]
+        self,
+        pool: ThreadPoolExecutor,
+        files: Sequence[BackupFile],
+        copied: CopyCounts,
+        advance: Callable[[int], None],
     ) -> None:
         for file, is_new in zip(files, pool.map(self.copy_one, files), strict=True):
             copied.files += is_new
@@ -116,8 +160,8 @@ class Backup:
             copied.already += not is_new
             advance(file.size)
 
-    def copy_one(self, file: File) -> bool:
-        """Whether a file was copied: it is, unless it is there with its whole length. Raises StoreError where that fails."""
+    def copy_one(self, file: BackupFile) -> bool:
+        """Copy a file unless the destination has it at full size. Return whether it was copied."""
         spark = self.store.spark
         source, target = (f"{uri}/{file.name}" for uri in (self.store.uri, self.to))
         try:
@@ -126,107 +170,130 @@ class Backup:
             copy_file(spark, source, target)
             found = length_of(spark, target)
         except Exception as failure:
-            raise StoreError(f"{file.name} could not be copied to {self.to}: {failure}") from failure
+            raise StoreError(
+                f"{file.name} could not be copied to {self.to}: {failure}", code="BACKUP_COPY_FAILED"
+            ) from failure
         if found != file.size:
             raise StoreError(
-                f"{file.name} has {found} bytes in {self.to}, expected {file.size}; the backup is not complete, run it again"
+                f"{file.name} has {found} bytes in {self.to}, expected {file.size}. The backup is incomplete; run it again",
+                code="BACKUP_COPY_FAILED",
             )
         return True
 
-    def _log_files(self, table: Table) -> Iterator[File]:
-        """The log files of a table's version, with the commits since that which progress names, or the last backup has."""
-        named = [self.tables[table.name].version]
+    def _log_files(self, table: Table) -> Iterator[BackupFile]:
+        """Yield the pinned version's Delta log files, and the commits back to the previous backup and to `progress`."""
+        versions = [self.tables[table.name].version]
         if self.before is not None and table.name in self.before:
-            named.append(self.before[table.name].version)
+            versions.append(self.before[table.name].version)
         if table == COMMITLOG:
-            named += [row.log_version for row in self._at.rows(PROGRESS) if row.log_version is not None]
-        for name, size in self._at.log_files(table, min(named)):
-            yield File(f"{table.name}/_delta_log/{name}", size)
+            versions += [
+                row.log_version for row in self._snapshot.rows(PROGRESS) if row.log_version is not None
+            ]
+        for name, size in self._snapshot.log_files(table, min(versions)):
+            yield BackupFile(f"{table.name}/_delta_log/{name}", size)
 
-    def _expect_apart(self) -> None:
-        ours, theirs = self.store.uri, self.to
-        if f"{theirs}/".startswith(f"{ours}/") or f"{ours}/".startswith(f"{theirs}/"):
-            raise BadInput(f"--to is {theirs}; expected a directory apart from the store, which is at {ours}")
+    def _expect_no_overlap(self) -> None:
+        source, target = self.store.uri, self.to
+        if f"{target}/".startswith(f"{source}/") or f"{source}/".startswith(f"{target}/"):
+            raise BadInput(
+                f"the backup destination {target} overlaps the store at {source}; choose a separate directory",
+                code="BACKUP_OVERLAPS_STORE",
+            )
 
-    def _read_note(self) -> dict[str, Pinned] | None:
-        """The pinned tables by name, of the backup in the directory, complete or not; None without a readable one.
+    def _read_manifest(self) -> dict[str, PinnedVersion] | None:
+        """Return the table versions of the previous backup, complete or not, or None without a readable manifest.
 
-        Raises BadInput where the directory is not empty and is not a backup.
+        Raises:
+            BadInput: If the destination is neither empty nor a backup.
         """
         directory, files = hadoop_path(self.store.spark, self.to)
-        note, _ = hadoop_path(self.store.spark, f"{self.to}/{BACKUP_FILE}")
-        if files.exists(note):
+        manifest, _ = hadoop_path(self.store.spark, f"{self.to}/{BACKUP_FILE}")
+        if files.exists(manifest):
             try:
                 recorded = json.loads(read_text(self.store.spark, f"{self.to}/{BACKUP_FILE}") or "")
             except ValueError:
-                return None  # its writer was interrupted
-            return {name: Pinned(**pinned) for name, pinned in recorded["tables"].items()}
-        if files.exists(directory) and not self._holds_data_files_alone():
-            raise BadInput(f"{self.to} is not empty and holds no backup; name an empty directory for --to")
+                return None  # partially written
+            return {name: PinnedVersion(**pinned) for name, pinned in recorded["tables"].items()}
+        if files.exists(directory) and not self._has_only_data_files():
+            raise BadInput(
+                f"{self.to} is not empty and holds no backup; choose an empty directory",
+                code="BACKUP_DESTINATION_NOT_EMPTY",
+            )
         return None
 
-    def _holds_data_files_alone(self) -> bool:
-        """Whether the directory is empty, or has only tables' files without their logs, copied by other means."""
+    def _has_only_data_files(self) -> bool:
+        """Return whether the destination is empty, or was seeded by another tool with data files but no Delta logs."""
         directory, files = hadoop_path(self.store.spark, self.to)
         names = [status.getPath().getName() for status in files.listStatus(directory)]
         logs = (hadoop_path(self.store.spark, f"{self.to}/{name}/_delta_log")[0] for name in names)
         are_known = all(name in TABLES_BY_NAME or name.startswith(("_", ".")) for name in names)
         return are_known and not any(files.exists(log) for log in logs)
 
-    def _write_note(self, status: str) -> None:
-        note, files = hadoop_path(self.store.spark, f"{self.to}/{BACKUP_FILE}")
-        said: dict[str, Any] = {"status": status, "store": self.store.uri, "made_ms": self.now_ms}
-        said["tables"] = {name: asdict(pinned) for name, pinned in self.tables.items()}
-        stream = files.create(note, True)
-        stream.write(bytearray(json.dumps(said, indent=1).encode()))
+    def _write_manifest(self, status: str) -> None:
+        path, files = hadoop_path(self.store.spark, f"{self.to}/{BACKUP_FILE}")
+        manifest: dict[str, Any] = {"status": status, "store": self.store.uri, "made_ms": self.now_ms}
+        manifest["tables"] = {name: asdict(pinned) for name, pinned in self.tables.items()}
+        stream = files.create(path, True)
+        stream.write(bytearray(json.dumps(manifest, indent=1).encode()))
         stream.close()
 
     def _expect_same_store(self) -> None:
-        """Raises BadInput where the directory holds other tables, or more of them than this store has."""
-        for name, before in (self.before or {}).items():
+        """Raise BadInput unless every table of the previous backup is an ancestor of the store's table."""
+        if self.before is None:
+            return
+        for name, before in self.before.items():
             now = self.tables.get(name)
             if now is None or now.id != before.id:
-                raise BadInput(f"{self.to} holds a backup of another store; name an empty directory for --to")
-            table = TABLES_BY_NAME[name]
-            is_older = now.version < before.version
-            is_other = self._at.commit_id(table, before.version) not in (before.commit, None)
-            is_written_to = has_commit(self.store.spark, f"{self.to}/{name}", before.version + 1)
-            if is_older or is_other or is_written_to:
                 raise BadInput(
-                    f"the table {name} in {self.to} and the store's went different ways: one of them was written to since "
-                    "the backup, or put back as it was earlier; name an empty directory for --to"
+                    f"{self.to} holds a backup of another store; choose an empty directory",
+                    code="BACKUP_OF_ANOTHER_STORE",
+                )
+        for table in self._present:
+            if self._has_diverged(table, self.before.get(table.name)):
+                raise BadInput(
+                    f"table {table.name} in {self.to} has diverged from the store: the backup was written to, or the "
+                    "store was restored to an earlier state. Back up to an empty directory",
+                    code="BACKUP_DIVERGED",
                 )
 
-    def _remove(self, name: str) -> None:
-        target, files = hadoop_path(self.store.spark, f"{self.to}/{name}")
-        files.delete(target, True)
+    def _has_diverged(self, table: Table, before: PinnedVersion | None) -> bool:
+        target = f"{self.to}/{table.name}"
+        if before is None:
+            # Opening an older backup as a store may have created the table there, under a different id.
+            return has_commit(self.store.spark, target, 0)
+        return (
+            self.tables[table.name].version < before.version
+            or self._snapshot.commit_id(table, before.version) not in (before.commit, None)
+            or has_commit(self.store.spark, target, before.version + 1)
+        )
 
 
 def _pinned(store: Store) -> Snapshot:
-    """A snapshot with every table pinned; a table that refers to another is pinned first."""
+    """Pin every table, each before the tables that it refers to."""
     snapshot = store.snapshot()
-    after_the_log = [table for table in TABLES if table != COMMITLOG and table not in SPEAK_OF_THE_LOG]
-    in_order = (*SPEAK_OF_THE_LOG, COMMITLOG, *after_the_log)
+    before_log = (*SPEAK_OF_THE_LOG, *(table for table in TABLES if table.optional))
+    in_order = (*before_log, COMMITLOG, *TABLES)  # pinning a table again has no effect
     under_lock(store.spark, store.uri, lambda: [snapshot.version(table) for table in in_order])
     return snapshot
 
 
-def _version_of(snapshot: Snapshot, table: Table) -> Pinned:
+def _version_of(snapshot: Snapshot, table: Table) -> PinnedVersion:
     version = snapshot.version(table)
-    return Pinned(snapshot.table_id(table), version, snapshot.commit_id(table, version) or "")
+    return PinnedVersion(snapshot.table_id(table), version, snapshot.commit_id(table, version) or "")
 
 
-def _data_files(snapshot: Snapshot, table: Table) -> Iterator[File]:
+def _data_files(snapshot: Snapshot, table: Table) -> Iterator[BackupFile]:
     listed = snapshot.listed_files(table)
     if listed is not None:
         for each in listed:
-            yield File(f"{table.name}/{each.name}", each.size)
+            yield BackupFile(f"{table.name}/{each.name}", each.size)
         return
-    # The driver gets a few bytes a file.
+    # Collects only a path and a size per file.
     for row in snapshot.files(table).select("path", "size").collect():
         name = unquote(row.path)
         if name.startswith("/") or "://" in name:
             raise StoreError(
-                f"{table.name} has a file outside its directory: {name}; a backup would not have it"
+                f"{table.name} cannot be backed up because it refers to a file outside its directory: {name}",
+                code="EXTERNAL_DATA_FILE",
             )
-        yield File(f"{table.name}/{name}", row["size"])
+        yield BackupFile(f"{table.name}/{name}", row["size"])

@@ -1,115 +1,178 @@
-"""Creating a store: its tables first, its settings last, so a store with settings is complete."""
+"""Create a store, or add missing tables to one. Settings are written after the tables and mark the store as complete."""
 
-import os
-from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
-from delta.tables import DeltaTable as DeltaTableBuilder
 from pyspark.errors import IllegalArgumentException
 from pyspark.sql import SparkSession
 
+from commitlake.pipelines.admin.change_settings import setting_text
 from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.metadata.groups import plan_first_groups
+from commitlake.pipelines.metadata.topics import plan_first_topics
+from commitlake.pipelines.rocketmq.broker_conf import read_broker_conf
 from commitlake.pipelines.rocketmq.settings import Settings
-from commitlake.pipelines.spark_internals.delta_log import is_delta_table
-from commitlake.pipelines.spark_internals.files import hadoop_path
 from commitlake.pipelines.spark_internals.sessions import cloned
 from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.lock import under_lock
+from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.result import OperationResult
+from commitlake.pipelines.store.role import is_slave
 from commitlake.pipelines.store.small_tables import whole_table_write
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.store.sql_text import delta_table
 from commitlake.pipelines.store.store import Store
-from commitlake.pipelines.uris import local_path
+from commitlake.pipelines.store.tables import (
+    GENERATION,
+    NEWEST_GENERATION,
+    create_missing,
+    missing_tables,
+    with_creation_lock,
+)
+from commitlake.pipelines.store.tables import PLAIN_DELTA as PLAIN_DELTA
 from commitlake.schemas import DERIVED, PROGRESS, STORE_SETTINGS, TABLES, Table
 
-# So that any Delta reader opens the tables as they are: delta-rs, DuckDB, Trino.
-PLAIN_DELTA = {
-    "delta.enableDeletionVectors": "false",
-    "delta.columnMapping.mode": "none",
-    "delta.enableRowTracking": "false",
-}
-# The interval is in commits; Delta's default is 10. Small commits are many, and one that writes a checkpoint takes two
-# seconds instead of a third of one. A reader replays at most that many files of the transaction log; sixty have not
-# slowed it measurably.
-CHECKPOINTS = {"delta.checkpointInterval": "50"}
-# So that Delta does not query for the files before a new table's first commit, of which there are none: half of the time
-# that making it takes. The checksum file lists no files all the same.
-NO_QUERY_FOR_FILES = ("spark.databricks.delta.allFilesInCrc.enabled", "false")
-# A property of store_settings, which every store has: the newest generation of tables that the store has had. Without it a
-# table of the newest generation that is lost would be taken for one that this version adds.
-GENERATION = "commitlake.generation"
-NEWEST_GENERATION = max(table.generation for table in TABLES)
+
+@dataclass(frozen=True)
+class CreateStoreResult(OperationResult):
+    """The outcome of creating a store.
+
+    Attributes:
+        settings: Number of settings that were given explicitly.
+    """
+
+    settings: int
+
+
+def create_store(
+    context: JobContext,
+    *,
+    settings: Mapping[str, str | int | bool] | None = None,
+    broker_conf: str | Path | None = None,
+) -> CreateStoreResult:
+    """Create an empty store with RocketMQ's system topics and groups.
+
+    Idempotent: an interrupted creation resumes, and an existing store with the same settings is kept.
+
+    Args:
+        settings: Store settings by name, such as `{"fileReservedTime": 168}`. They override `broker_conf`.
+        broker_conf: Local path of a RocketMQ broker.conf to read settings from.
+
+    Raises:
+        BadInput: If a setting is invalid, or a store with different settings exists at the location.
+    """
+    from_file = {} if broker_conf is None else _read_settings(context.spark, Path(broker_conf))
+    explicit = {name: setting_text(name, value) for name, value in (settings or {}).items()}
+    requested = Settings.of(from_file | explicit)
+    for line in requested.not_acting_told:
+        context.info(line)
+    store = make_store(Store(context.spark, context.store_uri), requested.given)
+    # A new store is checked too, because a concurrent run may have created it with different settings.
+    differences = store.settings.differences(requested)
+    if differences:
+        raise BadInput(
+            f"a store with different settings already exists at {store.uri}: {'; '.join(differences)}. Nothing was "
+            "changed. Pass the same settings, choose another location, or change them with `commitlake settings`",
+            code="STORE_SETTINGS_DIFFER",
+        )
+    if not is_slave(store.snapshot()):  # a slave replicates its master's topics and groups
+        context.commit(partial(_plan_system_metadata, settings=requested))
+    return CreateStoreResult(settings=len(requested.given))
+
+
+def _read_settings(spark: SparkSession, broker_conf: Path) -> dict[str, str]:
+    try:
+        text = broker_conf.read_text(encoding="utf-8")
+    except (OSError, UnicodeDecodeError) as failure:
+        problem = (
+            f"cannot be read ({failure.strerror})" if isinstance(failure, OSError) else "is not UTF-8 text"
+        )
+        raise BadInput(
+            f"{broker_conf} {problem}; expected a broker.conf", code="BROKER_CONF_UNREADABLE"
+        ) from None
+    return read_broker_conf(spark, text, str(broker_conf))
+
+
+def _plan_system_metadata(snapshot: Snapshot, settings: Settings) -> Plan:
+    """Plan the initial topics and groups, skipping a table that an earlier run has written."""
+    writes = (*plan_first_topics(snapshot, settings).writes, *plan_first_groups(snapshot).writes)
+    return Plan(writes, side_by_side=len(writes))
 
 
 def make_store(store: Store, settings: Mapping[str, str] | None = None) -> Store:
-    """The store, once its tables are made and its settings recorded; an interrupted creation goes on.
+    """Create the tables and record the settings, resuming an interrupted creation. Adds no topics or groups.
 
-    The caller makes the topics and groups a new store starts with. Raises BadInput for a setting
-    RocketMQ does not know or a value it does not take, and for a directory that a backup has not finished.
+    Raises:
+        BadInput: If a setting is invalid, or the directory holds an incomplete backup.
     """
     checked = Settings.of(settings or {})
     if "timeZone" in checked.given:
-        _expect_zone_of_java(store.spark, checked["timeZone"])
-    given = checked.given  # without passwords
-    store.expect_no_backup()
+        _expect_java_time_zone(store.spark, checked["timeZone"])
     if store.exists():
         make_tables(store)
-    else:
-        store.expect_no_messages()
-        if "`" in store.uri:
-            raise BadInput(
-                f"--store is {store.uri}; expected a path without a backtick, in which Delta makes no table. Name another, "
-                "or make the store there and move its directory"
-            )
-        make_again(store, TABLES)
-    commit(store, partial(_plan_settings, given=given))
+        return store
+    store.expect_no_backup()
+    store.expect_no_messages()
+    if "`" in store.uri:
+        raise BadInput(
+            f"the store path {store.uri} contains a backtick, and Delta cannot create tables in such a path. Choose "
+            "another path, or create the store elsewhere and move its directory",
+            code="INVALID_PATH",
+        )
+    make_again(store, TABLES)
+    commit(store, partial(_plan_settings, given=checked.given))  # `given` has passwords redacted
     return store
 
 
-def _expect_zone_of_java(spark: SparkSession, zone: str) -> None:
-    """Raises BadInput for a time zone that only Python knows: it has tables of its own, and a put would fail in Java."""
+def _expect_java_time_zone(spark: SparkSession, zone: str) -> None:
+    """Reject a time zone that is in Python's database but not in the JVM's, because puts would fail."""
     try:
         cloned(spark).conf.set("spark.sql.session.timeZone", zone)
     except IllegalArgumentException:
         raise BadInput(
-            f'setting timeZone is "{zone}"; expected a time zone that this Java knows too, like Europe/Berlin, UTC or '
-            "+02:00; name another one with the same times, or update Java"
+            f'setting timeZone is "{zone}", which this Java version does not know. Update Java, or use an equivalent '
+            "zone in a form such as Europe/Berlin, UTC or +02:00",
+            code="INVALID_SETTING",
         ) from None
 
 
 def _plan_settings(snapshot: Snapshot, given: Mapping[str, str]) -> Plan:
-    """The plan that records a new store's settings; empty where settings have been written before."""
+    """Plan the settings of a new store, unless a concurrent run has written them."""
     if snapshot.number(STORE_SETTINGS) >= 0:
         return Plan()
     return Plan((whole_table_write(snapshot, STORE_SETTINGS, sorted(given.items())),))
 
 
 def make_tables(store: Store) -> None:
-    """Make those tables that a newer version has added, and those that are built again from the log.
+    """Create missing derived tables, and tables introduced after the store was created.
 
-    Raises StoreError where the store has lost a table: without its rows, offsets or deliveries would come again.
+    Raises:
+        StoreError: If a state table was deleted. An empty replacement would reuse offsets or repeat deliveries.
     """
     _make_tables(store, TABLES)
 
 
 def make_table(store: Store, table: Table) -> None:
-    """Make one table where it does not exist, an earlier version has made the store without it, and all older ones."""
-    if not is_delta_table(store.spark, store.path(table)):
+    """Create a table introduced after the store was created, with any missing ones up to its generation."""
+    if not store.has_table(table):
         _make_tables(store, [each for each in TABLES if each.generation <= table.generation])
 
 
 def make_again(store: Store, tables: Sequence[Table]) -> None:
-    """Make those tables that do not exist, also where the store had them and their rows are lost."""
-    _under_lock(store, lambda: _make_all(store, _missing(store, tables)))
+    """Create the given tables if they are missing, even if they were deleted and their rows are lost."""
+    with_creation_lock(store, lambda: create_missing(store, tables))
 
 
 def lost_of(missing: Sequence[Table], recorded: int) -> list[Table]:
-    """Those of all the tables missing in a store that it has had: it has one of a later generation, or a record of theirs.
+    """Return the missing state tables that the store once had.
 
-    recorded  what recorded_generation() returns
+    A table existed if its generation is recorded, or if a table of a later generation exists.
+
+    Args:
+        missing: Every table that the store lacks.
+        recorded: The result of `recorded_generation`.
 
     >>> from commitlake.schemas import CLAIMS, FLOORS, HOLES
     >>> [table.name for table in lost_of([FLOORS, CLAIMS, HOLES], recorded=0)], lost_of([HOLES], recorded=0)
@@ -117,107 +180,47 @@ def lost_of(missing: Sequence[Table], recorded: int) -> list[Table]:
     >>> [table.name for table in lost_of([HOLES], recorded=HOLES.generation)]
     ['holes']
     """
-    names = {table.name for table in missing}
-    newest = max((table.generation for table in TABLES if table.name not in names), default=0)
-    had = max(newest - 1, recorded)
-    return [table for table in missing if table.generation <= had and table not in (*DERIVED, PROGRESS)]
+    present = [table for table in TABLES if table not in missing and not table.optional]
+    complete = max(max((table.generation for table in present), default=0) - 1, recorded)
+    return [
+        table
+        for table in missing
+        if table.generation <= complete and not table.optional and table not in (*DERIVED, PROGRESS)
+    ]
 
 
 def recorded_generation(store: Store) -> int:
-    """Up to which generation a store has had all tables; 0 where no version that records it has made the missing ones."""
-    if not is_delta_table(store.spark, store.path(STORE_SETTINGS)):
+    """Return the latest generation of which the store is known to have had every table, or 0 if none is recorded."""
+    if not store.has_table(STORE_SETTINGS):
         return 0
-    return int(store.delta(STORE_SETTINGS).newest().table_property(GENERATION) or 0)
-
-
-def _under_lock(store: Store, make: Callable[[], None]) -> None:
-    store.expect_now()
-    local = local_path(store.uri)
-    if local is not None:
-        with suppress(OSError):  # Delta's own error says more
-            os.makedirs(local, exist_ok=True)  # the lock file lies in it
-    under_lock(store.spark, store.uri, make)
+    return int(store.snapshot().table_property(STORE_SETTINGS, GENERATION) or 0)
 
 
 def _make_tables(store: Store, tables: Sequence[Table]) -> None:
-    def make() -> None:
-        missing = _missing(store, TABLES)
+    def create() -> None:
+        missing = missing_tables(store, TABLES)
         lost = ", ".join(table.name for table in lost_of(missing, recorded_generation(store)))
         if lost:
             raise StoreError(
-                f"the store at {store.uri} has lost its table {lost}: nothing was made in its place. Run `commitlake "
-                f"validate --store {store.uri}`, which says what to do"
+                f"the store at {store.uri} has lost its table {lost}, which cannot be rebuilt automatically. Run "
+                f"`commitlake validate --store {store.uri}` for recovery steps",
+                code="TABLE_LOST",
             )
-        _make_all(store, [table for table in missing if table in tables])
+        create_missing(store, [table for table in missing if table in tables])
         if missing and all(table in tables for table in missing):
             _record_generation(store)
 
-    _under_lock(store, make)
+    with_creation_lock(store, create)
 
 
 def _record_generation(store: Store) -> None:
-    """Record that a store has all tables of this version; nothing is written where that is recorded."""
+    """Record that the store has the tables of every generation. Idempotent."""
     if recorded_generation(store) >= NEWEST_GENERATION:
         return
     change = f"SET TBLPROPERTIES ('{GENERATION}' = '{NEWEST_GENERATION}')"
     try:
         store.spark.sql(f"ALTER TABLE {delta_table(store.path(STORE_SETTINGS))} {change}")
     except Exception:
-        # Another job run has just recorded the same.
+        # A concurrent job may have recorded it.
         if recorded_generation(store) < NEWEST_GENERATION:
             raise
-
-
-def _missing(store: Store, tables: Sequence[Table]) -> list[Table]:
-    return [table for table in tables if not is_delta_table(store.spark, store.path(table))]
-
-
-def _make_all(store: Store, missing: Sequence[Table]) -> None:
-    """Make tables, the older generations first: where this is cut short, no table that is still missing seems lost."""
-    if not missing:
-        return
-    is_new = len(missing) == len(TABLES)
-    session = cloned(store.spark)
-    session.conf.set(*NO_QUERY_FOR_FILES)
-    with ThreadPoolExecutor(max_workers=4) as pool:
-        for generation in sorted({0 if is_new else table.generation for table in missing}):
-            each = [table for table in missing if is_new or table.generation == generation]
-            list(pool.map(partial(_make, store, session), each))
-
-
-def _make(store: Store, session: SparkSession, table: Table) -> None:
-    builder = (
-        DeltaTableBuilder.createIfNotExists(session)
-        .location(store.path(table))
-        .comment(table.comment)
-        .addColumns(table.columns)
-        .partitionedBy(*table.partition_by)
-    )
-    properties = {**PLAIN_DELTA, **CHECKPOINTS, **table.properties}
-    if table == STORE_SETTINGS:  # it is made with a new store only, which gets all tables
-        properties[GENERATION] = str(NEWEST_GENERATION)
-    if table.statistics:
-        properties["delta.dataSkippingStatsColumns"] = ",".join(table.statistics)
-    for name, value in properties.items():
-        builder = builder.property(name, value)
-    try:
-        _clear_unfinished(store, table)
-        builder.execute()
-    except Exception:
-        # Another job run has just made the same table.
-        if not is_delta_table(store.spark, store.path(table)):
-            raise
-
-
-def _clear_unfinished(store: Store, table: Table) -> None:
-    """Remove a log without a commit, left by a run killed while it made the table: Delta makes no table over it."""
-    target, files = hadoop_path(store.spark, f"{store.path(table)}/_delta_log")
-    if not files.exists(target):
-        return
-    # Under the lock no other run makes the table; without a lock, a commit that another makes now must survive.
-    is_alone = local_path(store.uri) is not None
-    if not is_alone:
-        for status in files.listStatus(target):
-            if status.isDirectory() or status.getPath().getName().endswith(".tmp"):
-                files.delete(status.getPath(), False)
-    files.delete(target, is_alone)

@@ -290,7 +290,7 @@ class DeltaSnapshot:
     @property
     def identity(self) -> tuple[str, int, int]:
         """A value that no other table or version has, even where a directory was removed and made again."""
-        return self.table_id, self.version, self.last_commit_written_ms
+        return (self.table_id, self.version, self.last_commit_written_ms) if self.exists else ("", -1, 0)
 
     def checkpoint(self) -> tuple[int, list[tuple[str, int]]]:
         """The version of the checkpoint it is read from, -1 without one, and its files: names and lengths, bytes."""
@@ -335,7 +335,7 @@ class DeltaSnapshot:
         Delta lists them there while they are few. Otherwise Delta runs four Spark jobs to list the files of a version it has
         not read yet: half a second for a table of ten rows.
         """
-        return self._listed_files
+        return self._listed_files if self.exists else []
 
     @cached_property
     def _listed_files(self) -> list[ListedFile] | None:
@@ -382,11 +382,11 @@ class DeltaSnapshot:
     def is_empty(self) -> bool:
         """Whether the version's checksum file says that it has no files; False also where there is no such file."""
         checksum = self._checksum_file
-        return checksum is not None and checksum.numFiles() == 0
+        return not self.exists or (checksum is not None and checksum.numFiles() == 0)
 
     def number(self, app_id: str) -> int:
         """The last number committed under `app_id`; -1 before the first."""
-        known = self._known_numbers
+        known = self._known_numbers if self.exists else {}
         if known is not None:
             return known.get(app_id, -1)
         stored = self._snapshot.transactions().get(app_id)

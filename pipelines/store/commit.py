@@ -1,7 +1,7 @@
-"""Committing: compare and swap. The one place that writes rows.
+"""Commit plans with optimistic concurrency control. No other module writes table rows.
 
-Delta refuses a commit whose number another writer has taken, with an exception or by silently writing nothing.
-So a normal return proves nothing: a commit is ours when a version after the plan's snapshot carries our token.
+If another writer has taken a transaction version, Delta either raises or silently skips the write. A normal return
+therefore proves nothing: a write has succeeded only if a version after the plan's snapshot carries its unique token.
 """
 
 import logging
@@ -29,20 +29,21 @@ from commitlake.pipelines.store.planned import expect_as_planned, expect_no_rows
 from commitlake.pipelines.store.role import expect_role
 from commitlake.pipelines.store.snapshot import Snapshot, app_id
 from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.store.tables import create_missing
 from commitlake.pipelines.store.threads import spark_thread_pool
 from commitlake.schemas import COMMITLOG
 
 log = logging.getLogger(__name__)
 
-# A minute-long put while others write every few seconds loses some races; forty attempts with pauses of up to five
-# seconds are minutes of bad luck in a row, after which a person should check what writes.
+# A long put can conflict several times with jobs that commit every few seconds. Forty attempts with pauses of up to five
+# seconds last minutes; contention beyond that needs an operator.
 ATTEMPTS = 40
 LONGEST_PAUSE_SECONDS = 5
 
 
 @dataclass
 class CommitResult:
-    """What was written: the last plan, and the rows each table got over all attempts."""
+    """The last plan, the rows written per table over all attempts, and the number of conflicts."""
 
     plan: Plan = field(default_factory=Plan)
     counts: dict[str, int] = field(default_factory=dict)
@@ -58,32 +59,33 @@ class CommitResult:
 
 
 def commit(store: Store, planner: Callable[[Snapshot], Plan], attempts: int = ATTEMPTS) -> CommitResult:
-    """Plan from a snapshot and write the plan; when another writer came first, plan again from the new head.
+    """Plan from a snapshot and write the plan. After a conflict, plan again from a new snapshot.
 
-    The planner may be called several times and must not have side effects. A write that is refused leaves nothing; the
-    writes before it and side by side with it stay, and the next plan sees them.
+    The planner may be called several times and must have no side effects. Each write is atomic, but a plan is not: if one
+    write conflicts, earlier and concurrent writes remain, and the next plan sees them.
 
-    Raises CommitConflictError when every attempt lost the race, and BadInput for a plan that is
-    not for a store of this role.
+    Raises:
+        CommitConflictError: If every attempt conflicted.
+        BadInput: If the store's role does not allow the plan.
     """
     store.expect_now()
     committed = CommitResult()
 
-    def note_lost_race(state: RetryCallState) -> None:
+    def record_conflict(state: RetryCallState) -> None:
         committed.lost_races += 1
-        log.info("another writer came first (attempt %d); planning again", state.attempt_number)
+        log.info("commit attempt %d conflicted with another writer; retrying", state.attempt_number)
 
     for attempt in Retrying(
         retry=retry_if_exception_type(CommitConflictError),
         stop=stop_after_attempt(attempts),
         wait=wait_random_exponential(multiplier=0.1, max=LONGEST_PAUSE_SECONDS),
-        before_sleep=note_lost_race,
-        retry_error_callback=_advise,
+        before_sleep=record_conflict,
+        retry_error_callback=_raise_retries_exhausted,
     ):
         with attempt:
             snapshot = store.snapshot()
             committed.plan = planner(snapshot)
-            # After the plan has pinned the log: whoever takes the role away appends to the log after that.
+            # Check the role after the plan has pinned the log. A later demotion fences the log, so the plan conflicts.
             expect_role(store.snapshot(), committed.plan)
             snapshot.preload(*(write.table for write in committed.plan.writes if write.number is not None))
             for writes in committed.plan.in_turn:
@@ -93,18 +95,18 @@ def commit(store: Store, planner: Callable[[Snapshot], Plan], attempts: int = AT
     return committed
 
 
-def _advise(lost: RetryCallState) -> NoReturn:
-    """Raise CommitConflictError with what the user can do when every attempt lost the race."""
-    assert lost.outcome is not None, "an attempt has ended"
-    last = lost.outcome.exception()
+def _raise_retries_exhausted(state: RetryCallState) -> NoReturn:
+    assert state.outcome is not None, "called after an attempt"
+    last = state.outcome.exception()
     raise CommitConflictError(
-        f"another writer kept winning for {lost.attempt_number} attempts (the last one: {last}). Nothing is lost: run it "
-        "again, and if that happens again, while fewer jobs write to this store"
+        f"all {state.attempt_number} attempts to commit conflicted with another writer (last conflict: {last}). It is safe "
+        "to retry. If this recurs, run fewer concurrent jobs on this store"
     ) from last
 
 
 def _write(store: Store, writes: Sequence[Write], committed: CommitResult) -> None:
-    """Make writes side by side; the failure of one is raised when all have ended."""
+    """Perform the writes concurrently. A failure is raised after all of them have finished."""
+    store.expect_writable()
     outcomes = under_lock(store.spark, store.uri, lambda: _outcomes(store, writes))
     failures = []
     for write, outcome in zip(writes, outcomes, strict=True):
@@ -116,7 +118,7 @@ def _write(store: Store, writes: Sequence[Write], committed: CommitResult) -> No
             log.debug("another writer has advanced %s", name)
         else:
             failures.append(outcome)
-    # Other failures are raised first: a lost race is planned again, which would hide them.
+    # Raise other failures before conflicts, because the retry after a conflict would hide them.
     for failure in sorted(failures, key=lambda failure: isinstance(failure, CommitConflictError)):
         raise failure
 
@@ -136,28 +138,30 @@ def _outcome(store: Store, write: Write) -> CommitInfo | Exception:
 
 
 def _write_once(store: Store, write: Write) -> CommitInfo:
+    if write.base_version < 0:
+        create_missing(store, (write.table,))
     newest = expect_head(store, write)
     token = with_plan(str(uuid.uuid4()), write.planned)
     try:
         save(store, write, newest, token)
     except Exception as failure:
-        # The JVM may have committed before the failure reached us: the table decides, not the exception.
+        # The JVM may have committed before the failure, so check the Delta log.
         ours = find_commit(store, write, token)
         if ours is not None:
             return ours
         if is_conflict(failure):
-            raise _moved(write) from failure
+            raise _conflict(write) from failure
         raise
     ours = find_commit(store, write, token)
     if ours is None:
-        raise _moved(write)
+        raise _conflict(write)
     return ours
 
 
 def save(store: Store, write: Write, newest: DeltaSnapshot | None, token: str) -> None:
-    """Commit the rows of a write, if its number is free still; find_commit() finds out.
+    """Commit the rows if the write's transaction version is still free. `find_commit` determines the outcome.
 
-    newest  the version that is written to, with what Delta knows of it; None for rows that may come after any
+    `newest` is the result of `expect_head`.
     """
     rows, is_whole = write.rows.select(*write.table.names), write.replace_where == "true"
     number = None if write.number is None else (app_id(write.table, write.key), write.number)
@@ -174,7 +178,7 @@ def save(store: Store, write: Write, newest: DeltaSnapshot | None, token: str) -
     if number is not None:
         writer = writer.option("txnAppId", number[0]).option("txnVersion", number[1])
     if is_whole:
-        # A table of an older version gets the columns that were added since.
+        # Add the columns introduced after the table was created.
         writer = writer.option("mergeSchema", "true")
     elif write.replace_where is not None:
         writer = writer.option("replaceWhere", write.replace_where)
@@ -183,11 +187,13 @@ def save(store: Store, write: Write, newest: DeltaSnapshot | None, token: str) -
 
 
 def expect_head(store: Store, write: Write) -> DeltaSnapshot | None:
-    """Checked right before rows are written; the table's newest version, None for rows that may come after any.
+    """Check for conflicts just before a write, and load the Delta state that its commit needs.
 
-    Delta then knows of the version what it needs for the commit. Raises CommitConflictError where
-    another writer has come since the
-    plan.
+    Returns:
+        The table's latest snapshot, or None for a blind append.
+
+    Raises:
+        CommitConflictError: If another writer has committed since the plan's snapshot.
     """
     if write.after is None and write.replace_where is None:
         return None
@@ -199,7 +205,7 @@ def expect_head(store: Store, write: Write) -> DeltaSnapshot | None:
 
 
 def _files_known(store: Store, write: Write, newest: DeltaSnapshot | None) -> AbstractContextManager[object]:
-    """A context in which Delta knows which files a write that replaces rows may remove."""
+    """Return a context that gives Delta the file list for a replacing write, which saves a log replay."""
     return nullcontext() if newest is None or write.replace_where is None else newest.with_files(store.spark)
 
 
@@ -210,23 +216,26 @@ def _expect_last(store: Store, write: Write, newest: DeltaSnapshot) -> None:
         what = "the log's last append" if write.table is COMMITLOG else "the table's last commit"
         raise StoreError(
             f"{name}: _delta_log/{lost} is missing, so {what} cannot be read. "
-            f"Nothing was written, since it would be done twice: run `commitlake validate --store {store.uri} "
-            "--repair`, then this again"
+            f"Nothing was written, to avoid duplicates. Run `commitlake validate --store {store.uri} --repair`, then "
+            "retry",
+            code="DELTA_COMMIT_MISSING",
         )
     if write.table is COMMITLOG:
         expect_no_rows_lost_by(store.path(COMMITLOG), newest)
     found = newest.number(app_id(write.table, write.key))
     if found != write.after:
         raise CommitConflictError(
-            f"planned commit {write.number} of {write.table.name}, but its last commit is {found}"
+            f"planned transaction version {write.number} of {write.table.name}, but the table is at {found}"
         )
 
 
 def find_commit(store: Store, write: Write, token: str) -> CommitInfo | None:
-    """Our commit among all versions after the plan's snapshot, however many others have come since."""
+    """Find the commit that carries `token` among all versions after the plan's snapshot."""
     commits = store.delta(write.table).commits_since(write.base_version)
     return next((info for info in commits if info.token == token), None)
 
 
-def _moved(write: Write) -> CommitConflictError:
-    return CommitConflictError(f"another writer took commit {write.number} of {write.table.name}")
+def _conflict(write: Write) -> CommitConflictError:
+    return CommitConflictError(
+        f"another writer committed transaction version {write.number} of {write.table.name}"
+    )

@@ -1,4 +1,4 @@
-"""What a plan is made from: tables as of one version each, and their commit numbers in that version."""
+"""Consistent reads for planners: each table pinned to one Delta version, with its transaction versions."""
 
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,21 +19,22 @@ from commitlake.pipelines.spark_internals.delta_log import DeltaSnapshot, DeltaT
 from commitlake.pipelines.spark_internals.files import read_bytes
 from commitlake.pipelines.spark_internals.lost_rows import LostRows
 from commitlake.pipelines.store.cache import StoreCache
+from commitlake.pipelines.store.format_version import FORMAT_PROPERTY, supported_format
 from commitlake.pipelines.store.plan import PlannedContents, Write
 from commitlake.pipelines.store.sql_text import quoted_name, text_literal
 from commitlake.pipelines.uris import literal_path
-from commitlake.schemas import DERIVED, PROGRESS, Table
+from commitlake.schemas import DERIVED, PROGRESS, STORE_SETTINGS, Table
 
 T = TypeVar("T")
 
-# More partitions are not read file by file: each partition is a read of its own.
+# Most partitions to read directly from their files. Each partition needs its own scan.
 PARTITIONS_READ = 8
-# More files, or bytes, are read by Spark's tasks.
+# Largest table, in files and bytes, to read directly instead of through Delta.
 FILES_READ, BYTES_READ = 32, 4 * 1024**2
 
 
 class OpenStore(Protocol):
-    """What a snapshot, and a plan made from it, need from the store."""
+    """The part of `Store` that snapshots and planners use."""
 
     spark: SparkSession
     uri: str
@@ -48,10 +49,9 @@ class OpenStore(Protocol):
 
 
 class Snapshot:
-    """Tables of a store, each pinned to the version it had at its first use.
+    """The tables of a store, each pinned to its latest version on first use.
 
-    Rows and commit number always come from the same version, so a write planned from them can be refused when that
-    version is no longer the newest one.
+    Rows and transaction versions come from the same Delta version, so a write planned from stale rows conflicts.
     """
 
     def __init__(self, store: OpenStore) -> None:
@@ -59,48 +59,45 @@ class Snapshot:
         self._pinned: dict[str, DeltaSnapshot] = {}
 
     def version(self, table: Table) -> int:
-        """The version of the table that this snapshot reads."""
+        """Return the pinned Delta version, or -1 for an optional table that does not exist."""
         return self._pin(table).version
 
     def number(self, table: Table, key: str = "") -> int:
-        """The last commit number of the table (or of one key of it); -1 before the first commit."""
+        """Return the latest transaction version of the table or of one key, or -1 before the first commit."""
         return self._pin(table).number(app_id(table, key))
 
     def table_property(self, table: Table, name: str) -> str | None:
-        """A property of the table, such as `delta.appendOnly`; None where it is not set."""
+        """Return a table property such as `delta.appendOnly`, or None if it is not set."""
         return self._pin(table).table_property(name)
 
     def table_id(self, table: Table) -> str:
-        """Delta's id of the table; a table that is made again has another id."""
+        """Return the Delta table id, which changes if the table is recreated."""
         return self._pin(table).table_id
 
     def commit_id(self, table: Table, version: int) -> str | None:
-        """Delta's id of one commit of the table; None where the log has no file of it (any more)."""
+        """Return the Delta txnId of a version, or None if its commit file does not exist."""
         return self.store.delta(table).commit_id(version)
 
     def has_other_changes(self, table: Table, since: int) -> bool:
-        """Whether commits that are not numbered as the table's own have changed its rows after a version."""
+        """Return whether an external commit changed rows after Delta version `since`."""
         return self._pin(table).has_other_changes(app_id(table), since)
 
     def lost_rows(self, table: Table, column: str) -> LostRows | None:
-        """The rows that a commit has taken out that is not numbered as the table's own; None where they are back."""
+        """Return the external commit that removed rows, or None if no rows are missing."""
         return self.cached(
             f"lost rows {column}", (table,), lambda: self._pin(table).lost_rows(app_id(table), column)
         )
 
     def preload(self, *tables: Table) -> None:
-        """Pin tables ahead of their commits, and have Delta know their commit numbers, which the commits need.
-
-        A thread does this while the job run goes on to its commit.
-        """
+        """Pin the tables, and load the Delta state that their commits will need on a background thread."""
         for table in tables:
             self.store.cache.preload(self._pin(table).load_state)
 
     def read(self, table: Table, **where: str) -> DataFrame:
-        """The rows of the table in the pinned version; `where` restricts its partition columns.
+        """Return the table's rows in the pinned version. `where` filters by partition column.
 
-        A small table is read directly: Delta's own search for the files of a query takes longer than reading them. Where the
-        session has one task after each exchange it is one task too, so that its queries need no exchange.
+        A small table is read directly from its files, because Delta's scan planning would take longer than the read. If
+        the session has one shuffle partition, the result has one partition too, so that queries need no shuffle.
         """
         rows = self._small_rows(table, where)
         if rows is not None:
@@ -108,7 +105,7 @@ class Snapshot:
         return self._all_rows(table, where)
 
     def read_in_tasks(self, table: Table) -> DataFrame:
-        """As `read`, in as many tasks as its files are worth: for rows that are handed to users' code, which may be slow."""
+        """Like `read`, but never coalesced. Use it for rows passed to user code, which may be slow."""
         rows = self._small_rows(table, {})
         return self._all_rows(table, {}) if rows is None else rows
 
@@ -127,9 +124,9 @@ class Snapshot:
         return rows
 
     def rows(self, table: Table, **where: str) -> Sequence[Row]:
-        """The rows of a table of settings, topics or the like, which fit the driver.
+        """Collect a small table, such as settings or topics, on the driver.
 
-        where  values of its partition columns; without them the rows are kept for the store's other snapshots
+        `where` filters by partition column. Unfiltered results are cached across the store's snapshots.
         """
         if where:
             return self._rows(table, where)
@@ -141,11 +138,11 @@ class Snapshot:
             try:
                 return tuple(row for file in files for row in self._rows_of(table, file))
             except (pa.ArrowException, OSError):
-                pass  # Spark reports what is wrong with a file, as for every table.
+                pass  # fall back to Spark, which reports damaged files in the usual way
         return tuple(self.read(table, **where).collect())
 
     def _rows_of(self, table: Table, file: ListedFile) -> Iterator[Row]:
-        """The rows of one file, without Spark: for a few rows its tasks and plans take a hundred times as long."""
+        """Read one file with pyarrow, which is about 100 times faster than a Spark job for a few rows."""
         assert all(table.columns[name].dataType == StringType() for name in table.partition_by), table.name
         row_of = Row(*table.names)
         data = read_bytes(self.store.spark, f"{self.store.path(table)}/{file.name}")
@@ -154,7 +151,7 @@ class Snapshot:
             yield row_of(*(values.get(name) for name in table.names))
 
     def _small(self, table: Table, where: Mapping[str, str]) -> Sequence[ListedFile] | None:
-        """The files of the partitions with these values, where they are known and few; else None."""
+        """Return the files of the matching partitions if they are known and small enough to read directly."""
         listed = self.listed_files(table)
         if listed is None:
             return None
@@ -163,9 +160,9 @@ class Snapshot:
         return files if is_small else None
 
     def read_after(self, table: Table, append_seq: int) -> DataFrame:
-        """The rows of later appends, in a table with the column `append_seq`.
+        """Return the rows whose `append_seq` is greater than the given one.
 
-        The statistics show which files have such rows. A few of them are read directly, however large they are.
+        Files are pruned by their statistics. If few remain, they are read directly, whatever their size.
         """
         listed = self.listed_files(table)
         files = None if listed is None else [file for file in listed if _may_have_later(file, append_seq)]
@@ -173,9 +170,10 @@ class Snapshot:
         return (self.read(table) if rows is None else rows).where(F.col("append_seq") > append_seq)
 
     def _read_files(self, table: Table, files: Sequence[ListedFile]) -> DataFrame | None:
-        """The rows of some files, read directly, which saves Delta's listing of them; None where they are many.
+        """Read data files directly, bypassing Delta's scan planning.
 
-        None also where one is lost: Spark refuses that at once, where a table of Delta's fails when it is read.
+        Returns None if they span too many partitions or one is missing. A direct read of a missing file fails during
+        analysis, whereas a Delta read only fails if the file is scanned.
         """
         by_partition: dict[tuple[str | None, ...], list[str]] = {}
         for file in files:
@@ -200,39 +198,39 @@ class Snapshot:
         return reduce(DataFrame.unionAll, parts).select(*table.names)
 
     def files(self, table: Table) -> DataFrame:
-        """The table's files in the pinned version: `path`, `partitionValues`, `size`, `stats` (JSON)."""
+        """Return the pinned version's files: `path`, `partitionValues`, `size` and `stats` (JSON)."""
         return self._pin(table).files(self.store.spark)
 
     def listed_files(self, table: Table) -> list[ListedFile] | None:
-        """The table's files, without a query, where they are few; else None."""
+        """Return the table's files if they are known without a query, otherwise None."""
         return self._pin(table).listed_files()
 
     def all_files(self, table: Table) -> list[ListedFile]:
-        """The table's files, with a query where they are many."""
+        """Return the table's files, running a query if necessary."""
         return self._pin(table).all_files(self.store.spark)
 
     def log_files(self, table: Table, since: int) -> list[tuple[str, int]]:
-        """The log files that the pinned version is read from, and the commits from `since`: names and lengths, bytes."""
+        """Return name and size in bytes of the pinned version's Delta log files, and of the commits from `since`."""
         return self.store.delta(table).log_files(self._pin(table), since)
 
     def file_count(self, table: Table) -> int:
         return self._pin(table).file_count
 
     def is_empty(self, table: Table) -> bool:
-        """Whether the table is known, without a query, to have no rows."""
+        """Return whether metadata alone shows that the table is empty."""
         return self._pin(table).is_empty
 
     def greatest_by_statistics(self, table: Table, column: str) -> int | None:
-        """The greatest value of a numeric column, by its files' statistics; -1 without rows, None where unknown."""
+        """Return a numeric column's maximum from file statistics: -1 if the table is empty, None if unknown."""
         return self._pin(table).greatest(column)
 
-    def cached(self, name: str, tables: Sequence[Table], find_out: Callable[[], T]) -> T:
-        """What `find_out` derives from these versions of tables and nothing else, cached for the store's other snapshots.
+    def cached(self, name: str, tables: Sequence[Table], compute: Callable[[], T]) -> T:
+        """Cache `compute()` across the store's snapshots, keyed by the pinned versions of `tables`.
 
-        Tables that are not pinned yet are pinned in the order given.
+        The result must depend on nothing else. Tables that are not pinned yet are pinned in the order given.
         """
         versions = tuple(self._pin(table).identity for table in tables)
-        return self.store.cache.answer((name, *(table.name for table in tables)), versions, find_out)
+        return self.store.cache.answer((name, *(table.name for table in tables)), versions, compute)
 
     def append(
         self,
@@ -242,12 +240,12 @@ class Snapshot:
         may_lose: bool = False,
         planned: PlannedContents | None = None,
     ) -> Write:
-        """A write that adds rows, valid only while this snapshot's number of the table is the newest."""
+        """Plan an append that conflicts if the transaction version has advanced since this snapshot."""
         number, version = self.number(table, key), self.version(table)
         return Write(table, rows, number, version, None, key, may_lose, planned)
 
     def append_unnumbered(self, table: Table, rows: DataFrame) -> Write:
-        """A write that adds rows to a table from which nothing is planned: it cannot conflict with another writer."""
+        """Plan a blind append, which never conflicts. Only for tables that no plan depends on."""
         return Write(table, rows, None, self.version(table))
 
     def replace(
@@ -259,7 +257,7 @@ class Snapshot:
         may_lose: bool = False,
         planned: PlannedContents | None = None,
     ) -> Write:
-        """A write that replaces the rows that match `where` (all by default) with `rows`."""
+        """Plan to replace the rows that match `where` (default: all) with `rows`."""
         number, version = self.number(table, key), self.version(table)
         whole: Mapping[str, Sequence[str]] | None = {} if where == "true" else None
         return Write(table, rows, number, version, where, key, may_lose, planned, whole)
@@ -267,9 +265,9 @@ class Snapshot:
     def replace_partitions(
         self, table: Table, rows: DataFrame, partitions: Mapping[str, Sequence[str]], key: str = ""
     ) -> Write:
-        """A write that replaces some partitions: those with one of the values in each column named, which are text.
+        """Plan to replace the partitions whose string columns each have one of the given values.
 
-        Rows outside of these partitions fail it.
+        The write fails if a row falls outside these partitions.
         """
         assert partitions, "all rows are replaced by replace()"
         assert all(values and not isinstance(values, str) for values in partitions.values()), partitions
@@ -283,33 +281,35 @@ class Snapshot:
     def _pin(self, table: Table) -> DeltaSnapshot:
         if table.name not in self._pinned:
             if table in DERIVED:
-                self._pin(PROGRESS)  # it is about the table, so it may be older, never newer
+                self._pin(PROGRESS)  # progress may lag the table that it describes, but must not be ahead
             found = self.store.delta(table).newest()
-            if not found.exists:
+            if not found.exists and not table.optional:
                 remedy = remedy_for_missing(self.store.uri, (table,))
                 raise TableMissingError(f"the store at {self.store.uri} has no table {table.name}: {remedy}")
+            if table is STORE_SETTINGS:
+                supported_format(self.store.uri, found.table_property(FORMAT_PROPERTY))
             self._pinned[table.name] = found
         return self._pinned[table.name]
 
 
 def remedy_for_missing(uri: str, tables: Sequence[Table]) -> str:
-    """Which command makes missing tables of a store, in words."""
+    """Return advice that names the command that creates the missing tables."""
     if all(table in (*DERIVED, PROGRESS) for table in tables):
-        return f"`commitlake dispatch --store {uri}` makes what is missing again from the log"
+        return f"run `commitlake dispatch --store {uri}` to rebuild derived tables from the log"
     return (
-        f"`commitlake validate --store {uri}` makes what a newer version has added, and says what to do where a table was "
-        "lost"
+        f"run `commitlake validate --store {uri}`, which creates tables added by newer releases and explains how to "
+        "recover deleted ones"
     )
 
 
 def _may_have_later(file: ListedFile, append_seq: int) -> bool:
-    """Whether a file may have rows of later appends, by its statistics."""
+    """Return whether the file's statistics allow rows after `append_seq`."""
     greatest = json.loads(file.stats or "{}").get("maxValues", {}).get("append_seq")
     return greatest is None or greatest > append_seq
 
 
 def _with_all_columns(table: Table, rows: DataFrame) -> DataFrame:
-    """Rows of a table that was made before some of its columns were added: these are null."""
+    """Add, as nulls, the columns introduced after the table was created."""
     missing = {
         field.name: F.lit(None).cast(field.dataType)
         for field in table.columns
@@ -319,7 +319,7 @@ def _with_all_columns(table: Table, rows: DataFrame) -> DataFrame:
 
 
 def app_id(table: Table, key: str = "") -> str:
-    """The id under which a table, or one key of it, numbers its commits."""
+    """Return the Delta `txnAppId` that holds the transaction version of a table or of one key."""
     assert table.numbered_by == ("group" if key else "table"), (
         f"{table.name} is numbered by {table.numbered_by}"
     )

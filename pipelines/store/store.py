@@ -1,4 +1,4 @@
-"""Store: all the tables under one directory."""
+"""The `Store` class: all tables under one directory."""
 
 import os
 from functools import cached_property
@@ -7,9 +7,11 @@ from pyspark.sql import DataFrame, SparkSession
 
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.spark_internals.arrow import frame_of
 from commitlake.pipelines.spark_internals.delta_log import DeltaTable, is_delta_table
 from commitlake.pipelines.spark_internals.files import default_scheme, hadoop_path
 from commitlake.pipelines.store.cache import StoreCache
+from commitlake.pipelines.store.format_version import FORMAT_PROPERTY, FORMAT_VERSION, supported_format
 from commitlake.pipelines.store.past import epoch_ms
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.uris import expect_no_secret, local_path
@@ -119,8 +121,22 @@ class Store:
         files.mkdirs(target.getParent())
         files.rename(source, target)
 
+    def has_table(self, table: Table) -> bool:
+        return is_delta_table(self.spark, self.path(table))
+
+    @cached_property
+    def format_version(self) -> int:
+        if not self.has_table(STORE_SETTINGS):
+            return FORMAT_VERSION
+        return supported_format(self.uri, self.snapshot().table_property(STORE_SETTINGS, FORMAT_PROPERTY))
+
+    def expect_writable(self) -> None:
+        self.expect_now()
+
     def read(self, table: Table) -> DataFrame:
         """The newest rows of a table, or those at the store's past time."""
+        if table.optional and not self.has_table(table):
+            return frame_of(self.spark, [], table.columns)
         if self.as_of_ms is not None:
             return self.delta(table).newest().read(self.spark)
         return self.spark.read.format("delta").load(self.path(table))

@@ -1,0 +1,39 @@
+"""A table introduced after format 2 reads as empty until its first write creates it."""
+
+import time
+from pathlib import Path
+
+import pytest
+
+from commitlake.pipelines.admin.create import lost_of
+from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.small_tables import whole_table_write
+from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.store.tables import CHECKPOINTS, NEWEST_GENERATION
+from commitlake.schemas.table import Table, columns
+
+NOTES = Table("notes", "One row per note.", columns(("text", "string", "the note")), ("text",), optional=True)
+
+
+def test_absent_table_reads_as_empty(store: Store) -> None:
+    snapshot = store.snapshot()
+    past = Store(store.spark, store.uri, as_of=int(time.time() * 1000))
+    for rows in (store.read(NOTES), past.read(NOTES), snapshot.read(NOTES)):
+        assert (rows.columns, rows.collect()) == (["text"], [])
+    assert (snapshot.rows(NOTES), snapshot.number(NOTES), snapshot.file_count(NOTES)) == ((), -1, 0)
+    assert not Path(store.path(NOTES)).exists()
+
+
+@pytest.mark.slow
+def test_first_write_creates_table_and_second_conflicts(store: Store) -> None:
+    stale = whole_table_write(store.snapshot(), NOTES, [("second",)], may_lose=True)
+    commit(store, lambda snapshot: Plan((whole_table_write(snapshot, NOTES, [("first",)]),)))
+    assert not commit(store, lambda _: Plan((stale,))).wrote
+    snapshot = store.snapshot()
+    assert [row.text for row in snapshot.rows(NOTES)] == ["first"]
+    assert {name: snapshot.table_property(NOTES, name) for name in CHECKPOINTS} == CHECKPOINTS
+
+
+def test_absent_table_is_not_lost() -> None:
+    assert lost_of([NOTES], NEWEST_GENERATION) == []
