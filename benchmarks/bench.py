@@ -3,7 +3,7 @@
     .venv/bin/python benchmarks/bench.py [--only put_messages,dispatch] [--page-only]
 
 Each runs in a process of its own. The figures of a run, with the machine and the commit, become a line of
-benchmarks/history.jsonl, and the page build/bench.html shows the newest beside those before it on a machine like it.
+build/bench.jsonl, and the page build/bench.html shows the newest beside those before it on a machine like it.
 """
 
 import argparse
@@ -26,7 +26,7 @@ sys.path.insert(0, str(PROJECT))
 from benchmarks.figures import KEPT_IN, kept  # noqa: E402
 
 FOLDER = PROJECT / "benchmarks"
-HISTORY = FOLDER / "history.jsonl"
+HISTORY = PROJECT / "build" / "bench.jsonl"
 PAGE = PROJECT / "build" / "bench.html"
 
 # Sizes for forty minutes on two cores. Run alone, each benchmark has larger ones.
@@ -79,6 +79,7 @@ def measure(names: list[str]) -> list[str]:
             print(f"=== {name}: {time.monotonic() - began:.0f} s", flush=True)
         found = [asdict(figure) for figure in kept(figures)]
     run = {"when": datetime.now(UTC).isoformat(timespec="minutes"), "commit": commit(), "machine": machine()}
+    HISTORY.parent.mkdir(exist_ok=True)
     with HISTORY.open("a", encoding="utf-8") as lines:
         lines.write(json.dumps({**run, "figures": found}) + "\n")
     return failed
