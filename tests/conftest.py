@@ -1,5 +1,6 @@
 """One Spark session for the suite, stores made from templates, and jobs run as a user would type them."""
 
+from tests import shards
 import fcntl
 import hashlib
 import json
@@ -45,8 +46,14 @@ SKIPS_OF_A_PLATFORM = ("the option is Linux's",)
 SLOW_IS = 15
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--shard", help="slow and nightly tests to run: core, N/COUNT, or a comma-separated list")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """What the rest relies on comes first; then long files, so that of two processes none has one left at the end."""
+    if wanted := config.getoption("--shard"):
+        items[:] = shards.select(items, wanted)
     length = Counter[Path]()
     for item in items:
         length[item.path] += SLOW_IS if item.get_closest_marker("slow") else 1

@@ -1,0 +1,47 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+
+permissions:
+  contents: read
+
+jobs:
+  check:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    env:
+      MAMBA_ROOT_PREFIX: /tmp/micromamba
+    # The test set-up installs Debian packages as root.
+    container:
+      image: python:3.11-bookworm
+      options: --init
+    strategy:
+      fail-fast: false
+      matrix:
+        target:
+          - lint types test
+          - test-install
+          - test-shard SHARD=core
+          - test-shard SHARD=1/12
+          - test-shard SHARD=2/12
+          - test-shard SHARD=3/12
+          - test-shard SHARD=4/12
+          - test-shard SHARD=5/12
+          - test-shard SHARD=6/12
+          - test-shard SHARD=7/12
+          - test-shard SHARD=8/12
+          - test-shard SHARD=9/12
+          - test-shard SHARD=10/12
+          - test-shard SHARD=11/12
+          - test-shard SHARD=12/12
+    steps:
+      - run: apt-get update && apt-get install -y --no-install-recommends openjdk-17-jdk-headless maven
+      - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: make ${{ matrix.target }}

@@ -1,0 +1,49 @@
+"""The core set and the shards together run every slow and nightly test exactly once."""
+
+import re
+from dataclasses import dataclass
+
+import pytest
+
+from tests.conftest import PROJECT
+from tests.shards import CORE, assign, select
+
+pytestmark = pytest.mark.quick
+
+
+@dataclass(frozen=True, order=True)
+class Item:
+    nodeid: str
+    marker: str
+
+    def iter_markers(self):
+        return [getattr(pytest.mark, self.marker)]
+
+    def get_closest_marker(self, name):
+        return name == self.marker
+
+
+def test_shards_partition_the_long_tests():
+    items = [Item(f"tests/{folder}/test_{n % 5}.py::test_{n}", marker) for folder in ("api", "log") for n in range(20) for marker in ("quick", "slow", "nightly")]
+    chosen = [item for shard in ("core,1/3", "2/3", "3/3") for item in select(items, shard)]
+    assert sorted(chosen) == sorted(item for item in items if item.marker != "quick")
+
+
+def test_shards_are_balanced():
+    assert assign({"a": 1, "b": 2, "c": 3}, 2) == {"c": 1, "b": 2, "a": 2}
+
+
+def test_unknown_shard_is_rejected():
+    with pytest.raises(pytest.UsageError):
+        select([], "4/3")
+
+
+@pytest.mark.parametrize("prefix", CORE)
+def test_core_entry_exists(prefix):
+    assert list(PROJECT.glob(f"{prefix.partition('::')[0]}*"))
+
+
+def test_workflow_runs_every_shard():
+    count = int(re.search(r"^SHARDS=(\d+)", (PROJECT / ".ci/run").read_text(), re.MULTILINE)[1])
+    workflow = (PROJECT / ".github/workflows/ci.yml").read_text()
+    assert re.findall(r"SHARD=(\S+)", workflow) == ["core", *(f"{n + 1}/{count}" for n in range(count))]
