@@ -1,6 +1,5 @@
 """One Spark session for the suite, stores made from templates, and jobs run as a user would type them."""
 
-from tests import shards
 import fcntl
 import hashlib
 import json
@@ -18,13 +17,14 @@ from unittest.mock import patch
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.jobs.launch.spark_settings import SETTINGS_FILE, read_settings
 from commitlake.pipelines.broker_files import survey
 from commitlake.pipelines.inputs import messages as inputs
+from commitlake.pipelines.runtime.profiles import LOCAL_PROFILE, read_settings
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.plan import Plan
 from commitlake.pipelines.store.store import Store
 from commitlake.schemas import STORE_SETTINGS
+from tests import shards
 
 PROJECT = Path(__file__).parent.parent
 # Of Spark's settings those about how it runs a query.
@@ -47,7 +47,9 @@ SLOW_IS = 15
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--shard", help="slow and nightly tests to run: core, N/COUNT, or a comma-separated list")
+    parser.addoption(
+        "--shard", help="slow and nightly tests to run: core, N/COUNT, or a comma-separated list"
+    )
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -91,7 +93,7 @@ def users_engine(spark: SparkSession) -> Iterator[None]:
 
 @contextmanager
 def as_users_run(spark: SparkSession) -> Iterator[None]:
-    of_users, of_tests = read_settings(SETTINGS_FILE), read_settings(TEST_SETTINGS_FILE)
+    of_users, of_tests = read_settings(LOCAL_PROFILE), read_settings(TEST_SETTINGS_FILE)
     switched_off = {name: value for name, value in of_tests.items() if name.startswith(ENGINE)}
     before = {name: spark.conf.get(name) for name in switched_off}
     for name in switched_off:

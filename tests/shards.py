@@ -4,7 +4,12 @@ from collections import Counter
 
 import pytest
 
-CORE = ("tests/api/", "tests/test_quickstart.py", "tests/store/test_released", "tests/broker_files/test_golden_stores.py")
+CORE = (
+    "tests/api/",
+    "tests/test_quickstart.py",
+    "tests/store/test_released",
+    "tests/broker_files/test_golden_stores.py",
+)
 # A nightly test takes about as long as this many slow ones.
 NIGHTLY_WEIGHT = 4
 
@@ -23,7 +28,8 @@ def select(items, wanted):
     files = {
         item: item.nodeid.partition("::")[0]
         for item in items
-        if (marks := {mark.name for mark in item.iter_markers()}) & {"slow", "nightly"} and "install" not in marks
+        if (marks := {mark.name for mark in item.iter_markers()}) & {"slow", "nightly"}
+        and "install" not in marks
     }
     core = {item for item in files if item.nodeid.startswith(CORE) and not item.get_closest_marker("nightly")}
     weights = Counter()

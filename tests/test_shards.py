@@ -24,7 +24,12 @@ class Item:
 
 
 def test_shards_partition_the_long_tests():
-    items = [Item(f"tests/{folder}/test_{n % 5}.py::test_{n}", marker) for folder in ("api", "log") for n in range(20) for marker in ("quick", "slow", "nightly")]
+    items = [
+        Item(f"tests/{folder}/test_{n % 5}.py::test_{n}", marker)
+        for folder in ("api", "log")
+        for n in range(20)
+        for marker in ("quick", "slow", "nightly")
+    ]
     chosen = [item for shard in ("core,1/3", "2/3", "3/3") for item in select(items, shard)]
     assert sorted(chosen) == sorted(item for item in items if item.marker != "quick")
 

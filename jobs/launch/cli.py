@@ -28,7 +28,7 @@ COMMAND_GROUPS = {
     "Query": ("tail", "query", "sql", "register", "shell"),
     "Monitor": ("validate", "report", "metrics"),
     "Migrate and replicate": ("import_store", "export_store", "backup", "replicate", "promote"),
-    "Deploy": ("submit", "install_dags"),
+    "Deploy": ("submit", "package", "install_dags", "install_jars"),
 }
 _GROUP_OF = {name: group for group, names in COMMAND_GROUPS.items() for name in names}
 JOBS = tuple(name for name in _GROUP_OF if (JOBS_FOLDER / f"{name}.py").exists())

@@ -32,6 +32,7 @@ READ_LITTLE = frozenset(
         "reset_offsets",
         "settings",
         "subscribe",
+        "tail",
         "topics",
     )
 )

@@ -59,10 +59,14 @@ class JobContext(Protocol):
         """Return whether Ctrl-C caused the failure."""
 
 
-def resolve_time(context: JobContext, name: str, value: int | str | datetime | None) -> int | None:
+def resolve_time(
+    context: JobContext, name: str, value: int | str | datetime | None, store: Store | None = None
+) -> int | None:
     """Convert a time argument to epoch milliseconds, and report how it was understood. See `parse_time`."""
     if value is None:
         return None
-    time_ms = parse_time(value, name=name, now_ms=context.now_ms, zone=context.store.settings["timeZone"])
+    time_ms = parse_time(
+        value, name=name, now_ms=context.now_ms, zone=(store or context.store).settings["timeZone"]
+    )
     context.info(f"{name} is {format_time(time_ms)} ({time_ms})")
     return time_ms

@@ -1,0 +1,65 @@
+"""Expose an operation as a method with the operation's own signature and docstring."""
+
+import inspect
+import os
+from collections.abc import Callable
+from functools import wraps
+from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
+
+from commitlake.api.run import LibraryRun, Result
+from commitlake.pipelines.store.context import JobContext
+
+Arguments = ParamSpec("Arguments")
+Returned = TypeVar("Returned", covariant=True)
+
+
+class OperationTarget(Protocol):
+    """A store or cluster that has operations as methods."""
+
+    def _prepare(self, job: str, arguments: inspect.BoundArguments) -> LibraryRun:
+        """Create the run for one call, and add the arguments that the target itself determines."""
+
+
+class BoundOperation(Protocol[Arguments, Returned]):
+    """An operation's signature without the context. `now_ms` needs an overload, as a ParamSpec cannot be extended."""
+
+    @overload
+    def __call__(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Returned: ...
+
+    @overload
+    def __call__(self, *args: Any, now_ms: int | None, **kwargs: Any) -> Returned: ...
+
+
+class OperationMethod(Generic[Arguments, Result]):
+    """Descriptor that calls `operation` with a new context. `job` is its name in `job_runs`, by default its own."""
+
+    def __init__(
+        self, operation: Callable[Concatenate[JobContext, Arguments], Result], job: str | None = None
+    ) -> None:
+        signature = inspect.signature(operation)
+        context, *parameters = signature.parameters.values()
+        function: Callable[..., Result] = operation
+
+        @wraps(operation)
+        def method(target: OperationTarget, *args: Any, now_ms: int | None = None, **kwargs: Any) -> Result:
+            # Bound first, so that a wrong call is a plain TypeError and not a failed run.
+            call = signature.replace(parameters=parameters).bind(*args, **kwargs)
+            for name, value in call.arguments.items():
+                if isinstance(value, os.PathLike):
+                    call.arguments[name] = os.fspath(value)
+            run = target._prepare(job or operation.__name__, call)
+            if now_ms is not None:
+                run.fix_clock("now_ms", now_ms)
+            return run.execute(lambda context: function(context, *call.args, **call.kwargs))
+
+        clock = inspect.Parameter("now_ms", context.KEYWORD_ONLY, default=None, annotation=int | None)
+        public = [
+            inspect.Parameter("self", context.kind),
+            *(p for p in parameters if p.name != "cluster"),
+            clock,
+        ]
+        method.__signature__ = signature.replace(parameters=sorted(public, key=lambda p: p.kind))  # type: ignore[attr-defined]
+        self._method: Any = method
+
+    def __get__(self, target: OperationTarget | None, owner: type) -> BoundOperation[Arguments, Result]:
+        return self._method.__get__(target, owner)

@@ -1,0 +1,100 @@
+"""Run an operation inside the caller's Spark application without changing the caller's session."""
+
+import logging
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any, TypeVar
+
+from pyspark.sql import DataFrame, SparkSession
+
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.execution.failures import as_store_error
+from commitlake.pipelines.execution.history import record_run
+from commitlake.pipelines.execution.result_line import result_line
+from commitlake.pipelines.execution.run import BaseRun, system_time_ms
+from commitlake.pipelines.execution.settings import configured_settings, engine_overrides
+from commitlake.pipelines.spark_internals.sessions import cloned, make_active, moved
+from commitlake.pipelines.store.context import JobContext
+from commitlake.pipelines.store.result import OperationResult
+
+log = logging.getLogger("commitlake")
+
+Result = TypeVar("Result", bound=OperationResult)
+
+
+@dataclass
+class LibraryRun(BaseRun):
+    """The API's `JobContext`: it works in a clone of the `caller` session and reports to the `commitlake` logger."""
+
+    caller: SparkSession = field(kw_only=True)
+
+    @cached_property
+    def spark(self) -> SparkSession:
+        session = cloned(self.caller)
+        for name, value in engine_overrides(configured_settings(session)).items():
+            session.conf.set(name, value)
+        return session
+
+    def info(self, text: str) -> None:
+        log.info(text)
+
+    def warn(self, text: str) -> None:
+        log.warning(text)
+
+    def progress(
+        self, what: str, total: int | None, unit: str = "rows"
+    ) -> AbstractContextManager[Callable[[int], None]]:
+        return nullcontext(lambda _: None)
+
+    def execute(self, operation: Callable[[JobContext], Result]) -> Result:
+        """Run the operation and record it in `job_runs` as the CLI does. Every failure raises a `StoreError`."""
+        _expect_supported(self.caller, self.job)
+        started_ms, started = system_time_ms(), time.monotonic()
+
+        def record(status: str, counts: dict[str, Any]) -> None:
+            line = result_line(self.job, status, self.store_uri, time.monotonic() - started, counts)
+            record_run(self, started_ms, line)
+
+        with self._active():
+            try:
+                result = operation(self)
+            except Exception as failure:
+                error = as_store_error(self, failure)
+                if self.wrote or (self.store_uri and not isinstance(error, BadInput)):
+                    record("failed", {"error_code": error.code})
+                if error is failure:
+                    raise
+                raise error from failure
+            if self.wrote:
+                record("ok", result.as_dict())
+        frames = {name: value for name, value in vars(result).items() if isinstance(value, DataFrame)}
+        return replace(result, **{name: moved(rows, self.caller) for name, rows in frames.items()})
+
+    @contextmanager
+    def _active(self) -> Iterator[None]:
+        """Make the clone this thread's active session, from which Delta reads its settings."""
+        make_active(self.spark)
+        try:
+            yield
+        finally:
+            with suppress(Exception):  # if the JVM has died, the original failure is the one to report
+                make_active(self.caller)
+
+
+def _expect_supported(spark: SparkSession, job: str) -> None:
+    if type(spark).__module__.startswith("pyspark.sql.connect"):
+        raise BadInput(
+            f"{job} needs a classic Spark session. Over Spark Connect you can only read tables and views, such as "
+            "store.messages. Use the CLI, spark-submit or commitlake.spark_session()",
+            code="SPARK_CONNECT_UNSUPPORTED",
+        )
+    if "DeltaSparkSessionExtension" not in (spark.conf.get("spark.sql.extensions", None) or ""):
+        raise BadInput(
+            "this Spark session was started without Delta Lake. Use commitlake.spark_session(), or add the Delta jars and "
+            "set spark.sql.extensions=io.delta.sql.DeltaSparkSessionExtension and "
+            "spark.sql.catalog.spark_catalog=org.apache.spark.sql.delta.catalog.DeltaCatalog",
+            code="DELTA_NOT_CONFIGURED",
+        )
