@@ -1,0 +1,27 @@
+"""The ingestion journal: which files, Delta versions and DataFrames were put."""
+
+from commitlake.schemas.table import Table, columns
+
+INGESTIONS = Table(
+    "ingestions",
+    "Append-only journal of put inputs and their batches. The row with the highest seq per kind and name is current.",
+    columns(
+        ("seq", "long", "sequence number of the journal commit"),
+        ("kind", "string", "an input (file, delta, dataframe), a batch, or a legacy batch that predates the journal"),
+        ("name", "string", "URI of the file or Delta table; otherwise the batch id"),
+        ("batch_id", "string", "input: the batch that appends it; null if that batch was abandoned"),
+        ("size_bytes", "long", "file: its size"),
+        ("modified_ms", "long", "file: its modification time; legacy: its first store timestamp"),
+        ("fingerprint", "string", "file: content checksum; delta: table id; dataframe: staging directory"),
+        ("from_version", "long", "delta: first version in the batch; null if the batch is a full snapshot"),
+        ("version", "long", "delta: last version in the batch"),
+        ("messages", "long", "input: number of valid rows"),
+        ("rejected", "long", "input: number of quarantined rows"),
+        ("end_row", "long", "batch: it is complete when its appends reach this input row"),
+        ("appends", "string", "batch: JSON list of its appends as (first row, end row, messages, end offset)"),
+        ("verified_offset", "long", "batch: log end offset when `appends` was read from the log"),
+    ),
+    key=("seq", "kind", "name"),
+    statistics=("seq", "kind", "name"),
+    generation=3,
+)
