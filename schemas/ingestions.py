@@ -23,5 +23,5 @@ INGESTIONS = Table(
     ),
     key=("seq", "kind", "name"),
     statistics=("seq", "kind", "name"),
-    generation=3,
+    generation=5,
 )

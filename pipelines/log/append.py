@@ -1,6 +1,6 @@
-"""Append to the log: the head after an append, the columns an append sets in its rows, its writes.
+"""Build commit log appends: the rows, the writes and the resulting log head.
 
-Messages that are put, copies and imported rows all come to the log through here.
+Puts, re-appends and imports all use this module.
 """
 
 from collections.abc import Mapping
@@ -17,14 +17,14 @@ from commitlake.pipelines.store.replicas import acks_within_log
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
-# Rows of one append from which on it writes queue_bounds too: the next head would have to read too many.
+# An append of at least this many rows also updates queue_bounds, so that reading the log head need not scan it.
 ROWS_BETWEEN_BOUNDS = 100_000
 
 
 def head_after(
     head: LogHead, next_offset: int, store_timestamp: int, next_queue_offsets: Mapping[Queue, int]
 ) -> LogHead:
-    """The head after one more append; a queue that did not exist before begins at 0."""
+    """Return the log head after one more append. New queues start at offset 0."""
     return replace(
         head,
         append_seq=head.append_seq + 1,
@@ -38,11 +38,10 @@ def head_after(
 def append_writes(
     snapshot: Snapshot, rows: DataFrame, planned: PlannedContents, after: LogHead
 ) -> tuple[Write, ...]:
-    """The write that appends `rows`, and one of queue_bounds where the next head would have to read too much without it.
+    """Return the writes that append `rows`, given the log head `after` the append.
 
-    Before them comes the write that takes back reports of slaves that do not count for these rows, where there are any.
-
-    after  the head once they are written
+    Slave acknowledgements beyond the log end are reset first, so that they do not count for the new rows. queue_bounds is
+    updated last if the log head would otherwise become expensive to read.
     """
     append = snapshot.append(COMMITLOG, rows, planned=planned)
     many_appends = after.append_seq - after.bounds_append_seq >= APPENDS_BETWEEN_BOUNDS
@@ -52,18 +51,19 @@ def append_writes(
 
 
 def append_columns(append_seq: int, append_id: str) -> dict[str, Column]:
-    """The columns that identify an append's rows: `append_seq` (long) and `append_id`."""
+    """Return the `append_seq` and `append_id` columns that identify an append."""
     return {"append_seq": runtime_literal(append_seq), "append_id": F.lit(append_id)}
 
 
 def log_rows(
     placed: DataFrame, columns: Mapping[str, Column], after: LogHead, append_id: str, segment_bytes: int
 ) -> DataFrame:
-    """Rows of the commit log, with its columns and types.
+    """Project rows onto the commit log schema.
 
-    placed   rows with `physical_offset` and the log's other columns, but for those in `columns` and those set here
-    columns  replace columns of `placed`; where `due_ms` is null, `due_after_ms` counts from the append's store timestamp
-    after    the head once they are written: its store timestamp is theirs
+    Args:
+        placed: Rows with `physical_offset` and every log column that is neither in `columns` nor set here.
+        columns: Overrides. If `due_ms` is null, an optional `due_after_ms` is added to the store timestamp instead.
+        after: The log head after the append, which supplies its number and store timestamp.
     """
     given = dict(columns)
     due_after_ms = given.pop("due_after_ms", None)
@@ -85,5 +85,5 @@ def log_rows(
 
 
 def segment_of(physical_offset: Column, segment_bytes: int) -> Column:
-    """The segment a record lies in: the offset at which the segment's file starts."""
+    """Return the start offset of the segment that contains a record."""
     return physical_offset - physical_offset % F.lit(segment_bytes)

@@ -1,7 +1,7 @@
-"""The ids of appends: which put, import or job run wrote a row of the log.
+"""Append ids, which identify the put, import or job run that wrote a log row.
 
-A put writes `BATCH_ID:from-to`, the rows of its input (half-open); an import `import:from-to`, the bytes of the broker's
-log; anything else the id of a job run, or the name the user gave it.
+A put writes `BATCH_ID:from-to` with a half-open range of input rows. An import writes `import:from-to` with a byte range
+of the broker's log. Other jobs write their run id or a name chosen by the user.
 """
 
 import re
@@ -12,35 +12,35 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.store.floors import IMPORT_PREFIX
 
-# Batch ids of puts of trace messages begin with this; each is named after what it traces.
+# Prefix of the batch ids of trace messages. The rest of the id names the traced batch.
 TRACE_PREFIX = "trace:"
 
 _NAME = re.compile(r"[\w.:@/+-]{1,200}")
 _RANGE = r"[0-9]+-[0-9]+"
-_OF_AN_APPEND = re.compile(rf".*:{_RANGE}", re.DOTALL)
+_APPEND_ID = re.compile(rf".*:{_RANGE}", re.DOTALL)
 
 
 def expect_batch_id(batch_id: str | None) -> None:
-    """Raises BadInput for a --batch-id that could be taken for another writer's, or that is not a valid name."""
+    """Raise BadInput if a batch id is malformed or could collide with an internal append id."""
     if batch_id is None:
         return
-    if not _NAME.fullmatch(batch_id):
-        raise BadInput(f"--batch-id is {batch_id!r}; expected 1 to 200 letters, digits and _ . : @ / + -")
-    for prefix in (IMPORT_PREFIX, TRACE_PREFIX):
-        if batch_id.startswith(prefix):
-            raise BadInput(
-                f"--batch-id is {batch_id!r}; ids that begin with {prefix} are the store's own. Choose another"
-            )
-    if _OF_AN_APPEND.fullmatch(batch_id):
-        raise BadInput(
-            f"--batch-id is {batch_id!r}; an id that ends with :NUMBER-NUMBER names one append of a batch. Choose another"
-        )
+    if not isinstance(batch_id, str):
+        problem = 'expected a string. In foreachBatch, include a name for the stream, as in f"orders-{epoch}"'
+    elif not _NAME.fullmatch(batch_id):
+        problem = "expected 1 to 200 letters, digits and _ . : @ / + -"
+    elif batch_id.startswith((IMPORT_PREFIX, TRACE_PREFIX)):
+        problem = f"the prefixes {IMPORT_PREFIX} and {TRACE_PREFIX} are reserved. Choose another id"
+    elif _APPEND_ID.fullmatch(batch_id):
+        problem = "the suffix :NUMBER-NUMBER is reserved for the appends of a batch. Choose another id"
+    else:
+        return
+    raise BadInput(f"--batch-id is {batch_id!r}; {problem}", code="INVALID_BATCH_ID")
 
 
 def is_put_by(batch_id: str) -> Column:
-    """Whether a row of the log was put under this batch id, and not under one that continues it after a colon."""
+    """Match the log rows put under exactly this batch id: batch `a` does not match the rows of batch `a:b`."""
     append_id = F.col("append_id")
     rows = F.substring(append_id, len(batch_id) + 2, 2**31 - 1)
-    # Delta skips files by the range: their statistics cannot answer the pattern.
+    # Delta can skip files by a range predicate, but not by a regular expression.
     is_near = (append_id >= f"{batch_id}:") & (append_id < f"{batch_id};")
     return is_near & rows.rlike(rf"\A{_RANGE}\z")

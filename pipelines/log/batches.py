@@ -1,6 +1,6 @@
-"""Units of an input with batches: a single message, or a batch, which lies in one queue and one segment.
+"""Group input rows into send units: single messages, or message batches that must share one queue and segment.
 
-docs/rocketmq/store.md 1.14, consume-filter-ha.md 1.3.
+See docs/rocketmq/store.md 1.14 and consume-filter-ha.md 1.3.
 """
 
 from collections.abc import Callable
@@ -14,11 +14,12 @@ from commitlake.pipelines.rocketmq.record import WIRE_FIXED_BYTES
 
 
 class Unit(NamedTuple):
-    """Rows [first_row, first_row + rows) of a split that are put as one.
+    """Rows [first_row, first_row + rows) of a split, which are appended together.
 
-    queue_id    None: round robin chooses it
-    size_bytes  of its records; REAL_QID of a parked message is counted with one digit
-    parked      (topic, queue) of the store's own where it is parked; None for one that goes to its topic
+    Attributes:
+        queue_id: None if round robin chooses the queue.
+        size_bytes: Total record size, assuming a one-digit REAL_QID for a parked message.
+        parked: The system topic and queue that hold the message until it is due; None if it is not parked.
     """
 
     first_row: int
@@ -39,10 +40,11 @@ def units_of(
     split_batches: bool,
     max_unit_bytes: int,
 ) -> tuple[list[Unit], list[BadRange]]:
-    """Units in order, and the rows of batches that cannot be put: (first row, end row, reason).
+    """Return the send units in order, and (first row, end row, reason) for the rows of invalid batches.
 
-    rows  slim columns of a whole file in order: `topic`, `size_bytes`, `batch`, `wire_bytes` (body and properties), and
-          where the input has them: `queue_id`, `shard`, `reason`, `parked_topic` and `parked_queue`
+    Args:
+        rows: A whole file in order, with `topic`, `size_bytes`, `batch` and `wire_bytes` (body plus properties), and
+            optionally `queue_id`, `shard`, `reason`, `parked_topic` and `parked_queue`.
     """
     count = rows.num_rows
     batch = rows.column("batch").to_pylist()
@@ -64,18 +66,18 @@ def units_of(
             if reason[row] is None:
                 units.append(Unit(row, 1, topic[row], queue[row], size[row], parked[row]))
         else:
-            complaint = _violation(topic[row:end], queue[row:end], reason[row:end], batch[row])
-            cuts = [row, end] if complaint else _cuts(wire, size, row, end, max_message_bytes, max_unit_bytes)
-            if complaint is None and len(cuts) > 2 and not split_batches:
+            violation = _violation(topic[row:end], queue[row:end], reason[row:end], batch[row])
+            cuts = [row, end] if violation else _cuts(wire, size, row, end, max_message_bytes, max_unit_bytes)
+            if violation is None and len(cuts) > 2 and not split_batches:
                 total = sum(WIRE_FIXED_BYTES + wire[each] for each in range(row, end))
                 most = f"{total} bytes; at most {max_message_bytes} (maxMessageSize)"
                 if total <= max_message_bytes:
                     stored = sum(size[row:end])
-                    most = f"{stored} bytes in the log; at most {max_unit_bytes} (mappedFileSizeCommitLog less 8)"
-                complaint = f"batch {batch[row]!r} is {most}: make it smaller or pass --split-batches"
-            if complaint is not None:
-                # Rows that are bad themselves are counted with their own reason.
-                bad.extend((each, each + 1, complaint) for each in range(row, end) if reason[each] is None)
+                    most = f"{stored} bytes in the log; at most {max_unit_bytes} (mappedFileSizeCommitLog minus 8)"
+                violation = f"batch {batch[row]!r} is {most}: make it smaller or pass --split-batches"
+            if violation is not None:
+                # Rows that are invalid on their own are already counted, with their own reason.
+                bad.extend((each, each + 1, violation) for each in range(row, end) if reason[each] is None)
             else:
                 for first, last in pairwise(cuts):
                     units.append(Unit(first, last - first, topic[row], queue[row], sum(size[first:last])))
@@ -91,7 +93,7 @@ def _queue(rows: pa.Table, row: int, topic: str | None, queues: Callable[[str], 
         and "shard" in rows.column_names
         and (shard := rows.column("shard")[row].as_py()) is not None
     ):
-        return abs(shard) % queues(topic)  # |remainder| is the remainder of the absolute value
+        return abs(shard) % queues(topic)  # equals Java's Math.abs(shard % queues)
     return None
 
 
@@ -104,20 +106,20 @@ def _parked(rows: pa.Table) -> list[tuple[str, int] | None]:
 
 def _violation(topics: list, queues: list, reasons: list, name: str) -> str | None:
     if any(reason is not None for reason in reasons):
-        return f"another message of its batch {name!r} is bad"
+        return f"another message in batch {name!r} is invalid"
     if len(set(topics)) > 1:
-        return f"batch {name!r} has messages of {len(set(topics))} topics ({', '.join(sorted(set(topics)))}); one is allowed"
+        return f"batch {name!r} spans {len(set(topics))} topics ({', '.join(sorted(set(topics)))}); expected one"
     if len(set(queues)) > 1:
-        return f"batch {name!r} has messages for different queues; one is allowed"
+        return f"batch {name!r} has messages for different queues; expected one queue"
     if topics[0].startswith(RETRY_PREFIX):
-        return f"batch {name!r} is for the retry topic {topics[0]}; a batch cannot be"
+        return f"batch {name!r} is for the retry topic {topics[0]}, which accepts only single messages"
     return None
 
 
 def _cuts(
     wire: list[int], size: list[int], row: int, end: int, max_message_bytes: int, max_unit_bytes: int
 ) -> list[int]:
-    """Where a batch is cut so that each part is at most `max_message_bytes` on the wire and `max_unit_bytes` in the log."""
+    """Return row boundaries that keep each part within `max_message_bytes` on the wire and `max_unit_bytes` stored."""
     cuts, total, stored = [row], 0, 0
     for each in range(row, end):
         bytes_on_wire = WIRE_FIXED_BYTES + wire[each]

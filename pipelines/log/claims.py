@@ -1,6 +1,6 @@
-"""Claims: what a copy takes of its source. (source_offset, claim) identifies a copy and is unique in the log.
+"""Claims make re-appends exactly-once: each (source_offset, claim) pair occurs at most once in the log.
 
-Every feature checks in one way whether a claim is still free: `unclaimed`.
+Before a job re-appends a message, it checks with `unclaimed` that the claim is still free.
 """
 
 from collections.abc import Sequence
@@ -17,24 +17,25 @@ from commitlake.pipelines.store.progress import covered, followed_rows
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import CLAIMS, COMMITLOG
 
-# The copy that claims `settle` settles its source: delivers, ends or replaces it. An op mark of a commit claims `mark`.
+# The row that delivers, ends or replaces a parked message claims `settle`. A commit's op message claims `mark`.
 SETTLE = "settle"
 MARK = "mark"
 
-# The most spans of the log that a condition names; more are joined to their neighbours. Spark plans a condition of
-# 200 spans in 2 s, one of 30 in 0.2 s.
+# Maximum number of offset ranges in a predicate; any more are merged with their neighbours. Spark needs 2 s to plan a
+# predicate with 200 ranges and 0.2 s for one with 30.
 SPANS_NAMED = 32
-# Rows at most this far apart are in one span: they lie in the same row group.
+# Offsets this close share a range, because they are likely to share a Parquet row group.
 NEAR_BYTES = 1024 * 1024
 
-Span = tuple[int, int]  # (first offset, last offset), both included
+Span = tuple[int, int]  # (first offset, last offset), inclusive
 
 
 def unclaimed(snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span] | None = None) -> DataFrame:
-    """Those of `rows` whose claim no copy has, in the claims table or in appends it has not followed.
+    """Keep the rows whose claim is in neither the claims table nor the undispatched part of the log.
 
-    rows   `source_offset` (long), `claim` (string) and any others
-    spans  where the sources lie in the log, so that only claims on these spans are read; None: anywhere
+    Args:
+        rows: Rows with `source_offset` and `claim`.
+        spans: Offset ranges that contain the sources, to limit the claims that are read. None reads all claims.
     """
     taken = claims_taken(snapshot)
     if spans is not None:
@@ -43,11 +44,9 @@ def unclaimed(snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span] | None 
 
 
 def unclaimed_of_many(snapshot: Snapshot, rows: pa.Table, claim: str) -> pa.Table:
-    """Those of `rows` whose `claim` no copy has, as `unclaimed`, for rows on the driver.
+    """Like `unclaimed`, for an Arrow table on the driver with unique, non-null `source_offset` values.
 
-    Spark looks each claim up in the rows' sorted offsets; of those found eight bytes each come to the driver.
-
-    rows  `source_offset` (int64), each once and none null, and any others
+    Spark looks up each claim in the sorted offsets by binary search and collects eight bytes per match.
     """
     sources = np.sort(rows.column("source_offset").to_numpy())
     taken = claims_taken(snapshot).where(lies_in("source_offset", spans_of_offsets(sources)))
@@ -59,11 +58,11 @@ def unclaimed_of_many(snapshot: Snapshot, rows: pa.Table, claim: str) -> pa.Tabl
 
 
 def claims_taken(snapshot: Snapshot) -> DataFrame:
-    """Every claim as of the snapshot, with the columns of `claims`."""
+    """Return all claims as of the snapshot, including undispatched ones, with the schema of `claims`."""
     followed = covered(snapshot, CLAIMS)
     derived = followed_rows(snapshot, CLAIMS)
     if snapshot.is_empty(CLAIMS):
-        # Spark leaves out an empty relation, and what is joined to it; Delta would list files.
+        # Spark optimizes away a relation that it knows is empty, and joins with it. Delta would still list files.
         derived = derived.limit(0)
     if followed >= snapshot.number(COMMITLOG):
         return derived
@@ -71,22 +70,19 @@ def claims_taken(snapshot: Snapshot) -> DataFrame:
 
 
 def claims_of(log: DataFrame) -> DataFrame:
-    """One row per log row that has a claim on its source, with the columns of `claims`."""
+    """Project the log rows that hold a claim onto the schema of `claims`."""
     return log.where(F.col("claim").isNotNull()).select(*CLAIMS.names)
 
 
 def spans_of(places: DataFrame, column: str = "source_offset") -> list[Span]:
-    """The spans of the log in which rows lie, at most SPANS_NAMED; empty when there are no rows.
-
-    places  `segment` (long) and the column with physical offsets
-    """
+    """Return at most SPANS_NAMED ranges that cover the offsets in `column`. The rows also need a `segment` column."""
     by_segment = places.groupBy("segment").agg(F.min(column).alias("first"), F.max(column).alias("last"))
-    # One row per segment comes to the driver.
+    # Collects one row per segment.
     return joined_spans([(row["first"], row["last"]) for row in by_segment.collect()])
 
 
 def joined_spans(spans: Sequence[Span], named: int = SPANS_NAMED) -> list[Span]:
-    """The same spans in order, the nearest joined until at most `named` are left.
+    """Sort ranges and merge the closest ones until at most `named` remain.
 
     >>> joined_spans([(90, 99), (0, 4), (6, 9)], named=2)
     [(0, 9), (90, 99)]
@@ -103,7 +99,7 @@ def joined_spans(spans: Sequence[Span], named: int = SPANS_NAMED) -> list[Span]:
 
 
 def spans_of_offsets(offsets: np.ndarray) -> list[Span]:
-    """The spans of the log in which some offsets lie, at most SPANS_NAMED.
+    """Return at most SPANS_NAMED ranges that cover the offsets.
 
     >>> spans_of_offsets(np.array([5_000_000, 0, 400]))
     [(0, 400), (5000000, 5000000)]
@@ -119,7 +115,7 @@ def spans_of_offsets(offsets: np.ndarray) -> list[Span]:
 
 
 def lies_in(column: str, spans: Sequence[Span]) -> Column:
-    """Whether an offset lies in one of the spans; Delta and Parquet skip files and row groups outside all."""
+    """Match offsets within any of the ranges, in a form that lets Delta and Parquet skip files and row groups."""
     inside = F.lit(False)
     for first, last in spans:
         inside = inside | F.col(column).between(first, last)

@@ -1,7 +1,7 @@
-"""Copies: rows of the log made from rows of the log, each with its lineage (docs/rocketmq/delay-retry-transaction.md 0).
+"""Re-append modified copies of log messages, with their lineage (docs/rocketmq/delay-retry-transaction.md 0).
 
-Deliver, send back, redrive, end and check of transactions all read rows, make changed copies and append them. Which rows
-are copied, and what is changed, is worked out first from few bytes a row; bodies are read once, when the copies are written.
+Delivery, send-back, redrive and transactions all work this way. Offsets are planned from a few narrow columns, so bodies
+are read only once, during the write.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -35,17 +35,17 @@ from commitlake.pipelines.store.plan import PlannedContents, Write
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
-# The most copies of one append: a few bytes of each are on the driver, and a lost race plans all of them again.
+# Maximum messages per re-append. The driver holds a few bytes for each, and a commit conflict replans all of them.
 COPIES_OF_AN_APPEND = 1_000_000
-# The size of a file into which copies are moved.
+# Target file size when re-appended messages are shuffled.
 BYTES_OF_A_FILE = 128 * 1024 * 1024
-# Sources are dense where at least this share of the bytes read is copied.
+# Sources are dense if more than this fraction of the scanned bytes is re-appended.
 DENSE = 0.5
 
-# How many messages without a copy are named, of each append.
+# Maximum number of oversized messages to report individually per append.
 TOO_LARGE_NAMED = 20
 
-# Columns that a copy takes over from its source unless `copies_of` is given others.
+# Columns inherited from the source message unless overridden in `copies_of`.
 KEPT = (
     "flag",
     "sys_flag",
@@ -58,16 +58,17 @@ KEPT = (
     "queue_id",
 )
 
-# The offsets of a copy in the log and in its queue, once they are known.
+# Columns with the assigned physical offset and queue offset.
 PLACE = ("copy_offset", "copy_queue_offset")
 
 
 @dataclass(frozen=True)
 class CopyPlan:
-    """Copies placed after the head: the writes that append them, how many have each purpose, and the head after them.
+    """A planned re-append: its writes, its row count per purpose, and the resulting log head.
 
-    passed_over  chosen rows of the log that get no copy
-    too_large    (source_offset, bytes) of copies left out because they do not fit a segment
+    Attributes:
+        passed_over: Number of selected messages that are skipped because they have no purpose.
+        too_large: (source_offset, size_bytes) of messages that are skipped because they would not fit a segment.
     """
 
     writes: tuple[Write, ...]
@@ -78,15 +79,15 @@ class CopyPlan:
 
 
 def copies_of(chosen: DataFrame, columns: Mapping[str, Column]) -> DataFrame:
-    """Copies of rows of the log; they have offsets (PLACE) only where `chosen` has.
+    """Build the rows to re-append. They include the PLACE columns only if `chosen` has them.
 
-    chosen   rows of the log with the decisions about them: `claim`, `purpose`, `order`, and `rank` (int) where
-             one source has several copies
-    columns  columns that differ from the source's: any of KEPT, `due_ms` or `due_after_ms` (after the append),
-             `prepared_transaction_offset`, `body` and `body_bytes`
+    Args:
+        chosen: Log rows with `claim`, `purpose` and `order`, plus an integer `rank` if a source yields several rows.
+        columns: Overrides for any of KEPT, `due_ms`, `due_after_ms` (relative to the append),
+            `prepared_transaction_offset`, `body` and `body_bytes`.
     """
     if "properties" in columns:
-        # A column of its own, since its length is needed too: Spark then works it out once.
+        # The value and its length are both needed. A separate column makes Spark evaluate the expression once.
         chosen = chosen.withColumn("properties_of_copy", columns["properties"])
         columns = {**columns, "properties": F.col("properties_of_copy")}
     topic = columns.get("topic", F.col("topic"))
@@ -107,7 +108,7 @@ def copies_of(chosen: DataFrame, columns: Mapping[str, Column]) -> DataFrame:
         "claim": F.col("claim"),
         "order": F.col("order"),
         "rank": F.col("rank") if "rank" in chosen.columns else F.lit(0),
-        # Queue slots: no copy changes the number of messages in a batch.
+        # Queue slots. Re-appending never changes the number of messages in a batch record.
         "places": slots_taken(),
         **{name: F.col(name) for name in PLACE if name in chosen.columns},
     }
@@ -115,7 +116,7 @@ def copies_of(chosen: DataFrame, columns: Mapping[str, Column]) -> DataFrame:
 
 
 def record_bytes(sys_flag: Column, topic: Column, body_bytes: Column, properties_bytes: Column) -> Column:
-    """Length of a record in bytes; sys_flag has whether its hosts are IPv6 (docs/rocketmq/store.md 1.3, 1.4, 1.6)."""
+    """Compute a record's size. `sys_flag` indicates which hosts are IPv6 (docs/rocketmq/store.md 1.3, 1.4, 1.6)."""
     hosts = reduce(
         lambda total, bit: total + F.when(sys_flag.bitwiseAND(bit) != 0, IPV6_EXTRA_BYTES).otherwise(0),
         (BORN_HOST_IPV6, STORE_HOST_IPV6),
@@ -125,7 +126,7 @@ def record_bytes(sys_flag: Column, topic: Column, body_bytes: Column, properties
 
 
 def kept_body_bytes() -> Column:
-    """Length of a log row's body in bytes, computed from its record's size: bodies are not read."""
+    """Derive a log row's body size from its record size, without reading the body."""
     without = record_bytes(F.col("sys_flag"), F.col("topic"), F.lit(0), F.octet_length("properties"))
     return F.col("size_bytes") - without
 
@@ -139,14 +140,15 @@ def plan_copies(
     left: DataFrame | None = None,
     leaves_out_too_large: bool = False,
 ) -> CopyPlan:
-    """The plan that appends copies of `chosen` rows after the head, in their `order`; a row no longer in the log has none.
+    """Plan to re-append the `chosen` messages, sorted by `order`. Messages that are no longer in the log are skipped.
 
-    chosen  one row per copy: `source_offset` (int64) and the decisions about it; at most COPIES_OF_AN_APPEND
-    copy    makes copies of rows of the log with the columns of `chosen`, through `copies_of`; one without a purpose is not
-            appended
-    left    those of `chosen` that claims and rules leave, with its columns; Spark runs it in one query with the copies
-    leaves_out_too_large  whether a copy that does not fit a segment is left out and reported; else it fails the plan. A
-            copy gains a longer topic and properties, so its source may fit where it does not
+    Args:
+        chosen: At most COPIES_OF_AN_APPEND rows, one per new message, with `source_offset` and any decision columns.
+        copy: Builds the new rows through `copies_of`, from log rows joined with `chosen`. Rows with a null purpose are
+            not appended.
+        left: The subset of `chosen` that remains after checking claims and rules, evaluated within the planning query.
+        leaves_out_too_large: Skip and report messages that would not fit a segment, instead of failing. A re-appended
+            message can outgrow its source through a longer topic and additional properties.
     """
     head = read_head(snapshot)
     spans = spans_of_offsets(chosen.column("source_offset").to_numpy())
@@ -158,56 +160,54 @@ def plan_copies(
     segment_bytes = snapshot.store.settings.segment_bytes
     log = snapshot.read(COMMITLOG).where(lies_in("physical_offset", spans)).drop(*chosen.column_names)
 
-    slim_copies = (
+    candidates = (
         copy(with_decisions(log, chosen) if left is None else joined(log, left))
         .select(
             "source_offset", "rank", "order", "topic", "queue_id", "size_bytes", "purpose", "claim", "places"
         )
         .toArrow()
     )
-    slim = slim_copies.filter(slim_copies.column("purpose").is_valid())
-    passed_over = slim_copies.num_rows - slim.num_rows
+    projected = candidates.filter(candidates.column("purpose").is_valid())
+    passed_over = candidates.num_rows - projected.num_rows
     too_large: tuple[tuple[int, int], ...] = ()
     if leaves_out_too_large:
-        is_too_large = pa.compute.greater(slim.column("size_bytes"), segment_bytes - BLANK_BYTES)
-        sizes = slim.filter(is_too_large).sort_by("order").select(["source_offset", "size_bytes"])
+        is_too_large = pa.compute.greater(projected.column("size_bytes"), segment_bytes - BLANK_BYTES)
+        sizes = projected.filter(is_too_large).sort_by("order").select(["source_offset", "size_bytes"])
         too_large = tuple((row["source_offset"], row["size_bytes"]) for row in sizes.to_pylist())
-        slim = slim.filter(pa.compute.invert(is_too_large)) if too_large else slim
-    if not slim.num_rows:
+        projected = projected.filter(pa.compute.invert(is_too_large)) if too_large else projected
+    if not projected.num_rows:
         return CopyPlan((), {}, head, passed_over, too_large)
-    _expect_once(slim)
-    placed, after = places_of(slim, head, segment_bytes, max(now_ms, head.last_store_timestamp))
-    copies_bytes = int(pa.compute.sum(slim.column("size_bytes")).as_py())
+    _expect_once(projected)
+    placed, after = places_of(projected, head, segment_bytes, max(now_ms, head.last_store_timestamp))
+    copies_bytes = int(pa.compute.sum(projected.column("size_bytes")).as_py())
     keys = ["source_offset", "rank"] if "rank" in chosen.column_names else ["source_offset"]
     found = chosen.join(placed.select([*keys, *PLACE]), keys, join_type="inner")
     placed_copies = copy(with_decisions(log, found))
-    if not _lie_in_order(placed, spans, copies_bytes):
+    if not _can_skip_shuffle(placed, spans, copies_bytes):
         files = _files_of(copies_bytes, spark.sparkContext.defaultParallelism)
         placed_copies = moved_into_order(placed_copies, head.next_offset, after.next_offset, files)
     rows = log_rows_of(placed_copies, after, segment_bytes, append_id)
     offsets = placed.column("copy_offset")
-    planned = PlannedContents(slim.num_rows, offsets[0].as_py(), offsets[-1].as_py(), after.next_offset)
+    planned = PlannedContents(projected.num_rows, offsets[0].as_py(), offsets[-1].as_py(), after.next_offset)
     writes = append_writes(snapshot, rows, planned, after)
-    counts = slim.column("purpose").value_counts().to_pylist()
+    counts = projected.column("purpose").value_counts().to_pylist()
     rows_by_purpose = {count["values"]: count["counts"] for count in counts}
     return CopyPlan(writes, rows_by_purpose, after, passed_over, too_large)
 
 
-def warn_of_no_copy(context: JobContext, what_follows: str, part: Mapping[str, Any]) -> None:
-    """Warn of messages that an append has left out because their copies do not fit a segment.
+def warn_of_no_copy(context: JobContext, consequence: str, part: Mapping[str, Any]) -> None:
+    """Warn about messages that were not re-appended because they would not fit a segment.
 
-    what_follows  what becomes of such a message
-    part          the result of the append's plan, with `too_large` as of CopyPlan
+    Args:
+        consequence: The consequence for such a message, which starts the warning.
+        part: The plan's result, with `too_large` as in CopyPlan.
     """
-    for message in _without_copy(context.store.snapshot(), part["too_large"]):
-        context.warn(f"{what_follows}: {message}")
+    for message in _describe_oversized(context.store.snapshot(), part["too_large"]):
+        context.warn(f"{consequence}: {message}")
 
 
-def _without_copy(snapshot: Snapshot, too_large: Sequence[tuple[int, int]]) -> list[str]:
-    """Which messages have no copy because it does not fit a segment, and why: a line for each of the first ones.
-
-    too_large  as of CopyPlan
-    """
+def _describe_oversized(snapshot: Snapshot, too_large: Sequence[tuple[int, int]]) -> list[str]:
+    """Describe the first TOO_LARGE_NAMED oversized messages, one per line, and count the rest."""
     named = dict(too_large[:TOO_LARGE_NAMED])
     if not named:
         return []
@@ -215,44 +215,44 @@ def _without_copy(snapshot: Snapshot, too_large: Sequence[tuple[int, int]]) -> l
     rows = snapshot.read(COMMITLOG).where(F.col("physical_offset").isin(*named)).orderBy("physical_offset")
     lines = [
         f"the message at offset {row.queue_offset} of queue {row.queue_id} of {row.topic} (byte {row.physical_offset}): "
-        f"its copy is a record of {named[row.physical_offset]} bytes; at most {room} fit a segment "
-        "(mappedFileSizeCommitLog less 8)"
+        f"re-appending it needs a record of {named[row.physical_offset]} bytes; at most {room} fit a segment "
+        "(mappedFileSizeCommitLog minus 8)"
         for row in rows.select("queue_offset", "queue_id", "topic", "physical_offset").collect()
     ]
     more = len(too_large) - len(named)
-    return [*lines, f"so are {more:,} more messages, for the same reason"] if more else lines
+    return [*lines, f"{more:,} more messages are also too large"] if more else lines
 
 
-def _expect_once(slim: pa.Table) -> None:
-    """Raises StoreError where two copies have the same (source_offset, rank) or (source_offset, claim): each is unique."""
-    sources = np.sort(slim.column("source_offset").to_numpy())
+def _expect_once(projected: pa.Table) -> None:
+    """Raise StoreError if (source_offset, rank) or (source_offset, claim) is not unique."""
+    sources = np.sort(projected.column("source_offset").to_numpy())
     if not (sources[1:] == sources[:-1]).any():
         return
-    claiming = slim.filter(slim.column("claim").is_valid())
-    for copies, names in ((slim, ["source_offset", "rank"]), (claiming, ["source_offset", "claim"])):
+    claiming = projected.filter(projected.column("claim").is_valid())
+    for copies, names in ((projected, ["source_offset", "rank"]), (claiming, ["source_offset", "claim"])):
         counts = copies.group_by(names).aggregate([([], "count_all")])
         twice = counts.filter(pa.compute.greater(counts.column("count_all"), 1)).slice(0, 1).to_pylist()
         if twice:
             source, what = (twice[0][name] for name in names)
             raise StoreError(
-                f"expected one copy of the message at byte {source} for {names[1]} {what}, found "
-                f"{twice[0]['count_all']}: the job chose it more than once. Nothing was written; please report this with "
-                "what --debug shows"
+                f"Internal error: the message at offset {source} was selected {twice[0]['count_all']} times for "
+                f"{names[1]} {what}; expected once. Nothing was written. Please report this with the output of --debug.",
+                code="DUPLICATE_CLAIM",
             )
 
 
 def places_of(
-    slim: pa.Table, head: LogHead, segment_bytes: int, store_timestamp: int
+    projected: pa.Table, head: LogHead, segment_bytes: int, store_timestamp: int
 ) -> tuple[pa.Table, LogHead]:
-    """The offsets of each copy, by (source_offset, rank), and the head after all copies."""
+    """Assign offsets to each (source_offset, rank), and return them with the resulting log head."""
     last_key_first = ("rank", "source_offset", "order")
-    ordered = slim.take(np.lexsort([slim.column(name).to_numpy() for name in last_key_first]))
+    ordered = projected.take(np.lexsort([projected.column(name).to_numpy() for name in last_key_first]))
     sizes = ordered.column("size_bytes").to_numpy().astype(np.int64)
     roll_rows, roll_offsets, next_offset = rolls(sizes, head.next_offset, segment_bytes)
     offsets = running_offsets(sizes, roll_rows, roll_offsets)
     topics = ordered.column("topic").combine_chunks().dictionary_encode()
     names = topics.dictionary.to_pylist()
-    # As unsigned numbers: a copy of an imported row may have a queue below 0.
+    # Pack as unsigned, because an imported message may have a negative queue id.
     queue_ids = ordered.column("queue_id").to_numpy().astype(np.int64) & 0xFFFFFFFF
     pairs, codes = np.unique(
         topics.indices.to_numpy().astype(np.int64) << 32 | queue_ids, return_inverse=True
@@ -276,11 +276,10 @@ def places_of(
     return table, after
 
 
-def _lie_in_order(placed: pa.Table, spans: Sequence[Span], copies_bytes: int) -> bool:
-    """Whether copies may be written as their sources are read: in the same order, many, and dense.
+def _can_skip_shuffle(placed: pa.Table, spans: Sequence[Span], copies_bytes: int) -> bool:
+    """Return whether the write can skip the shuffle because its sources are ordered, large in total and dense.
 
-    Then no body is moved, which is a third of the time of a large append. Few copies of sources far apart would leave as
-    many files; they are moved into few.
+    The shuffle takes a third of a large append's time. Sparse sources still need it to avoid many small files.
     """
     read_bytes = sum(last - first for first, last in spans)
     is_much = copies_bytes > BYTES_OF_A_FILE and copies_bytes > read_bytes * DENSE
@@ -288,7 +287,7 @@ def _lie_in_order(placed: pa.Table, spans: Sequence[Span], copies_bytes: int) ->
 
 
 def _files_of(copies_bytes: int, cores: int) -> int:
-    """The number of files for the copies; where they keep all cores busy, it is rounded up to whole rounds of tasks.
+    """Return the number of output files, rounded up to a multiple of `cores` if there is work for every core.
 
     >>> _files_of(5 * BYTES_OF_A_FILE, 2), _files_of(5 * BYTES_OF_A_FILE, 100), _files_of(1, 2)
     (6, 5, 1)
@@ -298,14 +297,14 @@ def _files_of(copies_bytes: int, cores: int) -> int:
 
 
 def moved_into_order(copies: DataFrame, first_offset: int, next_offset: int, files: int) -> DataFrame:
-    """Copies in `files` files, each with one part of the append in order."""
+    """Range-partition rows by their new offset into `files` sorted partitions."""
     part = -(-(next_offset - first_offset) // files)
     file = F.floor((F.col("copy_offset") - first_offset) / part).cast("int")
     return copies.repartitionById(files, file).sortWithinPartitions("copy_offset")
 
 
 def log_rows_of(copies: DataFrame, after: LogHead, segment_bytes: int, append_id: str) -> DataFrame:
-    """Rows of the commit log from copies with their offsets."""
+    """Project re-appended messages with assigned offsets onto the commit log schema."""
     columns = {
         "physical_offset": F.col("copy_offset"),
         "queue_offset": F.col("copy_queue_offset"),

@@ -1,8 +1,7 @@
-"""Count an input: for each split, what is needed to give every message its offsets. One pass over slim columns.
+"""The first pass of a put: collect the per-split counts and sizes needed to assign offsets.
 
-A split is a part of an input file that one task reads, in order. A task may read several splits, and Spark reads the
-largest first; offsets follow the order of the splits in the input, so everything is counted by split. A row whose queue
-round robin chooses takes a turn: its number among such rows of its topic.
+A split is a part of an input file that one task reads sequentially. Spark packs splits into tasks by size, whereas offsets
+follow input order, so counts are kept per split. A row's *turn* is its index among the round-robin rows of its topic.
 """
 
 import pickle
@@ -21,36 +20,38 @@ from commitlake.pipelines.log.batches import Unit, units_of
 from commitlake.pipelines.rocketmq.names import belongs_to_group
 from commitlake.pipelines.rocketmq.settings import LONG_MAX
 
-SplitId = tuple[int, int]  # (hash of the file's name, where it starts in the file, bytes)
+SplitId = tuple[int, int]  # (hash of the file's URI, start position in bytes)
 Queue = tuple[str, int]
 
-# The arrival of one row in this many, 8 bytes, comes to the driver.
+# Sampling interval for `arrival`, in rows. Each sample takes 8 bytes on the driver.
 ROWS_OF_A_SAMPLE = 100
-# Where a bad row without an arrival lies in the order of arrival.
+# Sort key of an invalid row that has no `arrival`.
 ARRIVAL_OF_NONE = 0
-# How many bad rows of a split are kept to be shown.
+# Invalid rows kept per split for error messages.
 BAD_ROWS_SHOWN = 20
 
 
 @dataclass
 class CountedSplit:
-    """The counts of one split of the input.
+    """The counts of one input split.
 
-    rows, good_rows   rows of the split; those that can be put
-    size_bytes        of its good rows together
-    sizes             of its good rows in order, int32; None when CountRules.with_sizes is false
-    rows_by_queue     rows whose queue is known
-    turns             topic -> rows that take a turn
-    parked            queue of the store's own -> rows parked there; one without a queue takes a turn of its topic too
-    parked_for        queue of a parked row's own topic -> rows, where the row gives it
-    parked_turns      (topic, turn modulo its queues) -> parked rows that took that turn
-    wide              topic -> (numbers among the good rows, turns) of parked rows whose REAL_QID may have over one digit
-    bad               (row, reason) of rows that cannot be put, the first BAD_ROWS_SHOWN
-    bad_rows          how many there are
-    arrival           (first, last, whether in order) of the arrivals of good rows; None when none of them has one
-    without_arrival   good rows that have none
-    arrivals          of every ROWS_OF_A_SAMPLE-th row, int64: arrivals at which a part of the sorted input may begin
-    units             for an input with batches: its units in order, instead of sizes
+    Attributes:
+        rows: Number of rows.
+        good_rows: Number of valid rows.
+        size_bytes: Total record size of the valid rows.
+        sizes: Record size (int32) of each valid row; None unless `CountRules.with_sizes` is set.
+        rows_by_queue: Rows with an explicit or hashed queue, per queue.
+        turns: Round-robin rows per topic, including parked ones.
+        parked: Parked rows per system queue.
+        parked_for: Parked rows with an explicit or hashed target queue, per target queue.
+        parked_turns: Parked round-robin rows per (topic, turn modulo queue count).
+        wide: Per topic, the indexes among valid rows and the turns of parked rows whose REAL_QID may exceed one digit.
+        bad: (row, reason) of the first BAD_ROWS_SHOWN invalid rows.
+        bad_rows: Number of invalid rows.
+        arrival: (first, last, is sorted) for the valid rows' `arrival`; None if none has a value.
+        without_arrival: Number of valid rows with a null `arrival`.
+        arrivals: Sampled `arrival` values (int64), used to range-partition unsorted input.
+        units: The send units in order if the split has message batches. Replaces `sizes`.
     """
 
     id: SplitId
@@ -77,7 +78,7 @@ class CountedSplit:
 
 
 class QueueNums(NamedTuple):
-    """The number of write queues of each topic; of one not made yet, the number it will get."""
+    """The write queue count of each existing topic, and the default for auto-created topics."""
 
     by_topic: Mapping[str, int]
     made_on_the_fly: int
@@ -89,12 +90,13 @@ class QueueNums(NamedTuple):
 
 @dataclass(frozen=True)
 class CountRules:
-    """The settings of a count.
+    """Settings of the counting pass.
 
-    max_message_bytes  of a batch on the wire
-    with_sizes         whether the size of every row comes to the driver, 4 bytes each
-    split_batches      whether a batch that is too large is cut
-    max_unit_bytes     of a batch in the log: it never lies in two segments
+    Attributes:
+        max_message_bytes: Maximum wire size of a message batch.
+        with_sizes: Collect every record size on the driver, at 4 bytes per row.
+        split_batches: Split oversized message batches instead of rejecting them.
+        max_unit_bytes: Maximum stored size of a message batch, which cannot span segments.
     """
 
     queue_nums: QueueNums
@@ -104,26 +106,25 @@ class CountRules:
     max_unit_bytes: int = LONG_MAX
 
 
-def counted_splits(slim: DataFrame, rules: CountRules, is_short: bool = False) -> list[CountedSplit]:
-    """The counts of `slim`, a small row per split (with sizes, 4 bytes a message more).
+def counted_splits(projected: DataFrame, rules: CountRules, is_short: bool = False) -> list[CountedSplit]:
+    """Count each split. Collects one small row per split, plus 4 bytes per message if sizes are requested.
 
-    is_short  whether the driver counts: Python workers of executors take more than a second to start
-
-    slim   `file_hash` long, `block_start` long, `topic` string, `size_bytes` int, and where the input has them:
-           `queue_id` int, `shard` int (hash of the sharding key), `batch` string, `wire_bytes` int, `arrival` long,
-           `reason` string (why the row cannot be put)
+    Args:
+        projected: Rows with `file_hash`, `block_start`, `topic` and `size_bytes`, and optionally `queue_id`, `shard` (hash of
+            the sharding key), `batch`, `wire_bytes`, `arrival` and `reason` (the validation error).
+        is_short: Count on the driver, which saves more than a second of Python worker startup for small inputs.
     """
     count = split_counter(rules)
     if is_short:
-        batches = (batch for batch in slim.toArrow().to_batches() if batch.num_rows)
+        batches = (batch for batch in projected.toArrow().to_batches() if batch.num_rows)
         pickled = [one for counted in count(batches) for one in counted.column(0).to_pylist()]
     else:
-        pickled = [row.counted for row in slim.mapInArrow(count, "counted binary").collect()]
-    return [pickle.loads(one) for one in pickled]  # pickled by the function below
+        pickled = [row.counted for row in projected.mapInArrow(count, "counted binary").collect()]
+    return [pickle.loads(one) for one in pickled]  # trusted: produced by split_counter
 
 
 def split_counter(rules: CountRules) -> Callable[[Iterable[pa.RecordBatch]], Iterator[pa.RecordBatch]]:
-    """A function for mapInArrow: from a task's slim rows to `counted`, a pickled CountedSplit for each split."""
+    """Return a `mapInArrow` function that emits one pickled CountedSplit per split, in the column `counted`."""
 
     def count(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         for split, runs in runs_by_split(batches):
@@ -149,7 +150,7 @@ def split_counter(rules: CountRules) -> Callable[[Iterable[pa.RecordBatch]], Ite
 
 
 def runs_by_split(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[SplitId, Iterator[pa.RecordBatch]]]:
-    """A task's rows by split, each as an iterator of batches, which must be read before the next split is taken."""
+    """Group a task's record batches by split. Consume each group before advancing to the next."""
     pending: list[tuple[SplitId, pa.RecordBatch]] = []
 
     def cut() -> Iterator[tuple[SplitId, pa.RecordBatch]]:
@@ -178,7 +179,7 @@ def runs_by_split(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[SplitId, 
 
 
 def split_runs(file_hash: pa.Array, block_start: pa.Array) -> Iterator[tuple[int, int, SplitId]]:
-    """(first row, end row, split) wherever consecutive rows of a batch are of one split."""
+    """Yield (first row, end row, split) for each run of consecutive rows from the same split."""
     rows = len(file_hash)
     if rows == 0:
         return
@@ -190,7 +191,7 @@ def split_runs(file_hash: pa.Array, block_start: pa.Array) -> Iterator[tuple[int
 
 
 def _count_rows(counted: CountedSplit, run: pa.RecordBatch) -> pa.Array | None:
-    """The mask of good rows, None when all are good; counts rows, bad rows and the order of arrival."""
+    """Update the row, size and arrival statistics. Return a mask of the valid rows, or None if all are valid."""
     first_row = counted.rows
     counted.rows += run.num_rows
     good = None
@@ -212,7 +213,7 @@ def _count_rows(counted: CountedSplit, run: pa.RecordBatch) -> pa.Array | None:
 def _count_arrival(
     counted: CountedSplit, column: pa.Array, first_row: int, good: pa.BooleanArray | None
 ) -> None:
-    """Count the order of arrival of the good rows: a bad row may be a line that nothing can be read of."""
+    """Sample `arrival` and track whether it is sorted. Invalid rows may be unparsable and do not affect the order."""
     given = column.fill_null(ARRIVAL_OF_NONE).to_numpy(zero_copy_only=False)
     counted.arrivals.append(given[-first_row % ROWS_OF_A_SAMPLE :: ROWS_OF_A_SAMPLE].copy())
     if good is not None:
@@ -232,7 +233,7 @@ def _count_arrival(
 def _count_queues(
     counted: CountedSplit, run: pa.RecordBatch, rules: CountRules, first_row: int
 ) -> np.ndarray | int:
-    """The bytes that REAL_QID takes beyond its first digit, where the queue is known; counts rows by queue."""
+    """Update the per-queue counts. Return each row's extra bytes for a known REAL_QID of more than one digit."""
     codes, topics = topic_codes(run.column("topic"))
     queue = chosen_queues(run, codes, topics, rules.queue_nums.of)
     parked = is_parked(run)
@@ -243,8 +244,8 @@ def _count_queues(
     queue = np.full(len(codes), -1, np.int64) if queue is None else queue
     turning = queue < 0
     if parked is not None:
-        said = parked & ~turning
-        counted.parked_for.update(rows_by_queue(codes[said], queue[said], topics))
+        explicit = parked & ~turning
+        counted.parked_for.update(rows_by_queue(codes[explicit], queue[explicit], topics))
         _count_parked(counted, run, codes, topics, turning, parked, rules, first_row)
     for code, rows in enumerate(np.bincount(codes[turning], minlength=len(topics)).tolist()):
         if rows:
@@ -284,14 +285,14 @@ def _count_parked(
 
 
 def is_parked(run: pa.RecordBatch) -> np.ndarray | None:
-    """Which rows are parked; None when none is."""
+    """Return a mask of the parked rows, or None if there are none."""
     if "parked_topic" not in run.schema.names or run.column("parked_topic").null_count == run.num_rows:
         return None
     return pc.is_valid(run.column("parked_topic")).to_numpy(zero_copy_only=False)
 
 
 def rows_by_queue(codes: np.ndarray, queue: np.ndarray, topics: list[str]) -> dict[Queue, int]:
-    """Rows of each (topic, queue), the topics given by their codes."""
+    """Count rows per (topic, queue id), given dictionary-encoded topics."""
     pairs, counts = np.unique(codes.astype(np.int64) << 32 | queue, return_counts=True)
     return {
         (topics[pair >> 32], pair & 0xFFFFFFFF): rows
@@ -300,12 +301,12 @@ def rows_by_queue(codes: np.ndarray, queue: np.ndarray, topics: list[str]) -> di
 
 
 def further_digits(queue: np.ndarray) -> np.ndarray:
-    """Decimal digits of queue numbers beyond the first; 0 for a queue that is not known, -1."""
+    """Return each queue id's number of decimal digits minus one, or 0 for an unknown queue (-1)."""
     return (np.floor(np.log10(np.maximum(queue, 1)) + 1e-9)).astype(np.int64)
 
 
 def _count_units(counted: CountedSplit, rows: pa.Table, rules: CountRules) -> None:
-    """Count units instead of rows, from the slim columns of a whole file: a batch needs its rows together."""
+    """Replace the per-row counts with counts of send units. `rows` must be a whole file, so that batches are complete."""
     counted.turns.clear()
     for queues in (counted.rows_by_queue, counted.parked, counted.parked_for, counted.parked_turns):
         queues.clear()
@@ -322,12 +323,12 @@ def _count_units(counted: CountedSplit, rows: pa.Table, rules: CountRules) -> No
         if unit.queue_id is None:
             counted.turns[unit.topic] += 1
         else:
-            said = counted.rows_by_queue if unit.parked is None else counted.parked_for
-            said[unit.topic, unit.queue_id] += unit.rows
+            explicit = counted.rows_by_queue if unit.parked is None else counted.parked_for
+            explicit[unit.topic, unit.queue_id] += unit.rows
 
 
 def topic_codes(topics: pa.Array) -> tuple[np.ndarray, list[str]]:
-    """Each row's topic as a number, and the topics by number."""
+    """Dictionary-encode topics. Return each row's code and the dictionary."""
     encoded = pc.dictionary_encode(topics)
     return encoded.indices.to_numpy(zero_copy_only=False), encoded.dictionary.to_pylist()
 
@@ -335,9 +336,9 @@ def topic_codes(topics: pa.Array) -> tuple[np.ndarray, list[str]]:
 def chosen_queues(
     run: pa.RecordBatch, codes: np.ndarray, topics: list[str], queues: Callable[[str], int]
 ) -> np.ndarray | None:
-    """Queue of each row where the row gives it; -1 where its turn decides; None when that is so for all rows.
+    """Return each row's explicit or hashed queue id, with -1 for round robin. Return None if all rows use round robin.
 
-    A sharding key's queue is RocketMQ's SelectMessageQueueByHash: remainder first, then absolute value
+    Hashing follows RocketMQ's SelectMessageQueueByHash, which takes the absolute value of the remainder
     (docs/rocketmq/consume-filter-ha.md 1.4).
     """
     queue = None

@@ -1,4 +1,4 @@
-"""Decisions about rows of the log: which of them are copied, and what becomes of each. This brings them to the rows."""
+"""Attach per-message decisions made on the driver, such as a purpose or target offset, to log rows."""
 
 from typing import Any
 
@@ -9,21 +9,19 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.spark_internals.catalyst import number_at, search
 
-# The most different texts that are written into a plan.
+# Maximum number of distinct strings to embed in a query plan.
 TEXTS_OF_A_PLAN = 100
 
-# Arrow's types of decisions that are looked up as numbers, and Spark's names of them.
+# Arrow types that can be looked up in a numeric array, with their Spark type names.
 _NUMBERS = {pa.bool_(): "boolean", pa.int32(): "int", pa.int64(): "bigint"}
 
 
 def with_decisions(log: DataFrame, decided: pa.Table) -> DataFrame:
-    """Rows of the log that are among the sources of `decided`, with its other columns.
+    """Inner-join log rows with `decided` on its `source_offset` column.
 
-    Where each source is there once, rows look themselves up in its sorted offsets. Spark would make a hash table of them
-    first, row by row and on one core, which takes as long as a third of the copies. Each task gets eight bytes a decision
-    for each column that is looked up, 32 MB for a million of `deliver`.
-
-    decided  `source_offset` (int64) and any others; one without an offset is about no row
+    If the offsets are unique, this uses a binary search instead of a broadcast join. Spark builds a broadcast hash table
+    on one core, which takes a third as long as re-appending the messages. Each task receives eight bytes per decision and
+    column, or 32 MB for a million deliveries.
     """
     ordered = decided.filter(decided.column("source_offset").is_valid()).sort_by("source_offset")
     sources, others = ordered.column("source_offset").to_numpy(), ordered.drop_columns("source_offset")
@@ -37,16 +35,13 @@ def with_decisions(log: DataFrame, decided: pa.Table) -> DataFrame:
 
 
 def joined(log: DataFrame, decided: DataFrame) -> DataFrame:
-    """The same by a join: for decisions that are rows of a query, and for those that cannot be looked up.
-
-    decided  a million rows at most: all of them go to every executor
-    """
+    """Broadcast-join log rows with at most a million decisions that come from a query or cannot be looked up."""
     of_sources = decided.withColumnRenamed("source_offset", "physical_offset")
     return log.join(F.broadcast(of_sources), "physical_offset")
 
 
 def _can_be_looked_up(values: pa.ChunkedArray) -> bool:
-    """Whether these are numbers or booleans without nulls, or few different texts."""
+    """Return whether the values are non-null numbers or booleans, or low-cardinality strings."""
     if pa.types.is_string(values.type):
         return bool(pc.count_distinct(values).as_py() <= TEXTS_OF_A_PLAN)
     return values.type in _NUMBERS and values.null_count == 0
@@ -58,7 +53,7 @@ def _value_at(values: pa.ChunkedArray, place: Column) -> Column:
         codes = encoded.indices.fill_null(-1).cast(pa.int64()).to_numpy()
         texts = F.array(*[F.lit(text) for text in encoded.dictionary.to_pylist()]).cast("array<string>")
         return F.get(texts, number_at(codes, place).cast("int"))
-    least_and_most: dict[str, Any] = pc.min_max(values).as_py()
-    if least_and_most["min"] == least_and_most["max"]:
-        return F.lit(least_and_most["min"]).cast(_NUMBERS[values.type])  # takes no memory
+    bounds: dict[str, Any] = pc.min_max(values).as_py()
+    if bounds["min"] == bounds["max"]:
+        return F.lit(bounds["min"]).cast(_NUMBERS[values.type])  # a constant needs no array
     return number_at(values.cast(pa.int64()).to_numpy(), place).cast(_NUMBERS[values.type])

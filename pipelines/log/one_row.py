@@ -1,4 +1,4 @@
-"""Single rows of the log, found by where they lie: what two logs, or a log and its copy, are compared by."""
+"""Look up single log records by offset, to detect whether two logs have diverged."""
 
 from collections.abc import Callable
 
@@ -12,7 +12,7 @@ from commitlake.pipelines.store.role import settings_now
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
-# What tells a record from another at the same offset.
+# Columns that distinguish two records at the same offset.
 SAME = (
     "physical_offset",
     "size_bytes",
@@ -26,9 +26,9 @@ SAME = (
 
 
 def begin_apart(snapshot: Snapshot, since: int, other: Snapshot) -> bool:
-    """Whether the first rows of two logs, from an offset on, are not the same.
+    """Return whether two logs differ in their first record at or after offset `since`.
 
-    What either log has lost is passed over; where one then has no row, nothing shows that they are apart.
+    Holes in either log are skipped. If a log has no record after a hole, the logs are not considered different.
     """
     own, others = _first_row(snapshot, since), _first_row(other, since)
     while own != others:
@@ -46,16 +46,16 @@ def begin_apart(snapshot: Snapshot, since: int, other: Snapshot) -> bool:
 
 
 def _first_row(snapshot: Snapshot, since: int) -> Row | None:
-    """The first row of a log that starts at an offset or later, by the columns of SAME; None where there is none."""
-    # A record that does not fit a segment opens the next, so it lies not farther off, but for rows that are lost.
+    """Return the SAME columns of the first record at or after offset `since`, or None."""
+    # Unless the log has a hole here, the record is in this segment or the next.
     near = _one_row(snapshot, F.min_by, since, since + 2 * settings_now(snapshot).segment_bytes)
     return near or _one_row(snapshot, F.min_by, since)
 
 
 def last_row(snapshot: Snapshot, before: int, after: int = 0) -> Row | None:
-    """The last row of a log that starts in [after, before), by the columns of SAME; None where there is none.
+    """Return the SAME columns of the last record that starts in [after, before), or None.
 
-    Few files are read: it lies not farther off than the longest record and the rest of a segment, else it is searched for.
+    To read few files, the search widens from one maximum record size to two segments and then to the whole range.
     """
     known: dict[tuple[int, int], Row | None] = snapshot.cached("last rows", (COMMITLOG,), dict)
     if (after, before) not in known:
@@ -64,9 +64,9 @@ def last_row(snapshot: Snapshot, before: int, after: int = 0) -> Row | None:
 
 
 def record_apart(snapshot: Snapshot, point: int, other: Snapshot) -> Row | None:
-    """The last row of a log that starts before a point, where another log has not the same; None where it has.
+    """Return the last record before offset `point` if the other log lacks an identical one, otherwise None.
 
-    None too where the other log no longer has it, as it has expired there. What the other log has lost is passed over.
+    Records in the other log's holes are skipped. A record that has expired there does not count as different.
     """
     own = last_row(snapshot, point)
     while own is not None and (hole := hole_at(other, own.physical_offset)) is not None:
@@ -89,7 +89,7 @@ def _last_row(snapshot: Snapshot, before: int, after: int) -> Row | None:
 def _one_row(
     snapshot: Snapshot, chosen: Callable[[Column, Column], Column], since: int, before: int = LONG_MAX
 ) -> Row | None:
-    """The row of the log in [since, before) with the least (min_by) or greatest (max_by) offset."""
+    """Return the first (`min_by`) or last (`max_by`) record in [since, before)."""
     offset = F.col("physical_offset")
     rows = snapshot.read(COMMITLOG).where((offset >= since) & (offset < before))
     found = rows.agg(chosen(F.struct(*SAME), offset).alias("row")).first()

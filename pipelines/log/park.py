@@ -1,7 +1,7 @@
-"""Parking: how a message is rewritten when it has to wait, and until when (docs/rocketmq/delay-retry-transaction.md).
+"""Properties and due times of parked (delayed, timed and half) messages.
 
-A parked row lies in a topic of the store's own and carries its real topic and queue as properties. When it is due is
-decided here, at its append, and kept in `due_ms`.
+A parked message waits in a system topic and keeps its target topic and queue in properties. Its due time is fixed at
+append time in `due_ms`. Section numbers refer to docs/rocketmq/delay-retry-transaction.md.
 """
 
 from collections.abc import Sequence
@@ -17,9 +17,9 @@ from commitlake.pipelines.store.progress import covered, followed_rows
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, PARKED
 
-# Properties: the levels still to wait for, and the time of day that they were made from.
+# Properties with the remaining delay levels and the time of day from which they were computed.
 LEVEL_LIST, TIME_OF_DAY = "TIMING-LIST", "TIMING"
-# Properties that a delay level replaces (1.2): another level, an earlier parking, a timer.
+# Properties of an earlier delay or timer, which a new delay level replaces (1.2).
 LEVEL_REPLACES = (
     "DELAY",
     "REAL_TOPIC",
@@ -30,12 +30,12 @@ LEVEL_REPLACES = (
     LEVEL_LIST,
 )
 
-# How long a broker waits for a level that its table does not have (1.3).
+# The broker's delay for a level that is not in messageDelayLevel (1.3).
 UNKNOWN_LEVEL_MS = 1_000
 
 
 def level_delay_ms(level: Column, levels_ms: Sequence[int]) -> Column:
-    """How long a level waits in ms, long: levels above the table's last wait as the last does."""
+    """Return a level's delay in milliseconds. Levels above the highest configured one use its delay."""
     if not levels_ms:
         return F.lit(UNKNOWN_LEVEL_MS).cast("long")
     delays = F.array(*[F.lit(delay).cast("long") for delay in levels_ms])
@@ -44,12 +44,12 @@ def level_delay_ms(level: Column, levels_ms: Sequence[int]) -> Column:
 
 
 def clamped_level(level: Column, levels_ms: Sequence[int]) -> Column:
-    """The level as it is written back: at most the table's last (1.2)."""
+    """Cap a level at the highest configured one, as the broker does before storing it (1.2)."""
     return F.least(level, F.lit(len(levels_ms)))
 
 
 def level_pairs(level: Column, rest: Column | None, topic: Column) -> Column:
-    """Properties a row delayed by level gains, but for REAL_QID: the level, the rest of a level list, its real topic."""
+    """Encode the DELAY, remaining level list and REAL_TOPIC properties. The caller appends REAL_QID."""
     pairs = [property_pair("DELAY", level.cast("string"))]
     if rest is not None:
         pairs.append(property_pair(LEVEL_LIST, F.coalesce(rest, F.lit(""))))
@@ -59,7 +59,7 @@ def level_pairs(level: Column, rest: Column | None, topic: Column) -> Column:
 def delayed_properties(
     properties: Column, level: Column, rest: Column | None, topic: Column, queue_id: Column
 ) -> Column:
-    """The properties of a row that is delayed by level (1.2): `level` clamped, `topic` and `queue_id` its real ones."""
+    """Return the properties of a delayed message, given its clamped level and its target topic and queue (1.2)."""
     return F.concat(
         without(properties, *LEVEL_REPLACES),
         level_pairs(level, rest, topic),
@@ -68,19 +68,19 @@ def delayed_properties(
 
 
 def timer_out_ms(deliver_at_ms: Column, precision_ms: int) -> Column:
-    """The slot of a timed row in ms: the last one that begins before its time (2.2)."""
+    """Return the start of the last timer slot that begins strictly before the delivery time (2.2)."""
     last = within_reach(deliver_at_ms) - 1
     return last - F.pmod(last, F.lit(precision_ms))
 
 
 def half_due_ms(born_timestamp: Column, immunity_seconds: Column, time_out_ms: int) -> Column:
-    """When a half may first be checked, ms: after its own immunity if it has one, else transactionTimeOut (5.7-8)."""
+    """Return a half message's first check time: after its immunity if set, otherwise transactionTimeOut (5.7, 5.8)."""
     limit = F.coalesce(immunity_ms(immunity_seconds), F.lit(min(time_out_ms, FARTHEST_MS)).cast("long"))
     return within_reach(born_timestamp) + limit
 
 
 def immunity_ms(immunity_seconds: Column) -> Column:
-    """A half's own immunity, milliseconds; null where it has none: nothing, -1, or not a whole number."""
+    """Convert a check immunity to milliseconds. Returns null if it is missing, -1 or not an integer."""
     seconds = immunity_seconds.try_cast("long")
     return within_reach(F.when(seconds != -1, seconds)) * 1000
 
@@ -90,17 +90,17 @@ def immunity_seconds(properties: Column) -> Column:
 
 
 def is_parking_topic(topic: Column) -> Column:
-    """Whether rows wait in a topic before they go to their real one."""
+    """Match the system topics that hold parked messages."""
     return topic.isin(SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC)
 
 
 def real_place(properties: Column) -> tuple[Column, Column]:
-    """The real (topic, queue) of a parked row; null where its properties have none."""
+    """Return a parked message's target topic and queue id. Each is null if its property is missing."""
     return property_value(properties, "REAL_TOPIC"), property_value(properties, "REAL_QID").try_cast("int")
 
 
 def parked_messages(log: DataFrame) -> DataFrame:
-    """One row per log row with a due time, with the columns of `parked`."""
+    """Project the log rows that have a due time onto the schema of `parked`."""
     properties = F.col("properties")
     topic = F.col("topic")
     kind = (
@@ -121,7 +121,7 @@ def parked_messages(log: DataFrame) -> DataFrame:
 
 
 def parked_rows(snapshot: Snapshot, condition: Column) -> DataFrame:
-    """Rows of `parked`, and of the log's appends it has not followed, that meet a condition on its columns."""
+    """Return the rows of `parked` that match `condition`, including those of undispatched appends."""
     followed = covered(snapshot, PARKED)
     derived = followed_rows(snapshot, PARKED).where(condition)
     if followed >= snapshot.number(COMMITLOG):

@@ -1,6 +1,6 @@
-"""Place messages: the offsets of each counted split, and of each message in it, in the log and in its queue.
+"""Assign physical offsets and queue offsets to counted messages without a shuffle.
 
-The driver turns counts into starts; running counters in a narrow pass over the input go on from them. No row is moved.
+The driver computes each split's start offsets from the counts. Running counters continue from them during the write.
 """
 
 from collections import Counter
@@ -27,8 +27,8 @@ from commitlake.pipelines.store.head import LogHead
 from commitlake.pipelines.store.plan import PlannedContents
 
 
-class Counted(NamedTuple):
-    """Where a running counter starts in a split, and the end that the split was counted to: [start, end)."""
+class CounterRange(NamedTuple):
+    """The half-open range that a running counter covers within one split."""
 
     start: int
     end: int
@@ -36,24 +36,25 @@ class Counted(NamedTuple):
 
 @dataclass(frozen=True)
 class SplitStarts:
-    """The ranges of numbers that a split's messages take, as it was counted.
+    """The counter ranges reserved for one split.
 
-    rows     numbers of its rows in the input, bad rows included
-    bytes    of its good rows, added up from the placement's first good row, without the blanks at segments' ends
-    turns    topic -> turns of its rows that take turns
-    queues   (topic, queue) -> queue offsets of its rows there
-    units    for an input with batches: the queues and offsets of its units, instead of turns and queues
+    Attributes:
+        rows: Input row numbers, including invalid rows.
+        bytes: Cumulative record bytes since the start of the placement, excluding end-of-segment padding.
+        turns: Round-robin turns per topic.
+        queues: Queue offsets per (topic, queue id).
+        units: Queues and offsets per send unit if the split has message batches. Replaces `turns` and `queues`.
     """
 
-    rows: Counted
-    bytes: Counted
-    turns: Mapping[str, Counted] = field(default_factory=dict)
-    queues: Mapping[Queue, Counted] = field(default_factory=dict)
+    rows: CounterRange
+    bytes: CounterRange
+    turns: Mapping[str, CounterRange] = field(default_factory=dict)
+    queues: Mapping[Queue, CounterRange] = field(default_factory=dict)
     units: "UnitPlaces | None" = None
 
 
 class UnitPlaces(NamedTuple):
-    """Arrays (int64), a number a unit: `chosen_queue_ids` are of its own topic, `queue_ids` of the topic it is stored in."""
+    """One int64 per send unit. `chosen_queue_ids` refer to the target topic, `queue_ids` to the topic that stores it."""
 
     first_rows: np.ndarray
     end_rows: np.ndarray
@@ -62,19 +63,21 @@ class UnitPlaces(NamedTuple):
     chosen_queue_ids: np.ndarray
 
 
-NO_TURNS = Counted(0, 0)
+NO_TURNS = CounterRange(0, 0)
 NO_UNITS = UnitPlaces(*[np.zeros(0, np.int64)] * 5)
 
 
 @dataclass(frozen=True)
 class Placement:
-    """The offsets of all messages of some splits, and the head after them.
+    """The offsets assigned to the splits of one append, and the resulting log head.
 
-    roll_bytes        bytes of good rows before each row at which a split or a segment begins, ascending from 0
-    roll_gaps         by how much log offsets from there on are greater than bytes of good rows before
-    from_row, to_row  their rows in the input, half-open
-    first_offset      log offset of the first message; None when there is none
-    last_offset       log offset of the last message; None when it is of a batch, of which only the total size is known
+    Attributes:
+        roll_bytes: Cumulative record bytes at the start of each split and segment, ascending from 0.
+        roll_gaps: For each of `roll_bytes`, the amount to add to cumulative bytes to get physical offsets.
+        from_row: First input row.
+        to_row: End input row, exclusive.
+        first_offset: Physical offset of the first message; None if there is none.
+        last_offset: Physical offset of the last message; None for message batches, which have only a total size.
     """
 
     splits: Mapping[SplitId, SplitStarts]
@@ -90,7 +93,7 @@ class Placement:
 
     @property
     def planned(self) -> PlannedContents:
-        """The number of rows and the offsets that the append of these messages has."""
+        """The row count and offsets against which the commit is verified."""
         return PlannedContents(self.rows, self.first_offset, self.last_offset, self.head.next_offset)
 
 
@@ -102,10 +105,10 @@ def place(
     queue_nums: Mapping[str, int],
     store_timestamp: int,
 ) -> Placement:
-    """The placement of counted splits after `head`, in the order of the input.
+    """Assign offsets after `head` to counted splits, in input order.
 
-    Round robin starts at (sum of the topic's next offsets) mod queues. Records roll to the next segment where RocketMQ's
-    do (docs/rocketmq/store.md 1.5).
+    Round robin starts at the sum of the topic's queue end offsets modulo its queue count. Segments roll at the same
+    offsets as in RocketMQ (docs/rocketmq/store.md 1.5).
     """
     next_offsets = Counter(head.next_queue_offsets)
     turns: dict[str, int] = {}
@@ -126,8 +129,8 @@ def place(
         if len(sizes):
             last_offset = log_offset - int(sizes[-1]) if chosen is None else None
         taken = SplitStarts(
-            Counted(row_of_next, row_of_next + split.rows),
-            Counted(byte_of_next, int(bytes_before[-1])),
+            CounterRange(row_of_next, row_of_next + split.rows),
+            CounterRange(byte_of_next, int(bytes_before[-1])),
         )
         if chosen is not None:
             starts[split.id] = replace(taken, units=_place_units(split, row_of_next, chosen, next_offsets))
@@ -156,7 +159,7 @@ def place(
 def _unit_queues(
     split: CountedSplit, turns: dict[str, int], queue_nums: Mapping[str, int]
 ) -> np.ndarray | None:
-    """The queue of each unit in its own topic, None for an input without batches; moves `turns` past them."""
+    """Return each send unit's target queue and advance `turns`. Return None if the split has no message batches."""
     if split.units is None:
         return None
     queue_ids = []
@@ -172,7 +175,7 @@ def _unit_queues(
 def _unit_sizes(
     split: CountedSplit, chosen: np.ndarray | None, turns: Mapping[str, int], queue_nums: Mapping[str, int]
 ) -> np.ndarray:
-    """Bytes of each unit or good row, with all digits of the queue that a parked message keeps as REAL_QID."""
+    """Return the final size of each send unit or valid row, including every digit of a parked message's REAL_QID."""
     if split.units is not None and chosen is not None:
         sizes = np.array([unit.size_bytes for unit in split.units], np.int64)
         parked = np.array([unit.parked is not None for unit in split.units], bool)
@@ -185,9 +188,13 @@ def _unit_sizes(
 
 
 def rolls(sizes: np.ndarray, log_offset: int, segment_bytes: int) -> tuple[np.ndarray, np.ndarray, int]:
-    """The first unit and each that opens a segment: (numbers of units, their offsets, the offset after the last unit).
+    """Find the segment boundaries for send units appended at `log_offset`.
 
-    Raises StoreError for a unit larger than a segment.
+    Returns:
+        The indexes of the first unit and of each unit that starts a segment, their offsets, and the new log end offset.
+
+    Raises:
+        StoreError: If a unit is larger than a segment.
     """
     ends = np.cumsum(sizes)
     roll_units, roll_offsets = [], []
@@ -196,16 +203,17 @@ def rolls(sizes: np.ndarray, log_offset: int, segment_bytes: int) -> tuple[np.nd
         room = segment_bytes - log_offset % segment_bytes - BLANK_BYTES
         before = int(ends[unit - 1]) if unit else 0
         fitting = int(np.searchsorted(ends, before + room, side="right"))
-        if fitting == unit:  # not even this one: a blank fills the segment, the unit opens the next
+        if fitting == unit:  # nothing more fits: pad this segment and start the next
             log_offset += segment_bytes - log_offset % segment_bytes
             room = segment_bytes - BLANK_BYTES
             fitting = int(np.searchsorted(ends, before + room, side="right"))
             if fitting == unit:
                 size = int(ends[unit]) - before
                 raise StoreError(
-                    f"a record of {size} bytes does not fit a segment of {segment_bytes} bytes "
-                    f"(mappedFileSizeCommitLog), of which it may take {room}. Nothing was written. A message that is put is "
-                    "refused for this; here it is the copy of a message that did fit"
+                    f"A record of {size} bytes does not fit a segment of {segment_bytes} bytes "
+                    f"(mappedFileSizeCommitLog; at most {room} are usable). The message outgrew the limit when its topic "
+                    "and properties were changed for re-appending. Nothing was written.",
+                    code="RECORD_TOO_LARGE",
                 )
         roll_units.append(unit)
         roll_offsets.append(log_offset)
@@ -216,9 +224,9 @@ def rolls(sizes: np.ndarray, log_offset: int, segment_bytes: int) -> tuple[np.nd
 
 def _turn_queues(
     split: CountedSplit, turns: dict[str, int], next_offsets: Counter[Queue], queue_nums: Mapping[str, int]
-) -> tuple[Mapping[str, Counted], Mapping[Queue, Counted]]:
-    """The turns and queue offsets that a split of single messages takes; moves `turns` and `next_offsets` past it."""
-    turns_taken = {topic: Counted(turns[topic], turns[topic] + taken) for topic, taken in split.turns.items()}
+) -> tuple[Mapping[str, CounterRange], Mapping[Queue, CounterRange]]:
+    """Reserve turns and queue offsets for a split of single messages, advancing `turns` and `next_offsets`."""
+    turns_taken = {topic: CounterRange(turns[topic], turns[topic] + taken) for topic, taken in split.turns.items()}
     rows = Counter(split.rows_by_queue) + split.parked
     for (topic, turn), parked in split.parked_turns.items():
         rows[topic, (turns[topic] + turn) % queue_nums[topic]] -= parked
@@ -232,7 +240,7 @@ def _turn_queues(
         turns[topic] += taken
     counts = {queue: count for queue, count in rows.items() if count}
     queues_taken = {
-        queue: Counted(next_offsets[queue], next_offsets[queue] + count) for queue, count in counts.items()
+        queue: CounterRange(next_offsets[queue], next_offsets[queue] + count) for queue, count in counts.items()
     }
     next_offsets.update(counts)
     return turns_taken, queues_taken
@@ -241,7 +249,7 @@ def _turn_queues(
 def _place_units(
     split: CountedSplit, first_row: int, chosen: np.ndarray, next_offsets: Counter[Queue]
 ) -> UnitPlaces:
-    """The rows, queues and queue offsets of a split's units; moves `next_offsets` past them."""
+    """Assign queue offsets to a split's send units, advancing `next_offsets`."""
     units = split.units or []
     queue_ids, queue_offsets = [], []
     for unit, chosen_queue in zip(units, chosen.tolist(), strict=True):
@@ -260,52 +268,50 @@ def _place_units(
 
 
 def running_offsets(sizes: np.ndarray, roll_units: np.ndarray, roll_offsets: np.ndarray) -> np.ndarray:
-    """Offset of each of `sizes`, from the rolls that `rolls` returns for them."""
+    """Return each record's physical offset, given the segment boundaries from `rolls`."""
     bytes_before = np.cumsum(sizes) - sizes
     gaps = roll_offsets - bytes_before[roll_units]
     return bytes_before + np.repeat(gaps, np.diff(np.r_[roll_units, len(sizes)]))
 
 
-# Factors that join two numbers in one long, so that one search finds both: a file and where a split starts in it, bytes;
-# a split and a topic, which is a pair; a pair and a queue.
+# Multipliers that pack a composite key into one long for binary search. The keys are (file, byte position),
+# (split, topic), which is called a pair below, and (pair, queue id).
 _FILE_BYTES, _NUMBERS = 2**44, 2**32
 
 _FEWER_BYTES = "a split's rows take fewer bytes than were counted"
 
 
 def off_count(failure: BaseException) -> str | None:
-    """How rows differed from what was counted, where that made `with_places` fail; None for another failure."""
+    """Describe the mismatch if `with_places` failed because the rows differ from the counts; otherwise return None."""
     return _FEWER_BYTES if _FEWER_BYTES in str(failure) else off_counter(failure)
 
 
 def is_placed(placement: Placement) -> Column:
-    """Whether a row of the input is in one of a placement's splits."""
-    return _Starts(placement.splits, {}).split >= 0
+    """Match the input rows that belong to the placement's splits."""
+    return _CounterLookup(placement.splits, {}).split >= 0
 
 
 def input_row(splits: Sequence[CountedSplit]) -> Column:
-    """A row's number in the input, bad rows included, from `file_hash` and `block_start` (read as it was counted)."""
+    """Number all input rows, including invalid ones. The input must be read with the splits that were counted."""
     first, taken = 0, {}
     for split in splits:
-        taken[split.id] = SplitStarts(Counted(first, first + split.rows), Counted(0, 0))
+        taken[split.id] = SplitStarts(CounterRange(first, first + split.rows), CounterRange(0, 0))
         first += split.rows
-    starts = _Starts(taken, {})
+    starts = _CounterLookup(taken, {})
     return running_counter(*starts.rows, starts.split, F.lit(1).cast("long"))
 
 
 def with_places(messages: DataFrame, placement: Placement) -> DataFrame:
-    """Messages with their queues and offsets; bad rows and rows of bad batches get no `physical_offset`.
+    """Add `input_row`, `physical_offset`, `queue_id`, `queue_offset` and `chosen_queue_id` to the placement's rows.
 
-    messages  the rows of the placement's splits, read as they were counted
-    adds      `input_row` (long), `physical_offset` (long), `queue_id` (int), `queue_offset` (long),
-              `chosen_queue_id` (int): the queue of the message's own topic, another one where it is parked; `size_bytes`
-              grows by the further digits of the queue that a parked message keeps as REAL_QID
+    `chosen_queue_id` is the queue in the target topic. It differs from `queue_id` for parked messages, whose `size_bytes`
+    grows if REAL_QID has several digits. Invalid rows and rows of invalid batches get a null `physical_offset`.
 
-    Running counters begin where their split does and move row by row, in the JVM, in the pass that writes the rows. A row
-    that moves one beyond the end its split was counted to fails the pass: the input has changed. With no row beyond an end,
-    and as many rows in all as were counted, every counter has come to its end, and every queue is without a gap.
+    The counters run in the JVM during the write, and `messages` must be read with the splits that were counted. A counter
+    that exceeds its range fails the write, because the input has changed. If none does and the total row count matches,
+    every counter has reached its end, so no queue has a gap.
     """
-    starts, units = _Starts(placement.splits, placement.queue_nums), _units(placement)
+    starts, units = _CounterLookup(placement.splits, placement.queue_nums), _units(placement)
     names = messages.columns
     one, split, pair, unit = F.lit(1).cast("long"), *map(F.col, ("split", "pair", "unit"))
     row = F.col("input_row")
@@ -315,17 +321,17 @@ def with_places(messages: DataFrame, placement: Placement) -> DataFrame:
     rows = rows.withColumn("unit", _unit_of(row, units))
     rows = rows.withColumn("pair", F.when(is_good & starts.is_without_units, starts.pair(F.col("topic"))))
 
-    # A message's queue in its own topic is its unit's, the one the row gives, or its turn's.
+    # The target queue comes from the send unit, the row itself or round robin, in that order.
     is_alone, queue_nums = pair.isNotNull(), number_at(starts.queue_nums, pair)
-    # As in count.chosen_queues, a hash gives its remainder first, then the absolute value of that.
+    # Hashing must match count.chosen_queues.
     ways = {"queue_id": F.col("queue_id"), "shard": F.abs(F.col("shard") % queue_nums)}
-    said = [F.when(is_alone, way) for name, way in ways.items() if name in names]
-    turning = F.when(F.coalesce(*said, F.lit(None)).isNull(), pair)
+    explicit = [F.when(is_alone, way) for name, way in ways.items() if name in names]
+    turning = F.when(F.coalesce(*explicit, F.lit(None)).isNull(), pair)
     turn = running_counter(*starts.turns, turning, one) % queue_nums
-    chosen = F.coalesce(number_at(units.chosen_queue_ids, unit), *said, turn)
+    chosen = F.coalesce(number_at(units.chosen_queue_ids, unit), *explicit, turn)
     rows = rows.withColumn("chosen_queue_id", chosen.cast("int"))
 
-    # The queue it is stored in is another one where it is parked.
+    # A parked message is stored in a system queue instead.
     queue_id = F.col("chosen_queue_id")
     if "parked_topic" in names:
         is_parked = F.col("parked_topic").isNotNull()
@@ -335,14 +341,14 @@ def with_places(messages: DataFrame, placement: Placement) -> DataFrame:
         queue_id = F.when(is_parked, F.col("parked_queue")).otherwise(queue_id)
     rows = rows.withColumn("queue_id", F.coalesce(number_at(units.queue_ids, unit), queue_id).cast("int"))
 
-    # Its offsets follow from its unit, or from running counters.
+    # Queue offsets come from the send unit if there is one, otherwise from a running counter.
     in_unit = number_at(units.queue_offsets, unit) + row - number_at(units.first_rows, unit)
     in_queue = running_counter(*starts.queues, starts.queue(pair, F.col("queue_id")), one)
     sized_split = F.when(F.col("chosen_queue_id").isNotNull(), split)
     bytes_before = running_counter(*starts.bytes, sized_split, F.col("size_bytes").cast("long"))
     rows = rows.withColumns({"queue_offset": F.coalesce(in_unit, in_queue), "bytes_before": bytes_before})
     gap = number_at(placement.roll_gaps, last_not_above(placement.roll_bytes, F.col("bytes_before")))
-    # The last row of a split must come to the split's end: less would be a hole in the log.
+    # The last row must end exactly at the split's end, or the log would have a gap.
     is_last = row + 1 == number_at(starts.rows[1], split)
     is_short = is_last & (F.col("bytes_before") + F.col("size_bytes") < number_at(starts.bytes[1], split))
     offset = F.when(is_short, F.raise_error(F.lit(_FEWER_BYTES))).otherwise(F.col("bytes_before") + gap)
@@ -350,8 +356,8 @@ def with_places(messages: DataFrame, placement: Placement) -> DataFrame:
     return rows.drop("split", "unit", "pair", "bytes_before")
 
 
-class _Starts:
-    """Starts and ends of a placement's splits as arrays, by split, by pair (split and topic), by pair and queue."""
+class _CounterLookup:
+    """Counter ranges as lookup arrays, indexed by split, by (split, topic) pair, and by (pair, queue id)."""
 
     def __init__(self, splits: Mapping[SplitId, SplitStarts], queue_nums: Mapping[str, int]) -> None:
         keys = sorted(splits)
@@ -398,20 +404,20 @@ def _longs(numbers: Iterable[int]) -> np.ndarray:
     return np.fromiter(numbers, np.int64)
 
 
-def _starts_and_ends(counted: Iterable[Counted]) -> tuple[np.ndarray, np.ndarray]:
-    """Starts and ends, as `running_counter` takes them."""
+def _starts_and_ends(counted: Iterable[CounterRange]) -> tuple[np.ndarray, np.ndarray]:
+    """Convert ranges to the two arrays that `running_counter` expects."""
     both = np.array(list(counted), np.int64).reshape(-1, 2)
     return both[:, 0], both[:, 1]
 
 
 def _units(placement: Placement) -> UnitPlaces:
-    """The units of all splits, in the order of the input."""
+    """Concatenate the send units of all splits in input order."""
     splits = [split.units for split in placement.splits.values() if split.units is not None]
     return UnitPlaces(*map(np.concatenate, zip(NO_UNITS, *splits, strict=True)))
 
 
 def _unit_of(row: Column, units: UnitPlaces) -> Column:
-    """Number of the unit a row is in, int; null where it is in none."""
+    """Return the index of the send unit that contains a row, or null."""
     if not len(units.first_rows):
         return F.lit(None).cast("int")
     begun = last_not_above(units.first_rows, row)
@@ -419,13 +425,13 @@ def _unit_of(row: Column, units: UnitPlaces) -> Column:
 
 
 def last_not_above(ascending: np.ndarray, number: Column) -> Column:
-    """The index of the last of some ascending numbers that is not above `number`, int; -1 where all are above it."""
+    """Return the index of the last element that is at most `number`, or -1 if there is none."""
     found = search(ascending, number)
     return F.when(found < 0, -found - 2).otherwise(found)
 
 
 def taken_before(codes: np.ndarray, places: np.ndarray) -> tuple[dict[int, int], np.ndarray]:
-    """How many slots (`places` of a row) the rows of each code take, and for each row the slots of its code before it.
+    """Sum the queue slots (`places`) per code. Return the totals and each row's exclusive prefix sum within its code.
 
     >>> taken, before = taken_before(np.array([7, 8, 7, 7]), np.array([1, 1, 3, 1]))
     >>> taken, before.tolist()

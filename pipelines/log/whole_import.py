@@ -1,4 +1,4 @@
-"""An import that was cut short has to end before anything else is appended: its offsets of groups speak of rows to come."""
+"""Block appends and exports during an incomplete import, whose consumer offsets refer to messages not yet imported."""
 
 from pyspark.sql import functions as F
 
@@ -11,48 +11,53 @@ from commitlake.schemas import COMMITLOG
 
 
 def can_import(snapshot: Snapshot, end: int) -> bool:
-    """Whether an import may append to the log, which ends at `end`: its last row is an import's, or it has none."""
+    """Return whether an import may append at the log end offset `end`: the log is empty or ends with an imported row."""
     if lost_at(snapshot, end - 1) is not None:
         return False
-    # Not that of the last append: segments that expire, cuts and fences take numbers too.
+    # Inspect the last row, not the last append: retention, truncation and fencing commit without adding rows.
     last = last_row(snapshot, end)
     return last is None or bool(last.append_id.startswith(IMPORT_PREFIX))
 
 
 def expect_whole_import(snapshot: Snapshot, end: int) -> None:
-    """Raises BadInput where the log ends, at `end`, before the broker's log of which an import has brought the last row.
+    """Raise BadInput if an import stopped at the log end offset `end` and can still be resumed.
 
-    Not where others have appended since, as earlier versions let them: it is too late then.
+    Earlier releases allowed appends after an incomplete import. Such a store cannot resume it and is not blocked.
     """
     needed = read_floors(snapshot).get(LOG_OF_FLOORS, 0)
     if needed > end and can_import(snapshot, end):
         raise BadInput(
-            f"{_has_not_ended(end, needed)}, and groups pass over messages that are appended now. Run `commitlake "
-            f"import_store` again, then this. Where the broker's files are gone, put into a new store {_rows_of(snapshot)}"
+            f"{_describe_import(end, needed)}, so consumer groups would skip messages appended now. Run `commitlake "
+            "import_store` again first. If the broker's files are gone, create a new store and put the output of "
+            f"{_export_command(snapshot)}.",
+            code="IMPORT_INCOMPLETE",
         )
 
 
 def expect_exportable(snapshot: Snapshot, end: int) -> None:
-    """Raises StoreError where the log ends, at `end`, before what the broker of an import has settled."""
+    """Raise StoreError if the log end offset `end` is below the import watermark."""
     needed = read_floors(snapshot).get(LOG_OF_FLOORS, 0)
     if needed <= end:
         return
     if can_import(snapshot, end):
         raise StoreError(
-            f"{_has_not_ended(end, needed)}. Nothing was written; run `commitlake import_store` again, then this"
+            f"{_describe_import(end, needed)}. Nothing was written. Run `commitlake import_store` again first.",
+            code="IMPORT_INCOMPLETE",
         )
     own = snapshot.read(COMMITLOG).where(~F.col("append_id").startswith(IMPORT_PREFIX))
     (since,) = own.agg(F.min("physical_offset")).collect()[0]
     raise StoreError(
-        f"{_has_not_ended(end, needed)}, and it cannot go on: the log does not end with its rows. Nothing was written; "
-        f"import the broker's files into a new store, then put there {_rows_of(snapshot, since)}"
+        f"{_describe_import(end, needed)} and cannot resume, because the log no longer ends with imported messages. "
+        "Nothing was written. Import the broker's files into a new store, then put the output of "
+        f"{_export_command(snapshot, since)}.",
+        code="IMPORT_NOT_RESUMABLE",
     )
 
 
-def _has_not_ended(end: int, needed: int) -> str:
-    return f"an import into the store has not ended: the log has {end} of {needed} bytes of the broker's"
+def _describe_import(end: int, needed: int) -> str:
+    return f"An import into this store is incomplete (the log has {end} of {needed} bytes)"
 
 
-def _rows_of(snapshot: Snapshot, since: int | None = None) -> str:
+def _export_command(snapshot: Snapshot, since: int | None = None) -> str:
     rows = "" if since is None else f" --from-offset {since}"
-    return f"what `commitlake export_store --store {snapshot.store.uri} --to DIR --format jsonl{rows}` writes"
+    return f"`commitlake export_store --store {snapshot.store.uri} --to DIR --format jsonl{rows}`"

@@ -1,8 +1,7 @@
-"""Arrange an input: write a copy in order of arrival, with its queues, and put the copy.
+"""Stage an input sorted by `arrival` and with its queues selected, so that the staged files can be put instead.
 
-Only two kinds need it: input whose `arrival` is out of order, and input whose queues a Python selector chooses; any other is
-read twice where it lies. Only the input decides at which rows the copy is cut into files, so that a put that was
-interrupted finds the same rows in the same files when it is run again.
+Only unsorted input and Python selectors need this; other input is read twice in place. File boundaries depend only on the
+input, so a resumed put stages the same rows in the same files.
 """
 
 from collections.abc import Sequence
@@ -22,10 +21,10 @@ from commitlake.pipelines.produce.selectors import Selector, with_selected_queue
 from commitlake.pipelines.produce.violations import AcceptRules
 from commitlake.pipelines.spark_internals.catalyst import search
 
-# Bytes of the input, compressed as it is, for each file of the copy: a task sorts them, and later reads them as one split.
+# Stored (possibly compressed) input bytes per staged file. One task sorts each file and later reads it as one split.
 FILE_BYTES = 128 * 1024**2
 SMALL_FILE_BYTES = 8 * 1024**2
-# More rows than an input has: a border's input_row and the rank of its arrival are packed into one number.
+# Upper bound on input rows, used to pack an arrival rank and a row number into one long.
 _ROWS = 2**40
 
 
@@ -37,12 +36,12 @@ def arrange(
     selects: bool,
     select: Selector | None,
 ) -> AcceptedInput:
-    """The input to put instead of `counted`: its rows, written to `directory` in order of arrival with their queues.
+    """Write the input to `directory`, stably sorted by `arrival`, and return the staged input.
 
-    rules    of the put, for the rows of the copy
-    selects  whether a Python selector chooses queues; `select` is None for the random one
-
-    Rows of the same arrival keep the order of the files' names and of the lines in them.
+    Args:
+        rules: Validation rules for the staged rows.
+        selects: Whether a Python selector chooses the queues.
+        select: The user's selector, or None for the random selector.
     """
     source, spark, by_arrival = counted.source, counted.given.session_with_splits(), counted.is_out_of_order
     arrival = F.coalesce("arrival", F.lit(ARRIVAL_OF_NONE).cast("long"))
@@ -54,7 +53,7 @@ def arrange(
     )
     if selects:
         rows = rows.transform(with_selected_queues, select, counted.rules.queue_nums.of, batch_id)
-    # One file: a batch is neighbouring rows of one file, and a border could cut it.
+    # A message batch consists of adjacent rows in one file, so a file boundary could split it.
     has_batches = any(split.units is not None for split in counted.splits)
     wanted = 1 if has_batches else _files_of(source.stored_bytes(spark))
     borders = file_borders(counted.splits, by_arrival, wanted)
@@ -64,14 +63,14 @@ def arrange(
     ordered.drop(*helpers).write.mode("overwrite").option("maxRecordsPerFile", 0).parquet(directory)
     columns = source.columns | ({"queue_id"} if selects else set())
     staged = replace(staged_input(spark, directory, source), columns=columns)
-    # whole_files: where the copy's files begin depends on the input alone; where blocks of a file begin may not.
+    # Read whole files: file boundaries are deterministic, but row group boundaries may not be.
     return AcceptedInput(
         counted.given.spark, staged, replace(rules, queues_are_selected=selects), whole_files=True
     )
 
 
 def _files_of(stored_bytes: int) -> int:
-    """The number of files that an input is cut into.
+    """Return the number of staged files for an input of this size.
 
     >>> _files_of(0), _files_of(SMALL_FILE_BYTES + 1), _files_of(100 * FILE_BYTES)
     (1, 2, 100)
@@ -83,12 +82,12 @@ def _files_of(stored_bytes: int) -> int:
 def file_borders(
     splits: Sequence[CountedSplit], by_arrival: bool, files: int
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Where files begin, without the first: (arrivals, input_rows), ascending, about equally many rows apart."""
+    """Return the (arrivals, input rows) that divide the sorted input into files of roughly equal row count."""
     rows = np.array([split.rows for split in splits], np.int64)
     firsts = np.cumsum(rows) - rows
     steps = [np.arange(0, count, ROWS_OF_A_SAMPLE) for count in rows]
     positions = np.concatenate([first + step for first, step in zip(firsts, steps, strict=True)])
-    # A sample stands for the rows up to the next one of its split.
+    # Each sample represents the rows up to the next sample in its split.
     weights = np.concatenate(
         [np.minimum(ROWS_OF_A_SAMPLE, count - step) for count, step in zip(rows, steps, strict=True)]
     )
@@ -104,7 +103,7 @@ def file_borders(
 
 
 def _file_of(arrivals: np.ndarray, positions: np.ndarray) -> Column:
-    """The file of a row, int: the number of borders not after its (`order`, `position`), by two binary searches."""
+    """Return a row's file index: the number of boundaries at or before its (`order`, `position`)."""
     different, numbers = np.unique(arrivals, return_inverse=True)
     found = search(different, F.col("order")).cast("long")
     key = F.when(found >= 0, found * _ROWS + F.col("position")).otherwise((-found - 1) * _ROWS - 1)

@@ -1,4 +1,4 @@
-"""A counted input: rows and bytes of each split, from which follow the bad rows and the offsets of all others."""
+"""An input with its per-split counts, which determine its invalid rows, its appends and all offsets."""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -8,7 +8,7 @@ from itertools import accumulate, pairwise
 from pyspark.sql import DataFrame
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.inputs.messages import Input, refusing_other_headers
+from commitlake.pipelines.inputs.messages import Input, reporting_read_errors
 from commitlake.pipelines.log.count import CountedSplit, CountRules, counted_splits
 from commitlake.pipelines.log.place import Placement, is_placed, place, with_places
 from commitlake.pipelines.produce.accepted_input import AcceptedInput
@@ -16,21 +16,22 @@ from commitlake.pipelines.produce.put_topics import PutTopics
 from commitlake.pipelines.rocketmq.record import BLANK_BYTES
 from commitlake.pipelines.store.head import LogHead
 
-# Bytes of records in one append: about ten seconds, for which the lock is held and which a lost race costs.
+# Record bytes per append. This takes about ten seconds, which bounds both the lock time and the cost of a conflict.
 APPEND_BYTES = 2 * 1024**3
-# A file is cut into about this many appends at most, since each of them reads the file once.
+# Approximate maximum number of appends per file, because each of them scans the file.
 PARTS_OF_A_FILE = 8
-# For inputs up to this size the sizes of all rows come to the driver at once (four bytes a row); for larger ones by append.
+# Up to this input size, all record sizes are collected at once (four bytes per row). Above it, they are collected per append.
 COUNT_AT_ONCE_BYTES = 8 * 1024**3
 
 
 @dataclass(frozen=True)
 class CountedInput:
-    """An accepted input and its counts.
+    """An input after the counting pass.
 
-    given   the accepted input that was counted
-    splits  the counts of each split, in the order of the input
-    rules   the rules of counting; its `queue_nums` decided the rows' queues
+    Attributes:
+        given: The input and its validation rules.
+        splits: The counts of each split, in input order.
+        rules: The counting settings, including the queue counts that were used to select queues.
     """
 
     given: AcceptedInput
@@ -59,18 +60,18 @@ class CountedInput:
 
     @property
     def queue_nums(self) -> dict[str, int]:
-        """Topic -> the number of queues that it was counted with."""
+        """The queue count that was assumed for each topic."""
         return {topic: self.rules.queue_nums.of(topic) for topic in self.topics}
 
     def is_counted_for(self, topics: PutTopics) -> bool:
-        """Whether each of its topics that exists has as many queues as it was counted with."""
+        """Return whether every existing target topic still has the assumed queue count."""
         return all(
-            topic not in topics.there or topics.there[topic].write_queue_nums == queues
+            topic not in topics.existing or topics.existing[topic].write_queue_nums == queues
             for topic, queues in self.queue_nums.items()
         )
 
     def agrees_with(self, parts: Mapping[tuple[int, int], int]) -> bool:
-        """Whether ranges of its rows have as many good rows as are given for each."""
+        """Return whether each range of input rows has the given number of valid rows."""
         firsts = [0, *accumulate(split.rows for split in self.splits)]
         good = [0, *accumulate(split.good_rows for split in self.splits)]
         before = dict(zip(firsts, good, strict=True))
@@ -81,19 +82,20 @@ class CountedInput:
 
     @property
     def is_out_of_order(self) -> bool:
-        """Whether `arrival` descends anywhere among the good rows. Raises BadInput where only some of them have one."""
+        """Whether the valid rows are not sorted by `arrival`. Raises BadInput if only some of them have a value."""
         arrivals = [split.arrival for split in self.splits if split.arrival is not None]
         missing = sum(split.without_arrival for split in self.splits)
         if arrivals and missing:
             raise BadInput(
-                f"arrival is missing in {missing} rows that can be put and given in others; give it in all rows or in none"
+                f"arrival is missing in {missing} rows but set in others; set it in all rows or in none.",
+                code="ARRIVAL_INCOMPLETE",
             )
         return any(not in_order for _, _, in_order in arrivals) or any(
             before[1] > after[0] for before, after in pairwise(arrivals)
         )
 
     def appends(self) -> Iterator[tuple[int, list[CountedSplit]]]:
-        """The input cut into appends: (input_row of the first row, splits)."""
+        """Yield (first input row, splits) for each append."""
         bytes_of_file = Counter[int]()
         for split in self.splits:
             bytes_of_file[split.id[0]] += split.size_bytes
@@ -111,7 +113,7 @@ class CountedInput:
             yield first, part
 
     def with_sizes(self, splits: Sequence[CountedSplit]) -> list[CountedSplit]:
-        """The same splits with the sizes of their rows; counted again where there were too many sizes to keep."""
+        """Return the splits with their record sizes, counting them again if the sizes were not collected."""
         if all(split.sizes is not None or split.units is not None for split in splits):
             return list(splits)
         wanted = {split.id for split in splits}
@@ -123,22 +125,22 @@ class CountedInput:
         return sorted({self.source.hashes[split.id[0]] for split in splits})
 
     def expect_unchanged(self, splits: Sequence[CountedSplit]) -> None:
-        """Raises StoreError where a file of these splits has changed since it was counted."""
+        """Raise StoreError if a file of these splits has changed since it was listed."""
         self.source.expect_unchanged(self.given.spark, self._files_of(splits))
 
     def place(
         self, splits: Sequence[CountedSplit], first_row: int, head: LogHead, store_timestamp: int
     ) -> Placement:
-        """Where the rows of some splits with sizes go after `head`; the first row's number in the input is `first_row`."""
+        """Assign offsets after `head` to splits that have record sizes and start at input row `first_row`."""
         segment_bytes = self.given.rules.settings.segment_bytes
         return place(splits, first_row, head, segment_bytes, self.queue_nums, store_timestamp)
 
     def placed(self, placement: Placement) -> DataFrame:
-        """The rows of a placement's splits with their offsets; `physical_offset` is null for a bad row."""
+        """Return the placement's rows with their offsets. Invalid rows have a null `physical_offset`."""
         files = sorted({self.source.hashes[file_hash] for file_hash, _ in placement.splits})
         messages = self.given.messages(files)
         if not self.bad_rows:
-            messages = messages.drop("reason")  # so that Spark does not compute it
+            messages = messages.drop("reason")  # avoids validating the rows again
         counted = {split.id for split in self.splits if self.source.hashes[split.id[0]] in set(files)}
         if counted - set(placement.splits):
             messages = messages.where(is_placed(placement))
@@ -146,19 +148,19 @@ class CountedInput:
 
 
 def count_input(given: AcceptedInput, topics: PutTopics, split_batches: bool) -> CountedInput:
-    """The counted input; rows for topics or queues that do not take them are among its bad rows."""
+    """Count an input. Rows for unwritable topics or nonexistent queues count as invalid."""
     counted = count_for(given, topics, split_batches)
-    complaints = topics.complaints(counted.topics)
+    violations = topics.violations(counted.topics)
     overrun = overrun_queues(counted, topics)
-    if not complaints and not overrun:
+    if not violations and not overrun:
         return counted
-    # Count again, to find the rows.
-    rules = replace(given.rules, topic_violations=complaints, queues_by_topic=overrun)
+    # A second pass identifies the affected rows.
+    rules = replace(given.rules, topic_violations=violations, queues_by_topic=overrun)
     return count_for(replace(counted.given, rules=rules), topics, split_batches)
 
 
 def count_for(given: AcceptedInput, topics: PutTopics, split_batches: bool) -> CountedInput:
-    """The input counted with the queues that its topics have, whether or not they take its rows."""
+    """Count an input with the topics' current queue counts, without checking that the topics accept the rows."""
     settings = given.rules.settings
     rules = CountRules(
         topics.queue_nums,
@@ -169,7 +171,7 @@ def count_for(given: AcceptedInput, topics: PutTopics, split_batches: bool) -> C
     )
     splits = _counted(given, rules)
     if any(split.units is not None for split in splits) and not given.whole_files:
-        # Batches are found in whole files: the border of a split could cut one.
+        # Read whole files, because a split boundary could fall inside a message batch.
         given = replace(given, whole_files=True)
         if len({split.id[0] for split in splits}) < len(splits):
             splits = _counted(given, replace(rules, with_sizes=True))
@@ -177,7 +179,7 @@ def count_for(given: AcceptedInput, topics: PutTopics, split_batches: bool) -> C
 
 
 def overrun_queues(counted: CountedInput, topics: PutTopics) -> dict[str, int]:
-    """Topics where some row's queue_id is too large: topic -> number of its queues."""
+    """Return the queue count of each topic for which some row's `queue_id` is out of range."""
     return topics.overrun(
         queue for split in counted.splits for queue in (*split.rows_by_queue, *split.parked_for)
     )
@@ -186,7 +188,7 @@ def overrun_queues(counted: CountedInput, topics: PutTopics) -> dict[str, int]:
 def _counted(
     given: AcceptedInput, rules: CountRules, with_reasons: bool = True, files: Sequence[int] | None = None
 ) -> list[CountedSplit]:
-    with refusing_other_headers(given.source):
-        slim = given.messages(files).select(*given.slim_columns(with_reasons))
-        counted = counted_splits(slim, rules, given.source.is_short)
+    with reporting_read_errors(given.source):
+        projected = given.messages(files).select(*given.slim_columns(with_reasons))
+        counted = counted_splits(projected, rules, given.source.is_short)
     return sorted(counted, key=lambda split: (given.source.hashes[split.id[0]], split.id[1]))

@@ -1,7 +1,7 @@
-"""Put a counted input: give every message its offsets after the head and append it, exactly once for a batch id.
+"""Plan the appends of a counted input, exactly once per batch id.
 
-An append is found again by its rows' append_id, `BATCH_ID:from-to`: rows [from, to) of the input. A put that was
-interrupted goes on after the last append; the same put again finds all of them and appends nothing.
+Each append's id is `BATCH_ID:from-to` and covers input rows [from, to). From these ids, an interrupted put resumes after
+its last append, and a repeated put appends nothing.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -30,24 +30,25 @@ from commitlake.pipelines.store.plan import Plan
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, QUEUE_BOUNDS
 
-# Half-open range of input_rows.
+# A half-open range of input rows.
 InputRows = tuple[int, int]
 
 
-class QueuesChanged(Exception):
-    """A topic's number of queues is not that of counting: its messages must be counted again."""
+class QueuesChangedError(Exception):
+    """A topic's queue count changed after counting, so the input must be counted again."""
 
 
 @dataclass(frozen=True)
 class BatchProgress:
-    """What the log holds of a batch, as of one append.
+    """The appends of a batch as of one log version.
 
-    append_seq      the number of that append
-    bounds_version  the version of queue_bounds that `head` was read from: an expiry moves where the log and its queues
-                    begin by a commit of that table alone, and the log keeps its number
-    head            the log head as of both
-    parts           input_rows of each append of the batch id -> number of its rows in the log
-    same            those of `parts` whose content is known to be the input's
+    Attributes:
+        append_seq: The number of the log's last append.
+        bounds_version: The version of queue_bounds behind `head`. Retention raises the start offsets by committing only
+            to that table, so `append_seq` alone does not identify the head.
+        head: The log head as of both.
+        parts: Number of messages per appended range of input rows.
+        same: The ranges whose content is known to match the input.
     """
 
     append_seq: int
@@ -58,11 +59,11 @@ class BatchProgress:
 
     @property
     def rows(self) -> int:
-        """The number of rows in the log."""
+        """The number of messages appended so far."""
         return sum(self.parts.values())
 
     def covers(self, rows: int) -> bool:
-        """Whether the appends cover an input with this number of rows."""
+        """Return whether the appends cover an input of `rows` rows."""
         return sum(to - first for first, to in self.parts) == rows
 
     @property
@@ -70,10 +71,10 @@ class BatchProgress:
         return self.parts.keys() <= set(self.same)
 
     def and_also(self, placement: Placement, has_written_bounds: bool) -> "BatchProgress":
-        """The same after this put's own append; the log is read again only where others append in between.
+        """Return the progress after this put's own append, without reading the log.
 
-        has_written_bounds  whether the append was followed by queue_bounds as of it, in the version that
-                            follows the one it was planned from
+        Args:
+            has_written_bounds: Whether the append also committed the next version of queue_bounds.
         """
         parts = {**self.parts, (placement.from_row, placement.to_row): placement.rows}
         head, bounds_version = placement.head, self.bounds_version
@@ -82,24 +83,26 @@ class BatchProgress:
         return BatchProgress(head.append_seq, bounds_version, head, parts, parts.keys())
 
 
-def find(snapshot: Snapshot, batch_id: str) -> BatchProgress:
-    """What the log holds of a batch, as of the snapshot."""
+def find(snapshot: Snapshot, batch_id: str, journaled: Mapping[InputRows, int] | None = None) -> BatchProgress:
+    """Read a batch's progress from the log, and add the `journaled` appends, which retention may have deleted."""
     head = read_head(snapshot)
-    return BatchProgress(
-        snapshot.number(COMMITLOG), snapshot.version(QUEUE_BOUNDS), head, appended(snapshot, batch_id)
-    )
+    parts = {**appended(snapshot, batch_id), **(journaled or {})}
+    return BatchProgress(snapshot.number(COMMITLOG), snapshot.version(QUEUE_BOUNDS), head, parts)
 
 
 @dataclass(frozen=True)
 class Put:
-    """A counted input and the batch id that names its appends.
+    """A counted input and its batch id.
 
-    is_own_id  whether the user chose the id, so another input may have been put under it; else it is the input's digest
+    Attributes:
+        is_own_id: Whether the user chose the id, in which case existing appends must be compared with the input.
+        journaled: Appends of the batch according to the ingestion journal.
     """
 
     counted: CountedInput
     batch_id: str
     is_own_id: bool
+    journaled: Mapping[InputRows, int] | None = None
 
     def plan(
         self,
@@ -109,21 +112,24 @@ class Put:
         splits: Sequence[CountedSplit],
         clock: Callable[[], int],
     ) -> Plan:
-        """A plan that appends the first of `splits` that no put of the batch id has appended, and those right after it.
+        """Plan to append the first contiguous run of `splits` that the batch has not appended yet.
 
-        found      what the log holds of the batch; it is read again where others have appended since
-        first_row  input_row of the first row of `splits`
-        clock      epoch milliseconds, read when the rows get their offsets: their store timestamp
+        The plan's result has `next_offset`. If there is anything to append, it also has `placement` and `found`, the
+        batch's progress before the append.
 
-        The plan's result has `next_offset`; and, unless nothing was left to append, `placement`, and `found`: what the log
-        holds before the append.
+        Args:
+            found: The last known progress, which is refreshed if the log has changed.
+            first_row: The input row at which `splits` start.
+            clock: Supplies the store timestamp in epoch milliseconds when offsets are assigned.
 
-        Raises QueuesChanged where the splits must be counted again, StoreError where the input has changed, BadInput where
-        another put of the same batch id has put other content.
+        Raises:
+            QueuesChangedError: If the input must be counted again.
+            StoreError: If the input has changed.
+            BadInput: If the batch id was used for different content.
         """
         settings = self.counted.given.rules.settings
         if not self.counted.is_counted_for(PutTopics(read_topics(snapshot), settings)):
-            raise QueuesChanged
+            raise QueuesChangedError
         found = self.known(snapshot, found)
         head = found.head
         first_row, splits = self._left(first_row, splits, found.parts)
@@ -137,14 +143,11 @@ class Put:
         return Plan(writes, result)
 
     def known(self, snapshot: Snapshot, found: BatchProgress) -> BatchProgress:
-        """What the log holds of the batch as of the snapshot, read again where others have written since `found`.
-
-        Raises BadInput where another put has put other content under an id that the user chose.
-        """
-        # Pinned before the log: it may be older than the log, never newer.
+        """Refresh `found` as of the snapshot. Raise BadInput if a user-chosen id was used for different content."""
+        # Pin queue_bounds first, so that it cannot be newer than the log.
         bounds_version = snapshot.version(QUEUE_BOUNDS)
         if found.append_seq != snapshot.number(COMMITLOG):
-            found = replace(find(snapshot, self.batch_id), same=found.same)
+            found = replace(find(snapshot, self.batch_id, self.journaled), same=found.same)
         elif found.bounds_version != bounds_version:
             found = replace(found, head=read_head(snapshot), bounds_version=bounds_version)
         if not self.is_own_id or found.is_compared:
@@ -155,14 +158,14 @@ class Put:
     def _left(
         self, first_row: int, splits: Sequence[CountedSplit], done: Collection[InputRows]
     ) -> tuple[int, list[CountedSplit]]:
-        """(input_row of the first, splits): the first neighbouring splits that are not in the log."""
+        """Return the first contiguous run of splits that are not yet appended, as (first input row, splits)."""
         left: list[CountedSplit] = []
         row = first_row
         for split in splits:
             end = row + split.rows
             overlapping = [part for part in done if part[0] < end and row < part[1]]
             if overlapping and not any(first <= row and end <= to for first, to in overlapping):
-                raise _other_parts(self.batch_id, done)
+                raise _misaligned_batch_error(self.batch_id, done)
             if overlapping and left:
                 break
             if not overlapping and (left or split.good_rows):
@@ -172,11 +175,11 @@ class Put:
         return first_row, left
 
     def log_rows(self, placement: Placement) -> DataFrame:
-        """The rows of `commitlog` for a placement."""
+        """Build the commit log rows of a placement."""
         source, rules = self.counted.source, self.counted.given.rules
         has = source.columns.__contains__
         unique_key = F.upper(F.md5(F.concat(F.lit(f"{self.batch_id}:"), F.col("input_row").cast("string"))))
-        # now_ms: a message is born, and its delay begins, when it is accepted; its store timestamp is that of the append.
+        # The born timestamp and delays count from validation time; the store timestamp is the time of the append.
         now = runtime_literal(rules.now_ms)
         columns = {
             "flag": F.coalesce(F.col("flag"), F.lit(0)) if has("flag") else F.lit(0),
@@ -206,9 +209,9 @@ class Put:
         return log_rows(placed, columns, placement.head, append_id, rules.settings.segment_bytes)
 
     def _expect_same_content(self, snapshot: Snapshot, parts: Collection[InputRows]) -> None:
-        """Raises BadInput where the rows that the batch id has put differ from the input's.
+        """Raise BadInput if the batch's messages in the log differ from the input.
 
-        Its first rows may have expired: then those that are left must be the input's last.
+        If the first messages have expired, the remaining ones are compared with the end of the input.
         """
         end = max(to for _, to in parts)
         splits, rows = [], 0
@@ -217,7 +220,7 @@ class Put:
                 splits.append(split)
                 rows += split.rows
         if rows != end:
-            raise _other_parts(self.batch_id, parts)
+            raise _misaligned_batch_error(self.batch_id, parts)
         placement = self.counted.place(self.counted.with_sizes(splits), 0, EMPTY_HEAD, 0)
         is_mine = F.col("append_id").isin([f"{self.batch_id}:{first}-{to}" for first, to in parts])
         planned, there = self.log_rows(placement), snapshot.read(COMMITLOG).where(is_mine)
@@ -226,12 +229,13 @@ class Put:
             expected = self._content(planned.orderBy(F.desc("physical_offset")).limit(found[0]))
         if found != expected:
             raise BadInput(
-                f"batch id {self.batch_id} has put another input: the same id means the same input and options. Nothing "
-                "was written; give another input an id of its own, and put the same one with the options it was put with"
+                f"Batch id {self.batch_id} was already used with a different input or different options. Nothing was "
+                "written. Use a new id for a new input, or repeat the put with its original options.",
+                code="BATCH_ID_REUSED",
             )
 
     def _content(self, rows: DataFrame) -> tuple:
-        """(count, sum of hashes) of log rows, without the columns that the append decides."""
+        """Return the row count and checksum of log rows, ignoring values that are assigned at append time."""
         topic, size = F.col("topic"), F.col("size_bytes")
         own = F.regexp_replace("properties", "UNIQ_KEY\x01[0-9A-F]{32}\x02\\z", "")
         if may_divert(self.counted.source):
@@ -245,17 +249,14 @@ class Put:
 
 
 def _begins_the_log(snapshot: Snapshot, rows: DataFrame) -> bool:
-    """Whether messages of a batch may have expired: those before its first row have, if it is the log's first."""
+    """Return whether the rows begin at a nonzero log start offset, so that earlier ones may have expired."""
     first = rows.agg(F.min("physical_offset")).collect()[0][0]
     return first is not None and 0 < first == read_head(snapshot).min_offset
 
 
 def appended(snapshot: Snapshot, batch_id: str) -> dict[InputRows, int]:
-    """The appends of a batch id: their input_rows -> number of rows in the log.
-
-    Statistics of the files (Delta data skipping) leave out files without such rows.
-    """
-    # Collects one row an append.
+    """Return the number of log rows per appended input range of a batch. Delta skips the files of other batches."""
+    # Collects one row per append.
     found = snapshot.read(COMMITLOG).where(is_put_by(batch_id)).groupBy("append_id").count().collect()
     parts = {}
     for name, rows in found:
@@ -266,15 +267,16 @@ def appended(snapshot: Snapshot, batch_id: str) -> dict[InputRows, int]:
 
 
 def end_of(snapshot: Snapshot, batch_id: str) -> int:
-    """Where the last message of a batch id ends in the log, bytes; 0 without one."""
+    """Return the offset at which the batch's last message ends, or 0 if the log has none."""
     ends = F.max(F.col("physical_offset") + F.col("size_bytes"))
     return snapshot.read(COMMITLOG).where(is_put_by(batch_id)).agg(ends).collect()[0][0] or 0
 
 
-def _other_parts(batch_id: str, parts: Collection[InputRows]) -> BadInput:
+def _misaligned_batch_error(batch_id: str, parts: Collection[InputRows]) -> BadInput:
     first, end = min(first for first, _ in parts), max(to for _, to in parts)
     return BadInput(
-        f"batch id {batch_id} has put rows {first} to {end} of its input, and no part of this one ends there: it is another "
-        "input, or was put by an older version. Nothing was written; give another input an id of its own, and of the same "
-        f"one put only the rows from {end} on, under an id of their own: the others would be there twice"
+        f"Batch id {batch_id} already covers input rows {first} to {end}, which do not align with this input: either the "
+        "input differs or an older release put it. Nothing was written. Use a new id for a new input. To finish the same "
+        f"input without duplicates, put only the rows from {end} on under a new id.",
+        code="BATCH_ID_REUSED",
     )

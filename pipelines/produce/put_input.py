@@ -20,10 +20,10 @@ from commitlake.pipelines.plugins.loading import load_function
 from commitlake.pipelines.produce.accepted_input import AcceptedInput
 from commitlake.pipelines.produce.arrange import arrange
 from commitlake.pipelines.produce.counted_input import CountedInput, count_for, count_input, overrun_queues
-from commitlake.pipelines.produce.put import BatchProgress, Put, QueuesChanged, end_of, find
+from commitlake.pipelines.produce.put import BatchProgress, Put, QueuesChangedError, end_of, find
 from commitlake.pipelines.produce.put_topics import PutTopics
 from commitlake.pipelines.produce.quarantine import first_bad_rows, plan_quarantine
-from commitlake.pipelines.produce.send_hooks import tell_after, tell_before
+from commitlake.pipelines.produce.send_hooks import call_after_hook, call_before_hook
 from commitlake.pipelines.produce.send_status import await_replicas
 from commitlake.pipelines.produce.violations import AcceptRules
 from commitlake.pipelines.retry.send_back import plan_group
@@ -83,7 +83,7 @@ def put_input(context: JobContext, options: PutOptions) -> dict[str, Any]:
     rules = AcceptRules(
         store.settings,
         context.now_ms,
-        topics.there,
+        topics.existing,
         options.compress_over,
         options.compression,
         needs_sharding_key=options.selector == "hash",
@@ -96,7 +96,7 @@ def put_input(context: JobContext, options: PutOptions) -> dict[str, Any]:
             before = thread.submit(find, store.snapshot(), batch_id)
             counted = count_input(AcceptedInput(context.spark, source, rules), topics, options.split_batches)
             if options.on_bad == "reject" and counted.bad_rows:
-                counted = _judged_with_its_batch(counted, before.result(), topics, options)
+                counted = _revalidate_started_batch(counted, before.result(), topics, options)
             # Before a copy is written: its rows have no file and no line. Whether a batch has one queue is known only after
             # the selector has chosen.
             if not (options.selects and "batch" in source.columns):
@@ -112,13 +112,13 @@ def put_input(context: JobContext, options: PutOptions) -> dict[str, Any]:
                     arranged = arrange(counted, rules, staging, batch_id, options.selects, select)
                 counted = count_input(arranged, topics, options.split_batches)
         if counted.bad_rows:
-            counted = _judged_with_its_batch(counted, before.result(), topics, options)
+            counted = _revalidate_started_batch(counted, before.result(), topics, options)
         _refuse_bad_rows(counted, options, before)
         put = Put(counted, batch_id, is_own_id=options.batch_id is not None)
         return _put_counted(context, put, topics, before.result(), options)
 
 
-def _judged_with_its_batch(
+def _revalidate_started_batch(
     counted: CountedInput, found: BatchProgress, topics: PutTopics, options: PutOptions
 ) -> CountedInput:
     """The counted input, where rows that the log holds are not bad because of what has changed since they were put.
@@ -164,12 +164,12 @@ def _put_counted(
         made = ", ".join(f"{topic.topic} ({topic.write_queue_nums} queues)" for topic in new)
         context.info(f"made on the fly: {made}")
     if hook is not None and appends and found.rows < counted.good_rows:
-        tell_before(counted.given.given_rows(), hook)
+        call_before_hook(counted.given.given_rows(), hook)
     counts = _append(context, put, found)
     if hook is not None and counts["appended"]:
         new_rows = F.col("physical_offset") >= counts["first_offset"]
         put_rows = context.store.snapshot().read(COMMITLOG).where(is_put_by(put.batch_id) & new_rows)
-        tell_after(put_rows, hook, context.store.settings["maxUnpackedBytes"])
+        call_after_hook(put_rows, hook, context.store.settings["maxUnpackedBytes"])
 
     def end() -> int:
         if counts["appended"]:
@@ -195,7 +195,7 @@ def _append(context: JobContext, put: Put, found: BatchProgress) -> dict[str, An
                 with _as_counted():
                     _append_all(context, put, found, counts, advance)
                 break
-            except QueuesChanged:
+            except QueuesChangedError:
                 put = replace(put, counted=_counted_again(context, put))
     if counts["next_offset"] is None:
         counts["next_offset"] = read_head(context.store.snapshot()).next_offset
@@ -250,16 +250,16 @@ def _counted_again(context: JobContext, put: Put) -> CountedInput:
     snapshot = context.store.snapshot()
     topics = PutTopics(read_topics(snapshot), context.store.settings, read_groups(snapshot).keys())
     counted = count_for(put.counted.given, topics, put.counted.rules.split_batches)
-    complaints = [
-        *topics.complaints(counted.topics).values(),
+    violations = [
+        *topics.violations(counted.topics).values(),
         *(
             f"topic {topic} has {queues} queues now"
             for topic, queues in overrun_queues(counted, topics).items()
         ),
     ]
-    if complaints:
+    if violations:
         raise StoreError(
-            f"topics changed while their messages were put: {'; '.join(complaints)}. What was appended before stays; "
+            f"topics changed while their messages were put: {'; '.join(violations)}. What was appended before stays; "
             f"make room for the others, then put the same input with --batch-id {put.batch_id}"
         )
     return counted

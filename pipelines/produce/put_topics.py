@@ -1,4 +1,4 @@
-"""The topics of a put: those of the store, and those that the put makes on the fly."""
+"""Resolve and validate the target topics of a put, including topics that it creates automatically."""
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
@@ -17,53 +17,51 @@ from commitlake.pipelines.rocketmq.settings import Settings
 
 @dataclass(frozen=True)
 class PutTopics:
-    """Topics as of one snapshot, and the settings that decide about new ones.
+    """The topics of one snapshot, and the settings that govern auto-creation.
 
-    groups  names of the groups that are there: whose retries may be put to (delay-retry-transaction.md 4.4)
+    Attributes:
+        groups: Existing consumer groups, whose retry topics accept puts (docs/rocketmq/delay-retry-transaction.md 4.4).
     """
 
-    there: Mapping[str, TopicConfig]
+    existing: Mapping[str, TopicConfig]
     settings: Settings
     groups: Collection[str] = ()
 
     def config(self, topic: str) -> TopicConfig:
-        """The topic's config, or the one that it gets when it is made on the fly."""
-        return self.there.get(topic) or topic_made_on_the_fly(topic, self._default)
+        """Return the topic's configuration, or the one it would be auto-created with."""
+        return self.existing.get(topic) or topic_made_on_the_fly(topic, self._default)
 
     @cached_property
     def _default(self) -> TopicConfig:
-        return default_topic(self.there, self.settings)
+        return default_topic(self.existing, self.settings)
 
     @property
     def queue_nums(self) -> QueueNums:
-        """Write queues by topic: at least one, so that rows can be counted.
-
-        Rows for a topic without write queues are refused after counting has found them (`complaints`).
-        """
-        by_topic = {topic: max(config.write_queue_nums, 1) for topic, config in self.there.items()}
+        """Write queue count per topic, at least 1 so that counting works. `violations` rejects topics that have none."""
+        by_topic = {topic: max(config.write_queue_nums, 1) for topic, config in self.existing.items()}
         return QueueNums(by_topic, max(self.config("").write_queue_nums, 1))
 
     @property
     def multi_tag(self) -> list[str]:
-        """Topics of the store whose messages may have several tags."""
-        return sorted(topic for topic, config in self.there.items() if config.is_multi_tag)
+        """Existing topics with the filter type MULTI_TAG."""
+        return sorted(topic for topic, config in self.existing.items() if config.is_multi_tag)
 
     @property
     def new_are_multi_tag(self) -> bool:
-        """Whether a topic that is made on the fly is one of these."""
+        """Whether auto-created topics have the filter type MULTI_TAG."""
         return self.config("").is_multi_tag
 
     def missing(self, topics: Iterable[str]) -> list[TopicConfig]:
-        """Configs of those of the topics that the store does not have: the put makes them."""
-        return [self.config(topic) for topic in sorted(set(topics) - set(self.there))]
+        """Return the configurations of the topics that must be created."""
+        return [self.config(topic) for topic in sorted(set(topics) - set(self.existing))]
 
     def missing_groups(self, topics: Iterable[str]) -> list[str]:
-        """Groups that a put makes, because one of the topics holds their retries."""
+        """Return the groups that must be created because their retry topic is among `topics`."""
         groups = {group for topic in topics if (group := group_of_retry_topic(topic)) is not None}
         return sorted(groups - set(self.groups))
 
     def _group_violation(self, topic: str) -> str | None:
-        """Why a topic of retries belongs to no group and to none that may be made; None where it does, and for others."""
+        """Return an error if the group of a retry topic neither exists nor can be created."""
         (group,) = self.missing_groups([topic]) or (None,)
         if group is None:
             return None
@@ -74,29 +72,27 @@ class PutTopics:
             )
         return group_name_violation(group)
 
-    def complaints(self, topics: Iterable[str]) -> dict[str, str]:
-        """Topic -> why nothing can be put to it: it does not exist and is not made on the fly, is not writable, or has no
-        queues or no group.
-        """
-        complaints = {}
+    def violations(self, topics: Iterable[str]) -> dict[str, str]:
+        """Return an error for each topic that cannot be created, is read-only, or lacks write queues or a group."""
+        violations = {}
         for topic in topics:
             config = self.config(topic)
-            if topic not in self.there and not self.settings["autoCreateTopicEnable"]:
-                complaints[topic] = (
+            if topic not in self.existing and not self.settings["autoCreateTopicEnable"]:
+                violations[topic] = (
                     f"topic {topic} does not exist and autoCreateTopicEnable is false; create it first"
                 )
             elif not config.is_writable:
-                complaints[topic] = (
-                    f"topic {topic} is not writable (perm {config.perm}); `topics update {topic} --perm RW` allows it"
+                violations[topic] = (
+                    f"topic {topic} is not writable (perm {config.perm}); run `topics update {topic} --perm RW`"
                 )
             elif config.write_queue_nums < 1:
-                complaints[topic] = no_queues_violation(config)
-            elif (complaint := self._group_violation(topic)) is not None:
-                complaints[topic] = complaint
-        return complaints
+                violations[topic] = no_queues_violation(config)
+            elif (violation := self._group_violation(topic)) is not None:
+                violations[topic] = violation
+        return violations
 
     def overrun(self, queues: Iterable[tuple[str, int]]) -> dict[str, int]:
-        """Topics without one of the given queues: topic -> number of its queues, the greater of read and write."""
+        """Return the queue count (the larger of read and write) of each topic that lacks one of the given queues."""
         overrun = {}
         for topic, queue_id in queues:
             config = self.config(topic)

@@ -1,4 +1,4 @@
-"""Put trace messages about messages that were sent or consumed."""
+"""Append the trace messages of sends and consumption to the trace topic."""
 
 from pyspark.sql import DataFrame
 
@@ -16,33 +16,35 @@ from commitlake.schemas import COMMITLOG
 
 
 def expect_trace_topic(snapshot: Snapshot) -> None:
-    """Raises BadInput where the trace topic, or the store, is not writable."""
+    """Raise BadInput if the store or its trace topic is not writable."""
     expect_store_writable(snapshot.store.settings)
     config = read_topics(snapshot).get(TRACE_TOPIC)
     if config is not None and not (config.is_writable and config.write_queue_nums):
         raise BadInput(
-            f"--trace puts messages to {TRACE_TOPIC}, which may not be written to (perm {config.perm}, "
-            f"{config.write_queue_nums} queues), as the broker had it that was imported. Nothing was done; leave out --trace"
+            f"--trace needs {TRACE_TOPIC}, which the imported broker configuration makes unwritable (perm {config.perm}, "
+            f"{config.write_queue_nums} queues). Nothing was written. Run without --trace.",
+            code="TRACE_TOPIC_NOT_WRITABLE",
         )
 
 
 def trace_batch(context: JobContext, batch_id: str, appended: int, already: int) -> None:
-    """Put traces of the messages of a batch, once, however often the batch is put; warn where they cannot be put.
+    """Trace the messages of a batch exactly once, even if the put is repeated. Warn if the traces are rejected.
 
-    appended, already  how many of its messages this run has put, and earlier ones; where the log holds fewer, the first have
-                       expired long after all were traced
+    Args:
+        appended: Messages appended by this run.
+        already: Messages appended by earlier runs. If some have expired, the batch is assumed to be traced.
     """
     try:
         _trace_batch(context, batch_id, appended, already)
     except BadInput as refused:
-        # Only a warning: the messages are in the log, and a put that is refused says that they are not.
-        context.warn(f"what was put is not traced: {refused}; the same put again traces it")
+        # BadInput would tell the caller that nothing was written, but the messages are in the log.
+        context.warn(f"The messages were put but not traced. Repeat the put to trace them. Cause: {refused}")
 
 
 def _trace_batch(context: JobContext, batch_id: str, appended: int, already: int) -> None:
     put = context.store.snapshot().read(COMMITLOG).where(is_put_by(batch_id))
     if already and put.count() < appended + already:
-        context.info("messages of this batch have expired: their traces are not put again")
+        context.info("some messages of this batch have expired, so it is not traced again")
         return
     put_traces(
         context, traces_of_sends(as_messages(put.orderBy("physical_offset"))), f"{TRACE_PREFIX}{batch_id}"
@@ -50,11 +52,11 @@ def _trace_batch(context: JobContext, batch_id: str, appended: int, already: int
 
 
 def put_traces(context: JobContext, traces: DataFrame, batch_id: str) -> None:
-    """Put trace messages once under a batch id, as any other input.
+    """Put trace messages exactly once under a batch id.
 
-    They are staged as Parquet first, so that both passes of the put read the same rows. Their topic is made with one
-    queue, whatever autoCreateTopicEnable is, as a broker makes it. A trace may be larger than its message, and too large:
-    such a one is set aside in rejected_messages with a warning, and the others are put.
+    The traces are staged as Parquet, so that both passes of the put read the same rows. Like a broker, this creates the
+    trace topic with one queue regardless of autoCreateTopicEnable. A trace can be larger than its message; oversized
+    traces are quarantined with a warning.
     """
     context.commit(lambda snapshot: plan_make_topics(snapshot, [TopicConfig(TRACE_TOPIC, 1, 1)]))
     written = f"{context.store.path_of('_staging')}/traces-{context.run_id}"
@@ -65,5 +67,5 @@ def put_traces(context: JobContext, traces: DataFrame, batch_id: str) -> None:
         context.store.remove(written)
     if counts["rejected"]:
         context.warn(
-            f"messages that are not traced: {counts['rejected']:,}; rejected_messages says why, under batch_id {batch_id}"
+            f"{counts['rejected']:,} messages were not traced; see batch_id {batch_id} in rejected_messages for the reasons"
         )

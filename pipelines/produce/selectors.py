@@ -1,6 +1,6 @@
-"""Queue selectors in Python: the user's function, and random (docs/rocketmq/consume-filter-ha.md 1.4).
+"""Queue selectors that run in Python: user-defined and random (docs/rocketmq/consume-filter-ha.md 1.4).
 
-Round robin and hash need no Python: counting chooses their queues.
+Round robin and hash selection are part of the counting pass.
 """
 
 import zlib
@@ -18,14 +18,14 @@ from commitlake.pipelines.spark_internals.arrow import over_columns
 
 Selector = Callable[[list[int], Message, Any], int]
 
-# The input columns, beside the body, that a message for the user's code is made of, where the input has them.
+# Optional input columns that are passed to user code along with the body.
 _GIVEN = (
     "topic", "tags", "keys", "properties", "properties_raw", "unique_key", "flag", "born_timestamp", "born_host",
 )  # fmt: skip
 
 
 def given_columns(rows: DataFrame) -> list[Column]:
-    """The columns of typed input rows from which given_message makes a message."""
+    """Return the columns of typed input rows that `given_message` needs."""
     return [
         given_body(rows.columns).alias("body"),
         *(F.col(name) for name in _GIVEN if name in rows.columns),
@@ -35,13 +35,13 @@ def given_columns(rows: DataFrame) -> list[Column]:
 def with_selected_queues(
     rows: DataFrame, select: Selector | None, queues: Callable[[str], int], batch_id: str
 ) -> DataFrame:
-    """The rows with `queue_id` chosen where the row has no queue; random also leaves rows with a sharding key alone.
+    """Fill null `queue_id` values with a selector, and add `selector_problem` with the error if the selector fails.
 
-    rows    typed input rows and `position` (long, unique)
-    select  the user's function; None: random, the same queue for the same batch id and position. A batch has one queue: its
-            name counts in place of positions
-    queues  a topic's number of queues
-    adds    `selector_problem` (string): how the user's function failed; null where it did not
+    Args:
+        rows: Typed input rows with a unique `position`.
+        select: The user's selector, or None for the random selector. The latter skips rows with a sharding key and is
+            seeded by `batch_id` and the position. A message batch uses its name as the seed, so that it gets one queue.
+        queues: Returns a topic's queue count.
     """
     has = rows.columns
     chosen = F.col("queue_id") if "queue_id" in has else F.lit(None).cast("int")
@@ -108,7 +108,7 @@ def _choose(
 
 
 def given_message(row: Mapping[str, Any]) -> Message:
-    """The message of an input row, with the values of given_columns; `properties_raw` stands for all its properties."""
+    """Build a Message from the values of `given_columns`. `properties_raw`, if present, supplies all properties."""
     given = {name: row[name] for name in _GIVEN if row.get(name) is not None}
     stored = given.pop("properties_raw", None)
     if stored is not None:

@@ -1,7 +1,7 @@
-"""Hooks around a put: Python code of the user that is called for each message (docs/rocketmq/consume-filter-ha.md 1.6).
+"""Invoke the user's send hook for each message of a put (docs/rocketmq/consume-filter-ha.md 1.6).
 
-A hook is an object with `send_message_before`, `send_message_after`, or both; each gets a SendMessageContext, on the
-executors. What it raises is ignored. A put that is run again calls it again.
+A hook defines `send_message_before`, `send_message_after` or both. They run on the executors and receive a
+SendMessageContext. Their exceptions are ignored, and a retried put may call them again.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -19,10 +19,12 @@ from commitlake.pipelines.produce.selectors import given_columns, given_message
 
 @dataclass(frozen=True)
 class SendMessageContext:
-    """The argument of a hook.
+    """The argument passed to a send hook.
 
-    message  before the put: as it came, without offsets; after: as it is stored
-    status   before the put: None; after: SEND_OK
+    Attributes:
+        message: The input message without offsets before the append, and the stored message after it.
+        producer_group: The message's producer group, if any.
+        status: None before the append, and SEND_OK after it.
     """
 
     message: Message
@@ -30,15 +32,15 @@ class SendMessageContext:
     status: str | None = None
 
 
-def tell_before(rows: DataFrame, hook: Any) -> None:
-    """Call `send_message_before` of a hook, if it has one, for each of some typed input rows."""
+def call_before_hook(rows: DataFrame, hook: Any) -> None:
+    """Call the hook's `send_message_before`, if defined, for each typed input row."""
     group = ["producer_group"] if "producer_group" in rows.columns else []
 
     def contexts(batch: pa.RecordBatch) -> Iterator[SendMessageContext]:
         for row in batch.column("given").to_pylist(maps_as_pydicts="lossy"):
             yield SendMessageContext(given_message(row), row.get("producer_group"))
 
-    _tell_each(
+    _call_hook(
         rows.select(F.struct(*given_columns(rows), *group).alias("given")),
         contexts,
         hook,
@@ -46,31 +48,31 @@ def tell_before(rows: DataFrame, hook: Any) -> None:
     )
 
 
-def tell_after(stored: DataFrame, hook: Any, max_unpacked_bytes: int) -> None:
-    """Call `send_message_after` of a hook, if it has one, for each of some rows of the log."""
+def call_after_hook(stored: DataFrame, hook: Any, max_unpacked_bytes: int) -> None:
+    """Call the hook's `send_message_after`, if defined, for each log row."""
 
     def contexts(batch: pa.RecordBatch) -> Iterator[SendMessageContext]:
         for message in messages_of(batch):
             yield SendMessageContext(message, message.properties.get("PGROUP"), "SEND_OK")
 
-    _tell_each(stored.select(*message_columns(max_unpacked_bytes)), contexts, hook, "send_message_after")
+    _call_hook(stored.select(*message_columns(max_unpacked_bytes)), contexts, hook, "send_message_after")
 
 
-def _tell_each(
+def _call_hook(
     rows: DataFrame,
     contexts: Callable[[pa.RecordBatch], Iterator[SendMessageContext]],
     hook: Any,
     method: str,
 ) -> None:
-    tell = getattr(hook, method, None)
-    if tell is None:
+    callback = getattr(hook, method, None)
+    if callback is None:
         return
 
-    def tell_all(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    def call_for_each(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         for batch in batches:
             for context in contexts(batch):
                 with suppress(Exception):
-                    tell(context)
-            yield pa.RecordBatch.from_pydict({"told": [batch.num_rows]})
+                    callback(context)
+            yield pa.RecordBatch.from_pydict({"calls": [batch.num_rows]})
 
-    rows.mapInArrow(tell_all, "told long").write.format("noop").mode("overwrite").save()
+    rows.mapInArrow(call_for_each, "calls long").write.format("noop").mode("overwrite").save()

@@ -1,11 +1,10 @@
-r"""Trace messages: what clients report of sending and consuming (docs/rocketmq/consume-filter-ha.md 1.6).
+r"""Encode RocketMQ trace messages for sends and consumption (docs/rocketmq/consume-filter-ha.md 1.6).
 
-A message of RMQ_SYS_TRACE_TOPIC has records as its body, one after the other, and as its KEYS the traced message's id and
-keys. A record is its type and its fields, with U+0001 between them and U+0002 at the end. 1.6 leaves the order of fields
-open; it is that of TraceDataEncoder in RocketMQ 5.3. A missing field is `null`, as Java writes it: RocketMQ's own readers
-fail on an empty last field.
+The body of a trace message is a sequence of records, and its KEYS are the traced message's id and keys. A record is a type
+followed by fields, separated by U+0001 and terminated by U+0002, in the order of RocketMQ 5.3's TraceDataEncoder. Missing
+fields are written as `null`, as in Java, because RocketMQ's decoder fails on an empty last field.
 
-The message id in a record is the message's UNIQ_KEY, or its offset id where it has none.
+A record identifies the message by its UNIQ_KEY, falling back to its offset message id.
 """
 
 from pyspark.sql import Column, DataFrame
@@ -13,20 +12,17 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.rocketmq.names import DEFAULT_PRODUCER, TRACE_TOPIC
 
-# The region that clients without one of their own write.
+# The default region of RocketMQ clients.
 REGION = "DefaultRegion"
 
-# RocketMQ's MessageType: the kind of message that was sent.
+# Ordinals of RocketMQ's MessageType.
 NORMAL_MSG, TRANS_MSG_HALF, DELAY_MSG = 0, 1, 3
-# RocketMQ's ConsumeReturnType: how a listener returned. Its index is the contextCode of SubAfter.
+# RocketMQ's ConsumeReturnType. The ordinal is the contextCode of a SubAfter record.
 RETURN_TYPES = ("SUCCESS", "TIME_OUT", "EXCEPTION", "RETURNNULL", "FAILED")
 
 
 def traces_of_sends(messages: DataFrame) -> DataFrame:
-    """A trace message for each put message: input rows with `topic`, `body` and `keys`.
-
-    messages  rows of the view `messages`
-    """
+    """Build one Pub trace (`topic`, `body`, `keys`) per row of the `messages` view."""
     named = F.col("properties")
     message_type = (
         F.when(named["DELAY"].isNotNull(), DELAY_MSG)
@@ -35,7 +31,7 @@ def traces_of_sends(messages: DataFrame) -> DataFrame:
     )
     record = _record(
         F.lit("Pub"),
-        F.col("store_timestamp"),  # the same whenever the put is repeated
+        F.col("store_timestamp"),  # deterministic if the put is repeated
         F.lit(REGION),
         F.coalesce(named["PGROUP"], F.lit(DEFAULT_PRODUCER)),
         F.coalesce(named["REAL_TOPIC"], "topic"),
@@ -44,7 +40,7 @@ def traces_of_sends(messages: DataFrame) -> DataFrame:
         named["KEYS"],
         F.col("store_host"),
         F.length("body"),
-        F.lit(0),  # the time it took: a batch is sent at once, so that of one message is not known
+        F.lit(0),  # costTime is unknown, because messages are appended in bulk
         message_type,
         F.col("message_id"),
         F.lit(True),
@@ -55,11 +51,12 @@ def traces_of_sends(messages: DataFrame) -> DataFrame:
 def traces_of_consumption(
     messages: DataFrame, group: str, call: str, now_ms: int, cost_time_ms: int
 ) -> DataFrame:
-    """A trace message for each message handed to a listener, SubBefore and SubAfter in one: input rows as above.
+    """Build one trace (`topic`, `body`, `keys`) with a SubBefore and a SubAfter record per consumed message.
 
-    messages      rows of the view `messages`, and `return_type` (string): one of RETURN_TYPES, null for SUCCESS
-    call          names the call of the listener; with the message's id it makes the record's request id
-    cost_time_ms  milliseconds a message, the average of those handed over together
+    Args:
+        messages: Rows of the `messages` view plus `return_type`, which is one of RETURN_TYPES or null for SUCCESS.
+        call: Identifies the listener invocation. It is hashed with the message id to form the request id.
+        cost_time_ms: Average listener time per message in the fetch batch.
     """
     request_id = F.upper(F.md5(F.concat(F.lit(call), F.col("message_id"))))
     return_type = F.coalesce("return_type", F.lit("SUCCESS"))

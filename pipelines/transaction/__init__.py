@@ -1,4 +1,4 @@
-"""Half messages: held until their producer commits, rolls back, or does not answer."""
+"""Transactional messages: half messages stay invisible until they are committed, rolled back or discarded."""
 
 from commitlake.pipelines.transaction.state import TransactionState
 

@@ -1,7 +1,7 @@
-"""Half messages and their copies: which one is the newest, and how it was settled.
+"""Look up half messages and how they were settled.
 
-A half that is put back by a check, or kept alive past retention, is copied; the copies of one half form a list, each
-settling the one before. All share the origin_offset, and the newest stands for the half.
+Checks and retention re-append a half message. The records form a chain in which each settles the previous one. They share
+an `origin_offset`, and the newest record represents the transaction.
 """
 
 from pyspark.sql import Column, DataFrame
@@ -15,30 +15,31 @@ from commitlake.pipelines.store.floors import IMPORT_PREFIX, read_floors
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
-# Purposes of the rows that settle a half or a copy of it.
+# Purposes of the rows that settle a half message record.
 COMMIT, ROLLBACK, CHECK, ROLL, DISCARD = "commit", "rollback", "check", "roll", "discard"
 
 
 def halves(snapshot: Snapshot, condition: Column) -> DataFrame:
-    """Rows of `parked` that are halves or copies of halves, dispatched or not, and meet a condition on its columns."""
+    """Return the half message records in `parked` that match `condition`, including undispatched ones."""
     return parked_rows(snapshot, (F.col("kind") == "half") & condition)
 
 
 def settling_claims(snapshot: Snapshot) -> DataFrame:
-    """Every settled row: its `source_offset`, the `origin_offset` of its half, the `purpose` of the row that settled it."""
+    """Return the `source_offset` and `origin_offset` of every settled record, and the `purpose` that settled it."""
     settling = claims_taken(snapshot).where(F.col("claim") == SETTLE)
     return settling.select("source_offset", "origin_offset", "purpose")
 
 
 def settled_before_import(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
-    """Those of `rows` that an imported broker had settled, with `settled_as`: commit, or rollback for all other ends.
+    """Return one (`source_offset`, `settled_as`) row per half message that the broker settled before the import.
 
-    rows  halves: `source_offset`, `queue_offset`, `append_id`; of several rows about one half, one comes back
+    A half message is settled if it is below the import watermark, a committed message refers to it, or an op message lists
+    it (docs/rocketmq/delay-retry-transaction.md 5.5). Every outcome other than a commit is reported as a rollback.
 
-    Below the floor every half is settled; from there on a half is settled that a committed row names or an op mark lists,
-    which may list many (docs/rocketmq/delay-retry-transaction.md 5.5).
+    Args:
+        rows: Half messages with `source_offset`, `queue_offset` and `append_id`.
     """
-    # Several requests may name one half; its state is found once.
+    # Several requests may refer to the same half message.
     imported = (
         rows.where(F.col("append_id").startswith(IMPORT_PREFIX))
         .select("source_offset", "queue_offset")

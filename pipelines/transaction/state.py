@@ -1,10 +1,10 @@
-"""The states that a producer returns for its transaction."""
+"""Transaction states reported by producers."""
 
 from enum import Enum
 
 
 class TransactionState(Enum):
-    """The outcome of a local transaction: what `execute` and `check` return."""
+    """The outcome of a transaction, as returned by a local transaction function or a checker."""
 
     COMMIT = "COMMIT"
     ROLLBACK = "ROLLBACK"
