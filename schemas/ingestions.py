@@ -7,7 +7,11 @@ INGESTIONS = Table(
     "Append-only journal of put inputs and their batches. The row with the highest seq per kind and name is current.",
     columns(
         ("seq", "long", "sequence number of the journal commit"),
-        ("kind", "string", "an input (file, delta, dataframe), a batch, or a legacy batch that predates the journal"),
+        (
+            "kind",
+            "string",
+            "an input (file, delta, dataframe), a batch, or a legacy batch that predates the journal",
+        ),
         ("name", "string", "URI of the file or Delta table; otherwise the batch id"),
         ("batch_id", "string", "input: the batch that appends it; null if that batch was abandoned"),
         ("size_bytes", "long", "file: its size"),
@@ -18,10 +22,14 @@ INGESTIONS = Table(
         ("messages", "long", "input: number of valid rows"),
         ("rejected", "long", "input: number of quarantined rows"),
         ("end_row", "long", "batch: it is complete when its appends reach this input row"),
-        ("appends", "string", "batch: JSON list of its appends as (first row, end row, messages, end offset)"),
+        (
+            "appends",
+            "string",
+            "batch: JSON list of its appends as (first row, end row, messages, end offset)",
+        ),
         ("verified_offset", "long", "batch: log end offset when `appends` was read from the log"),
     ),
     key=("seq", "kind", "name"),
     statistics=("seq", "kind", "name"),
-    generation=5,
+    optional=True,
 )

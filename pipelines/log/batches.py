@@ -108,7 +108,9 @@ def _violation(topics: list, queues: list, reasons: list, name: str) -> str | No
     if any(reason is not None for reason in reasons):
         return f"another message in batch {name!r} is invalid"
     if len(set(topics)) > 1:
-        return f"batch {name!r} spans {len(set(topics))} topics ({', '.join(sorted(set(topics)))}); expected one"
+        return (
+            f"batch {name!r} spans {len(set(topics))} topics ({', '.join(sorted(set(topics)))}); expected one"
+        )
     if len(set(queues)) > 1:
         return f"batch {name!r} has messages for different queues; expected one queue"
     if topics[0].startswith(RETRY_PREFIX):

@@ -29,6 +29,7 @@ from commitlake.pipelines.rocketmq.record import (
     body_crc,
     v2_bytes,
 )
+from commitlake.pipelines.spark_internals.partitioning import repartition_by_id
 from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.head import LogHead, read_head
 from commitlake.pipelines.store.plan import PlannedContents, Write
@@ -300,7 +301,7 @@ def moved_into_order(copies: DataFrame, first_offset: int, next_offset: int, fil
     """Range-partition rows by their new offset into `files` sorted partitions."""
     part = -(-(next_offset - first_offset) // files)
     file = F.floor((F.col("copy_offset") - first_offset) / part).cast("int")
-    return copies.repartitionById(files, file).sortWithinPartitions("copy_offset")
+    return repartition_by_id(copies, files, file).sortWithinPartitions("copy_offset")
 
 
 def log_rows_of(copies: DataFrame, after: LogHead, segment_bytes: int, append_id: str) -> DataFrame:

@@ -110,8 +110,8 @@ def counted_splits(projected: DataFrame, rules: CountRules, is_short: bool = Fal
     """Count each split. Collects one small row per split, plus 4 bytes per message if sizes are requested.
 
     Args:
-        projected: Rows with `file_hash`, `block_start`, `topic` and `size_bytes`, and optionally `queue_id`, `shard` (hash of
-            the sharding key), `batch`, `wire_bytes`, `arrival` and `reason` (the validation error).
+        projected: Rows with `file_hash`, `block_start`, `topic` and `size_bytes`, and optionally `queue_id`, `shard`
+            (hash of the sharding key), `batch`, `wire_bytes`, `arrival` and `reason` (the validation error).
         is_short: Count on the driver, which saves more than a second of Python worker startup for small inputs.
     """
     count = split_counter(rules)

@@ -236,7 +236,9 @@ def _reconciled(snapshot: Snapshot, batches: Sequence[JournalBatch]) -> dict[str
         present = in_log[batch.batch_id].appends if batch.batch_id in in_log else ()
         first_rows = {append.first_row for append in present}
         expired = [
-            each for each in batch.appends if each.first_row not in first_rows and each.end_offset <= log_start()
+            each
+            for each in batch.appends
+            if each.first_row not in first_rows and each.end_offset <= log_start()
         ]
         has_gap = batch.verified_offset < head.min_offset
         reconciled[batch.batch_id] = replace(

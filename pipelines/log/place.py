@@ -226,7 +226,9 @@ def _turn_queues(
     split: CountedSplit, turns: dict[str, int], next_offsets: Counter[Queue], queue_nums: Mapping[str, int]
 ) -> tuple[Mapping[str, CounterRange], Mapping[Queue, CounterRange]]:
     """Reserve turns and queue offsets for a split of single messages, advancing `turns` and `next_offsets`."""
-    turns_taken = {topic: CounterRange(turns[topic], turns[topic] + taken) for topic, taken in split.turns.items()}
+    turns_taken = {
+        topic: CounterRange(turns[topic], turns[topic] + taken) for topic, taken in split.turns.items()
+    }
     rows = Counter(split.rows_by_queue) + split.parked
     for (topic, turn), parked in split.parked_turns.items():
         rows[topic, (turns[topic] + turn) % queue_nums[topic]] -= parked
@@ -240,7 +242,8 @@ def _turn_queues(
         turns[topic] += taken
     counts = {queue: count for queue, count in rows.items() if count}
     queues_taken = {
-        queue: CounterRange(next_offsets[queue], next_offsets[queue] + count) for queue, count in counts.items()
+        queue: CounterRange(next_offsets[queue], next_offsets[queue] + count)
+        for queue, count in counts.items()
     }
     next_offsets.update(counts)
     return turns_taken, queues_taken

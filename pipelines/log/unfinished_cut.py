@@ -31,7 +31,11 @@ def _unfinished(snapshot: Snapshot, lost_end: int) -> int | None:
     copies = snapshot.read(CUT_ROWS).where(F.col("cut_seq") >= number)
     if before.isEmpty():
         is_without_rows = copies.isEmpty() and (number == last or rows.isEmpty())
-        return offset if is_without_rows and _is_hole_truncation_pending(snapshot, number, offset, lost_end) else None
+        return (
+            offset
+            if is_without_rows and _is_hole_truncation_pending(snapshot, number, offset, lost_end)
+            else None
+        )
     is_same = [copies[name].eqNullSafe(before[name]) for name in (*SAME, "append_seq")]
     if number == last:
         return offset if before.join(copies, is_same, "left_anti").isEmpty() else None

@@ -20,6 +20,7 @@ from commitlake.pipelines.produce.counted_input import CountedInput
 from commitlake.pipelines.produce.selectors import Selector, with_selected_queues
 from commitlake.pipelines.produce.violations import AcceptRules
 from commitlake.pipelines.spark_internals.catalyst import search
+from commitlake.pipelines.spark_internals.partitioning import repartition_by_id
 
 # Stored (possibly compressed) input bytes per staged file. One task sorts each file and later reads it as one split.
 FILE_BYTES = 128 * 1024**2
@@ -58,7 +59,7 @@ def arrange(
     wanted = 1 if has_batches else _files_of(source.stored_bytes(spark))
     borders = file_borders(counted.splits, by_arrival, wanted)
     files = len(borders[0]) + 1
-    ordered = rows.repartitionById(files, _file_of(*borders)).sortWithinPartitions("order", "position")
+    ordered = repartition_by_id(rows, files, _file_of(*borders)).sortWithinPartitions("order", "position")
     helpers = ["file_hash", "block_start", "position", "order", "sharding_key"]
     ordered.drop(*helpers).write.mode("overwrite").option("maxRecordsPerFile", 0).parquet(directory)
     columns = source.columns | ({"queue_id"} if selects else set())

@@ -20,7 +20,7 @@ from commitlake.pipelines.store.head import LogHead
 APPEND_BYTES = 2 * 1024**3
 # Approximate maximum number of appends per file, because each of them scans the file.
 PARTS_OF_A_FILE = 8
-# Up to this input size, all record sizes are collected at once (four bytes per row). Above it, they are collected per append.
+# Up to this input size, all record sizes are collected at once (four bytes per row); above it, per append.
 COUNT_AT_ONCE_BYTES = 8 * 1024**3
 
 

@@ -83,7 +83,9 @@ class BatchProgress:
         return BatchProgress(head.append_seq, bounds_version, head, parts, parts.keys())
 
 
-def find(snapshot: Snapshot, batch_id: str, journaled: Mapping[InputRows, int] | None = None) -> BatchProgress:
+def find(
+    snapshot: Snapshot, batch_id: str, journaled: Mapping[InputRows, int] | None = None
+) -> BatchProgress:
     """Read a batch's progress from the log, and add the `journaled` appends, which retention may have deleted."""
     head = read_head(snapshot)
     parts = {**appended(snapshot, batch_id), **(journaled or {})}
