@@ -1,4 +1,4 @@
-"""Lookups and statistics in a session that has done them before: a key, keys of a file, a page of a queue, one GROUP BY.
+"""Measure key lookups, a queue fetch and a GROUP BY in a warm session.
 
     .venv/bin/python benchmarks/lookups.py [--messages 1000000] [--rounds 7]
 
@@ -62,7 +62,7 @@ def main() -> None:
             rows = messages_by_key(store.snapshot(), topic, f"order-{wanted}").rows.collect()
             assert len(rows) == 1, (topic, wanted, rows)
 
-        # Of one topic, as far apart as its messages are many.
+        # Keys spread evenly over one topic.
         of_a_topic = [n for n in range(asked.messages) if n % (TOPICS * QUEUES) // QUEUES == 7]
         many = of_a_topic[:: max(1, len(of_a_topic) // KEYS)][:KEYS]
         Path(work, "keys").write_text("".join(f"order-{number}\n" for number in many))

@@ -1,31 +1,31 @@
-"""Make the tables and views known to the session's catalog, for spark-sql, notebooks and BI tools."""
+"""The `register` command."""
 
-import re
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
-from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.cluster_option import ClusterOption, select_target
+from commitlake.jobs.launch.job import job_for_any_store, main
 from commitlake.jobs.launch.run import Run
-from commitlake.jobs.launch.spark_settings import WAREHOUSE
-from commitlake.pipelines.admin.catalog import register_store
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.admin import catalog
 
 
-@job
+@job_for_any_store
 def register(
     run: Run,
     database: Annotated[
-        str, typer.Option(metavar="NAME", help="Database they are registered under.")
+        str, typer.Option(metavar="NAME", help="The database to register them in.")
     ] = "commitlake",
-) -> dict[str, Any]:
-    """Make the tables and views known to the session's catalog, for spark-sql, notebooks and BI tools."""
-    if not re.fullmatch(r"[A-Za-z0-9_]+", database):
-        raise BadInput(f"--database is {database!r}; expected letters, digits and underscores")
-    # A catalog that outlives the session: the cluster's metastore, or, as spark-sql does, one in the current
-    # directory.
-    run.session_settings |= {"spark.sql.catalogImplementation": "hive", WAREHOUSE: "spark-warehouse"}
-    return register_store(run.store, database)
+    cluster: ClusterOption = None,
+) -> catalog.RegisterResult:
+    """Add the tables and views to the catalog, for spark-sql, notebooks and BI tools."""
+    select_target(run, cluster)
+    # The catalog must outlive the session: use the configured metastore or, like spark-sql, one in the working directory.
+    run.session_settings |= {
+        "spark.sql.catalogImplementation": "hive",
+        "spark.sql.warehouse.dir": "spark-warehouse",
+    }
+    return catalog.register(run, database=database, cluster=cluster)
 
 
 if __name__ == "__main__":

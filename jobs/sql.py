@@ -1,57 +1,111 @@
-"""Run one read-only SQL query over the store's tables and views."""
+"""The `sql` command."""
 
+import sys
+from enum import StrEnum
 from typing import Annotated, Any
 
 import typer
 
-from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.cluster_option import ClusterOption, select_target
+from commitlake.jobs.launch.job import job_for_any_store, main
 from commitlake.jobs.launch.options import ReplicaOption
-from commitlake.jobs.launch.output import SqlOutput, show
+from commitlake.jobs.launch.output import PrintedRows, show
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.time_limit import time_limit
-from commitlake.pipelines.election.replicas import copy_to_query
-from commitlake.pipelines.store.past import epoch_ms
-from commitlake.pipelines.store.store import Store
-from commitlake.pipelines.views.read_only_sql import QuerySession, expect_query, spark_faults
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.query import sql as operation
+from commitlake.pipelines.query.encoding import CsvEncoder
+from commitlake.pipelines.query.out_file import expect_out_file, file_format, write_rows
+from commitlake.pipelines.views.read_only_sql import spark_faults
 
-# Rows shown without --limit: some pages of a terminal, and a bound on what a program gets by accident.
-ROWS_SHOWN = {SqlOutput.table: 1_000, SqlOutput.json: 1_000_000, SqlOutput.csv: 1_000_000}
+
+class SqlOutput(StrEnum):
+    """The output formats of `sql`."""
+
+    table = "table"
+    json = "json"
+    csv = "csv"
+    parquet = "parquet"
 
 
-@job
+# Printed output is capped by default, so that a forgotten WHERE does not flood a terminal or a pipe.
+DEFAULT_LIMITS = {"table": 1_000, "json": 1_000_000, "csv": 1_000_000}
+
+
+@job_for_any_store
 def sql(
     run: Run,
-    statement: Annotated[str, typer.Argument(metavar="QUERY", help='"SELECT …"', show_default=False)],
+    statement: Annotated[
+        str,
+        typer.Argument(
+            metavar="QUERY", help="A Spark SQL query, SHOW TABLES or DESCRIBE.", show_default=False
+        ),
+    ],
     as_of: Annotated[
         str | None,
-        typer.Option(
-            metavar="TIME", help="Tables as they were then: a timestamp (default UTC), or epoch ms."
-        ),
+        typer.Option(metavar="TIME", help="Read the tables as of this time: ISO 8601, -10m or epoch ms."),
     ] = None,
     limit: Annotated[
         int | None,
-        typer.Option(metavar="N", min=1, help="At most N rows [1000 of a table, else a million]."),
+        typer.Option(
+            metavar="N",
+            min=1,
+            help="The most rows to return. Default: 1,000 for a table, 1,000,000 for json and csv, all with --out.",
+        ),
     ] = None,
     timeout: Annotated[
-        float | None, typer.Option(metavar="SECONDS", min=0, help="Stop a query that takes longer.")
+        float | None, typer.Option(metavar="SECONDS", min=0, help="Cancel the query after this long.")
     ] = None,
     replica: ReplicaOption = None,
-    output: Annotated[SqlOutput, typer.Option(help="A table to read; lines for programs.")] = SqlOutput.table,
+    cluster: ClusterOption = None,
+    output: Annotated[
+        SqlOutput | None, typer.Option(help="The output format. Default: table, or the extension of --out.")
+    ] = None,
+    out: Annotated[
+        str | None,
+        typer.Option(metavar="FILE", help="Write only the rows to a local .csv, .jsonl or .parquet file."),
+    ] = None,
+    escape_formulas: Annotated[
+        bool | None,
+        typer.Option(
+            "--escape-formulas/--raw",
+            help="In CSV, prefix an apostrophe to text that a spreadsheet would evaluate as a formula. "
+            "Default: escaped in --out, raw on stdout.",
+            show_default=False,
+        ),
+    ] = None,
 ) -> dict[str, Any]:
-    """Run one read-only SQL query over the store's tables and views."""
-    expect_query(run.spark, statement)
-    store = copy_to_query(run.store, replica, run.info)
-    if as_of is not None:
-        store = Store(run.spark, store.uri, epoch_ms(run.spark, "--as-of", as_of))
-    tables = store.snapshot()
-    at_most = limit or ROWS_SHOWN[output]
+    """Run one read-only SQL query over the tables and views."""
+    select_target(run, cluster)
+    file = None if out is None else expect_out_file(out)
+    format = file_format(file, output) if file else output or "table"
+    if format == "parquet" and not file:
+        raise BadInput("--output parquet needs --out FILE", code="MISSING_OPTION")
+    if escape_formulas and format != "csv":
+        raise BadInput("--escape-formulas applies only to CSV output", code="CONFLICTING_OPTIONS")
+    csv = CsvEncoder(file is not None if escape_formulas is None else escape_formulas)
+    limit = min(limit or (sys.maxsize if file else DEFAULT_LIMITS[format]), sys.maxsize)
+    rows = operation.sql(run, statement, as_of=as_of, replica=replica, cluster=cluster).rows
     with time_limit(run.spark, timeout), spark_faults():
-        shown = show(QuerySession(run.spark, tables).rows(statement), output, at_most)
-    if shown.was_cut and shown.rows == at_most:  # not where the reader of the rows has left
-        run.info(
-            f"the first {shown.rows:,} rows; the query has more: --limit N shows more, ORDER BY decides which"
+        shown = (
+            PrintedRows(*write_rows(rows, file, format, limit, csv))
+            if file
+            else show(rows, format, limit, csv=csv)
         )
-    return {"rows": shown.rows, "complete": not shown.was_cut}
+    if shown.was_cut and shown.rows == limit:  # as opposed to a closed pipe
+        run.info(
+            f"the result was truncated to {shown.rows:,} rows; --limit N shows more, ORDER BY decides which"
+        )
+    if csv.formulas and escape_formulas is None:
+        found = f"text that starts like a spreadsheet formula ({plural(csv.formulas, 'value')})"
+        if file:
+            run.info(f"prefixed an apostrophe to {found}; --raw writes it unchanged")
+        else:
+            run.warn(
+                f"the CSV contains {found}; --escape-formulas keeps it as text, --raw hides this warning"
+            )
+    return {"rows": shown.rows, "complete": not shown.was_cut, **({"out": out} if file else {})}
 
 
 if __name__ == "__main__":

@@ -1,15 +1,15 @@
-"""Numbers and times as text for a person."""
+"""Format counts, sizes, durations and times for display."""
 
 from datetime import UTC, datetime
 
 from rich.filesize import decimal
 
-# A duration has only its largest unit: "3 h", not "3 h 12 min".
 _UNITS = ((86_400_000, "d"), (3_600_000, "h"), (60_000, "min"), (1_000, "s"), (1, "ms"))
 
 
 def count(number: int | None) -> str:
-    """
+    """Format a number with thousands separators.
+
     >>> count(1234567), count(None)
     ('1,234,567', '–')
     """
@@ -17,7 +17,8 @@ def count(number: int | None) -> str:
 
 
 def size(size_bytes: int | None) -> str:
-    """
+    """Format a size in decimal units.
+
     >>> size(455997), size(1)
     ('456.0 kB', '1 byte')
     """
@@ -25,7 +26,8 @@ def size(size_bytes: int | None) -> str:
 
 
 def duration(milliseconds: float) -> str:
-    """
+    """Format a duration, rounded down to its largest unit.
+
     >>> duration(90_000), duration(11_000_000), duration(0)
     ('1 min', '3 h', '0 ms')
     """
@@ -36,7 +38,8 @@ def duration(milliseconds: float) -> str:
 
 
 def moment(epoch_ms: int | None) -> str:
-    """
+    """Format a time in UTC, to the second.
+
     >>> moment(1795251600000), moment(None)
     ('2026-11-21 09:00:00', '–')
     """
@@ -44,12 +47,13 @@ def moment(epoch_ms: int | None) -> str:
         return "–"
     try:
         return datetime.fromtimestamp(epoch_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S")
-    except (ValueError, OverflowError, OSError):  # a timer may be due later than the calendar goes
+    except (ValueError, OverflowError, OSError):  # a timer can be due after the year 9999
         return f"{epoch_ms:,} ms"
 
 
 def plural(number: int, one: str, many: str | None = None) -> str:
-    """
+    """Format a count with the singular or plural of a noun.
+
     >>> plural(1, "queue"), plural(2, "queue"), plural(0, "copy", "copies")
     ('1 queue', '2 queues', '0 copies')
     """

@@ -1,4 +1,4 @@
-"""Take the pictures of a report page for the documents: `python scripts/picture_report.py PAGE [DIRECTORY]`."""
+"""Take screenshots of an HTML report for the docs: `python scripts/picture_report.py PAGE [DIRECTORY]`."""
 
 import shutil
 import sys
@@ -11,7 +11,7 @@ WIDTH, HEIGHT = 1100, 1180
 
 
 def take_pictures(browser: Browser, page: Path, directory: Path) -> list[Path]:
-    """The top of the page, light and dark."""
+    """Capture the top of the page in the light and dark themes."""
     taken = []
     for scheme in ("light", "dark"):
         shown = browser.new_page(viewport={"width": WIDTH, "height": HEIGHT}, color_scheme=scheme)
@@ -31,7 +31,7 @@ def open_page(shown: Page, page: Path) -> None:
 def chromium() -> str:
     found = shutil.which("chromium")
     if found is None:
-        sys.exit("error: a browser called chromium is needed; found none; run scripts/browser.sh")
+        sys.exit("error: chromium is not installed; run scripts/browser.sh")
     return found
 
 
@@ -41,7 +41,7 @@ def main() -> None:
     directory = Path(sys.argv[2]) if len(sys.argv) == 3 else PICTURES
     directory.mkdir(parents=True, exist_ok=True)
     with sync_playwright() as playwright:
-        # As root, as in a container, Chromium has no sandbox.
+        # Chromium's sandbox does not work as root, which is common in containers.
         browser = playwright.chromium.launch(executable_path=chromium(), args=["--no-sandbox"])
         for picture in take_pictures(browser, Path(sys.argv[1]), directory):
             print(f"{picture}: {picture.stat().st_size:,} bytes")

@@ -1,4 +1,4 @@
-"""One page served on this machine's loopback address, and replaced while it is served."""
+"""Loopback HTTP server for the live report."""
 
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -8,23 +8,24 @@ from typing import Self
 from commitlake.pipelines.errors import BadInput
 
 LOOPBACK = "127.0.0.1"
-# The host names that are answered. Under another name a page of another site could have the browser fetch this one.
+# Requests for other host names are rejected to prevent DNS rebinding.
 OWN_NAMES = (LOOPBACK, "localhost")
 
 
 class LivePage:
-    """A page at `/` and its version number at `/version`, by which the page knows when to load itself again."""
+    """Serves the report at `/` and its version at `/version`, which the page polls to know when to reload."""
 
     def __init__(self, port: int) -> None:
-        """Raises BadInput for a port that is taken."""
+        """Bind the port. Raises BadInput if it is in use."""
         self.shown = 0
         self._page = b""
         try:
             self._server = ThreadingHTTPServer((LOOPBACK, port), _handler_of(self))
         except OSError as failure:
             raise BadInput(
-                f"port {port} of {LOOPBACK} cannot be used ({failure.strerror}): name another --port, "
-                "or leave it out for a free one"
+                f"cannot listen on {LOOPBACK}:{port} ({failure.strerror}); choose another --port, "
+                "or omit it to use a free one",
+                code="PORT_UNAVAILABLE",
             ) from failure
         self._server.daemon_threads = True
         self._thread = threading.Thread(target=self._server.serve_forever, daemon=True)
@@ -38,12 +39,12 @@ class LivePage:
         return str(self.shown + 1)
 
     def show(self, page: str) -> None:
-        """Serve this page from now on."""
+        """Replace the served page."""
         self._page = page.encode()
         self.shown += 1
 
     def answer(self, path: str) -> tuple[str, bytes] | None:
-        """The content type and bytes at a path; None where there is nothing."""
+        """Return the content type and body for a path, or None if the path is unknown."""
         if path == "/version":
             return "text/plain", str(self.shown).encode()
         return ("text/html; charset=utf-8", self._page) if path == "/" else None
@@ -76,6 +77,6 @@ def _handler_of(live: LivePage) -> type[BaseHTTPRequestHandler]:
             self.wfile.write(content)
 
         def log_message(self, format: str, *arguments: object) -> None:
-            """Nothing: requests are the page's own."""
+            """Suppress the access log, which polling would flood."""
 
     return Handler

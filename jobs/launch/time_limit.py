@@ -1,4 +1,4 @@
-"""A limit on how long Spark works for a run."""
+"""Query timeouts, enforced by cancelling Spark jobs."""
 
 import threading
 import uuid
@@ -9,15 +9,16 @@ from pyspark.sql import SparkSession
 
 from commitlake.pipelines.errors import StoreError
 
-# A query has several Spark jobs, and one may begin just after another was cancelled.
+# Cancellation repeats, because a query can start its next Spark job just after one was cancelled.
 SECONDS_BETWEEN_TRIES = 0.5
 
 
 @contextmanager
 def time_limit(spark: SparkSession, seconds: float | None) -> Iterator[None]:
-    """Cancel the Spark jobs that this thread starts in the block after `seconds`; None: no limit.
+    """Cancel the Spark jobs that this thread starts in the block after `seconds`. None disables the limit.
 
-    Raises StoreError where something was cancelled.
+    Raises:
+        StoreError: If a job was cancelled.
     """
     if seconds is None:
         yield
@@ -40,8 +41,9 @@ def time_limit(spark: SparkSession, seconds: float | None) -> Iterator[None]:
     except Exception as failure:
         if was_stopped.is_set():
             raise StoreError(
-                f"the query took longer than {seconds:g} s and was stopped; what was printed is not all. Narrow it, or give "
-                "it more with --timeout"
+                f"the query took longer than {seconds:g} s and was stopped, so any printed rows are incomplete. "
+                "Narrow the query or raise --timeout",
+                code="QUERY_TIMEOUT",
             ) from failure
         raise
     finally:

@@ -1,30 +1,117 @@
-"""A store in the session's catalog: external tables over its directories, and its views over them."""
+"""The register operation: add a store's tables and views to the session's catalog."""
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
 
 from pyspark.sql import SparkSession
 
+from commitlake.pipelines.admin.cluster import ClusterSpec, open_stores
 from commitlake.pipelines.admin.create import make_tables
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.store.sql_text import delta_table, quoted_name
+from commitlake.pipelines.store.context import JobContext
+from commitlake.pipelines.store.result import OperationResult
+from commitlake.pipelines.store.sql_text import delta_table, quoted_name, text_literal
 from commitlake.pipelines.store.store import Store
-from commitlake.pipelines.views.read import VIEWS
-from commitlake.schemas import TABLES, Table
+from commitlake.pipelines.views.read import BROKER_NAME, RELATIONS, VIEWS
+from commitlake.schemas import COMMITLOG, TABLES, Table
 
 
-def register_store(store: Store, database: str) -> dict[str, int]:
-    """Register every table and view in the database, and return their counts; views are replaced, tables stay.
+@dataclass(frozen=True)
+class RegisterResult(OperationResult):
+    """The outcome of registering a store.
 
-    Raises BadInput where the database holds tables of another store.
+    Attributes:
+        tables: Store tables available in the database.
+        views: Store views available in the database.
     """
-    spark = store.spark
-    make_tables(store)  # those that an earlier version did not have
-    spark.sql(f"CREATE DATABASE IF NOT EXISTS {quoted_name(database)}")
+
+    tables: int
+    views: int
+
+
+def register(
+    context: JobContext, *, database: str = "commitlake", cluster: ClusterSpec | None = None
+) -> RegisterResult:
+    """Add the tables and views to the session's catalog, for spark-sql, notebooks and BI tools.
+
+    Idempotent: tables are external and are kept, views are replaced. Registered views are plain SQL, so their
+    `body_text` is NULL for compressed messages.
+
+    Args:
+        database: The database to register them in. It is created if necessary.
+        cluster: Register each broker in `DATABASE_BROKER`, and their union with `broker_name` in `database`.
+
+    Raises:
+        BadInput: If the name is invalid or the database already belongs to a different store.
+    """
+    if not re.fullmatch(r"[A-Za-z0-9_]+", database):
+        raise BadInput(
+            f"--database is {database!r}; expected letters, digits and underscores", code="INVALID_ARGUMENT"
+        )
+    if cluster is None:
+        _register_store(context.store, database)
+    else:
+        _register_cluster(context.spark, open_stores(context, cluster), database)
+    context.info(
+        "registered views have no body_text for compressed messages; read those with `commitlake sql` or the Python API"
+    )
+    return RegisterResult(tables=len(TABLES), views=len(VIEWS))
+
+
+def broker_databases(database: str, brokers: Iterable[str]) -> dict[str, str]:
+    """Name the database of each broker. Raises BadInput if two would share one."""
+    names = {broker: f"{database}_{re.sub('[^a-z0-9]', '_', broker.lower())}" for broker in brokers}
+    if len(set(names.values())) < len(names):
+        raise BadInput(
+            f"broker names must differ in their ASCII letters or digits to get separate databases; found {names}",
+            code="INVALID_CLUSTER",
+        )
+    return names
+
+
+def _register_cluster(spark: SparkSession, stores: dict[str, Store], database: str) -> None:
+    databases = broker_databases(database, stores)
+    _create_database(spark, database, for_cluster=True)
+    for broker, store in stores.items():
+        _register_store(store, databases[broker])
+    for name in RELATIONS:
+        # Stores of different formats can differ in their columns.
+        present = {broker: spark.table(_in(databases[broker], name)).columns for broker in stores}
+        columns = dict.fromkeys(column for names in present.values() for column in names)
+        branches = []
+        for broker, names in present.items():
+            selected = (("" if column in names else "NULL AS ") + quoted_name(column) for column in columns)
+            branches.append(
+                f"SELECT {', '.join(selected)}, {text_literal(broker)} AS {BROKER_NAME} "
+                f"FROM {_in(databases[broker], name)}"
+            )
+        _create_view(spark, database, name, " UNION ALL ".join(branches))
+
+
+def _register_store(store: Store, database: str) -> None:
+    _create_database(store.spark, database, for_cluster=False)
+    make_tables(store)  # a store of an earlier format lacks some
     for table in TABLES:
         _register_table(store, database, table)
-    names = {name: _in(database, name) for name in (*(table.name for table in TABLES), *VIEWS)}
+    names = {name: _in(database, name) for name in RELATIONS}
     for view in VIEWS.values():
-        comment = view.comment.replace("'", r"\'")
-        spark.sql(f"CREATE OR REPLACE VIEW {names[view.name]} COMMENT '{comment}' AS {view.over(names)}")
-    return {"tables": len(TABLES), "views": len(VIEWS)}
+        _create_view(store.spark, database, view.name, view.over(names))
+
+
+def _create_database(spark: SparkSession, database: str, *, for_cluster: bool) -> None:
+    spark.sql(f"CREATE DATABASE IF NOT EXISTS {quoted_name(database)}")
+    log = _in(database, COMMITLOG.name)
+    if spark.catalog.tableExists(log) and (BROKER_NAME in spark.table(log).columns) != for_cluster:
+        raise BadInput(
+            f"{database} is registered for {'a single store' if for_cluster else 'a cluster'}; choose another --database",
+            code="DATABASE_IN_USE",
+        )
+
+
+def _create_view(spark: SparkSession, database: str, name: str, query: str) -> None:
+    comment = RELATIONS[name].comment.replace("'", r"\'")
+    spark.sql(f"CREATE OR REPLACE VIEW {_in(database, name)} COMMENT '{comment}' AS {query}")
 
 
 def _register_table(store: Store, database: str, table: Table) -> None:
@@ -36,8 +123,8 @@ def _register_table(store: Store, database: str, table: Table) -> None:
     registered, requested = _location(spark, name), _location(spark, delta_table(path))
     if registered != requested:
         raise BadInput(
-            f"{database}.{table.name} is registered for {registered}, not for {requested}: "
-            "name another --database"
+            f"{database}.{table.name} is registered for {registered}, not for {requested}; choose another --database",
+            code="DATABASE_IN_USE",
         )
 
 
@@ -46,7 +133,7 @@ def _in(database: str, name: str) -> str:
 
 
 def _location(spark: SparkSession, table: str) -> str:
-    """The directory of a table, with its file system."""
+    """Return the fully qualified URI of a table's directory."""
     detail = spark.sql(f"DESCRIBE DETAIL {table}").select("location").first()
     assert detail is not None
     return str(detail[0])

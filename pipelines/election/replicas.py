@@ -1,6 +1,6 @@
-"""The copies of a store, opened: which one to read from, which one would be elected.
+"""Choose the replica to read from, and rank replicas for master election.
 
-Rules: docs/rocketmq/consume-filter-ha.md 5.5 (election), 5.6 (where to read).
+The rules are in docs/rocketmq/consume-filter-ha.md 5.5 (election) and 5.6 (reads).
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -30,18 +30,19 @@ ELECTION = (
 
 
 def open_copy(spark: SparkSession, uri: str) -> Store | None:
-    """The copy of a store at a URI; None where it cannot be reached, or is none any more."""
+    """Open a replica. Returns None if it is unreachable or no longer exists."""
     copy = Store(spark, uri)
     try:
         return copy if copy.exists() else None
-    except Exception:  # whatever a file system raises that does not answer
+    except Exception:  # each file system raises its own exceptions when unreachable
         return None
 
 
 def master_store(store: Store) -> Store | None:
-    """The master of a store, or the store itself if it is none's slave; None where the master cannot be reached.
+    """Open a slave's master, or return None if it is unreachable. A master is returned as it is.
 
-    Raises BadInput where that one is a slave itself by now: its log may have what its new master never had.
+    Raises:
+        BadInput: If the master has been demoted, because its log may have diverged from the new master's.
     """
     snapshot = store.snapshot()
     if not is_slave(snapshot):
@@ -52,72 +53,78 @@ def master_store(store: Store) -> Store | None:
         newer = master_of(master.snapshot())
         if newer is not None and is_same_directory(newer, store.uri):
             raise BadInput(
-                f"the store at {uri}, the master of {store.uri}, follows that one by now: its promotion was begun and has "
-                f"not ended. Run `commitlake promote --store {store.uri} --old-master {uri}`, then this again; or leave out "
-                "--replica to read the store itself"
+                f"the promotion of {store.uri} is incomplete: its old master {uri} already follows it. Finish it with "
+                f"`commitlake promote --store {store.uri} --old-master {uri}`, or omit --replica to read this store",
+                code="PROMOTION_INCOMPLETE",
             )
-        of = f", of {newer}" if newer else ""
+        of = f" of {newer}" if newer else ""
         raise BadInput(
-            f"the store at {uri}, the master of {store.uri}, is a slave itself by now{of}. Have "
-            f"this one follow the new master, `commitlake replicate --store {store.uri} --master {newer or 'URI'}`, then "
-            "run this again; or leave out --replica to read the store itself"
+            f"{uri}, the master of {store.uri}, is now a slave{of}. Follow the new master with "
+            f"`commitlake replicate --store {store.uri} --master {newer or 'URI'}`, or omit --replica to read this store",
+            code="MASTER_DEMOTED",
         )
     return master
 
 
 def named_copy(store: Store, replica_id: str) -> Store:
-    """The copy with an id among the replicas of a store; 0 or `master` is the master.
+    """Open the replica with this id. `0` and `master` name the master.
 
-    Raises BadInput where there is none, where it cannot be reached, and where it does not follow the master.
+    Raises:
+        BadInput: If the replica is unknown, unreachable or not following the master.
     """
     if replica_id in (MASTER, MASTERS_ID):
         if (master := master_store(store)) is None:
             raise BadInput(
                 f"--replica is {replica_id}, and the master of {store.uri} cannot be reached "
-                f"({master_of(store.snapshot()) or 'none is known'}); leave it out to read the store itself"
+                f"({master_of(store.snapshot()) or 'its location is unknown'}); omit --replica to read this store",
+                code="REPLICA_UNREACHABLE",
             )
         return master
-    slaves = _known(store)
+    slaves = _known_slaves(store)
     if replica_id not in slaves:
         raise BadInput(
-            f"--replica is {replica_id}; expected master, auto or one of {', '.join(sorted(slaves)) or 'no slave'}"
+            f"--replica is {replica_id}; expected master, auto or one of {', '.join(sorted(slaves)) or '(no slaves)'}",
+            code="REPLICA_NOT_FOUND",
         )
     uri = slaves[replica_id].uri
     if (copy := open_copy(store.spark, uri)) is None:
         raise BadInput(
-            f"--replica is {replica_id}, and there is no store at {uri} any more; name another copy"
+            f"--replica is {replica_id}, but there is no store at {uri} any more; choose another replica",
+            code="REPLICA_UNREACHABLE",
         )
     expect_follows(copy.snapshot(), _master_uri(store))
     return copy
 
 
 def expect_follows(snapshot: Snapshot, master_uri: str) -> None:
-    """Raises BadInput for a copy whose log may have other messages than its master's at the same offsets."""
-    if (reason := _why_no_copy(snapshot, master_uri)) is not None:
-        raise BadInput(reason)
+    """Raise BadInput if the replica's log may have diverged from its master's."""
+    if (reason := _divergence(snapshot, master_uri)) is not None:
+        raise BadInput(reason, code="REPLICA_DIVERGED")
 
 
-def _why_no_copy(snapshot: Snapshot, master_uri: str) -> str | None:
-    """Why a store may have other messages than a master at the same offsets, in words; None where it has none.
+def _divergence(snapshot: Snapshot, master_uri: str) -> str | None:
+    """Explain why a replica's log may have diverged from the master's, or return None if it has not.
 
-    Of a master that cannot be reached or read it counts that the store has followed it.
+    If the master is unreadable, a completed replication from it counts as sufficient evidence.
     """
     uri = snapshot.store.uri
     if is_same_directory(uri, master_uri):
         return None
     if not follows(snapshot, master_uri):
         return (
-            f"the store at {uri} no longer follows {master_uri}: it was promoted, or has another master now, so its log may "
-            "be another. Read it as a --store of its own, or name another copy"
+            f"the store at {uri} no longer follows {master_uri}: it was promoted or has a different master, so the logs "
+            "may have diverged. Read it directly with --store, or choose another replica"
         )
     if not has_followed(snapshot, master_uri):
         return (
-            f"the store at {uri} has not ended a run with its master at {master_uri} yet, so its log may have what that "
-            f"never had. Run `commitlake replicate --store {uri}`, then this again, or name another copy"
+            f"the store at {uri} has not completed a replication from {master_uri}, so the logs may have diverged. "
+            f"Run `commitlake replicate --store {uri}` first, or choose another replica"
         )
     end = head_as_found(snapshot).next_offset
-    last_row(snapshot, end)  # raises what is wrong with the copy itself
-    # Read after the copy, which may have all that its master has.
+    last_row(
+        snapshot, end
+    )  # raises here if the replica is damaged; errors below are attributed to the master
+    # Read the master second, or a concurrent replication could make the replica appear to be ahead.
     master = open_copy(snapshot.store.spark, master_uri)
     if master is None:
         return None
@@ -125,25 +132,25 @@ def _why_no_copy(snapshot: Snapshot, master_uri: str) -> str | None:
     try:
         ends_before = end > head_as_found(theirs).next_offset
         apart = None if ends_before else record_apart(snapshot, end, theirs)
-    except Exception:  # whatever a table raises that is gone or damaged
+    except Exception:  # a missing or corrupt table can raise anything
         return None
     if ends_before:
-        what = f"goes on to byte {end}, where its master's at {master_uri} has ended before"
+        difference = f"ends at byte {end}, beyond the log end offset of its master at {master_uri}"
     elif apart is not None:
-        what = f"has another record at byte {apart.physical_offset} than that of its master at {master_uri}"
+        difference = f"differs at byte {apart.physical_offset} from the log of its master at {master_uri}"
     else:
         return None
     return (
-        f"the log of the store at {uri} {what}: the master was put back as it was earlier, or the store is still to be cut "
-        f"to it. Run `commitlake replicate --store {uri}`, then this again, or name another copy"
+        f"the log of the store at {uri} {difference}: the master was restored to an earlier state, or the replica is "
+        f"not truncated yet. Run `commitlake replicate --store {uri}` first, or choose another replica"
     )
 
 
-def copy_to_query(store: Store, replica: str | None, say: Callable[[str], None]) -> Store:
-    """The copy that answers questions; without --replica the store itself.
+def copy_to_query(store: Store, replica: str | None, info: Callable[[str], None]) -> Store:
+    """Resolve `--replica` to the store that a query reads. None means the given store.
 
-    `auto` spares the master: where slaveReadEnable is on, the slave in sync that has most of the log answers. Else the
-    master does, and where that one cannot be reached the store itself.
+    `auto` offloads the master: with `slaveReadEnable` it picks the in-sync slave with the longest log. It falls back to
+    the master and, if that is unreachable, to the given store.
     """
     if replica is None:
         return store
@@ -151,12 +158,12 @@ def copy_to_query(store: Store, replica: str | None, say: Callable[[str], None])
         return named_copy(store, replica)
     chosen = _least_behind(store) or master_store(store) or store
     if chosen.uri != store.uri:
-        say(f"reading the copy at {chosen.uri}")
+        info(f"reading the replica at {chosen.uri}")
     return chosen
 
 
-def _known(store: Store) -> dict[str, Replica]:
-    """The slaves of a store's set, as its master knows them where that one can be reached."""
+def _known_slaves(store: Store) -> dict[str, Replica]:
+    """List the slaves, from the master's records if it is reachable."""
     return dict(read_slaves((master_store(store) or store).snapshot()))
 
 
@@ -164,28 +171,29 @@ def _least_behind(store: Store) -> Store | None:
     master = master_store(store) or store
     if not settings_now(master.snapshot())["slaveReadEnable"]:
         return None
-    in_order = sorted(_known(store).items(), key=lambda item: (-item[1].acked_offset, item[0]))
+    in_order = sorted(_known_slaves(store).items(), key=lambda item: (-item[1].acked_offset, item[0]))
     return first_that_serves(
         store.spark, (each.uri for _, each in in_order if each.in_sync), _master_uri(store)
     )
 
 
 def _master_uri(store: Store) -> str:
-    """The URI of the master of a store's set: the store's own, where it is none's slave."""
+    """Return the URI of the store's master, or its own if it is the master."""
     return master_of(store.snapshot()) or store.uri
 
 
 def allows_consumers(copy: Store, master_uri: str) -> bool:
-    """Whether consumers of a set may read from a copy, as far as it is one: a slave must allow it itself (5.6, 5)."""
+    """Return whether consumers may read a replica. A slave needs `slaveReadEnable` in its own settings."""
     return is_same_directory(copy.uri, master_uri) or bool(settings_now(copy.snapshot())["slaveReadEnable"])
 
 
 def first_that_serves(
     spark: SparkSession, uris: Iterable[str], master_uri: str, position: int = LONG_MAX
 ) -> Store | None:
-    """The first copy that consumers of a set may read from and whose log has a position; a damaged one is passed over.
+    """Return the first replica that serves consumers and still retains `position`, skipping damaged ones.
 
-    position  physical offset of the first message to read
+    Args:
+        position: Physical offset of the first message to read.
     """
     copies = (open_copy(spark, uri) for uri in uris)
     return next(
@@ -200,15 +208,15 @@ def _serves_from(copy: Store, master_uri: str, position: int) -> bool:
         return (
             allows_consumers(copy, master_uri)
             and begins <= position
-            and _why_no_copy(snapshot, master_uri) is None
+            and _divergence(snapshot, master_uri) is None
         )
-    except Exception:  # whatever a table raises that is gone or damaged
+    except Exception:  # a missing or corrupt table can raise anything
         return False
 
 
 @dataclass(frozen=True)
 class Candidate:
-    """One copy in an election; what is not known of a copy that cannot be read is None."""
+    """A replica in an election. The optional fields are None if it is unreadable."""
 
     replica_id: str
     uri: str
@@ -225,22 +233,22 @@ class Candidate:
 
     @property
     def order(self) -> tuple[int, int, int, str]:
-        """The sort key of candidates: the later epoch first, then the longer log, then the lower priority."""
+        """The sort key: highest epoch, then longest log, then lowest priority value."""
         return (-(self.epoch or 0), -(self.max_offset or 0), self.priority or 0, self.replica_id)
 
 
 def election(snapshot: Snapshot) -> Answer:
-    """The copies of a store in the order in which they would be elected master (5.5).
+    """Rank the replicas in the order in which they would be elected master.
 
-    A master that can be reached stays. Else a slave in sync is elected, and with enableElectUncleanMaster, where none is,
-    any that can be reached.
+    A reachable master keeps its role. Otherwise an in-sync slave wins. If there is none, `enableElectUncleanMaster`
+    admits any reachable slave.
     """
     found = list(_candidates(snapshot))
     alive = [each for each in found if each.is_alive]
-    may = [each for each in alive if each.in_sync]
-    if not may and settings_now(snapshot)["enableElectUncleanMaster"]:
-        may = alive
-    chosen = sorted(may, key=lambda each: (each.role == "SLAVE", *each.order))
+    eligible = [each for each in alive if each.in_sync]
+    if not eligible and settings_now(snapshot)["enableElectUncleanMaster"]:
+        eligible = alive
+    chosen = sorted(eligible, key=lambda each: (each.role == "SLAVE", *each.order))
     rest = sorted((each for each in found if each not in chosen), key=lambda each: each.order)
 
     def verdict(each: Candidate) -> str:
@@ -274,25 +282,25 @@ def _candidates(snapshot: Snapshot) -> Iterator[Candidate]:
             **read_slaves(snapshot),
         }
     for each in replicas.values():
-        # Of a store that has not followed its master yet, the row of the master says only what role there is.
+        # Before the first replication, the master's row has a role but no URI.
         uri = each.uri or master_of(snapshot) or ""
         candidate = Candidate(each.replica_id, uri, each.role, each.in_sync)
         copy = open_copy(snapshot.store.spark, uri) if uri else None
-        yield candidate if copy is None else _as_it_is(candidate, copy.snapshot())
+        yield candidate if copy is None else _refreshed(candidate, copy.snapshot())
 
 
-def _as_it_is(candidate: Candidate, snapshot: Snapshot) -> Candidate:
-    """A candidate by what its own store says: since the row about it was written it may have been promoted, or demoted."""
+def _refreshed(candidate: Candidate, snapshot: Snapshot) -> Candidate:
+    """Refresh a candidate from its own store, which may have changed role since its row was written."""
     try:
         master = master_of(snapshot)
         return replace(
             candidate,
             role=str(settings_now(snapshot)["brokerRole"]),
-            # One that has another master, and was not cut to that yet, may have what nobody else has.
-            in_sync=candidate.in_sync and (master is None or _why_no_copy(snapshot, master) is None),
+            # After a change of master, its log may have diverged until it is truncated.
+            in_sync=candidate.in_sync and (master is None or _divergence(snapshot, master) is None),
             epoch=max(read_epochs(snapshot)).epoch,
             max_offset=head_as_found(snapshot).next_offset,
             priority=settings_now(snapshot)["brokerElectionPriority"],
         )
-    except Exception:  # whatever a table raises that is gone or damaged
+    except Exception:  # a missing or corrupt table can raise anything
         return replace(candidate, is_damaged=True)

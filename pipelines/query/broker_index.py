@@ -1,9 +1,10 @@
-"""A broker's answer to a query by key (docs/rocketmq/store.md 5.4).
+"""Reproduce a broker's key lookup, including its false positives (docs/rocketmq/store.md 5.4).
 
-A broker's index files hold N items each, know the times of their first and last message, and keep an item's time in whole
-seconds after the file's first. It searches for a hash, newest file first, stops when it has enough, and leaves it to the
-client to compare the keys. Here the files are computed from maxIndexNum and the index entries the table holds; where a
-broker's older files have expired, its files begin elsewhere, and then only answers to narrow time windows may differ.
+Each index file holds a fixed number of items and the times of its first and last message. An item's time is stored in
+whole seconds since the first. The broker matches hashes, newest file first, and leaves comparing keys to the client.
+
+File boundaries are derived here from `maxIndexNum` and `message_index`. If the broker had deleted old index files, its
+boundaries differ, which can only affect narrow time windows.
 """
 
 from collections.abc import Sequence
@@ -22,13 +23,13 @@ from commitlake.pipelines.views.answer import Answer
 from commitlake.schemas import COMMITLOG, MESSAGE_INDEX
 
 MAX_TIMESTAMP = 2**63 - 1
-# maxMsgsNumBatch: a broker returns at most this many, whatever is requested.
+# maxMsgsNumBatch: the broker's upper limit on results.
 MOST_MESSAGES = 64
 
 
 @dataclass(frozen=True)
-class Item:
-    """One index entry with the requested hash: its message, and its number among all items from 1 on."""
+class IndexItem:
+    """An index entry with the requested hash. `number` is its 1-based position in the whole index."""
 
     number: int
     physical_offset: int
@@ -36,10 +37,8 @@ class Item:
 
 
 @dataclass(frozen=True)
-class IndexFile:
-    """One index file: items [first_number, end_number), the times of its first and last message and, of the
-    file before, of its last.
-    """
+class IndexFileRange:
+    """An index file with the items [first_number, end_number), its time range and the previous file's end time."""
 
     first_number: int
     end_number: int
@@ -48,15 +47,15 @@ class IndexFile:
     previous_end_timestamp: int
 
     def overlaps(self, begin: int, end: int) -> bool:
-        """Whether a broker reads the file for a time window: one with an end in the file, or one that contains it."""
+        """Return whether a broker searches this file for the time window."""
         holds_begin = self.begin_timestamp <= begin <= self.end_timestamp
         holds_end = self.begin_timestamp <= end <= self.end_timestamp
         return holds_begin or holds_end or (begin < self.begin_timestamp and end > self.end_timestamp)
 
-    def time_read(self, item: Item) -> int:
-        """The item's time as the file keeps it.
+    def time_read(self, item: IndexItem) -> int:
+        """Return the item's time as a broker reads it back.
 
-        The first item is stored relative to the end of the file before, and read relative to its own time.
+        A file's first item is written relative to the previous file's end time, but read relative to its own time.
         """
         since = self.begin_timestamp
         if item.number == self.first_number:
@@ -73,9 +72,9 @@ def broker_messages_by_key(
     end: int = MAX_TIMESTAMP,
     limit: int = MOST_MESSAGES,
 ) -> Answer:
-    """Rows a broker finds by the key's hash, by ascending offset, the newest of them where `limit` cuts.
+    """Find the newest `limit` messages with the key's hash, sorted by physical offset.
 
-    Rows of other keys with the same hash are among them, and a row that has the key twice comes twice.
+    As on a broker, hash collisions are included, and a message that has the key twice is returned twice.
     """
     expect_topic(snapshot, topic)
     entries = _entries(snapshot)
@@ -91,9 +90,11 @@ def broker_messages_by_key(
     return Answer(rows, complete=len(found) == len(everything))
 
 
-def query(files: Sequence[IndexFile], items: Sequence[Item], begin: int, end: int, limit: int) -> list[Item]:
-    """A broker's walk over its files, newest first, and in each along the chain of the hash, newest first."""
-    found: list[Item] = []
+def query(
+    files: Sequence[IndexFileRange], items: Sequence[IndexItem], begin: int, end: int, limit: int
+) -> list[IndexItem]:
+    """Search as a broker does: newest file first, and within a file along the hash chain, newest item first."""
+    found: list[IndexItem] = []
     for file in reversed(files):
         if file.overlaps(begin, end):
             chain = [item for item in items if file.first_number <= item.number < file.end_number]
@@ -110,8 +111,8 @@ def query(files: Sequence[IndexFile], items: Sequence[Item], begin: int, end: in
 
 
 @dataclass(frozen=True)
-class Indexed:
-    """One message of the index: its items are numbers [first_number, end_number)."""
+class IndexedMessage:
+    """A message with the index items [first_number, end_number), of which `hits` have the requested hash."""
 
     segment: int
     physical_offset: int
@@ -126,9 +127,9 @@ class Indexed:
 
 def _files_and_items(
     snapshot: Snapshot, entries: DataFrame, hash_of_key: int, items_in_a_file: int
-) -> tuple[list[IndexFile], list[Item]]:
-    """The index files, oldest first, and the items with the hash."""
-    messages = _messages_that_matter(entries, hash_of_key, items_in_a_file)
+) -> tuple[list[IndexFileRange], list[IndexItem]]:
+    """Compute the index files, oldest first, and the items with the hash."""
+    messages = _matches_and_boundaries(entries, hash_of_key, items_in_a_file)
     return _files(messages, items_in_a_file), [
         item
         for message in messages
@@ -137,10 +138,12 @@ def _files_and_items(
     ]
 
 
-def _messages_that_matter(entries: DataFrame, hash_of_key: int, items_in_a_file: int) -> list[Indexed]:
-    """Messages with the hash, and those with the first or last item of a file, in the log's order.
+def _matches_and_boundaries(
+    entries: DataFrame, hash_of_key: int, items_in_a_file: int
+) -> list[IndexedMessage]:
+    """Collect the messages that have the hash or a file's first or last item, in log order.
 
-    Items are counted per segment first, so that only segments with a hit or a border are numbered row by row.
+    Items are counted per segment first, so that only segments with a match or a file boundary are numbered row by row.
     """
     is_hit = F.col("key_hash") == hash_of_key
     counts = entries.groupBy("segment").agg(F.count("*").alias("items"), F.count_if(is_hit).alias("hits"))
@@ -177,28 +180,30 @@ def _messages_that_matter(entries: DataFrame, hash_of_key: int, items_in_a_file:
     is_last = F.col("end_number") == before + 1
     rows = messages.where((F.col("hits") > 0) | begins_file | ends_file | is_last).collect()
     return sorted(
-        (Indexed(*(row[name] for name in Indexed.__dataclass_fields__)) for row in rows),
+        (IndexedMessage(*(row[name] for name in IndexedMessage.__dataclass_fields__)) for row in rows),
         key=lambda message: message.physical_offset,
     )
 
 
-def _files(messages: Sequence[Indexed], items_in_a_file: int) -> list[IndexFile]:
-    """The files from the messages that hold their first and last items."""
+def _files(messages: Sequence[IndexedMessage], items_in_a_file: int) -> list[IndexFileRange]:
+    """Derive the index files from the messages that hold their first and last items."""
     times = {number: message.store_timestamp for message in messages for number in message.numbers()}
     last_number = max(times, default=0)
-    files: list[IndexFile] = []
+    files: list[IndexFileRange] = []
     for first in range(1, last_number + 1, items_in_a_file):
         last = min(first + items_in_a_file - 1, last_number)
         previous_end = files[-1].end_timestamp if files else 0
-        files.append(IndexFile(first, last + 1, times[first], times[last], previous_end))
+        files.append(IndexFileRange(first, last + 1, times[first], times[last], previous_end))
     return files
 
 
-def _items(snapshot: Snapshot, message: Indexed, hash_of_key: int, items_in_a_file: int) -> list[Item]:
-    """The message's items with the hash.
+def _items(
+    snapshot: Snapshot, message: IndexedMessage, hash_of_key: int, items_in_a_file: int
+) -> list[IndexItem]:
+    """Return the message's items that have the hash.
 
-    Which of its keys they belong to matters only where a file ends or begins inside the message: then its
-    keys are read, UNIQ_KEY first, then the words of KEYS, as a broker puts them.
+    Their exact positions matter only if a file boundary falls within the message. In that case its keys are read in the
+    broker's indexing order: UNIQ_KEY, then the words of KEYS.
     """
     numbers = list(message.numbers())
     files = {(number - 1) // items_in_a_file for number in (numbers[0] - 1, *numbers)}
@@ -216,12 +221,13 @@ def _items(snapshot: Snapshot, message: Indexed, hash_of_key: int, items_in_a_fi
             if key_hash(row.topic, key) == hash_of_key
         ]
     return [
-        Item(number, message.physical_offset, message.store_timestamp) for number in numbers[: message.hits]
+        IndexItem(number, message.physical_offset, message.store_timestamp)
+        for number in numbers[: message.hits]
     ]
 
 
 def _entries(snapshot: Snapshot) -> DataFrame:
-    """The index entries, also those of appends that dispatch has not followed yet."""
+    """Return the index entries, including those that undispatched appends will get."""
     columns = ("segment", "physical_offset", "key_hash", "store_timestamp")
     entries = followed_rows(snapshot, MESSAGE_INDEX).select(*columns)
     followed = behind(snapshot, MESSAGE_INDEX)

@@ -1,4 +1,4 @@
-"""Consumers: what each client of a group has read, and the message that a queue of it waits at."""
+"""Per-client status of a consumer group: filters, offsets and blocked orderly queues."""
 
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
@@ -12,16 +12,15 @@ from commitlake.schemas import CONSUMER_OFFSETS, IN_FLIGHT, SUBSCRIPTIONS
 
 
 def consumer_status(snapshot: Snapshot, group: str) -> DataFrame:
-    """A row a queue and client of a group: its filter, its offset, and the message that an orderly queue waits at.
+    """Return one row per queue and client of a group, with its filter, offset and lag.
 
-    gives `group`, `client_id` ('' for the group as a whole), `topic`, `queue_id`, `expression_type`, `expression`,
-          `next_offset`, `max_offset`, `lag`, `generation` (raised by each reset), `committed_time`; of an orderly queue
-          that waits `waits_at` (queue offset), `tries` and `due_time`, else null
+    `client_id` is empty in clustering mode, and `generation` increases with each offset reset. `waits_at` (a queue
+    offset), `tries` and `due_time` describe the message that blocks an orderly queue, and are otherwise null.
     """
     queue = ["topic", "queue_id"]
     ends = read_view(snapshot, "topic_status").select(*queue, "max_offset")
-    asked = snapshot.read(SUBSCRIPTIONS).where(F.col("group") == group)
-    # Messages of a batch fail together: the queue waits at the first.
+    subscriptions = snapshot.read(SUBSCRIPTIONS).where(F.col("group") == group)
+    # A batch fails as a whole, so the queue is blocked at its first message.
     waiting = (
         snapshot.read(IN_FLIGHT)
         .where(F.col("group") == group)
@@ -32,16 +31,16 @@ def consumer_status(snapshot: Snapshot, group: str) -> DataFrame:
             F.min_by("due_ms", "queue_offset").alias("due_ms"),
         )
     )
-    # Retries are read unfiltered, whatever the group selects (docs/rocketmq/consume-filter-ha.md 2.1).
+    # The group's filter does not apply to retries (docs/rocketmq/consume-filter-ha.md 2.1).
     is_retry = F.col("topic") == retry_topic(group)
     behind = F.try_subtract(F.coalesce("max_offset", F.lit(0)), F.col("next_offset"))
-    # An imported offset may lie beyond its queue's end.
+    # An imported offset can exceed the queue's end offset.
     lag = F.greatest(F.coalesce(behind, F.lit(LONG_MAX)), F.lit(0))
     return (
         snapshot.read(CONSUMER_OFFSETS)
         .where(F.col("group") == group)
         .join(ends, queue, "left")
-        .join(asked.select("topic", "expression_type", "expression"), "topic", "left")
+        .join(subscriptions.select("topic", "expression_type", "expression"), "topic", "left")
         .join(waiting, queue, "left")
         .select(
             "group",

@@ -1,4 +1,4 @@
-"""All copies of a message: parked, delivered, retried, put back by a transaction check, dead."""
+"""Trace a message through its re-appends: delivery, retry, transaction check and dead letter."""
 
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
@@ -7,22 +7,23 @@ from commitlake.pipelines.query.lookup import messages_at_offsets, rows_with_key
 from commitlake.pipelines.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.views.answer import Answer
-from commitlake.pipelines.views.read import read_view
+from commitlake.pipelines.views.read import as_messages
+from commitlake.schemas import COMMITLOG
 
 
 def copies_of(snapshot: Snapshot, messages: DataFrame) -> Answer:
-    """Every row that shares its origin with one of `messages` (of the view messages), in the log's order.
+    """Find every log row with the same origin as one of `messages`, in log order.
 
-    Rows of an imported broker have no lineage: the copies of such a message are the rows that were found.
+    Imported rows have no lineage columns, so each is its own origin.
     """
     origins = _origins(messages)
-    rows = read_view(snapshot, "messages")
+    rows = as_messages(snapshot.read(COMMITLOG))
     is_origin, is_copy = F.col("physical_offset").isin(origins), F.col("origin_offset").isin(origins)
     return Answer(rows.where(is_origin | is_copy).orderBy("physical_offset"))
 
 
 def with_brokers_copies(snapshot: Snapshot, messages: DataFrame) -> DataFrame:
-    """These few rows, and the rows that an imported broker made of the same messages: they share the unique key alone."""
+    """Extend a few messages with an imported broker's re-appends of them, which share only the unique key."""
     is_imported = F.col("append_id").startswith(IMPORT_PREFIX)
     first = messages_at_offsets(snapshot, _origins(messages)).where(
         is_imported & F.col("unique_key").isNotNull()
@@ -34,6 +35,6 @@ def with_brokers_copies(snapshot: Snapshot, messages: DataFrame) -> DataFrame:
 
 
 def _origins(messages: DataFrame) -> list[int]:
-    """Where the first rows of these messages lie: of the rows of one id or key, a few, or one for each copy of a message."""
+    """Collect the distinct origin offsets. The messages match one id or key, so there are few."""
     origin = F.coalesce("origin_offset", "physical_offset")
     return [row[0] for row in messages.select(origin).distinct().collect()]

@@ -1,9 +1,10 @@
-"""Messages by id, by key and by offset.
+"""Look up messages by id, key and offset.
 
-Ids and keys are looked up in the index and in the appends that the index has not followed, so that a message is found as
-soon as it is in the log. Offsets of a queue are found once dispatch has followed them.
+Id and key lookups read the index and the appends that are not indexed yet, so they find a message as soon as it is in
+the log. Queue offset lookups find it only after dispatch.
 """
 
+import re
 from collections.abc import Collection
 from functools import reduce
 from operator import or_
@@ -21,26 +22,32 @@ from commitlake.pipelines.store.progress import followed_rows
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.uris import expect_no_secret, literal_path
 from commitlake.pipelines.views.answer import Answer
-from commitlake.pipelines.views.read import read_view
-from commitlake.schemas import MESSAGE_INDEX
+from commitlake.pipelines.views.read import as_messages
+from commitlake.schemas import COMMITLOG, MESSAGE_INDEX
 
-# Up to this many offsets are listed in the condition, so that Delta and Parquet open only the pages that hold them; more
-# are joined.
-PLACES_NAMED = 500
-# Parquet takes an IN of more values than this for a range.
-VALUES_OF_AN_IN = 10
+# Up to this many offsets are inlined in a filter, so that Delta and Parquet can skip files and pages. More are joined.
+MAX_INLINE_OFFSETS = 500
+# Spark pushes a longer IN list down to Parquet only as a range.
+MAX_IN_VALUES = 10
+# The id that RocketMQ 5's gRPC clients generate. The proxy stores it as UNIQ_KEY.
+_GRPC_ID = re.compile(r"[0-9A-F]{34}")
 
 
 def message_by_id(snapshot: Snapshot, message_id: str) -> Answer:
-    """The row of an id: the store's own id, which holds the offset, else the producer's unique key.
+    """Find a message by its offset id or, failing that, by the producer's unique key.
 
-    The two look alike, and a consumer gets the unique key where there is one (docs/rocketmq/store.md 2).
+    The two look alike, and consumers see the unique key as the id if there is one (docs/rocketmq/store.md 2).
     """
     text = message_id.strip().upper()
+    if _GRPC_ID.fullmatch(text):
+        as_typed = messages_by_unique_key(snapshot, message_id.strip())
+        is_other_case = text != message_id.strip() and as_typed.rows.isEmpty()
+        return messages_by_unique_key(snapshot, text) if is_other_case else as_typed
     if not is_message_id(message_id):
         raise BadInput(
-            f"{message_id!r} is not a valid message id: expected 32 hex digits (56 of an IPv6 store); "
-            "other unique keys are found with by-unique-key"
+            f"{message_id!r} is not a valid message id: expected 32 hex digits (34 from a gRPC client, 56 with "
+            "IPv6). Use by-unique-key for other unique keys",
+            code="INVALID_MESSAGE_ID",
         )
     found = messages_at_offset(snapshot, offset_of_id(text)).where(F.col("message_id") == text)
     if found.isEmpty():
@@ -49,7 +56,7 @@ def message_by_id(snapshot: Snapshot, message_id: str) -> Answer:
 
 
 def messages_by_unique_key(snapshot: Snapshot, unique_key: str, topic: str | None = None) -> Answer:
-    """Rows whose UNIQ_KEY is exactly the key, newest first; without a topic, of all topics."""
+    """Find the messages with this UNIQ_KEY, newest first. Searches all topics by default."""
     if topic is not None:
         expect_topic(snapshot, topic)
     found = rows_with_key(snapshot, unique_key, topic).where(F.col("unique_key") == unique_key)
@@ -59,9 +66,9 @@ def messages_by_unique_key(snapshot: Snapshot, unique_key: str, topic: str | Non
 def messages_by_key(
     snapshot: Snapshot, topic: str, key: str, begin: int | None = None, end: int | None = None
 ) -> Answer:
-    """Rows of the topic whose UNIQ_KEY or one word of KEYS is exactly the key, newest first.
+    """Find a topic's messages that have the key as UNIQ_KEY or as a word of KEYS, newest first.
 
-    begin, end  store timestamps, both included
+    `begin` and `end` are inclusive store times in epoch milliseconds.
     """
     expect_topic(snapshot, topic)
     found = _between(rows_with_key(snapshot, key, topic), begin, end)
@@ -69,11 +76,12 @@ def messages_by_key(
 
 
 def read_keys(spark: SparkSession, path: str) -> DataFrame:
-    """`key`: the lines of a text file or of a directory of them, each once; lines without a character are left out.
+    """Read the distinct non-empty lines of a text file or directory into the column `key`.
 
-    Raises BadInput for a path where nothing is.
+    Raises:
+        BadInput: If the path does not exist.
     """
-    existing_path(spark, expect_no_secret(path), "a file of keys, one a line")
+    existing_path(spark, expect_no_secret(path), "a file with one key per line")
     lines = spark.read.text(literal_path(path)).select(F.col("value").alias("key"))
     return lines.where(F.col("key") != "").distinct()
 
@@ -81,7 +89,7 @@ def read_keys(spark: SparkSession, path: str) -> DataFrame:
 def messages_by_keys(
     snapshot: Snapshot, topic: str, keys: DataFrame, begin: int | None = None, end: int | None = None
 ) -> Answer:
-    """`key`, and the columns of the rows that `messages_by_key` has for it; by key, newest first."""
+    """Run `messages_by_key` for many keys. Adds the column `key` and sorts by it, then newest first."""
     expect_topic(snapshot, topic)
     words = F.array_distinct(F.concat(F.array("unique_key"), "keys"))
     found = _between(rows_with_keys(snapshot, keys, topic, words), begin, end)
@@ -89,7 +97,7 @@ def messages_by_keys(
 
 
 def messages_by_unique_keys(snapshot: Snapshot, keys: DataFrame, topic: str | None = None) -> Answer:
-    """`key`, and the columns of the rows that `messages_by_unique_key` has for it; by key, newest first."""
+    """Run `messages_by_unique_key` for many keys. Adds the column `key` and sorts by it, then newest first."""
     if topic is not None:
         expect_topic(snapshot, topic)
     found = rows_with_keys(snapshot, keys, topic, F.array("unique_key"))
@@ -105,104 +113,102 @@ def _between(found: DataFrame, begin: int | None, end: int | None) -> DataFrame:
 
 
 def message_at(snapshot: Snapshot, topic: str, queue_id: int, queue_offset: int) -> Answer:
-    """The row at an offset of a queue."""
+    """Find the message at a queue offset."""
     queue = read_queue(snapshot, topic, queue_id)
     entry = queue.entries(snapshot, queue_offset, queue_offset + 1)
     return Answer(messages_of(snapshot, entry), complete=queue.is_up_to_date)
 
 
 def messages_at_offset(snapshot: Snapshot, physical_offset: int) -> DataFrame:
-    """The row that starts at an offset of the log; none where no record starts."""
+    """Find the message that starts at a physical offset, if any."""
     return messages_at_offsets(snapshot, [physical_offset])
 
 
 def rows_with_key(snapshot: Snapshot, key: str, topic: str | None) -> DataFrame:
-    """Rows of the view messages with the key, indexed or not yet, in no order."""
+    """Return the `messages` rows that have the key, whether indexed or not, unordered."""
     followed = behind(snapshot, MESSAGE_INDEX)
-    messages = read_view(snapshot, "messages")
-    # The index may still hold rows of a part of the log that was cut off, so the key is compared here too.
+    messages = as_messages(snapshot.read(COMMITLOG))
+    # The index may still point into a truncated part of the log, so check the key on the message too.
     has_key = (F.col("unique_key") == key) | F.array_contains("keys", key)
     if topic is not None:
         has_key &= F.col("topic") == topic
     found = messages_of(snapshot, index_entries(snapshot, key, topic)).where(has_key)
     if followed is None:
         return found
-    # `is_indexed` leaves out rolled back halves, as the index does.
+    # Like the index, exclude rolled-back half messages.
     return found.unionByName(messages.where((F.col("append_seq") > followed) & is_indexed() & has_key))
 
 
 def rows_with_keys(snapshot: Snapshot, keys: DataFrame, topic: str | None, words: Column) -> DataFrame:
-    """`key`, and the row of the view messages, for each pair in which the key is one of the row's words; in no order.
+    """Join keys with the `messages` rows that have them, unordered.
 
-    However many keys there are, the log is read once, and the index three times at most.
+    Reads the log once and the index at most three times, regardless of the number of keys.
 
-    keys   (key), each once
-    words  array of strings, of columns of the view messages
+    Args:
+        keys: Distinct values in the column `key`.
+        words: An array of the keys that a `messages` row matches.
     """
     followed = behind(snapshot, MESSAGE_INDEX)
     entries = followed_rows(snapshot, MESSAGE_INDEX).join(keys, "key")
-    messages = read_view(snapshot, "messages")
+    messages = as_messages(snapshot.read(COMMITLOG))
     if topic is not None:
         entries = entries.where(F.col("topic") == topic)
         messages = messages.where(F.col("topic") == topic)
     found = messages_of(snapshot, entries.select("segment", "physical_offset").distinct())
     if followed is not None:
         found = found.unionByName(messages.where((F.col("append_seq") > followed) & is_indexed()))
-    # As for one key, the rows themselves decide.
+    # Index entries may be stale, so match on the messages' own keys.
     return found.select(F.explode(words).alias("key"), *found.columns).join(keys, "key")
 
 
 def index_entries(snapshot: Snapshot, key: str, topic: str | None) -> DataFrame:
-    """`segment` and `physical_offset` of the rows that the index has for the key, each once."""
+    """Return the distinct `segment` and `physical_offset` of the key's index entries."""
     entries = followed_rows(snapshot, MESSAGE_INDEX).where(F.col("key") == key)
     if topic is not None:
         entries = entries.where((F.col("topic") == topic) & (F.col("key_hash") == key_hash(topic, key)))
     return entries.select("segment", "physical_offset").distinct()
 
 
-def messages_of(snapshot: Snapshot, places: DataFrame) -> DataFrame:
-    """Rows of the view messages at `places`, each as often as `places` lists it, in no order.
-
-    places  (segment, physical_offset)
-    """
-    messages = read_view(snapshot, "messages")
-    named = few_rows(places.select("segment", "physical_offset"))
+def messages_of(snapshot: Snapshot, positions: DataFrame) -> DataFrame:
+    """Return one `messages` row per (`segment`, `physical_offset`) row of `positions`, unordered."""
+    messages = as_messages(snapshot.read(COMMITLOG))
+    named = few_rows(positions.select("segment", "physical_offset"))
     if named is not None:
         offsets = [row.physical_offset for row in named]
         found = messages_at_offsets(snapshot, offsets)
         if len(set(offsets)) == len(offsets):
             return found
-        return found.join(places.select("physical_offset"), "physical_offset").select(*messages.columns)
-    # A broker's segments have a gigabyte, so even a long log has few to list.
-    segments = [row.segment for row in places.select("segment").distinct().collect()]
-    wanted = F.broadcast(places.select("segment", "physical_offset"))
+        return found.join(positions.select("physical_offset"), "physical_offset").select(*messages.columns)
+    # Segments are 1 GiB by default, so the list is short even for a long log.
+    segments = [row.segment for row in positions.select("segment").distinct().collect()]
+    wanted = F.broadcast(positions.select("segment", "physical_offset"))
     in_segments = messages.where(F.col("segment").isin(segments))
     return in_segments.join(wanted, ["segment", "physical_offset"]).select(*messages.columns)
 
 
-def few_rows(places: DataFrame) -> list[Row] | None:
-    """The rows, where they are few enough for `messages_at_offsets`; None where they are more."""
-    rows = places.limit(PLACES_NAMED + 1).collect()
-    return rows if len(rows) <= PLACES_NAMED else None
+def few_rows(positions: DataFrame) -> list[Row] | None:
+    """Collect the rows if they are few enough for `messages_at_offsets`; otherwise return None."""
+    rows = positions.limit(MAX_INLINE_OFFSETS + 1).collect()
+    return rows if len(rows) <= MAX_INLINE_OFFSETS else None
 
 
 def messages_at_offsets(snapshot: Snapshot, offsets: Collection[int]) -> DataFrame:
-    """Rows of the view messages that start at one of these offsets, each once, in no order."""
-    return read_view(snapshot, "messages").where(_is_at(snapshot, offsets))
+    """Return the `messages` rows that start at these physical offsets, unordered and without duplicates."""
+    return as_messages(snapshot.read(COMMITLOG)).where(_is_at(snapshot, offsets))
 
 
 def _is_at(snapshot: Snapshot, offsets: Collection[int]) -> Column:
-    """Whether a row starts at one of these offsets, as a condition by which files and row groups are skipped."""
+    """Build a filter on physical offsets that lets the scan skip files and row groups."""
     segment_bytes = snapshot.store.settings.segment_bytes
     segments = sorted({offset - offset % segment_bytes for offset in offsets})
     in_order = sorted(set(offsets))
-    groups = [in_order[i : i + VALUES_OF_AN_IN] for i in range(0, len(in_order), VALUES_OF_AN_IN)]
+    groups = [in_order[i : i + MAX_IN_VALUES] for i in range(0, len(in_order), MAX_IN_VALUES)]
     is_at = reduce(or_, (F.col("physical_offset").isin(group) for group in groups), F.lit(False))
     return F.col("segment").isin(segments) & is_at
 
 
 def key_hash(topic: str, key: str) -> int:
-    """The index's hash of a key: |String.hashCode("topic#key")|, 0 where that has no positive (store.md 5.2).
+    """Return the index hash: abs(String.hashCode("topic#key")), or 0 on overflow (docs/rocketmq/store.md 5.2).
 
     >>> key_hash("T", "k1")
     2539445

@@ -1,8 +1,8 @@
-"""The offset of a queue for a store time, found as a broker finds it (docs/rocketmq/store.md 4.4).
+"""Convert a store time to a queue offset exactly as a broker does (docs/rocketmq/store.md 4.4).
 
-A broker first chooses one file of the queue by the times at the files' ends, then bisects inside it, so its result
-depends on where its files begin. Files are computed from their size; only the entries at their ends and those of one
-file are read. There may be far more files than entries: an imported record may have any offset.
+A broker picks one consume queue file by the times of its boundary entries and then runs a binary search in it, so the
+result depends on the file boundaries. They are derived here from the file size, and only the boundary entries and the
+chosen file are read. Files are never enumerated, because an imported record can have an arbitrarily large offset.
 """
 
 from collections.abc import Mapping, Sequence
@@ -23,8 +23,8 @@ UNKNOWN_TIME = -1
 
 
 @dataclass(frozen=True)
-class QueueFile:
-    """One file of a queue: offsets [first_offset, end_offset)."""
+class QueueFileRange:
+    """A consume queue file with the offsets [first_offset, end_offset)."""
 
     first_offset: int
     end_offset: int
@@ -38,7 +38,7 @@ def messages_from_time(
     boundary: Boundary = "lower",
     limit: int | None = None,
 ) -> Answer:
-    """`offset` of the time, and the queue's rows from there on, at most one more than `limit`."""
+    """Find the queue offset for a time, and up to `limit` + 1 messages from that offset."""
     queue = read_queue(snapshot, topic, queue_id)
     offset = offset_by_time(snapshot, queue, timestamp, boundary)
     end = queue.max_offset if limit is None else min(offset + limit + 1, queue.max_offset)
@@ -47,9 +47,9 @@ def messages_from_time(
 
 
 def offset_by_time(snapshot: Snapshot, queue: Queue, timestamp: int, boundary: Boundary) -> int:
-    """The offset of the first message not older than the time (LOWER), or of the last one not newer (UPPER).
+    """Return the offset of the first message at or after the time (lower), or the last at or before it (upper).
 
-    It is always inside the queue's bounds.
+    The result is clamped to the queue's bounds.
     """
     chosen, found = None, 0
     if queue.max_offset:
@@ -62,28 +62,29 @@ def offset_by_time(snapshot: Snapshot, queue: Queue, timestamp: int, boundary: B
 
 @dataclass(frozen=True)
 class QueueFiles:
-    """The files that hold a queue, at least one, each full but the last.
+    """The files of a consume queue. There is at least one, and all but the last are full.
 
-    starts      the first offsets of the files
-    end_offset  of the last
+    Attributes:
+        starts: The first offset of each file.
+        end_offset: The end offset of the last file.
     """
 
     starts: range
     end_offset: int
 
-    def __getitem__(self, index: int) -> QueueFile:
+    def __getitem__(self, index: int) -> QueueFileRange:
         start = self.starts[index]
-        return QueueFile(start, min(start + self.starts.step, self.end_offset))
+        return QueueFileRange(start, min(start + self.starts.step, self.end_offset))
 
 
 def queue_files(queue: Queue, units_in_a_file: int) -> QueueFiles:
-    """The files of a queue that has had a message.
+    """Compute the files of a queue that has had at least one message.
 
     >>> files = queue_files(Queue("t", 0, 5, 9, 0, True), 4)
     >>> files[0], files[-1]
-    (QueueFile(first_offset=4, end_offset=8), QueueFile(first_offset=8, end_offset=9))
+    (QueueFileRange(first_offset=4, end_offset=8), QueueFileRange(first_offset=8, end_offset=9))
     """
-    # The last file is never deleted, also when all its messages have expired.
+    # A broker keeps the last file even if all its messages have expired.
     first = min(queue.min_offset, queue.max_offset - 1)
     return QueueFiles(
         range(first - first % units_in_a_file, queue.max_offset, units_in_a_file), queue.max_offset
@@ -92,48 +93,49 @@ def queue_files(queue: Queue, units_in_a_file: int) -> QueueFiles:
 
 def choose_file(
     files: QueueFiles, times: Mapping[int, int], timestamp: int, boundary: Boundary
-) -> QueueFile | None:
-    """The file to bisect: chosen by the times of last entries (lower) or of first entries (upper).
+) -> QueueFileRange | None:
+    """Pick the file to search, by the time of each file's last entry (lower) or first entry (upper).
 
-    times  store times of the first and last entries of files, by offset; a missing entry has UNKNOWN_TIME
+    Args:
+        times: Store times of the boundary entries by queue offset. A missing entry counts as UNKNOWN_TIME.
     """
     is_lower = boundary == "lower"
     # The position of the deciding entry in its file; lower takes the last file when no other qualifies.
-    at = files.starts.step - 1 if is_lower else 0
+    position = files.starts.step - 1 if is_lower else 0
     starts = files.starts[:-1] if is_lower else files.starts[::-1]
 
     def is_chosen(time: int) -> bool:
         return time >= timestamp if is_lower else time <= timestamp
 
     chosen: Sequence[int] = starts
-    if not is_chosen(UNKNOWN_TIME):  # then no file without the entry is chosen, however many there are
-        with_entry = sorted(place - at for place in times if place - at in starts)
+    if not is_chosen(UNKNOWN_TIME):  # files without that entry cannot match, and may be too many to iterate
+        with_entry = sorted(offset - position for offset in times if offset - position in starts)
         chosen = with_entry if is_lower else with_entry[::-1]
-    found = next((start for start in chosen if is_chosen(times.get(start + at, UNKNOWN_TIME))), None)
+    found = next((start for start in chosen if is_chosen(times.get(start + position, UNKNOWN_TIME))), None)
     if found is None:
         return files[-1] if is_lower else None
     return files[files.starts.index(found)]
 
 
 @dataclass(frozen=True)
-class Units:
-    """The entries of one file, by offset from `low`; an offset without an entry has physical offset 0 and no time."""
+class QueueFileEntries:
+    """The entries of one file, starting at offset `low`. A gap has physical offset 0 and UNKNOWN_TIME."""
 
     low: int
     physical_offsets: Sequence[int]
     times: Sequence[int]
 
-    def time(self, place: int) -> int:
-        return self.times[place - self.low]
+    def time(self, offset: int) -> int:
+        return self.times[offset - self.low]
 
-    def physical_offset(self, place: int) -> int:
-        return self.physical_offsets[place - self.low]
+    def physical_offset(self, offset: int) -> int:
+        return self.physical_offsets[offset - self.low]
 
 
-def bisect(file: QueueFile, queue: Queue, units: Units, timestamp: int, boundary: Boundary) -> int:
-    """A broker's search inside one file, step by step: times of an old log need not ascend, and then its path
-    decides.
-    """
+def bisect(
+    file: QueueFileRange, queue: Queue, units: QueueFileEntries, timestamp: int, boundary: Boundary
+) -> int:
+    """Reproduce a broker's binary search step by step. Old logs may have unsorted times, so the path matters."""
     floor = max(file.first_offset, min(queue.min_offset, file.end_offset - 1))
     ceiling = file.end_offset - 1
     is_lower = boundary == "lower"
@@ -144,7 +146,7 @@ def bisect(file: QueueFile, queue: Queue, units: Units, timestamp: int, boundary
     low, high = floor, ceiling
     before = after = file.first_offset - 1
     while low <= high:
-        # Halved by positions in the file, as a broker counts them.
+        # A broker computes the midpoint relative to the start of the file.
         middle = file.first_offset + (low + high - 2 * file.first_offset) // 2
         if units.physical_offset(middle) < queue.log_start:
             low, before = middle + 1, middle
@@ -159,37 +161,39 @@ def bisect(file: QueueFile, queue: Queue, units: Units, timestamp: int, boundary
     return after if is_lower else before
 
 
-def _end_of_run(units: Units, place: int, floor: int, ceiling: int, is_lower: bool) -> int:
-    """The first (lower) or last (upper) of neighbours with the same time."""
+def _end_of_run(units: QueueFileEntries, offset: int, floor: int, ceiling: int, is_lower: bool) -> int:
+    """Return the first (lower) or last (upper) offset in a run of entries with the same time."""
     step, end = (-1, floor) if is_lower else (1, ceiling)
-    while place != end and units.time(place + step) == units.time(place):
-        place += step
-    return place
+    while offset != end and units.time(offset + step) == units.time(offset):
+        offset += step
+    return offset
 
 
 def _times_at_ends(snapshot: Snapshot, queue: Queue, files: QueueFiles) -> dict[int, int]:
-    """Store times of the first and last entries of the files, by queue offset."""
+    """Read the store times of each file's first and last entry, by queue offset."""
     if len(files.starts) == 1:
         # Lower takes the last file anyway; upper takes it unless its first message is newer.
         ends = queue.entries(snapshot, files[0].first_offset, files[0].first_offset + 1)
     else:
         size = files.starts.step
-        place = F.col("queue_offset") % size
-        ends = queue.entries(snapshot, files[0].first_offset, queue.max_offset).where(place.isin(0, size - 1))
+        offset = F.col("queue_offset") % size
+        ends = queue.entries(snapshot, files[0].first_offset, queue.max_offset).where(
+            offset.isin(0, size - 1)
+        )
     is_kept = F.col("physical_offset") >= queue.log_start
-    # Two entries of a queue file of 300,000.
+    # Collects two entries per file, which holds 300,000 by default.
     return {row.queue_offset: row.store_timestamp for row in ends.where(is_kept).collect()}
 
 
-def _units(snapshot: Snapshot, queue: Queue, file: QueueFile) -> Units:
-    """The entries of one file: 300,000 by default, two numbers each."""
-    places = file.end_offset - file.first_offset
-    physical_offsets, times = [0] * places, [UNKNOWN_TIME] * places
+def _units(snapshot: Snapshot, queue: Queue, file: QueueFileRange) -> QueueFileEntries:
+    """Load one file's entries on the driver: two numbers each for 300,000 entries by default."""
+    entry_count = file.end_offset - file.first_offset
+    physical_offsets, times = [0] * entry_count, [UNKNOWN_TIME] * entry_count
     entries = queue.entries(snapshot, file.first_offset, file.end_offset).toArrow().to_pydict()
-    for place, physical_offset, time in zip(
+    for offset, physical_offset, time in zip(
         entries["queue_offset"], entries["physical_offset"], entries["store_timestamp"], strict=True
     ):
-        physical_offsets[place - file.first_offset] = physical_offset
+        physical_offsets[offset - file.first_offset] = physical_offset
         if physical_offset >= queue.log_start:
-            times[place - file.first_offset] = time
-    return Units(file.first_offset, physical_offsets, times)
+            times[offset - file.first_offset] = time
+    return QueueFileEntries(file.first_offset, physical_offsets, times)

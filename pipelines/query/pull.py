@@ -1,4 +1,4 @@
-"""A page of a queue, with the status a consumer's pull would get (docs/rocketmq/store.md 6.1)."""
+"""Fetch a batch from a queue, with the status that a broker returns for a pull (docs/rocketmq/store.md 6.1)."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -14,28 +14,28 @@ from commitlake.pipelines.rocketmq.settings import CONSUME_QUEUE_UNIT_BYTES
 from commitlake.pipelines.store.holes import lost_in_queue
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.views.answer import Answer
-from commitlake.pipelines.views.read import read_view
+from commitlake.pipelines.views.read import as_messages
+from commitlake.schemas import COMMITLOG
 
 DEFAULT_MESSAGES = 32
-# RocketMQ's answer where permissions forbid to read: no status of its store, but a code of its response.
+# In RocketMQ this is a response code rather than a store status.
 NO_PERMISSION, NO_PERMISSION_CODE = "NO_PERMISSION", 16
 
 
 def pull(snapshot: Snapshot, topic: str, queue_id: int, offset: int, max_messages: int) -> Answer:
-    """At most `max_messages` rows of the queue from `offset` on; `pull_status` and `next_offset` as a broker's.
+    """Fetch up to `max_messages` messages from `offset`, with a broker's `pull_status` and `next_offset`.
 
-    A broker also ends a page at the end of a queue file and after some bytes; here only `max_messages` limits it. Where
-    permissions forbid to read, the status is NO_PERMISSION, with `response_code` and `remark`; where messages of the page
-    are lost, `remark` says which and why.
+    Unlike a broker, this does not stop at a queue file boundary or a byte limit. An unreadable topic gives the status
+    NO_PERMISSION with `response_code` and `remark`. If messages in the range were lost, `remark` names them and the cause.
     """
     if max_messages < 1:
-        raise BadInput(f"--max is {max_messages}; expected at least 1")
+        raise BadInput(f"--max is {max_messages}; expected at least 1", code="INVALID_ARGUMENT")
     expect_topic(snapshot, topic)
-    nothing = read_view(snapshot, "messages").where(F.lit(False))
+    nothing = as_messages(snapshot.read(COMMITLOG)).where(F.lit(False))
     forbidden = reading_violation(snapshot, topic)
     if forbidden is not None:
-        said = {"response_code": NO_PERMISSION_CODE, "remark": forbidden}
-        return Answer(nothing, result={"pull_status": NO_PERMISSION, "next_offset": offset, **said})
+        details = {"response_code": NO_PERMISSION_CODE, "remark": forbidden}
+        return Answer(nothing, result={"pull_status": NO_PERMISSION, "next_offset": offset, **details})
     queue = read_queue(snapshot, topic, queue_id)
     outside = status_outside(queue, offset)
     if outside is not None:
@@ -43,47 +43,47 @@ def pull(snapshot: Snapshot, topic: str, queue_id: int, offset: int, max_message
         return _answer(nothing, queue, status, next_offset)
     end = min(offset + max_messages, queue.max_offset)
     units = queue.entries(snapshot, offset, end)
-    page, rows = _page(snapshot, units, queue.log_start)
+    counts, rows = _fetch(snapshot, units, queue.log_start)
     rows = rows.orderBy("queue_offset")
-    if page.last is None:
+    if counts.last is None:
         units_in_a_file = snapshot.store.settings.queue_file_bytes // CONSUME_QUEUE_UNIT_BYTES
         next_file = offset + units_in_a_file - offset % units_in_a_file
-        # An inner batch takes several offsets and has an entry at the first alone: the next entry must not be skipped.
+        # An inner batch spans several offsets but has one entry, so jumping to the next file could skip messages.
         following = queue.entries(snapshot, end).agg(F.min("queue_offset").alias("first")).first()
         assert following is not None
         next_offset = min(next_file, queue.max_offset) if following["first"] is None else following["first"]
         lost = lost_in_queue(snapshot, topic, queue_id, offset, next_offset)
         return _answer(rows, queue, "OFFSET_FOUND_NULL", next_offset, lost)
-    next_offset = page.last + 1
-    # An inner batch leaves offsets without an entry too.
-    has_gaps = page.found < next_offset - offset
+    next_offset = counts.last + 1
+    # A gap is either a loss or an inner batch.
+    has_gaps = counts.found < next_offset - offset
     lost = lost_in_queue(snapshot, topic, queue_id, offset, next_offset) if has_gaps else None
-    return _answer(rows, queue, "FOUND" if page.kept else "MESSAGE_WAS_REMOVING", next_offset, lost)
+    return _answer(rows, queue, "FOUND" if counts.kept else "MESSAGE_WAS_REMOVING", next_offset, lost)
 
 
 @dataclass(frozen=True)
-class _Page:
-    """What the queue has in a range: `found` entries, of which the log still has `kept`; `last` is the last one's offset."""
+class _EntryCounts:
+    """Entry counts of an offset range: `found` in the queue, `kept` in the log. `last` is the highest offset."""
 
     last: int | None
     found: int
     kept: int
 
 
-def _page(snapshot: Snapshot, units: DataFrame, log_start: int) -> tuple[_Page, DataFrame]:
-    """What there is of these entries of a queue, and the rows of the view messages that they point at."""
+def _fetch(snapshot: Snapshot, units: DataFrame, log_start: int) -> tuple[_EntryCounts, DataFrame]:
+    """Count the queue entries and look up the messages that they point to."""
     few = few_rows(units)
     if few is not None:
         kept = [unit.physical_offset for unit in few if unit.physical_offset >= log_start]
         last = max((unit.queue_offset for unit in few), default=None)
-        return _Page(last, len(few), len(kept)), messages_at_offsets(snapshot, kept)
+        return _EntryCounts(last, len(few), len(kept)), messages_at_offsets(snapshot, kept)
     is_kept = F.col("physical_offset") >= log_start
-    (page,) = units.agg(F.max("queue_offset"), F.count("*"), F.count_if(is_kept)).collect()
-    return _Page(*page), messages_of(snapshot, units.where(is_kept))
+    (counts,) = units.agg(F.max("queue_offset"), F.count("*"), F.count_if(is_kept)).collect()
+    return _EntryCounts(*counts), messages_of(snapshot, units.where(is_kept))
 
 
 def status_outside(queue: Queue, offset: int) -> tuple[str, int] | None:
-    """Status and next offset for an offset outside the queue's bounds, checked in a broker's order; None inside.
+    """Return a broker's status and next offset if the offset is out of bounds; otherwise None.
 
     >>> queue = Queue("t", 0, min_offset=10, max_offset=20, log_start=0, is_up_to_date=True)
     >>> [status_outside(queue, offset) for offset in (9, 10, 20, 21)]
@@ -103,7 +103,7 @@ def status_outside(queue: Queue, offset: int) -> tuple[str, int] | None:
 def _answer(
     rows: DataFrame, queue: Queue, status: str, next_offset: int, remark: str | None = None
 ) -> Answer:
-    said: dict[str, Any] = {"pull_status": status, "next_offset": next_offset}
+    details: dict[str, Any] = {"pull_status": status, "next_offset": next_offset}
     if remark is not None:
-        said["remark"] = remark
-    return Answer(rows, complete=queue.is_up_to_date, result=said)
+        details["remark"] = remark
+    return Answer(rows, complete=queue.is_up_to_date, result=details)

@@ -1,1 +1,1 @@
-"""Views: what SQL users read of the tables; each query is written once."""
+"""SQL views over a store's tables, shared by the CLI, the Python API and registered catalogs."""

@@ -1,4 +1,4 @@
-"""The answer to a question about a store."""
+"""The unevaluated result of a lookup."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -9,11 +9,12 @@ from pyspark.sql import DataFrame
 
 @dataclass(frozen=True)
 class Answer:
-    """The rows of a query, whether they are complete, and further results.
+    """The rows and metadata that a lookup returns.
 
-    rows      the rows found, in the order in which a person reads them
-    complete  False while rows are missing: dispatch has not followed them yet, or a limit cut them off
-    result    the results besides rows: an offset, a status
+    Attributes:
+        rows: The matching rows, in display order.
+        complete: False if rows may be missing because dispatch is behind or a limit applied.
+        result: Additional keys for the result line, such as an offset or a status.
     """
 
     rows: DataFrame
@@ -21,10 +22,10 @@ class Answer:
     result: Mapping[str, Any] = field(default_factory=dict)
 
 
-# Spark counts the rows of a limit in 32 bits.
+# Spark's LIMIT is a 32-bit integer.
 MOST_ROWS = 2**31 - 1
 
 
 def cut(rows: DataFrame, limit: int | None) -> DataFrame:
-    """The rows to show, and one more by which `limit` is known to have cut some off."""
+    """Keep `limit` + 1 rows. The extra row shows whether the limit truncated the result."""
     return rows if limit is None or limit >= MOST_ROWS else rows.limit(limit + 1)

@@ -1,28 +1,29 @@
-"""The views of the log's rows: `messages`, on which most others are built, and `message_lineage`."""
+"""The `messages` view, on which most other views build, and `message_lineage`."""
 
 from collections.abc import Mapping
 
+from commitlake.pipelines.rocketmq.flags import COMMITTED, COMPRESSED, TRANSACTION_BITS
 from commitlake.pipelines.rocketmq.message_ids import message_id_sql
 from commitlake.pipelines.rocketmq.times import timestamp_sql
 from commitlake.pipelines.views.view import View
 from commitlake.schemas import COMMITLOG
 
-# A name ends at the next 0x01, a value at the next 0x02; pieces without a name or a value are dropped, and of
-# a name that comes twice the last value counts (docs/rocketmq/store.md 1.8).
-_PIECES = r"""
-    filter(split({text}, '\u0002'),
-           piece -> instr(piece, '\u0001') > 1 AND instr(piece, '\u0001') < length(piece))
+# 0x01 ends a name and 0x02 a value. Pairs with an empty name or value are dropped, and the last of duplicate names wins
+# (docs/rocketmq/store.md 1.8).
+_PIECES = """
+    filter(split({text}, chr(2)),
+           piece -> instr(piece, chr(1)) > 1 AND instr(piece, chr(1)) < length(piece))
 """
-_NAME = r"substring_index({piece}, '\u0001', 1)"
-_VALUE = r"substring({piece}, instr({piece}, '\u0001') + 1)"
+_NAME = "substring_index({piece}, chr(1), 1)"
+_VALUE = "substring({piece}, instr({piece}, chr(1)) + 1)"
 
 
 def properties_sql(text: str) -> str:
-    """SQL for a map<string,string> of the properties stored in the expression `text`."""
+    """Return SQL that parses the properties string in the expression `text` into a map<string,string>."""
     pieces = _PIECES.format(text=text).strip()
     name, value = _NAME.format(piece="piece"), _VALUE.format(piece="piece")
     later = "slice({all}, place + 2, size({all}))".format(all="pieces")
-    # Almost no message has a name twice; only then is every piece compared with those after it.
+    # Duplicate names are rare, so the quadratic deduplication runs only if there are any.
     return f"""
     transform(array({pieces}), pieces ->
         IF(size(array_distinct(transform(pieces, piece -> {name}))) = size(pieces),
@@ -42,8 +43,8 @@ def _log_columns(replaced: Mapping[str, str]) -> str:
 
 MESSAGES = View(
     "messages",
-    "The log's rows as a person reads them: properties as a map, tags, keys, ids and real times.",
-    rf"""
+    "The commit log, decoded: properties as a map, tags, keys, ids, timestamps and the body as text.",
+    f"""
 SELECT
     {_log_columns({"properties": "properties"})},
     properties['TAGS'] AS tags,
@@ -52,7 +53,7 @@ SELECT
     properties['UNIQ_KEY'] AS unique_key,
     {timestamp_sql("store_timestamp")} AS store_time,
     {timestamp_sql("born_timestamp")} AS born_time,
-    IF(sys_flag & 1 = 0, try_validate_utf8(CAST(body AS STRING)), NULL) AS body_text
+    IF(sys_flag & {COMPRESSED} = 0, try_validate_utf8(CAST(body AS STRING)), NULL) AS body_text
 FROM (
     SELECT
     {_log_columns({"properties": properties_sql("log.properties")})}
@@ -61,9 +62,9 @@ FROM (
 """,
 )
 
-# What a broker's own copies tell of the message they are copies of: its unique key, which all have; the half of a commit
-# (docs/rocketmq/delay-retry-transaction.md 5.4); the message that was sent back first (4.2).
-_OF_THE_HALF = "IF(sys_flag & 12 = 8, prepared_transaction_offset, NULL)"
+# A broker's re-appends have no lineage columns. Their origin is inferred from the unique key, a commit's half message
+# offset (docs/rocketmq/delay-retry-transaction.md 5.4) or a retry's ORIGIN_MESSAGE_ID (4.2).
+_OF_THE_HALF = f"IF(sys_flag & {TRANSACTION_BITS} = {COMMITTED}, prepared_transaction_offset, NULL)"
 _OF_THE_FIRST = """
     IF(properties['ORIGIN_MESSAGE_ID'] RLIKE '^([0-9A-Fa-f]{{32}}|[0-9A-Fa-f]{{56}})$',
        try_cast(conv(right(properties['ORIGIN_MESSAGE_ID'], 16), 16, 10) AS BIGINT), NULL)
@@ -95,15 +96,15 @@ WHERE {condition}
 """.strip()
 
 
-# Imported rows are apart: only they pay for the search, and statistics of files show where there are none.
+# Inference needs a shuffle, so imported rows get their own branch, which file statistics prune if there are none.
 _IS_IMPORTED = "append_id LIKE 'import:%'"
 _IS_ORIGINAL = f"NOT {_IS_IMPORTED} AND origin_offset IS NULL"
 _IS_MADE_HERE = f"NOT {_IS_IMPORTED} AND origin_offset IS NOT NULL"
 
 MESSAGE_LINEAGE = View(
     "message_lineage",
-    "Every row with the first row of its chain: all copies of a message share an origin_offset. That of an imported row, "
-    "and of its copies here, is inferred from what a broker's copies have in common.",
+    "Each log row with its origin_offset, which a message shares with its deliveries, retries and other re-appends. "
+    "The origin of imported messages is inferred.",
     f"""
 WITH imported AS ({_lineage(_INFERRED, _IS_IMPORTED)}),
 first_of_imported AS (

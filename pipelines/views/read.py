@@ -1,10 +1,12 @@
-"""All views, and how one is read over a source of the tables' rows."""
+"""The registry of views, and their evaluation as DataFrames. Uses no JVM access, so it works over Spark Connect."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import reduce
 from typing import Any, Protocol
 
 from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
 
 from commitlake.pipelines.views.groups import CONSUMER_PROGRESS, DEAD_LETTERS, RETRIES
 from commitlake.pipelines.views.messages import MESSAGE_LINEAGE, MESSAGES
@@ -13,7 +15,7 @@ from commitlake.pipelines.views.view import View
 from commitlake.pipelines.views.waiting import HALF_MESSAGES, SCHEDULED_MESSAGES
 from commitlake.schemas import TABLES_BY_NAME, Table
 
-# A view comes after those it reads.
+# In dependency order.
 VIEWS: Mapping[str, View] = {
     view.name: view
     for view in (
@@ -27,17 +29,22 @@ VIEWS: Mapping[str, View] = {
         MESSAGE_LINEAGE,
     )
 }
+RELATIONS: Mapping[str, Table | View] = {**TABLES_BY_NAME, **VIEWS}
+
+BROKER_NAME = "broker_name"
+# In a mapping by broker name, the key of a store that is read on its own rather than as part of a cluster.
+STANDALONE = ""
 
 
 class TableSource(Protocol):
-    """A source of tables' rows: a store, a snapshot, a store as of a past time."""
+    """Provides the tables under the views: a store or a snapshot."""
 
     def read(self, table: Table) -> DataFrame: ...
 
 
 @dataclass
 class ViewReader:
-    """Tables and views of one source, each made into a frame once."""
+    """Builds and caches the DataFrames of one source's tables and views."""
 
     source: TableSource
     _frames: dict[str, DataFrame] = field(default_factory=dict)
@@ -58,20 +65,18 @@ class ViewReader:
 
 
 def read_view(source: TableSource, name: str) -> DataFrame:
-    """The rows of a view over the tables that `source` reads."""
+    """Evaluate a view over the source's tables."""
     return ViewReader(source).frame(name)
 
 
-@dataclass(frozen=True)
-class _LogRows:
-    """A source that has rows of the log and no other table."""
-
-    rows: DataFrame
-
-    def read(self, table: Table) -> DataFrame:
-        return self.rows.select(*table.names)
-
-
 def as_messages(rows: DataFrame) -> DataFrame:
-    """The view `messages` over these rows of the log."""
-    return read_view(_LogRows(rows), "messages")
+    """Decode commit log rows into the columns of `messages`, leaving `body_text` NULL for compressed bodies."""
+    return rows.sparkSession.sql(MESSAGES.text, commitlog=rows)
+
+
+def union_by_broker(frames: Mapping[str, DataFrame]) -> DataFrame:
+    """Combine the brokers' rows and add `broker_name`. The rows of a STANDALONE store are returned unchanged."""
+    if STANDALONE in frames:
+        return frames[STANDALONE]
+    labelled = (rows.withColumn(BROKER_NAME, F.lit(broker)) for broker, rows in frames.items())
+    return reduce(lambda left, right: left.unionByName(right, allowMissingColumns=True), labelled)

@@ -1,9 +1,8 @@
-"""SQL that only reads: one query over the tables and views of a store, or a predicate; anything else is refused."""
+"""Run users' SQL over a store's tables and views, and reject anything that is not read-only."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from itertools import takewhile
 
 from pyspark.errors import (
     AnalysisException,
@@ -26,11 +25,10 @@ from commitlake.pipelines.spark_internals.parser import (
     reads_of_query,
 )
 from commitlake.pipelines.spark_internals.sessions import cloned, moved
-from commitlake.pipelines.views.read import VIEWS, TableSource, ViewReader
-from commitlake.schemas import TABLES
+from commitlake.pipelines.views.read import RELATIONS, STANDALONE, TableSource, ViewReader, union_by_broker
 
-# Spark raises these for a query that is wrong, or that meets a value it cannot take.
-FAULTS_OF_A_QUERY = (
+# Errors caused by the query or its data, as opposed to the cluster.
+QUERY_ERRORS = (
     AnalysisException,
     ArithmeticException,
     ArrayIndexOutOfBoundsException,
@@ -42,83 +40,93 @@ FAULTS_OF_A_QUERY = (
 
 
 class QuerySession:
-    """Read-only queries over tables and views, by their names.
+    """Runs read-only queries in a cloned session, so temporary views and settings do not leak to the caller.
 
-    They run in a session of their own: the caller's session gets neither the names nor the settings.
+    Args:
+        tables: A snapshot, or one snapshot per broker name.
     """
 
-    def __init__(self, spark: SparkSession, tables: TableSource) -> None:
+    def __init__(self, spark: SparkSession, tables: TableSource | Mapping[str, TableSource]) -> None:
         self._spark = cloned(spark)
         for setting in ("spark.sql.runSQLOnFiles", "spark.sql.variable.substitute"):
             self._spark.conf.set(setting, "false")
-        self._reading = ViewReader(tables)
-        self._named: set[str] = set()
+        sources = tables if isinstance(tables, Mapping) else {STANDALONE: tables}
+        self._readers = {broker: ViewReader(source) for broker, source in sources.items()}
+        self._registered: set[str] = set()
 
     def rows(self, statement: str) -> DataFrame:
-        """The rows of one query.
-
-        Raises BadInput as `expect_query` does, and with Spark's own message for a query that Spark refuses.
-        """
-        for name in expect_query(self._spark, statement) - self._named:
-            moved(self._reading.frame(name), self._spark).createOrReplaceTempView(name)
-            self._named.add(name)
+        """Plan one query. Raises BadInput if it is invalid or not read-only."""
+        for name in expect_query(self._spark, statement) - self._registered:
+            frame = union_by_broker({broker: reader.frame(name) for broker, reader in self._readers.items()})
+            moved(frame, self._spark).createOrReplaceTempView(name)
+            self._registered.add(name)
         with spark_faults():
             return self._spark.sql(statement)
 
 
 def expect_query(spark: SparkSession, statement: str) -> set[str]:
-    """The tables and views that one query reads.
+    """Return the tables and views that a query reads.
 
-    Raises BadInput for a statement that does anything but read, or reads anything else.
+    Raises:
+        BadInput: If the statement has side effects or reads anything outside the store.
     """
     with spark_faults():
         try:
             reads = reads_of_query(spark, statement)
         except DoesMore as more:
             raise BadInput(
-                f"sql takes one query that reads (SELECT, WITH, VALUES, TABLE); this is {more}"
+                f"sql takes one query without side effects (SELECT, WITH, VALUES, TABLE, SHOW TABLES or DESCRIBE); "
+                f"this is {more}",
+                code="SQL_NOT_READ_ONLY",
             ) from more
-    known = {*(table.name for table in TABLES), *VIEWS}
     for name in sorted(reads.relations):
-        if name.lower() not in known:
-            raise BadInput(f"there is no table or view {name} in a store; it has {', '.join(sorted(known))}")
+        if name.lower() not in RELATIONS:
+            raise BadInput(
+                f"there is no table or view {name} in a store; expected one of {', '.join(sorted(RELATIONS))}",
+                code="SQL_UNKNOWN_TABLE",
+            )
     return {name.lower() for name in reads.relations}
 
 
 def expect_predicate(spark: SparkSession, option: str, predicate: str) -> None:
-    """Raises BadInput for a predicate that does anything but compare columns: one with a query in it, or that calls Java."""
+    """Raise BadInput if a predicate reads other tables or can have side effects, such as calling Java."""
     with spark_faults():
         try:
             reads = reads_of_expression(spark, predicate)
         except DoesMore as more:
-            raise BadInput(f"{option} takes a condition on columns that only reads; this is {more}") from more
+            raise BadInput(
+                f"{option} takes a condition on columns without side effects; this is {more}",
+                code="SQL_NOT_READ_ONLY",
+            ) from more
     if reads.relations:
         raise BadInput(
-            f"{option} takes a condition on columns; this reads {', '.join(sorted(reads.relations))} too"
+            f"{option} takes a condition on columns; this reads {', '.join(sorted(reads.relations))} too",
+            code="INVALID_SQL",
         )
 
 
 @contextmanager
 def spark_faults() -> Iterator[None]:
-    """While inside, what Spark raises for a text that is wrong, or meets a value it cannot take, becomes BadInput."""
+    """Convert Spark's errors about invalid SQL or invalid values into BadInput."""
     try:
         yield
-    except FAULTS_OF_A_QUERY as wrong:
-        raise fault(wrong) from wrong
-    except Exception as wrong:
-        if is_too_deep(wrong):
+    except QUERY_ERRORS as failure:
+        raise fault(failure) from failure
+    except Exception as failure:
+        if is_too_deep(failure):
             raise BadInput(
-                "this is nested too deeply for Spark's parser; write it with fewer levels"
+                "the SQL is nested too deeply for Spark's parser; use fewer levels", code="INVALID_SQL"
             ) from None
-        # Rows that are fetched ahead: what Spark raised is the cause of a failed wait.
-        error = next((each for each in spark_errors(wrong) if isinstance(each, FAULTS_OF_A_QUERY)), None)
+        # With prefetching, Spark wraps the error in the failure of an awaited future.
+        error = next((each for each in spark_errors(failure) if isinstance(each, QUERY_ERRORS)), None)
         if error is not None:
-            raise fault(error) from wrong
+            raise fault(error) from failure
         raise
 
 
-def fault(wrong: PySparkException) -> BadInput:
-    """A BadInput with Spark's message about a query, in one line, without plan and stack trace."""
-    lines = [line.strip() for line in str(wrong).strip().splitlines()]
-    said = " ".join(takewhile(lambda line: line and not line.startswith(("==", "JVM stacktrace")), lines))
-    return BadInput(re.sub(r";?\s*(SQLSTATE: \w+;?)(.*)$", r" (\1\2)", said).replace(";)", ")").rstrip("; "))
+def fault(failure: PySparkException) -> BadInput:
+    """Reduce a Spark error to one line, without the query plan, SQL excerpt or stack trace."""
+    # Spark separates the plan from the message by a semicolon and a line break.
+    message = re.split(r";\n|\n\s*\n|\n==|\nJVM stacktrace", str(failure).strip(), maxsplit=1)[0]
+    line = " ".join(part.strip() for part in message.splitlines()).rstrip("; ")
+    return BadInput(re.sub(r";?\s*(SQLSTATE: .*)$", r" (\1)", line), code="INVALID_SQL")

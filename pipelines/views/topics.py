@@ -1,20 +1,21 @@
-"""The view of topics: where their queues begin and end."""
+"""The `topic_status` view: the start and end offset of every queue."""
 
+from commitlake.pipelines.rocketmq.flags import COMMITTED, INNER_BATCH, PLAIN, TRANSACTION_BITS
 from commitlake.pipelines.rocketmq.times import timestamp_sql
 from commitlake.pipelines.views.view import View
 
-# A queue ends where dispatch has got to: at the first message that waits for dispatch; else at the offset it goes on from
-# (docs/rocketmq/store.md 7.1). This is what queue_bounds says, also where rows have expired, or what the rows since say: an
-# inner batch takes several offsets and has an entry at the first alone. Entries that an interrupted dispatch has left do not
-# count. In a store of an older version, without progress, the entries say how far dispatch has got.
+# A queue ends at its first undispatched message, or else at its next offset (docs/rocketmq/store.md 7.1). The next offset
+# comes from queue_bounds and the later log rows, because entries expire and an inner batch has one entry for several
+# offsets. Entries left by an interrupted dispatch are ignored. Old stores have no progress row, so their newest entry
+# marks the dispatch position.
 TOPIC_STATUS = View(
     "topic_status",
-    "The queues of every topic: first and next offset dispatch has seen, and the last message's time.",
-    """
+    "One row per queue: its range of dispatched offsets and the store time of its last message.",
+    f"""
 WITH followed AS (
     SELECT coalesce(
-        (SELECT max(append_seq) FROM {progress} AS progress WHERE follower = 'consume_queue'),
-        (SELECT max(append_seq) FROM {consume_queue} AS entry),
+        (SELECT max(append_seq) FROM {{progress}} AS progress WHERE follower = 'consume_queue'),
+        (SELECT max(append_seq) FROM {{consume_queue}} AS entry),
         -1
     ) AS append_seq
 ),
@@ -22,7 +23,7 @@ entries AS (
     SELECT topic, queue_id,
            try_add(max(queue_offset), 1L) AS next_offset,
            max_by(store_timestamp, queue_offset) AS last_store_timestamp
-    FROM {consume_queue} AS entry
+    FROM {{consume_queue}} AS entry
     WHERE append_seq <= (SELECT append_seq FROM followed)
     GROUP BY topic, queue_id
 ),
@@ -31,22 +32,22 @@ recent AS (
            min(queue_offset) FILTER (WHERE append_seq > (SELECT append_seq FROM followed)) AS first_waiting,
            max(try_add(
                queue_offset,
-               IF(sys_flag & 128 <> 0, greatest(try_cast(properties['INNER_NUM'] AS SMALLINT), 1), 1)
+               IF(sys_flag & {INNER_BATCH} <> 0, greatest(try_cast(properties['INNER_NUM'] AS SMALLINT), 1), 1)
            )) AS next_offset
-    FROM {messages} AS message
-    WHERE sys_flag & 12 IN (0, 8)
+    FROM {{messages}} AS message
+    WHERE sys_flag & {TRANSACTION_BITS} IN ({PLAIN}, {COMMITTED})
       AND append_seq > least(
           (SELECT append_seq FROM followed),
-          coalesce((SELECT max(append_seq) FROM {queue_bounds} AS queue), -1)
+          coalesce((SELECT max(append_seq) FROM {{queue_bounds}} AS queue), -1)
       )
     GROUP BY topic, queue_id
 ),
 bounds AS (
-    SELECT topic, queue_id, min_offset, next_offset FROM {queue_bounds} AS queue WHERE topic <> ''
+    SELECT topic, queue_id, min_offset, next_offset FROM {{queue_bounds}} AS queue WHERE topic <> ''
 ),
 configured AS (
     SELECT topic, explode(sequence(0, greatest(read_queue_nums, write_queue_nums) - 1)) AS queue_id
-    FROM {topics} AS topic
+    FROM {{topics}} AS topic
     WHERE greatest(read_queue_nums, write_queue_nums) > 0
 ),
 queues AS (
@@ -62,9 +63,7 @@ SELECT
     coalesce(
         recent.first_waiting, greatest(entries.next_offset, recent.next_offset, bounds.next_offset), 0
     ) AS max_offset,
-    """
-    + timestamp_sql("entries.last_store_timestamp")
-    + """ AS last_updated
+    {timestamp_sql("entries.last_store_timestamp")} AS last_updated
 FROM queues
 LEFT JOIN bounds ON bounds.topic = queues.topic AND bounds.queue_id = queues.queue_id
 LEFT JOIN entries ON entries.topic = queues.topic AND entries.queue_id = queues.queue_id

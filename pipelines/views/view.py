@@ -1,7 +1,8 @@
-"""A view as a value: the text of a query, which names the tables and views it reads in braces.
+"""View definitions: SQL text that names its input tables and views in braces.
 
-The same text is read over the tables' newest rows, over those of one snapshot or of a past time (read.py), and, with the
-tables' registered names put in, becomes a view of the session's catalog (store/catalog.py).
+read.py binds the names to DataFrames, and admin/catalog.py to catalog tables. Views run in users' sessions, so their SQL
+must not depend on session settings: no backslashes or double quotes, no time zone conversions, and `try_` functions
+for anything that ANSI mode would reject.
 """
 
 from collections.abc import Mapping
@@ -11,7 +12,7 @@ from string import Formatter
 
 @dataclass(frozen=True)
 class View:
-    """One view: its name in SQL, what a row of it is (comment), and its query (text).
+    """A view's name, description and SQL text.
 
     >>> View("halves", "…", "SELECT * FROM {parked} AS p").reads
     ('parked',)
@@ -23,10 +24,10 @@ class View:
 
     @property
     def reads(self) -> tuple[str, ...]:
-        """The tables and views the text names."""
+        """The names of the tables and views that the text references."""
         named = {name for _, name, _, _ in Formatter().parse(self.text) if name}
         return tuple(sorted(named))
 
     def over(self, names: Mapping[str, str]) -> str:
-        """The query with every table and view under its name in SQL: `names` has these by the names in the text."""
+        """Return the SQL with each reference replaced by its catalog name from `names`."""
         return self.text.format(**{name: names[name] for name in self.reads})

@@ -1,5 +1,6 @@
-"""The views of messages that wait: `scheduled_messages` for their time, `half_messages` for their transaction's end."""
+"""Views of pending messages: `scheduled_messages` and `half_messages`."""
 
+from commitlake.pipelines.rocketmq.flags import COMMITTED, TRANSACTION_BITS
 from commitlake.pipelines.rocketmq.names import HALF_TOPIC, OP_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.rocketmq.times import timestamp_sql
 from commitlake.pipelines.views.view import View
@@ -11,16 +12,17 @@ _REAL_QUEUE = """
 
 
 def _property_sql(name: str) -> str:
-    """SQL for one property of the stored string; null where there is none."""
-    return rf"nullif(regexp_extract(log.properties, '(?s)^(?:.*\\x02)?{name}\\x01([^\\x02]+)', 1), '')"
+    """Return SQL that extracts one property from the raw `log.properties` string, or NULL if it is absent."""
+    pattern = f"concat('(?s)^(?:.*', chr(2), ')?{name}', chr(1), '([^', chr(2), ']+)')"
+    return f"nullif(regexp_extract(log.properties, {pattern}, 1), '')"
 
 
 _CANCELS, _UNIQUE_KEY = _property_sql("TIMER_DEL_UNIQKEY"), _property_sql("UNIQ_KEY")
 _REAL_TOPIC = _property_sql("REAL_TOPIC")
 _ROLL_TIMES = f"try_cast({_property_sql('TIMER_ROLL_TIMES')} AS INT)"
 
-# Rows of the table `log` with which an imported broker may have delivered a parked row, and their columns. They lie in the
-# broker's own log: a row that was appended after the import, or that has the key as a word of KEYS, is another message.
+# Filter and columns for the rows of `log` that may be a broker's delivery of a scheduled message. Only imported rows with
+# the same UNIQ_KEY qualify: a later local append, or a match in KEYS, is a different message.
 RETURNED_BY_BROKER = "startswith(append_id, 'import:') AND due_ms IS NULL"
 RETURNED_COLUMNS = (
     "topic AS back_topic",
@@ -31,20 +33,19 @@ RETURNED_COLUMNS = (
 
 
 def is_returned_sql(real_topic: str, unique_key: str, physical_offset: str, due_ms: str) -> str:
-    """SQL for whether a row of RETURNED_COLUMNS is what an imported parked row became; of that, the columns' names."""
+    """Return the join condition between an imported scheduled row, given by its columns, and RETURNED_COLUMNS."""
     return (
         f"back_topic = {real_topic} AND back_key = {unique_key} "
         f"AND back_offset > {physical_offset} AND back_timestamp >= {due_ms}"
     )
 
 
-# What an imported broker had settled is below its floors, back in its topic since it was due, or put back into the timer.
-# A timed message may be cancelled in its slot (by a bare key before RocketMQ 5.3.2), and its cancel is never delivered.
-# Beyond the floors a half message is settled by a commit row that names it and by op marks that list its queue offset. A
-# delayed row on its way to the half topic is dropped when due.
+# An imported message is settled if it is below the import watermark, reappeared in its topic once due, or was rolled over
+# in the timer. A cancellation applies within its time slot (by bare key before RocketMQ 5.3.2) and is never delivered
+# itself. A delayed message addressed to the half topic is dropped when due.
 SCHEDULED_MESSAGES = View(
     "scheduled_messages",
-    "Delayed and timed messages that wait: parked and not settled by a later row, a cancel or an imported broker.",
+    "Delayed and timed messages that have not been delivered or cancelled.",
     f"""
 SELECT
     IF(parked.topic = '{SCHEDULE_TOPIC}', 'schedule', 'timer') AS kind,
@@ -96,9 +97,11 @@ WHERE parked.topic IN ('{SCHEDULE_TOPIC}', '{TIMER_TOPIC}')
 """,
 )
 
+# Above the import watermark, a broker's half message is settled by a commit that references it or by an op mark that lists
+# its queue offset.
 HALF_MESSAGES = View(
     "half_messages",
-    "Half messages whose transaction is neither committed, rolled back nor given up.",
+    "Half messages of open transactions: not committed, rolled back or discarded.",
     f"""
 SELECT
     {timestamp_sql("due_ms")} AS due_time,
@@ -110,7 +113,7 @@ FROM {{messages}} AS half
 LEFT ANTI JOIN (SELECT source_offset FROM {{commitlog}} AS log WHERE claim = 'settle') AS settled
     ON settled.source_offset = half.physical_offset
 LEFT ANTI JOIN (
-    SELECT prepared_transaction_offset FROM {{commitlog}} AS log WHERE sys_flag & 12 = 8
+    SELECT prepared_transaction_offset FROM {{commitlog}} AS log WHERE sys_flag & {TRANSACTION_BITS} = {COMMITTED}
 ) AS committed
     ON committed.prepared_transaction_offset = half.physical_offset
 LEFT ANTI JOIN (

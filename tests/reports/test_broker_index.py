@@ -7,8 +7,8 @@ import pytest
 from commitlake.pipelines.dispatch.follow import plan_dispatch
 from commitlake.pipelines.query.broker_index import (
     MAX_TIMESTAMP,
-    IndexFile,
-    Item,
+    IndexFileRange,
+    IndexItem,
     broker_messages_by_key,
     query,
 )
@@ -22,20 +22,22 @@ from tests.life import B, Life
 from tests.reports.golden import cases
 
 
-def index_files(*messages: tuple[int, int], items_in_a_file: int) -> tuple[list[IndexFile], list[Item]]:
+def index_files(
+    *messages: tuple[int, int], items_in_a_file: int
+) -> tuple[list[IndexFileRange], list[IndexItem]]:
     """Files over messages (physical offset, store time) of one key each."""
-    items = [Item(number, *message) for number, message in enumerate(messages, start=1)]
-    files: list[IndexFile] = []
+    items = [IndexItem(number, *message) for number, message in enumerate(messages, start=1)]
+    files: list[IndexFileRange] = []
     for start in range(0, len(items), items_in_a_file):
         held = items[start : start + items_in_a_file]
         before = files[-1].end_timestamp if files else 0
         first, last = held[0], held[-1]
         times = (first.store_timestamp, last.store_timestamp)
-        files.append(IndexFile(first.number, last.number + 1, *times, before))
+        files.append(IndexFileRange(first.number, last.number + 1, *times, before))
     return files, items
 
 
-def offsets(found: list[Item]) -> list[int]:
+def offsets(found: list[IndexItem]) -> list[int]:
     return [item.physical_offset for item in found]
 
 

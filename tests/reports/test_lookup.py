@@ -7,6 +7,7 @@ import pytest
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.query.kinds import QueryKind, QueryRequest
 from commitlake.pipelines.query.lineage import copies_of
 from commitlake.pipelines.query.lookup import (
     key_hash,
@@ -19,7 +20,6 @@ from commitlake.pipelines.query.lookup import (
     messages_of,
     rows_with_key,
 )
-from commitlake.pipelines.query.questions import Kind, Question
 from commitlake.pipelines.rocketmq.hashing import java_hash
 from commitlake.pipelines.rocketmq.message_ids import message_id_of
 from commitlake.pipelines.store.commit import commit
@@ -94,7 +94,7 @@ def test_many_places_are_joined_and_few_are_named_with_the_same_rows(golden_a: S
     at = golden_a.snapshot()
     places = at.read(CONSUME_QUEUE).where((F.col("topic") == "BatchTopic") & (F.col("queue_id") == 3))
     named = {row.physical_offset for row in messages_of(at, places).collect()}
-    monkeypatch.setattr("commitlake.pipelines.query.lookup.PLACES_NAMED", 5)
+    monkeypatch.setattr("commitlake.pipelines.query.lookup.MAX_INLINE_OFFSETS", 5)
     joined = {row.physical_offset for row in messages_of(at, places).collect()}
     assert named == joined
     assert len(named) == 21
@@ -114,7 +114,7 @@ def test_an_id_traces_the_copies_that_a_broker_has_made(life: Callable[..., Life
     at = store.store.snapshot()
     for row in (delivered, again):
         message_id = message_id_of(row.store_host, row.physical_offset)
-        answer = Question(Kind.trace, key=message_id, topic=None).answered(at)
+        answer = QueryRequest(QueryKind.trace, key=message_id, topic=None).answer(at)
         assert [found.physical_offset for found in answer.rows.collect()] == copies
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from commitlake.pipelines.query.offset_by_time import (
     Queue,
-    Units,
+    QueueFileEntries,
     bisect,
     choose_file,
     messages_from_time,
@@ -28,7 +28,9 @@ def found(
     seen = [time if place >= log_start else -1 for place, time in zip(places, times, strict=True)]
     files = queue_files(queue, units_in_a_file)
     file = choose_file(files, dict(enumerate(seen)), timestamp, boundary)  # type: ignore[arg-type]
-    offset = 0 if file is None else bisect(file, queue, Units(0, places, seen), timestamp, boundary)  # type: ignore[arg-type]
+    offset = (
+        0 if file is None else bisect(file, queue, QueueFileEntries(0, places, seen), timestamp, boundary)
+    )  # type: ignore[arg-type]
     return min(max(offset, queue.min_offset), queue.max_offset)
 
 

@@ -80,7 +80,7 @@ def test_a_page_too_long_to_be_named_is_joined_with_the_same_answer(golden_a: St
         return [row.queue_offset for row in answer.rows.select("queue_offset").collect()], answer.result
 
     named = page()
-    monkeypatch.setattr("commitlake.pipelines.query.lookup.PLACES_NAMED", 5)
+    monkeypatch.setattr("commitlake.pipelines.query.lookup.MAX_INLINE_OFFSETS", 5)
     assert page() == named == (list(range(5, 45)), {"pull_status": "FOUND", "next_offset": 45})
 
 

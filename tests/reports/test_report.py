@@ -10,13 +10,12 @@ import pytest
 from pyspark.sql import types as T
 
 from commitlake.jobs.launch.live_page import LivePage
-from commitlake.jobs.report import write_whole
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.query.out_file import write_text
 from commitlake.pipelines.reports.page import upkeep
 from commitlake.pipelines.reports.page.ask import ask
 from commitlake.pipelines.reports.page.overview import Overview, overview
 from commitlake.pipelines.store.store import Store
-from commitlake.pipelines.views import read_only_sql
 from commitlake.schemas import COMMITLOG, TABLES, TABLES_BY_NAME, Table
 from tests.conftest import run_job
 from tests.life import B, Life, raw
@@ -162,7 +161,6 @@ def test_the_newest_check_and_those_before(told_store, monkeypatch):
         (table for table in TABLES if table.name == "validations"),
         Table("validations", "Checks.", T.StructType(), ("run_id", "expectation")),
     )
-    monkeypatch.setattr(read_only_sql, "TABLES", (*TABLES, table))
     monkeypatch.setitem(TABLES_BY_NAME, "validations", table)
     rows.write.format("delta").mode("overwrite").option("overwriteSchema", "true").save(
         told_store.path(table)
@@ -201,12 +199,12 @@ def test_a_page_that_has_no_place_is_refused_before_anything_is_read(given, sent
 @pytest.mark.quick
 def test_a_page_is_there_whole_or_not_at_all(tmp_path: Path, monkeypatch):
     out = tmp_path / "page.html"
-    assert write_whole(out, "ä") == 2
+    assert write_text(out, "ä") == 2
     monkeypatch.setattr(
         Path, "replace", lambda *_: (_ for _ in ()).throw(OSError(28, "No space left on device"))
     )
     with pytest.raises(BadInput, match="No space left"):
-        write_whole(out, "the next one")
+        write_text(out, "the next one")
     assert [(file.name, file.read_text()) for file in tmp_path.iterdir()] == [("page.html", "ä")]
 
 
@@ -220,7 +218,7 @@ def test_a_live_page_is_served_to_this_machine_only_and_exchanged():
         for path, host in (("etc", "127.0.0.1:1"), ("", "elsewhere.example:80")):
             with pytest.raises(urllib.error.HTTPError, match="404"):
                 read(f"{live.address}{path}", host)
-        with pytest.raises(BadInput, match="name another --port"):
+        with pytest.raises(BadInput, match="--port"):
             LivePage(int(live.address.rstrip("/").rpartition(":")[2]))
 
 

@@ -9,7 +9,7 @@ from pyspark.sql import SparkSession
 from rich.console import Console
 
 from commitlake.jobs.launch.command_line import print_result
-from commitlake.jobs.launch.output import Shown, show, side_by_side
+from commitlake.jobs.launch.output import PrintedRows, fit_table, show
 
 pytestmark = pytest.mark.quick
 
@@ -18,7 +18,7 @@ LINES = [("7", "2026-01-01 00:00:00.000", "订单号码" * 10), ("10", "2026-01-
 
 
 def printed(width: int) -> list[str] | None:
-    table = side_by_side(NAMES, ARE_TEXTS, ARE_NUMBERS, LINES, width)
+    table = fit_table(NAMES, ARE_TEXTS, ARE_NUMBERS, LINES, width)
     if table is None:
         return None
     out = io.StringIO()
@@ -54,7 +54,7 @@ def test_a_reader_of_rows_that_leaves_ends_them_and_nothing_fails(
     os.close(read)
     with os.fdopen(write, "w", buffering=1) as nobody, monkeypatch.context() as during:
         during.setattr(sys, "stdout", nobody)
-        assert show(spark.range(3), "json") == Shown(0, was_cut=True)
+        assert show(spark.range(3), "json") == PrintedRows(0, was_cut=True)
         print_result({"job": "sql"})
 
 
