@@ -1,4 +1,4 @@
-"""Consumer offsets: how far each group has read each queue."""
+"""The committed offsets of consumer groups."""
 
 from commitlake.schemas.table import Table, columns
 
@@ -9,10 +9,14 @@ CONSUMER_OFFSETS = Table(
         ("group", "string", "consumer group"),
         ("topic", "string", "topic"),
         ("queue_id", "int", "queue of the topic"),
-        ("client_id", "string", "the member when broadcasting; empty when clustering"),
+        ("client_id", "string", "the client in broadcasting mode; empty in clustering mode"),
         ("next_offset", "long", "queue offset to read next"),
-        ("generation", "long", "raised by a reset"),
-        ("committed_timestamp", "long", "when it was recorded, epoch milliseconds"),
+        ("generation", "long", "increased by each offset reset"),
+        (
+            "committed_timestamp",
+            "long",
+            "commit time, epoch milliseconds; null if only some queues were reset before the group's first run",
+        ),
     ),
     key=("group", "topic", "queue_id", "client_id"),
     partition_by=("group", "topic"),
