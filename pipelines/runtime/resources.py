@@ -6,6 +6,8 @@ PACKAGE = Path(__file__).parents[2]
 # The directory with jobs/, spark-conf/ and dags/: the installed package, or the checkout that src/commitlake links to.
 HOME = Path(__file__).resolve().parents[2]
 
+IS_CHECKOUT = (HOME / "pyproject.toml").is_file()
+
 JOB_SCRIPTS = HOME / "jobs"
 PROFILES = HOME / "spark-conf"
 DAGS = HOME / "dags"

@@ -1,0 +1,1 @@
+"""The only package that uses private APIs of Spark, Delta Lake and py4j."""

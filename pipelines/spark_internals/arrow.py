@@ -1,35 +1,33 @@
-"""Python functions over Arrow columns, for what Spark has no function for; and rows of the driver as Arrow columns."""
+"""Exchange Arrow data with Spark: vectorized UDFs, batch sizes and small local DataFrames."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
 import pyarrow as pa
-from pyspark.sql import Column, DataFrame, SparkSession
+from pyspark.sql import Column, DataFrame, Row, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.pandas.types import to_arrow_schema
 from pyspark.sql.types import StructType, _make_type_verifier
 
 from commitlake.pipelines.errors import BadInput
 
-_arrow_udf: Any = F.arrow_udf
+_arrow_udf: Any = getattr(F, "arrow_udf", None)  # New in Spark 4.1.
 
 ROWS_OF_A_BATCH = "spark.sql.execution.arrow.maxRecordsPerBatch"
 BYTES_OF_A_BATCH = "spark.sql.execution.arrow.maxBytesPerBatch"
-# Bytes: Spark's own limit of a batch, and the value that Spark takes for no limit.
+# Spark's default limit for a batch, and the value that disables the limit.
 BATCH_BYTES, NO_LIMIT = 64 * 1024**2, str(2**31 - 1)
-# Rows: batches do not get smaller than this, because each has a cost of its own.
+# Below this many rows, the per-batch overhead outweighs the saving.
 FEWEST_ROWS = 1_000
 
 
 @contextmanager
 def unweighed(spark: SparkSession, largest_row: int) -> Iterator[None]:
-    """While inside, rows go to Python without Spark measuring all their columns at every row.
+    """Temporarily limit Arrow batches by row count only, given that no row exceeds `largest_row` bytes.
 
-    largest_row  no row is larger, bytes; nothing changes where batches of such rows would be below FEWEST_ROWS
-
-    Measuring takes a third of the time that messages of 300 bytes take to get to Python. A batch has no more bytes than
-    before, because it has fewer rows.
+    With a byte limit, Spark measures the batch after every row, which is a third of the transfer time for 300-byte
+    messages. The row limit keeps batches within the same size. Does nothing if it would be below FEWEST_ROWS.
     """
     rows = BATCH_BYTES // max(largest_row, 1)
     if rows < FEWEST_ROWS:
@@ -41,29 +39,43 @@ def unweighed(spark: SparkSession, largest_row: int) -> Iterator[None]:
     try:
         yield
     finally:
-        # The application's value, not the one found on entry: another thread may have changed that.
+        # Restore the application's value. The value on entry may have been set by another thread.
         for name in (ROWS_OF_A_BATCH, BYTES_OF_A_BATCH):
             value = configured.get(name)
             spark.conf.unset(name) if value is None else spark.conf.set(name, value)
 
 
 def over_columns(function: Callable[..., pa.Array], return_type: str, *columns: Column) -> Column:
-    """A function of Arrow arrays, applied to columns. Spark infers its kind from annotations, so they are set here."""
+    """Apply an element-wise function of Arrow arrays to columns."""
+    if _arrow_udf is None:
+        # A pandas UDF would turn nullable longs into floats, so Spark 4.0 calls the function once per row.
+        def per_row(*values: Any) -> Any:
+            return function(*map(_singleton_array, values))[0].as_py()
+
+        return F.udf(per_row, return_type, useArrow=False)(*columns)
+    # Spark infers the UDF type from the annotations.
     names = function.__code__.co_varnames[: len(columns)]
     function.__annotations__ = {**dict.fromkeys(names, pa.Array), "return": pa.Array}
     return _arrow_udf(function, return_type)(*columns)
 
 
+def _singleton_array(value: Any) -> pa.Array:
+    if isinstance(value, Row):
+        return pa.StructArray.from_arrays([_singleton_array(field) for field in value], list(value.asDict()))
+    if isinstance(value, dict):
+        keys = pa.array(list(value), None if value else pa.string())
+        return pa.MapArray.from_arrays([0, len(value)], keys, pa.array(list(value.values())))
+    return pa.array([value])
+
+
 def frame_of(spark: SparkSession, rows: Sequence[Any], columns: StructType | str) -> DataFrame:
-    """A few rows of the driver as a DataFrame, made by the JVM alone.
+    """Create a DataFrame from a few local rows: tuples in column order, or mappings in which a missing key is null.
 
-    createDataFrame() hands a list to Python workers on its way to the JVM, and the first one of a session takes more than a
-    second to start.
+    `createDataFrame` would send a list through a Python worker, and the first worker takes over a second to start.
 
-    rows  tuples in the order of the columns, or mappings with them; no value for null
-
-    Raises PySparkTypeError or PySparkValueError for a value that its column does not take, as createDataFrame() does: Arrow
-    would make a whole number of 1.5. Raises BadInput for text that has no UTF-8 (an argument of other bytes).
+    Raises:
+        PySparkTypeError, PySparkValueError: If a value does not fit its column. Arrow alone would truncate 1.5 to 1.
+        BadInput: If a string cannot be encoded as UTF-8, such as a command-line argument in another encoding.
     """
     schema: Any = StructType.fromDDL(columns) if isinstance(columns, str) else columns
     verify = _make_type_verifier(schema)
@@ -73,11 +85,11 @@ def frame_of(spark: SparkSession, rows: Sequence[Any], columns: StructType | str
     try:
         arrays: list[pa.Array] = [
             pa.array(
-                [row.get(field.name) if isinstance(row, Mapping) else row[place] for row in rows], field.type
+                [row.get(field.name) if isinstance(row, Mapping) else row[index] for row in rows], field.type
             )
-            for place, field in enumerate(fields)
+            for index, field in enumerate(fields)
         ]
     except UnicodeEncodeError as failure:
-        raise BadInput(f"{failure.object!r} is not text in UTF-8; expected text that is") from failure
+        raise BadInput(f"{failure.object!r} is not valid UTF-8 text.", code="INVALID_UTF8") from failure
     table: Any = pa.Table.from_arrays(arrays, schema=fields)
     return spark.createDataFrame(table, schema)

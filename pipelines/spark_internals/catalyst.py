@@ -1,8 +1,7 @@
-"""Functions of the JVM that Spark's own plans can call but Python's API does not offer. Rows never leave the JVM.
+"""Column functions that call JVM methods through Catalyst expressions, so that rows need not pass through Python.
 
-Read from Spark 4.1.4: the order of the arguments of Catalyst's Invoke, StaticInvoke, Literal and HiveHash;
-`ExpressionUtils`, which turns columns into expressions and back; UTF8String and UnsafeArrayData, in which a task holds
-values. Another Spark may differ; every function here has a test that would then fail.
+Relies on the private constructors of Invoke, StaticInvoke, Literal and HiveHash, and on ExpressionUtils, UTF8String and
+UnsafeArrayData. Every function has a test that detects a change in these.
 """
 
 import re
@@ -17,12 +16,13 @@ from pyspark.sql import Column
 from pyspark.sql import functions as F
 
 
-class Call(NamedTuple):
-    """What Catalyst's Invoke and StaticInvoke assume of a method; the fields have Catalyst's names.
+class InvokeFlags(NamedTuple):
+    """The flags of Catalyst's Invoke and StaticInvoke.
 
-    propagate_null    the result is null where an argument is null, and the method is not called
-    return_nullable   the method may return null
-    is_deterministic  it returns the same for the same arguments: Spark may call it once, and anywhere in the plan
+    Attributes:
+        propagate_null: Return null without calling the method if an argument is null.
+        return_nullable: The method may return null.
+        is_deterministic: The optimizer may fold or move the call.
     """
 
     propagate_null: bool
@@ -30,54 +30,54 @@ class Call(NamedTuple):
     is_deterministic: bool
 
 
-IS_A_FUNCTION = Call(propagate_null=True, return_nullable=True, is_deterministic=True)
-# The method is called for each row, in the task that has the row, and not while the plan is made.
-IS_CALLED_FOR_EACH_ROW = Call(propagate_null=True, return_nullable=False, is_deterministic=False)
+PURE = InvokeFlags(propagate_null=True, return_nullable=True, is_deterministic=True)
+# Prevents constant folding: the method is called once per row, in the row's task.
+PER_ROW = InvokeFlags(propagate_null=True, return_nullable=False, is_deterministic=False)
 
 
 def hive_hash(text: Column) -> Column:
-    """The hash of Hive's buckets, int: h = 31 * h + byte over the bytes of a string; 0 for null."""
+    """Compute Hive's bucket hash (int): h = 31 * h + byte over a string's bytes. Null hashes to 0."""
     jvm = _jvm()
     return jvm.column(jvm.hive_hash(jvm.arguments(jvm.expression(text))))
 
 
 def string_hash(text: Column) -> Column:
-    """String.hashCode of a text, int; null for null."""
+    """Compute Java's String.hashCode (int), or null for null."""
     jvm = _jvm()
     return jvm.column(jvm.method(jvm.java_text(text), "hashCode", jvm.integer))
 
 
 def is_ascii(text: Column) -> Column:
-    """Whether a text has no character beyond ASCII; null for null. To compare its lengths, as SQL does, takes longer."""
+    """Test whether a string is pure ASCII, or null for null. Faster than comparing its byte and character lengths."""
     jvm = _jvm()
     return jvm.column(jvm.method(jvm.expression(text), "isFullAscii", jvm.boolean))
 
 
 def runtime_literal(number: int) -> Column:
-    """A literal, long, whose number is not part of the code Spark generates.
+    """Create a long literal that is not inlined into generated code.
 
-    Use it for a number that differs in each query. F.lit writes numbers of up to 64 bits into the code, and a query
-    over millions of rows is then compiled again each time, by Spark and, while its first rows wait, by the JVM.
+    Use it for values that change with each query. `F.lit` inlines them, so Spark and the JIT compiler would recompile the
+    query every time.
     """
     jvm = _jvm()
-    as_decimal = jvm.expression(F.lit(Decimal(number)))  # an object, passed to the code
-    return jvm.column(jvm.method(as_decimal, "toLong", jvm.long, IS_CALLED_FOR_EACH_ROW))
+    as_decimal = jvm.expression(F.lit(Decimal(number)))  # Objects are passed by reference.
+    return jvm.column(jvm.method(as_decimal, "toLong", jvm.long, PER_ROW))
 
 
 def number_of(texts: Sequence[str], text: Column) -> Column:
-    """The index (long) of a text in `texts`, which all differ and have no U+0001; -1 where it is not there, or null."""
+    """Look up a string's index (long) in `texts`, or -1 if it is absent or null. They must be distinct and lack U+0001."""
     if not texts:
         return F.lit(-1).cast("long")
     jvm = _jvm()
-    known = jvm.held(jvm.numbered(texts))
-    found = jvm.method(known, "get", jvm.long, IS_A_FUNCTION, jvm.arguments(jvm.expression(text)))
+    known = jvm.embed(jvm.index_map(texts))
+    found = jvm.method(known, "get", jvm.long, PURE, jvm.arguments(jvm.expression(text)))
     return F.coalesce(jvm.column(found), F.lit(-1))
 
 
 def search(ascending: np.ndarray, number: Column) -> Column:
-    """The index (int) of a number (long) in an ascending array (int64); null for null.
+    """Binary-search a sorted int64 array for a long, returning its index (int), or null for null.
 
-    Where the number is not there, it is -1 minus the count of smaller ones, as Arrays.binarySearch returns it.
+    As with Arrays.binarySearch, a missing value yields -1 minus its insertion point.
     """
     jvm = _jvm()
     among = jvm.literal(jvm.long_array(ascending), jvm.longs)
@@ -85,47 +85,47 @@ def search(ascending: np.ndarray, number: Column) -> Column:
 
 
 def number_at(numbers: np.ndarray, index: Column) -> Column:
-    """The number (long) at an index of an array (int64); null where the index is outside.
-
-    The numbers are not part of the code Spark generates.
-    """
+    """Index an int64 array without inlining it into generated code. Returns a long, or null if out of bounds."""
     jvm = _jvm()
     array = jvm.unsafe_array.fromPrimitiveArray(jvm.long_array(numbers))
     return F.get(jvm.column(jvm.literal(array, jvm.array_of_longs)), index)
 
 
 def running_counter(starts: np.ndarray, ends: np.ndarray, which: Column, step: Column) -> Column:
-    """A running counter: the value (long) of a counter before `step` (long) is added to it.
+    """Return a counter's value (long) for each row, then add `step` to the counter.
 
-    starts, ends  where each counter starts, and what it must not exceed, int64: a row that takes it further fails its
-                  task, and so does an index without a counter (see `off_counter`)
-    which         index of the counter, int; null: the result is null and nothing is added
-    Each task has its own counters and counts its rows in their order. A task that is tried again starts from `starts`,
-    because Spark sends every task a new copy of its plan.
+    Each task counts its own rows in order. A retried task restarts from `starts`, because it gets a fresh copy of the plan.
+    A task fails if a counter would exceed its end or the index is out of bounds; `off_counter` recognizes that failure.
+
+    Args:
+        starts: The initial value of each counter (int64).
+        ends: The maximum value of each counter (int64).
+        which: The index of the row's counter (int). If null, the result is null and nothing is added.
+        step: The increment (long).
     """
     jvm = _jvm()
-    counters = jvm.held(jvm.counters(jvm.long_array(starts)))
+    counters = jvm.embed(jvm.counters(jvm.long_array(starts)))
     arguments = jvm.arguments(jvm.expression(which), jvm.expression(step))
-    stood_at = jvm.method(counters, "getAndAdd", jvm.long, IS_CALLED_FOR_EACH_ROW, arguments)
-    # The JVM has an instruction for this method, which returns its first argument.
+    current = jvm.method(counters, "getAndAdd", jvm.long, PER_ROW, arguments)
+    # checkFromIndexSize is a cheap bounds check that returns its first argument.
     end = jvm.expression(F.coalesce(number_at(ends, which), F.lit(0).cast("long")))
     return jvm.column(
-        jvm.call(jvm.objects, "checkFromIndexSize", jvm.long, stood_at, jvm.expression(step), end)
+        jvm.call(jvm.objects, "checkFromIndexSize", jvm.long, current, jvm.expression(step), end)
     )
 
 
-# The JVM's message for an index without a counter, and for a counter that would go beyond its end.
+# The JVM's messages for an invalid counter index and for a counter that exceeds its end.
 _OFF_COUNTER = re.compile(r"(?:Index -?\d+|Range \[\d+, \d+ \+ \d+\)) out of bounds for length \d+")
 
 
 def off_counter(failure: BaseException) -> str | None:
-    """The JVM's message where a failure comes from a counter of `running_counter`; None for another failure."""
+    """Return the JVM's message if a bounds check of `running_counter` caused the failure, otherwise None."""
     found = _OFF_COUNTER.search(str(failure))
     return found[0] if found is not None else None
 
 
 def occurrences(text: Column, part: str) -> Column:
-    """How often a part occurs in a text without overlapping, int; null for null."""
+    """Count the non-overlapping occurrences of a substring (int), or null for null."""
     jvm = _jvm()
     found = jvm.call(
         jvm.string_utils, "countMatches", jvm.integer, jvm.java_text(text), jvm.java_literal(part)
@@ -134,7 +134,7 @@ def occurrences(text: Column, part: str) -> Column:
 
 
 def parts_between(text: Column, opens: str, closes: str) -> Column:
-    """How many parts of a text lie between an `opens` and the next `closes` after it, int; null where there are none."""
+    """Count the substrings delimited by `opens` and the next `closes` (int), or null if there are none."""
     jvm = _jvm()
     marks = map(jvm.java_literal, (opens, closes))
     pieces = jvm.call(jvm.string_utils, "substringsBetween", jvm.java_strings, jvm.java_text(text), *marks)
@@ -142,27 +142,27 @@ def parts_between(text: Column, opens: str, closes: str) -> Column:
 
 
 def after_last(text: Column, begins: str, ends: str) -> Column:
-    """The text after the last `begins`, up to the next `ends`, string; null where that is empty.
+    """Extract the text between the last `begins` and the next `ends`, or null if it is empty.
 
-    It equals substring_index(substring_index(text, begins, -1), ends, 1) where the text begins with `ends`, in a third of
-    the time: Spark compares all of `begins` at every byte, commons-lang (one of Spark's jars) only the first.
+    For text that starts with `ends`, this equals substring_index(substring_index(text, begins, -1), ends, 1) but takes a
+    third of the time. Spark compares the whole delimiter at every byte; commons-lang scans for its first character.
     """
     jvm = _jvm()
     first, last = map(jvm.java_literal, (begins, ends))
     rest = jvm.call(jvm.string_utils, "substringAfterLast", jvm.java_string, jvm.java_text(text), first)
     found = jvm.call(jvm.string_utils, "substringBefore", jvm.java_string, rest, last)
-    something = jvm.call(jvm.strings, "emptyToNull", jvm.java_string, found)
-    return jvm.column(jvm.call(jvm.utf8_string, "fromString", jvm.spark_string, something))
+    non_empty = jvm.call(jvm.strings, "emptyToNull", jvm.java_string, found)
+    return jvm.column(jvm.call(jvm.utf8_string, "fromString", jvm.spark_string, non_empty))
 
 
-def _jvm() -> "_Jvm":
+def _jvm() -> "_ExpressionBuilder":
     context = SparkContext._active_spark_context
-    assert context is not None, "columns are made inside a Spark session"
-    return _known(context._jvm)
+    assert context is not None, "creating a column requires a running Spark session"
+    return _cached_builder(context._jvm)
 
 
-class _Jvm:
-    """The Java classes and functions these expressions are made of, looked up once in a session."""
+class _ExpressionBuilder:
+    """Builds Catalyst expressions from JVM classes that are looked up once."""
 
     def __init__(self, jvm: Any) -> None:
         spark = jvm.org.apache.spark
@@ -172,7 +172,7 @@ class _Jvm:
         self._static_invoke, self._no_scalar = expressions.objects.StaticInvoke, jvm.scala.Option.empty()
         self._invoke, self.literal = expressions.objects.Invoke, expressions.Literal
         self.hive_hash = expressions.HiveHash
-        self.nothing = self.arguments()
+        self.no_arguments = self.arguments()
 
         def class_of(name: str) -> Any:
             return spark.util.Utils.classForName(name, True, False)
@@ -186,7 +186,7 @@ class _Jvm:
         self._object_type, self._list = types.ObjectType, types.ObjectType(class_of("java.util.List"))
 
         gateway = SparkContext._gateway
-        assert gateway is not None, "a Spark session has one"
+        assert gateway is not None, "a running Spark session has a gateway"
         self._new_long_array = partial(gateway.new_array, jvm.long)
         self._new_array = jvm.java.lang.reflect.Array.newInstance
         self.counters = jvm.java.util.concurrent.atomic.AtomicLongArray
@@ -220,27 +220,27 @@ class _Jvm:
         owner: Any,
         name: str,
         returns: Any,
-        call: Call = IS_A_FUNCTION,
+        call: InvokeFlags = PURE,
         arguments: Any = None,
     ) -> Any:
-        """A call of an object's method."""
-        given = self.nothing if arguments is None else arguments
-        return self._invoke(owner, name, returns, given, self.nothing, *call)
+        """Build an instance method call."""
+        given = self.no_arguments if arguments is None else arguments
+        return self._invoke(owner, name, returns, given, self.no_arguments, *call)
 
-    def held(self, thing: Any) -> Any:
-        """An object as an expression; every task gets a new copy of it.
+    def embed(self, value: Any) -> Any:
+        """Embed a Java object in an expression. Each task deserializes its own copy.
 
-        It is wrapped in an array, because a plan's text holds a literal in full, but of an array only the address.
+        The object is wrapped in an array, so that the plan's text shows an address instead of the whole value.
         """
-        kind, array = thing.getClass(), self._new_array(thing.getClass(), 1)
-        array[0] = thing
+        kind, array = value.getClass(), self._new_array(value.getClass(), 1)
+        array[0] = value
         literal = self.literal(array, self._object_type(array.getClass()))
         first = self.arguments(self.literal(0, self.integer))
         listed = self.call(self.arrays, "asList", self._list, literal)
-        return self.method(listed, "get", self._object_type(kind), IS_A_FUNCTION, first)
+        return self.method(listed, "get", self._object_type(kind), PURE, first)
 
     def long_array(self, numbers: np.ndarray) -> Any:
-        """A Java long[] with these numbers, copied at once."""
+        """Copy numbers into a Java long[] in one transfer."""
         memory = np.ascontiguousarray(numbers, "<i8")
         array = self._new_long_array(len(memory))
         platform = self._memory
@@ -249,8 +249,8 @@ class _Jvm:
         )
         return array
 
-    def numbered(self, texts: Sequence[str]) -> Any:
-        """A Java map from UTF8String to index, made without a py4j call for each text."""
+    def index_map(self, texts: Sequence[str]) -> Any:
+        """Build a Java map from UTF8String to index, with a constant number of py4j calls."""
         split = self._text_of("\x01".join(texts)).split(self._text_of("\x01"), -1)
         objects = self._spark_array(split).toObjectArray(self.spark_string)
         numbers = self._spark_array(self.long_array(np.arange(len(objects)))).array()
@@ -266,11 +266,9 @@ class _Jvm:
         return self._to_seq(self._list_of(*expressions))
 
     def call(self, owner: Any, method: str, returns: Any, *arguments: Any) -> Any:
-        """A call of a class's static method."""
+        """Build a static method call."""
         given = self.arguments(*arguments)
-        return self._static_invoke(
-            owner, returns, method, given, self.nothing, *IS_A_FUNCTION, self._no_scalar
-        )
+        return self._static_invoke(owner, returns, method, given, self.no_arguments, *PURE, self._no_scalar)
 
 
-_known = cache(_Jvm)
+_cached_builder = cache(_ExpressionBuilder)

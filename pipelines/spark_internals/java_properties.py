@@ -1,7 +1,4 @@
-"""Java's own parser of .properties files, with which a broker reads its broker.conf.
-
-`java.util.Properties` and `java.io.StringReader` are public in Java; only the way to them is py4j's.
-"""
+"""Parse .properties text with `java.util.Properties`, as a broker does for broker.conf."""
 
 from pyspark.errors import IllegalArgumentException
 from pyspark.sql import SparkSession
@@ -10,9 +7,10 @@ from commitlake.pipelines.spark_internals.jvm import jvm
 
 
 def java_properties(spark: SparkSession, text: str) -> dict[str, str]:
-    """Names and values of a text; of a name that comes twice the last value counts.
+    """Return the properties in a text. If a name is repeated, the last value wins.
 
-    Raises ValueError, with Java's words, for an escape that Java refuses, such as `\\u12`.
+    Raises:
+        ValueError: If an escape sequence is malformed, such as `\\u12`.
     """
     java = jvm(spark).java
     properties = java.util.Properties()

@@ -1,9 +1,8 @@
-"""Spark's SQL parser: what a text would read and call, before anything of it is run.
+"""Check that SQL text is read-only, and list the relations it reads, without running it.
 
-Spark has no public way to parse without running. The parsed plan is checked and not the analysed one, because analysis
-already calls functions: those of VALUES and LIMIT. Every part of it must be listed here as one that only reads, so that a
-statement of a later Spark is refused until somebody has checked it. Read from Spark 4.1.4: Catalyst's `parsePlan`,
-`parseExpression`, the classes its parser makes, and the groups of ExpressionInfo.
+The check uses the parsed plan, because analysis already evaluates the functions in VALUES and LIMIT. Nodes must be on an
+allowlist, so syntax from a later Spark is rejected until it is reviewed. Relies on Catalyst's private `parsePlan`,
+`parseExpression`, node classes and ExpressionInfo groups.
 """
 
 from collections.abc import Iterable, Iterator
@@ -21,7 +20,7 @@ _TREE_NODE = f"{_CATALYST}trees.TreeNode"
 _LOGICAL_PLAN = f"{_CATALYST}plans.logical.LogicalPlan"
 _COLLECTIONS = ("scala.collection.Iterable", "scala.Option")
 
-# These parts of a plan only read.
+# Read-only plan nodes.
 _PLANS = frozenset(
     _CATALYST + name
     for name in (
@@ -44,7 +43,7 @@ _PLANS = frozenset(
         "expressions.PipeOperator",
     )
 )  # fmt: skip
-# These parts of an expression only read, and are not Catalyst's own expressions yet.
+# Read-only placeholders that analysis resolves to expressions.
 _UNRESOLVED = frozenset(
     f"{_CATALYST}analysis.{name}"
     for name in (
@@ -54,8 +53,8 @@ _UNRESOLVED = frozenset(
     )
 )  # fmt: skip
 
-# Functions are allowed by the groups that Spark puts them in. misc_funcs and xml_funcs are not among them: they hold
-# functions that call Java, and that read files and addresses (from_avro, from_protobuf, from_xml).
+# Allowed function groups. misc_funcs and xml_funcs are excluded, because some of their functions call Java methods or read
+# files and URLs (from_avro, from_protobuf, from_xml).
 _GROUPS = frozenset(
     f"{name}_funcs"
     for name in (
@@ -79,85 +78,86 @@ _TABLE_FUNCTIONS = frozenset(
 
 
 class DoesMore(Exception):
-    """A text does more than read."""
+    """The SQL text contains a statement or function that is not known to be read-only."""
 
 
 @dataclass(frozen=True)
 class Reads:
-    """What a text reads: the names of relations, each as its parts joined by dots, except those of its own WITH."""
+    """The dotted names of the relations that SQL text reads, excluding its own common table expressions."""
 
     relations: frozenset[str]
 
 
 def reads_of_query(spark: SparkSession, statement: str) -> Reads:
-    """What one query reads.
+    """Return the relations that a query reads.
 
-    Raises DoesMore for a statement that is not a query, and for a part or a function that is not known to only read;
-    Spark's ParseException for a text its parser does not understand.
+    Raises:
+        DoesMore: If the statement is not a query, or uses a node or function outside the allowlist.
+        ParseException: If the syntax is invalid.
     """
     return _reads_of(spark, java_session(spark).sessionState().sqlParser().parsePlan(statement))
 
 
 def reads_of_expression(spark: SparkSession, expression: str) -> Reads:
-    """What an expression, such as a predicate, reads besides its columns. Raises as `reads_of_query`."""
+    """Return the relations that an expression's subqueries read. Raises the same errors as `reads_of_query`."""
     return _reads_of(spark, java_session(spark).sessionState().sqlParser().parseExpression(expression))
 
 
 def is_too_deep(failure: BaseException) -> bool:
-    """Whether a text was nested too deeply for the JVM's stack."""
+    """Return whether a failure is a JVM stack overflow, which deeply nested SQL causes."""
     return any(is_java(cause, "java.lang.StackOverflowError") for cause in java_causes(failure))
 
 
 def _reads_of(spark: SparkSession, root: Any) -> Reads:
     relations: set[str] = set()
-    # A list, not recursion: a text may be nested as deeply as the JVM's parser goes.
-    left: list[tuple[Any, frozenset[str]]] = [(root, frozenset())]
-    while left:
-        part, named = left.pop()
-        if not isinstance(part, JavaObject):
+    # Iterative, because the JVM's parser accepts nesting beyond Python's recursion limit.
+    pending: list[tuple[Any, frozenset[str]]] = [(root, frozenset())]
+    while pending:
+        node, cte_names = pending.pop()
+        if not isinstance(node, JavaObject):
             continue
-        if not is_java(part, _TREE_NODE):
-            left += [(inner, named) for inner in _held_by(part)]
+        if not is_java(node, _TREE_NODE):
+            pending += [(inner, cte_names) for inner in _elements(node)]
             continue
-        kind = _expect_known(part)
+        kind = _expect_known(node)
         if kind == "UnresolvedWith":
-            left += _queries_of_with(part, named)
+            pending += _queries_of_with(node, cte_names)
             continue
         if kind == "UnresolvedRelation":
-            name = ".".join(_texts(part.multipartIdentifier()))
-            if name.lower() not in named:
+            name = ".".join(_texts(node.multipartIdentifier()))
+            if name.lower() not in cte_names:
                 relations.add(name)
         elif kind == "UnresolvedFunction":
-            _expect_function(spark, _texts(part.nameParts()))
+            _expect_function(spark, _texts(node.nameParts()))
         elif kind == "UnresolvedGenerator":
-            _expect_function(spark, [str(part.name().unquotedString())])
+            _expect_function(spark, [str(node.name().unquotedString())])
         elif kind == "UnresolvedTableValuedFunction":
-            _expect_table_function(_texts(part.name()))
-        left += [(inner, named) for inner in _fields(part)]
+            _expect_table_function(_texts(node.name()))
+        pending += [(inner, cte_names) for inner in _fields(node)]
     return Reads(frozenset(relations))
 
 
-def _expect_known(part: Any) -> str:
-    """The part's kind: its class without the package. Raises DoesMore for one that is not known to only read."""
-    name = str(part.getClass().getName())
+def _expect_known(node: Any) -> str:
+    """Return a node's simple class name. Raise DoesMore if it is not on the allowlist."""
+    name = str(node.getClass().getName())
     kind = name.rpartition(".")[2].rstrip("$")
-    if name not in _PLANS and name not in _UNRESOLVED and not _is_expression(part, name):
+    if name not in _PLANS and name not in _UNRESOLVED and not _is_expression(node, name):
         raise DoesMore(kind)
     return kind
 
 
-def _is_expression(part: Any, name: str) -> bool:
-    """Whether a part is one of Catalyst's own expressions. The parser makes none with an effect: functions are names."""
-    return name.startswith(_EXPRESSIONS) and not is_java(part, _LOGICAL_PLAN)
+def _is_expression(node: Any, name: str) -> bool:
+    """Return whether a node is a Catalyst expression. Parsed ones have no side effects: functions are still only names."""
+    return name.startswith(_EXPRESSIONS) and not is_java(node, _LOGICAL_PLAN)
 
 
-def _queries_of_with(part: Any, named: frozenset[str]) -> Iterator[tuple[Any, frozenset[str]]]:
-    """The queries of a WITH, each with the names it knows: those before it, its own where it is recursive."""
-    for relation in _held_by(part.cteRelations()):
+def _queries_of_with(node: Any, cte_names: frozenset[str]) -> Iterator[tuple[Any, frozenset[str]]]:
+    """Yield each query of a WITH clause with the CTE names in scope: earlier ones, and its own if it is recursive."""
+    for relation in _elements(node.cteRelations()):
         name = str(relation.productElement(0)).lower()
-        yield relation.productElement(1), named | {name} if part.allowRecursion() else named
-        named |= {name}
-    yield part.child(), named
+        yield relation.productElement(1), cte_names | {name} if node.allowRecursion() else cte_names
+        cte_names |= {name}
+    yield node.child(), cte_names
 
 
 def _expect_function(spark: SparkSession, parts: list[str]) -> None:
@@ -166,7 +166,7 @@ def _expect_function(spark: SparkSession, parts: list[str]) -> None:
     found = java_session(spark).sessionState().functionRegistry().lookupFunction(identifier)
     is_built_in = len(parts) == 1 and found.isDefined() and found.get().getSource() == "built-in"
     if not is_built_in:
-        raise DoesMore(f"a call of {'.'.join(parts)}, which is not a function of Spark's own")
+        raise DoesMore(f"a call of {'.'.join(parts)}, which is not a built-in Spark function")
     if found.get().getGroup() not in _GROUPS and name not in _FUNCTIONS and not name.startswith(_FAMILIES):
         raise DoesMore(f"a call of {name}")
 
@@ -177,15 +177,15 @@ def _expect_table_function(parts: list[str]) -> None:
 
 
 def _texts(names: Any) -> list[str]:
-    return [str(name) for name in _held_by(names)]
+    return [str(name) for name in _elements(names)]
 
 
-def _fields(part: Any) -> Iterator[Any]:
-    return _each(part.productIterator())
+def _fields(node: Any) -> Iterator[Any]:
+    return _each(node.productIterator())
 
 
-def _held_by(value: Any) -> Iterable[Any]:
-    """What a collection, an option or a tuple of Scala's holds; nothing for any other value."""
+def _elements(value: Any) -> Iterable[Any]:
+    """Return the elements of a Scala collection, option or tuple. Other values have none."""
     if any(is_java(value, kind) for kind in _COLLECTIONS):
         return _each(value.iterator())
     return _fields(value) if is_java(value, "scala.Product") else ()

@@ -1,7 +1,6 @@
-"""The session's JVM as a process of the machine; what is read of /proc is Linux only.
+"""Identify the session's JVM process through /proc, so that another process can check whether it exited. Linux only.
 
-The identity of a process, by which another one on the same machine can check whether it is gone, is the machine's boot, the
-namespace of process ids, the id, and when the process started: ids are used again.
+Process ids are reused, so an identity consists of the boot id, PID namespace, process id and start time.
 """
 
 import os
@@ -16,23 +15,23 @@ _PROC = Path("/proc")
 
 
 def process_of(spark: SparkSession) -> str | None:
-    """The session's JVM, where all tasks run in it; None where they run elsewhere, or the identity cannot be read."""
+    """Return the identity of a local-mode JVM. None on a cluster, or if /proc is unavailable."""
     if not re.fullmatch(r"local(\[.*\])?", spark.sparkContext.master or ""):
         return None
     process_id = _process_id(spark)
-    started = _started(process_id)
-    space = _space()
-    return None if started is None or space is None else f"{space}/{process_id}/{started}"
+    started = _start_ticks(process_id)
+    namespace = _pid_namespace()
+    return None if started is None or namespace is None else f"{namespace}/{process_id}/{started}"
 
 
 def is_gone(process: str) -> bool:
-    """Whether a process of this machine has ended; False for one of another machine, of which nothing is known."""
-    space, process_id, started = process.rsplit("/", 2)
-    return space == _space() and _started(process_id) != started
+    """Return whether a process has exited. Always False for a process on another machine."""
+    namespace, process_id, started = process.rsplit("/", 2)
+    return namespace == _pid_namespace() and _start_ticks(process_id) != started
 
 
 def has_mapped(spark: SparkSession, file: Path) -> bool | None:
-    """Whether the session's JVM has mapped a file into its memory; None where that cannot be read."""
+    """Return whether the session's JVM has memory-mapped a file, or None if /proc is unavailable."""
     try:
         maps = (_PROC / _process_id(spark) / "maps").read_text(errors="replace")
     except OSError:
@@ -44,7 +43,7 @@ def _process_id(spark: SparkSession) -> str:
     return str(jvm(spark).org.apache.spark.util.Utils.getProcessName()).partition("@")[0]
 
 
-def _space() -> str | None:
+def _pid_namespace() -> str | None:
     try:
         boot = (_PROC / "sys/kernel/random/boot_id").read_text().strip()
         return f"{boot}/{os.readlink(_PROC / 'self/ns/pid')}"
@@ -52,10 +51,10 @@ def _space() -> str | None:
         return None
 
 
-def _started(process_id: str) -> str | None:
-    """When a process started, in ticks since the boot; None where there is none, or only a dead one (state Z or X)."""
+def _start_ticks(process_id: str) -> str | None:
+    """Return a process's start time in clock ticks since boot, or None if it is absent, a zombie or dead."""
     try:
-        # The fields after the name, which is in parentheses and may hold anything: the state is first, the start twentieth.
+        # The parenthesized name can contain any character. After it, the state is field 1 and the start time field 20.
         fields = (_PROC / process_id / "stat").read_text().rpartition(")")[2].split()
     except OSError:
         return None

@@ -1,19 +1,13 @@
-"""Spark's Python workers, changed so that a task begins at once.
+"""A `spark.python.daemon.module` that removes three fixed costs from each Python task.
 
-Before each task Python looks for new modules, and for that it reads the directory of every archive it has imported from
-again: pyspark.zip a dozen times, Spark's core jar once, together 0.1 s before a task begins. So the archives that Spark
-puts on the path are left out: the same modules are installed in this project's environment as plain files.
+- Import cache invalidation rereads pyspark.zip and Spark's core jar before each task (0.1 s). These archives are dropped
+  from `sys.path`, because the same modules are installed as plain files.
+- Garbage collection after each task scans every imported object (0.05 s). Common modules are imported before the fork
+  and frozen.
+- Spark sends a task header in small packets, and a reused socket delays its ACK by 40 ms. Workers set TCP_QUICKACK.
 
-After each task the worker collects garbage among all its objects, tens of thousands of them from its imports: 0.05 s. So
-what every worker imports is imported before workers are forked, and excluded from garbage collection.
-
-Spark sends the beginning of a task in small pieces. TCP holds the second back until the first is acknowledged, and a socket
-that has been used before waits 40 milliseconds to do so. So a worker acknowledges at once when a task begins.
-
-Spark's own `spark.python.unix.domain.socket.enabled` would do without TCP, and is not used. A task takes as long with
-it: 183 ms, not 184 (medians of 30 on two busy cores; 305 ms with it and without this module). Its daemon removes the
-socket's file only when a session is stopped, and commands end without that: each would leave a file in the temporary
-directory. Read from PySpark 4.1.4's `daemon`, whose `worker` and `manager` are not public.
+`spark.python.unix.domain.socket.enabled` is no faster, and would leave a socket file behind because commands exit without
+stopping their session. Relies on the private `worker` and `manager` functions of `pyspark.daemon`.
 """
 
 import gc
@@ -22,7 +16,8 @@ import sys
 
 
 def without_spark_archives(path: list[str]) -> list[str]:
-    """
+    """Remove Spark's own archives from a module search path.
+
     >>> without_spark_archives(["/venv/pyspark/python/lib/pyspark.zip", "/spark/jars/spark-core.jar", "/mine.zip"])
     ['/mine.zip']
     """
@@ -33,13 +28,14 @@ def without_spark_archives(path: list[str]) -> list[str]:
     ]
 
 
-def acknowledging_at_once(sock: socket.socket) -> None:
-    """Set TCP_QUICKACK on Linux, so that the next data is acknowledged without delay; elsewhere nothing changes."""
+def enable_quick_ack(sock: socket.socket) -> None:
+    """Acknowledge the next TCP segment immediately. Has an effect only on Linux."""
     if hasattr(socket, "TCP_QUICKACK") and sock.family != socket.AF_UNIX:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
 
 
-if __name__ == "__main__":
+def main() -> None:
+    """Run PySpark's worker daemon."""
     sys.path[:] = without_spark_archives(sys.path)
     sys.path_importer_cache.clear()
     import pandas  # noqa: F401
@@ -48,10 +44,14 @@ if __name__ == "__main__":
 
     run_task = daemon.worker
 
-    def run_task_at_once(sock: socket.socket, authenticated: bool) -> int:
-        acknowledging_at_once(sock)
+    def run_task_with_quick_ack(sock: socket.socket, authenticated: bool) -> int:
+        enable_quick_ack(sock)
         return run_task(sock, authenticated)
 
-    daemon.worker = run_task_at_once
+    daemon.worker = run_task_with_quick_ack
     gc.freeze()
     daemon.manager()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,7 +1,7 @@
-"""A commit that replaces all rows of a table of few files, or of some of its partitions, by a transaction of Delta's own.
+"""Overwrite a small table, or some of its partitions, directly through a Delta transaction.
 
-Delta's writer finds the files to remove by queries over the table's log, half of the time such a commit takes, and more
-where they are those of a predicate. Here they come from the version's checksum file.
+Delta's writer queries the table's log for the files to remove, which takes at least half of such a commit. This fast path
+takes them from the version checksum.
 """
 
 import json
@@ -19,17 +19,18 @@ from commitlake.pipelines.spark_internals.snapshot_state import has_known_layout
 
 @dataclass(frozen=True)
 class Replaced:
-    """What a commit takes out: all rows of a table, or of some of its partitions.
+    """The rows that an overwrite removes.
 
-    partitions  partition column -> the values in it; {} for all of the table
-    where       the same as a predicate, 'true' for all
+    Attributes:
+        partitions: The overwritten values of each partition column. Empty for the whole table.
+        where: The equivalent SQL predicate, `true` for the whole table.
     """
 
     partitions: Mapping[str, Sequence[str]]
     where: str
 
     def covers(self, partition: Mapping[str, str | None]) -> bool:
-        """Whether the rows of a partition (column -> value) are among what is taken out."""
+        """Return whether the partition with these column values is overwritten."""
         return all(partition[column] in values for column, values in self.partitions.items())
 
 
@@ -41,18 +42,23 @@ def replace_rows(
     metadata: str,
     number: tuple[str, int],
 ) -> bool:
-    """Commit rows in place of others of a version; False, with nothing done, where only Delta's own writer can.
+    """Overwrite rows atomically. Return False, writing nothing, if the caller must use Delta's writer instead.
 
-    snapshot  Delta's Snapshot of the version. Where a later one has other rows in what is replaced, other columns or other
-              properties, Delta refuses the commit by an exception
-    files     Delta's AddFile of each file that the version has of what is replaced
-    metadata  the user metadata of the commit
-    number    the application id and the number of the commit. Where the number is taken nothing is committed, and True is
-              returned: the caller looks for its commit in any case
+    Unlike WriteIntoDelta, this never changes the schema, does not report `numRemovedFiles`, and keeps the statistics of
+    removed files in the log.
 
-    Raises StoreError for rows outside of what is replaced. Read from Delta 4.4.0. Other than WriteIntoDelta it does not
-    change the table's columns, does not count what is removed (`numRemovedFiles`), and keeps the statistics of removed files
-    in the log.
+    Args:
+        snapshot: The Delta Snapshot to overwrite. The commit conflicts if a later version changed the overwritten rows,
+            the schema or the table properties.
+        replaced: The rows to remove.
+        files: The snapshot's AddFile actions for those rows.
+        rows: The new rows.
+        metadata: The commit's user metadata.
+        number: The application id and transaction version. If that version is already used, nothing is committed and
+            the result is still True; the caller verifies its commit afterwards.
+
+    Raises:
+        StoreError: If a new row is outside the overwritten partitions.
     """
     spark, java = rows.sparkSession, jvm(rows.sparkSession)
     if not has_known_layout(java) or rows._jdf.schema().catalogString() != snapshot.schema().catalogString():
@@ -92,7 +98,7 @@ def replace_rows(
 
 
 def _expect_covered(java: Any, written: Any, replaced: Replaced) -> None:
-    """Raises StoreError for files written into partitions that are not replaced: their rows would be there twice."""
+    """Reject files written outside the overwritten partitions, where they would duplicate existing rows."""
     if not replaced.partitions:
         return
     mapper = java.org.apache.spark.sql.delta.util.JsonUtils.mapper()
@@ -103,6 +109,7 @@ def _expect_covered(java: Any, written: Any, replaced: Replaced) -> None:
     ]
     if outside:
         raise StoreError(
-            f"expected rows of {replaced.where}, found some of {outside[0]}. Nothing was committed; please report this with "
-            "what --debug shows"
+            f"An overwrite of {replaced.where} contained rows of partition {outside[0]}. Nothing was committed. "
+            "Please report this bug with the output of --debug.",
+            code="INTERNAL_ERROR",
         )

@@ -1,40 +1,33 @@
-"""Sessions besides the one a job runs in: settings belong to a session."""
+"""Clone SparkSessions and move DataFrames between them, to keep SQL settings isolated."""
 
 from pyspark.sql import DataFrame, SparkSession
 
 from commitlake.pipelines.spark_internals.jvm import java_session, jvm
 
-_CODE_OF_PLANS, _CODE_OF_EXPRESSIONS = "spark.sql.codegen.wholeStage", "spark.sql.codegen.factoryMode"
+_WHOLE_STAGE_CODEGEN, _EXPRESSION_CODEGEN = "spark.sql.codegen.wholeStage", "spark.sql.codegen.factoryMode"
 
 
 def cloned(spark: SparkSession) -> SparkSession:
-    """A session with the settings, views and functions of another one as they are now; what is set in it stays in it.
+    """Return an independent copy of a session with its current settings, views and functions.
 
-    `newSession()`, which is public, begins with the application's settings: those of the caller's session would be lost.
-    Read from Spark 4.1.4: the constructor takes Java's session, `cloneSession` is Spark's own.
+    The public `newSession()` would revert to the application's settings, so this calls the private `cloneSession`.
     """
     return SparkSession(spark.sparkContext, java_session(spark).cloneSession())
 
 
 def compile_plans(spark: SparkSession) -> None:
-    """Have a session that was started for few rows compile its plans from now on: there are many after all."""
-    if spark.conf.get(_CODE_OF_PLANS) == "false":
-        spark.conf.set(_CODE_OF_PLANS, "true")
-        spark.conf.unset(_CODE_OF_EXPRESSIONS)
+    """Re-enable code generation in a session that was tuned for a small workload."""
+    if spark.conf.get(_WHOLE_STAGE_CODEGEN) == "false":
+        spark.conf.set(_WHOLE_STAGE_CODEGEN, "true")
+        spark.conf.unset(_EXPRESSION_CODEGEN)
 
 
 def make_active(spark: SparkSession) -> None:
-    """Have Java's thread of this Python thread know its session: parts of Delta ask for the active one.
-
-    A new thread has none until it runs a query.
-    """
+    """Set this thread's active session in the JVM. Delta needs one, and a new thread has none until its first query."""
     jvm(spark).org.apache.spark.sql.classic.SparkSession.setActiveSession(java_session(spark))
 
 
 def moved(rows: DataFrame, spark: SparkSession) -> DataFrame:
-    """A frame of one session in another session of the same application.
-
-    Read from Spark 4.1.4: `Dataset.ofRows` makes a frame of a plan, in the session that is its argument.
-    """
+    """Rebind a DataFrame's logical plan to another session of the same application."""
     of_rows = jvm(spark).org.apache.spark.sql.classic.Dataset.ofRows
     return DataFrame(of_rows(java_session(spark), rows._jdf.logicalPlan()), spark)

@@ -51,8 +51,8 @@ pytestmark = pytest.mark.quick
 
 WRITTEN_FOR = {"pyspark": "4.1.4", "delta-spark": "4.4.0", "py4j": "0.10.9.9"}
 NO_END = np.full(1, 2**62, np.int64)
-# Modules with test files of their own.
-TESTED_SEPARATELY = {"fast_paths", "partitioning"}
+# Modules and functions with test files of their own.
+TESTED_SEPARATELY = {"fast_paths", "partitioning", "python_workers.enable_quick_ack"}
 # They work on damaged tables, and no check here damages one: see tests/quality/test_damage.py.
 OF_DAMAGED_TABLES = {
     "delta_files.forget_logs",
@@ -869,7 +869,7 @@ def _(ground: Ground) -> None:
     assert without_spark_archives(row.found.split()) == row.found.split()
 
 
-@check("python_workers.acknowledging_at_once", "`worker` of pyspark.daemon, which it replaces")
+@check("python_workers.main", "`worker` of pyspark.daemon, which it replaces")
 def _(ground: Ground) -> None:
     def name(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         from pyspark import daemon
@@ -878,7 +878,7 @@ def _(ground: Ground) -> None:
             yield pa.RecordBatch.from_pydict({"name": [daemon.worker.__name__]})
 
     (row,) = ground.spark.range(0, 1, 1, 1).mapInArrow(name, "name string").collect()
-    assert row.name == "run_task_at_once"
+    assert row.name == "run_task_with_quick_ack"
 
 
 @check("sessions.cloned", "SparkSession.cloneSession in Java")
@@ -942,4 +942,4 @@ def test_every_function_of_the_folder_has_a_check() -> None:
         members = {name for name in vars(kind) if not name.startswith("_")}
         found |= {f"{kind.__module__.rpartition('.')[2]}.{kind.__name__}.{name}" for name in members}
     checked_here = {name for name in found if name.partition(".")[0] not in TESTED_SEPARATELY}
-    assert checked_here - OF_DAMAGED_TABLES == set(CHECKS)
+    assert checked_here - OF_DAMAGED_TABLES - TESTED_SEPARATELY == set(CHECKS)

@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.spark_internals.python_workers import acknowledging_at_once
+from commitlake.pipelines.spark_internals.python_workers import enable_quick_ack
 
 
 @pytest.mark.quick
@@ -27,7 +27,7 @@ def test_a_socket_that_has_answered_acknowledges_at_once_again() -> None:
         worker.sendall(b"answer")
         jvm.recv(6)
         assert not is_quick(worker)  # it waits for an answer to go with
-        acknowledging_at_once(worker)
+        enable_quick_ack(worker)
         assert is_quick(worker)
 
 
@@ -40,7 +40,7 @@ def test_every_task_begins_so(spark: SparkSession) -> None:
             yield pa.RecordBatch.from_pydict({"name": [daemon.worker.__name__]})
 
     rows = spark.range(0, 2, 1, 2).mapInArrow(name, "name string").collect()
-    assert {row.name for row in rows} == {"run_task_at_once"}
+    assert {row.name for row in rows} == {"run_task_with_quick_ack"}
 
 
 @pytest.mark.quick

@@ -1,0 +1,5 @@
+"""Version 0.1 import path. New code uses `commitlake.spark_session`."""
+
+from commitlake.jobs.launch.session import tuned_session as session
+
+__all__ = ["session"]
