@@ -11,6 +11,7 @@ from commitlake.schemas.filter_classes import FILTER_CLASSES
 from commitlake.schemas.floors import FLOORS
 from commitlake.schemas.holes import HOLES
 from commitlake.schemas.in_flight import IN_FLIGHT
+from commitlake.schemas.ingestions import INGESTIONS
 from commitlake.schemas.job_runs import JOB_RUNS
 from commitlake.schemas.message_index import MESSAGE_INDEX
 from commitlake.schemas.parked import PARKED
@@ -51,12 +52,38 @@ TABLES = (
     EPOCHS,
     JOB_RUNS,
     VALIDATIONS,
+    INGESTIONS,
 )
 TABLES_BY_NAME = {table.name: table for table in TABLES}
 
 __all__ = [
-    "CLAIMS", "COMMITLOG", "CONSUMER_OFFSETS", "CONSUME_QUEUE", "CUTS", "CUT_ROWS", "DERIVED", "EPOCHS", "FILTER_CLASSES",
-    "FLOORS", "HOLES", "IN_FLIGHT", "JOB_RUNS", "MESSAGE_INDEX", "PARKED", "PROGRESS", "QUEUE_BOUNDS", "QUEUE_LOCKS",
-    "REJECTED_MESSAGES", "REPLICAS", "STORE_SETTINGS", "SUBSCRIPTIONS", "SUBSCRIPTION_GROUPS", "TABLES", "TABLES_BY_NAME",
-    "TOPICS", "VALIDATIONS", "Table",
+    "CLAIMS",
+    "COMMITLOG",
+    "CONSUMER_OFFSETS",
+    "CONSUME_QUEUE",
+    "CUTS",
+    "CUT_ROWS",
+    "DERIVED",
+    "EPOCHS",
+    "FILTER_CLASSES",
+    "FLOORS",
+    "HOLES",
+    "INGESTIONS",
+    "IN_FLIGHT",
+    "JOB_RUNS",
+    "MESSAGE_INDEX",
+    "PARKED",
+    "PROGRESS",
+    "QUEUE_BOUNDS",
+    "QUEUE_LOCKS",
+    "REJECTED_MESSAGES",
+    "REPLICAS",
+    "STORE_SETTINGS",
+    "SUBSCRIPTIONS",
+    "SUBSCRIPTION_GROUPS",
+    "TABLES",
+    "TABLES_BY_NAME",
+    "TOPICS",
+    "VALIDATIONS",
+    "Table",
 ]  # fmt: skip
