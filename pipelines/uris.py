@@ -1,4 +1,4 @@
-"""URIs and paths: without user information, which tables and logs would keep, without glob patterns, on this machine."""
+"""Parse, compare, redact and escape URIs and paths."""
 
 import posixpath
 import re
@@ -6,20 +6,25 @@ from urllib.parse import urlsplit
 
 from commitlake.pipelines.errors import BadInput
 
-# Matches the part of an authority before the @. abfss://CONTAINER@ACCOUNT and hdfs://USER@HOST hold no secret.
+# Matches a URI's user information. In abfss://CONTAINER@ACCOUNT and hdfs://USER@HOST it is not a secret.
 _USER = re.compile(r"\A([A-Za-z][A-Za-z0-9+.-]*://)[^/@]*@")
 S3_SCHEMES = ("s3", "s3a", "s3n")
 _KEYS_IN_PLACE_OF_USERS = (*S3_SCHEMES, "gs")
-# A name node's port where a URI has none.
+# Default NameNode port.
 HDFS_PORT = 8020
-# A scheme has two letters or more: one letter is a drive or a name.
+# A scheme has at least two characters, to distinguish it from a drive letter.
 _SCHEME = re.compile(r"(?:([A-Za-z][A-Za-z0-9+.-]+):)?(.*)", re.DOTALL)
 
 
-def local_path(uri: str) -> str | None:
-    """The directory of a store on this machine's file system; None for any other store.
+def scheme_of(uri: str) -> str:
+    """Return a URI's scheme in lower case, or `file` for a plain path."""
+    return uri.partition(":")[0].lower() if local_path(uri) is None else "file"
 
-    The URI is read as Hadoop does, not as the web does: %, # and ? are characters of a name like any other.
+
+def local_path(uri: str) -> str | None:
+    """Return the local file system path of a URI, or None if it is remote.
+
+    Follows Hadoop's parsing rules: %, # and ? are ordinary characters.
     """
     scheme, rest = _SCHEME.fullmatch(uri).groups()  # type: ignore[union-attr]
     if scheme is None:
@@ -30,7 +35,7 @@ def local_path(uri: str) -> str | None:
 
 
 def without_user(uri: str) -> str:
-    """The URI as it may be shown: *** replaces a password or a key.
+    """Redact a password or access key in a URI, for display.
 
     >>> without_user("s3a://KEY:SECRET@bucket/a"), without_user("abfss://box@account/a"), without_user("a:b@c")
     ('s3a://***@bucket/a', 'abfss://box@account/a', 'a:b@c')
@@ -39,11 +44,12 @@ def without_user(uri: str) -> str:
 
 
 def expect_no_secret(uri: str) -> str:
-    """The URI, unchanged. Raises BadInput for one with a password or a key in it."""
+    """Return the URI unchanged, or raise BadInput if it contains a password or access key."""
     if _has_secret(uri):
         raise BadInput(
-            f"{without_user(uri)} has a password or a key before the @, which tables and logs would keep. Leave it out, and "
-            "give it to Spark's settings (spark.hadoop.fs.…) or to a credentials provider"
+            f"{without_user(uri)} contains a password or a key, which would be recorded in tables and logs. Remove it "
+            "from the URI, and use Spark's spark.hadoop.fs.* settings or a credentials provider",
+            code="CREDENTIALS_IN_URI",
         )
     return uri
 
@@ -57,7 +63,7 @@ def _has_secret(uri: str) -> bool:
 
 
 def one_spelling(uri: str) -> tuple[str, str, str]:
-    """The parts of a URI elsewhere than on this machine, the same for its usual spellings.
+    """Normalize a remote URI to (scheme, authority, path), so that equivalent spellings compare equal.
 
     >>> one_spelling("s3a://Box/a/./b/") == one_spelling("S3://box/a//b"), one_spelling("hdfs://N:8020/a")[1]
     (True, 'n')
@@ -73,7 +79,7 @@ def one_spelling(uri: str) -> tuple[str, str, str]:
 
 
 def literal_path(path: str) -> str:
-    """The path as Spark reads it where it takes paths for glob patterns.
+    """Escape glob characters, so that Spark reads the path literally.
 
     >>> print(literal_path("/stores/orders [1]"))
     /stores/orders \\[1\\]

@@ -1,36 +1,35 @@
-"""Progress: a cache of how far each follower of the log has come, each row with its proof."""
+"""The `progress` table: a cache of each log reader's position, with the table versions for which it is valid."""
 
 from commitlake.schemas.table import Table, columns
 
 PROGRESS = Table(
     "progress",
-    "One row per follower of the log: the last append it has followed, and of which table and log that holds. A cache.",
+    "One row per derived table or scheduled job: the last append it has processed. A cache that can be rebuilt.",
     columns(
-        ("follower", "string", "who follows the log: a derived table or a job, by name"),
-        ("append_seq", "long", "the last append of the log it has followed"),
-        ("table_id", "string", "of a derived table: Delta's id of the table for which the row holds"),
+        ("follower", "string", "name of the derived table or job"),
+        ("append_seq", "long", "last append that it has processed"),
+        ("table_id", "string", "Delta table id of the derived table"),
         (
             "table_number",
             "long",
-            "of a derived table: its commit number then; the row does not count while the table has a lower one",
+            "transaction version of the derived table; the row is invalid while the table has a lower one",
         ),
         (
             "table_version",
             "long",
-            "of a derived table: its Delta version before that; the row does not count once a commit without a number "
-            "has changed rows since",
+            "Delta version of the derived table before the update; a later external change invalidates the row",
         ),
-        ("log_id", "string", "Delta's id of the log that was followed"),
-        ("log_version", "long", "the version that the log had then"),
+        ("log_id", "string", "Delta table id of the commit log"),
+        ("log_version", "long", "Delta version of the commit log when the row was last verified"),
         (
             "log_commit",
             "string",
-            "Delta's txnId of that version: a log with another one at that version is another log",
+            "Delta txnId of that version; a different one means that the log has diverged",
         ),
         (
             "clock_ms",
             "long",
-            "of a job that acts by a clock: all that was due then, of appends up to append_seq, is done, epoch milliseconds",
+            "for a scheduled job, the time up to which it has processed due messages, in epoch milliseconds",
         ),
     ),
     key=("follower",),

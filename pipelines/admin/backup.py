@@ -2,8 +2,8 @@
 
 Each table is pinned to one version. Its immutable data files, latest checkpoint and later commits are then copied. A table
 is pinned before the tables it refers to: progress, then derived tables and consumer offsets, then the commit log, then
-topics and settings. The backup is therefore crash-consistent, and every job can resume from it. A local store is pinned
-under its lock, which gives a single point in time.
+topics, settings and the ingestion journal. The backup is therefore crash-consistent, and every job can resume from it. A
+local store is pinned under its lock, which gives a single point in time.
 
 Data files are copied before the Delta logs that refer to them. The log of `store_settings` comes last, so an incomplete
 backup cannot be opened as a store.
@@ -271,8 +271,7 @@ class Backup:
 def _pinned(store: Store) -> Snapshot:
     """Pin every table, each before the tables that it refers to."""
     snapshot = store.snapshot()
-    before_log = (*SPEAK_OF_THE_LOG, *(table for table in TABLES if table.optional))
-    in_order = (*before_log, COMMITLOG, *TABLES)  # pinning a table again has no effect
+    in_order = (*SPEAK_OF_THE_LOG, COMMITLOG, *TABLES)  # pinning a table again has no effect
     under_lock(store.spark, store.uri, lambda: [snapshot.version(table) for table in in_order])
     return snapshot
 

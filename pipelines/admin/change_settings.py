@@ -66,6 +66,11 @@ def change_settings(
             code="INVALID_SETTING",
         )
     new_values = {name: setting_text(name, value) for name, value in changes.items() if value is not None}
+    if new_values.get("mirrorOf"):
+        raise BadInput(
+            "mirrorOf cannot be set directly. Create a mirror with `commitlake import_store --follow`",
+            code="SETTING_MANAGED_BY_REPLICATION",
+        )
     planner = partial(plan_change, changes=dict.fromkeys(changes) | new_values)
     plan = planner(context.store.snapshot()) if dry_run else context.commit(planner).plan
     context.store.read_settings_again()

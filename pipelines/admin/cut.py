@@ -1,8 +1,7 @@
-"""Cutting the log: its last append is taken off where it is not as it was planned, and nothing of it is lost.
+"""Truncate the log's last append if it differs from its plan.
 
-Its rows are first copied to `cut_rows`, then a commit with the next number takes them out of the log, so that no number
-comes twice. The log is append-only except for that one commit, and for that of segments that expire. An interrupted cut is
-simply made again.
+The rows are quarantined in `cut_rows`, then removed in a commit with the next transaction version, so versions are never
+reused. `delta.appendOnly` is lifted only for such commits and for retention. An interrupted truncation can be repeated.
 """
 
 from collections.abc import Callable
@@ -27,7 +26,7 @@ T = TypeVar("T")
 
 
 def cut_damaged_append(store: Store) -> Damage | None:
-    """The damage of the log's last append, which is cut off; None where the append is as planned."""
+    """Truncate the last append if it differs from its plan. Return the mismatch, or None if there is none."""
     damage = damage_of(store.snapshot())
     if damage is None:
         return None
@@ -37,12 +36,12 @@ def cut_damaged_append(store: Store) -> Damage | None:
 
 
 def take_out(store: Store, planner: Callable[[Snapshot], Plan]) -> CommitResult:
-    """Commit a plan that takes rows out of the log, which is append-only at any other time."""
+    """Commit a plan that removes rows from the otherwise append-only log."""
     return while_open(store, lambda: commit(store, planner))
 
 
 def while_open(store: Store, take: Callable[[], T]) -> T:
-    """Call a function that takes rows out of the log, which is append-only again afterwards; returns its result."""
+    """Call `take` under the store's lock with `delta.appendOnly` lifted, and return its result."""
 
     def opened() -> T:
         set_append_only(store, False)
@@ -55,7 +54,7 @@ def while_open(store: Store, take: Callable[[], T]) -> T:
 
 
 def plan_set_aside(snapshot: Snapshot) -> Plan:
-    """The plan that copies the rows to be cut off and records where the cut is; it replaces what an earlier try copied."""
+    """Plan to quarantine a damaged last append and record the truncation, replacing any earlier attempt."""
     damage = damage_of(snapshot)
     if damage is None:
         return Plan()
@@ -67,9 +66,9 @@ def plan_set_aside(snapshot: Snapshot) -> Plan:
 def plan_record_cut(
     snapshot: Snapshot, rows: DataFrame, offset: int | None, planned: PlannedContents | None = None
 ) -> Plan:
-    """The plan that copies rows of the log to `cut_rows` and then records that the log's next commit cuts it at an offset.
+    """Plan to copy log rows to `cut_rows`, then to record that the log's next commit truncates it at `offset`.
 
-    planned  what is known of the rows; the copies are compared with it
+    The copy is verified against `planned`, if given.
     """
     cut_seq = snapshot.number(COMMITLOG) + 1
     numbers = ", ".join(str(number) for number in sorted({cut_seq, *_earlier_tries(snapshot, rows)}))
@@ -84,19 +83,19 @@ def plan_record_cut(
 
 
 def _earlier_tries(snapshot: Snapshot, rows: DataFrame) -> list[int]:
-    """The numbers under which an earlier try has copied some of these rows, which are still in the log.
+    """Return the `cut_seq` of interrupted attempts that quarantined some of these rows.
 
-    The next try may have another number: a fence or another commit has taken it.
+    It differs from this attempt's if a fence or another commit has taken that transaction version since.
     """
     if snapshot.is_empty(CUT_ROWS):
         return []
     copies = snapshot.read(CUT_ROWS)
     same = copies.join(rows, ["physical_offset", "append_seq"], "left_semi")
-    return [row.cut_seq for row in same.select("cut_seq").distinct().collect()]  # a number a try
+    return [row.cut_seq for row in same.select("cut_seq").distinct().collect()]  # one row per attempt
 
 
 def plan_cut(snapshot: Snapshot) -> Plan:
-    """The plan that takes the rows of a damaged last append out of the log, in a commit with the next number."""
+    """Plan to remove the rows of a damaged last append, using the next transaction version."""
     damage = damage_of(snapshot)
     if damage is None:
         return Plan()
@@ -105,13 +104,14 @@ def plan_cut(snapshot: Snapshot) -> Plan:
 
 
 def is_append_only(snapshot: Snapshot) -> bool:
-    """Whether Delta refuses to take rows out of the log."""
+    """Return whether `delta.appendOnly` is set on the log."""
     return snapshot.table_property(COMMITLOG, APPEND_ONLY) == "true"
 
 
 def set_append_only(store: Store, on: bool) -> None:
-    """Have Delta refuse to take rows out of the log, or allow it; nothing is written where that is so already."""
+    """Set or lift `delta.appendOnly` on the log. Idempotent."""
     if is_append_only(store.snapshot()) != on:
+        store.expect_writable()
         value = "true" if on else "false"
         table = delta_table(store.path(COMMITLOG))
         change = f"ALTER TABLE {table} SET TBLPROPERTIES ('{APPEND_ONLY}' = '{value}')"

@@ -1,9 +1,8 @@
-"""Cutting damaged data files out of the log: what they held is lost, and the rest is read as before.
+"""Remove damaged data files from the log, discarding their rows so that the rest is readable.
 
-Nothing goes back: the log's end and its queues' ends are first recorded as they are, with what is known of the lost rows
-from `queue_bounds`, `consume_queue`, the plans stored with the appends and the files' statistics. Then the holes are
-recorded with their reason, and only then the files are taken out, in a commit with the next number. An interrupted cut is
-made again and finds the ends recorded.
+Offsets must never be reused. The end offsets of the log and its queues are therefore recorded first, reconstructed from
+`queue_bounds`, `consume_queue`, the plans stored with the appends and file statistics. The holes are recorded next, and the
+files are removed last, with the next transaction version. An interrupted run can be repeated.
 """
 
 import uuid
@@ -21,6 +20,7 @@ from commitlake.pipelines.rocketmq.queue_slots import has_queue_slot, next_in_qu
 from commitlake.pipelines.spark_internals.arrow import frame_of
 from commitlake.pipelines.spark_internals.delta_files import DataFile, rows_of_files, take_out
 from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.store.floors import in_deleted_queue
 from commitlake.pipelines.store.head import LogHead, Queue, bounds_of, bounds_write
 from commitlake.pipelines.store.holes import in_ranges, joined
 from commitlake.pipelines.store.plan import Plan
@@ -31,21 +31,22 @@ from commitlake.pipelines.store.store import Store
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, DERIVED, HOLES, QUEUE_BOUNDS, TOPICS
 from commitlake.schemas.queue_bounds import LOG_BOUNDS_QUEUE, LOG_CLOCK_QUEUE, LOG_TOPIC
 
-# The log is written to by others meanwhile: after 10 lost races a person should check what writes.
+# Commit attempts against concurrent writers. Contention beyond this needs an operator.
 ATTEMPTS = 10
 
-# Delta's statistics of a string have its first 32 characters. What is longer may be no topic.
+# Delta truncates string statistics to this length, so a value this long may be only a prefix of a topic.
 STATISTICS_CHARS = 32
-# Queues between the least and the greatest that a file has: at most this many are tried, besides known ones.
+# Most unknown queue ids to consider between a file's minimum and maximum.
 QUEUES_TRIED = 1_024
 
 
 @dataclass(frozen=True)
 class LostFiles:
-    """Damaged data files of the log as of a snapshot, and what is left without them.
+    """Damaged data files of the log, and the state of the log without them.
 
-    queues_are_whole  whether the table consume_queue can be read: it knows what the lost rows were
-    bounds_are_whole  whether the table queue_bounds can be read
+    Attributes:
+        queues_are_whole: Whether consume_queue, which has the lost rows' offsets, is readable.
+        bounds_are_whole: Whether queue_bounds is readable.
     """
 
     at: Snapshot
@@ -55,7 +56,7 @@ class LostFiles:
 
     @property
     def reason(self) -> str:
-        """Why their rows are lost, in words."""
+        """The cause of the loss, as recorded in `holes`."""
         first = self.files[0]
         found = "was missing" if first.found is None else f"had {first.found} bytes of {first.size}"
         more = f", and {len(self.files) - 1} more files" if len(self.files) > 1 else ""
@@ -63,13 +64,13 @@ class LostFiles:
 
     @property
     def rows(self) -> int | None:
-        """How many rows they held; None where a file has no statistics."""
+        """The number of lost rows, or None if a file has no statistics."""
         counts = [file.rows for file in self.files]
         return None if None in counts else sum(count or 0 for count in counts)
 
     @cached_property
     def left(self) -> DataFrame:
-        """The rows of the log's other files."""
+        """The rows of the log's undamaged files."""
         lost = {file.name for file in self.files}
         path = self.at.store.path(COMMITLOG)
         kept = [file.name for file in self.at.all_files(COMMITLOG) if file.name not in lost]
@@ -77,15 +78,15 @@ class LostFiles:
 
     @cached_property
     def head(self) -> LogHead:
-        """Where log and queues go on: never before what is known of any row, also of a lost one."""
-        rows = self.at.rows(QUEUE_BOUNDS) if self.bounds_are_whole else ()  # a row a queue
+        """End offsets of the log and its queues that lie beyond every known row, including lost ones."""
+        rows = self.at.rows(QUEUE_BOUNDS) if self.bounds_are_whole else ()  # one row per queue
         known = {(row.topic, row.queue_id): (row.min_offset, row.next_offset) for row in rows}
         as_of = max((row.append_seq for row in rows), default=-1)
-        told = _bounds(bounds_of(self.left))
+        surviving = _bounds(bounds_of(self.left, in_deleted_queue(self.at)))
         entries = self._entries(as_of)
         log, clock = (LOG_TOPIC, LOG_BOUNDS_QUEUE), (LOG_TOPIC, LOG_CLOCK_QUEUE)
         bounds: dict[Queue, tuple[int, int]] = {}
-        for each in (known, told, entries):
+        for each in (known, surviving, entries):
             for queue, (least, following) in each.items():
                 before = bounds.get(queue, (least, following))
                 bounds[queue] = min(before[0], least), max(before[1], following)
@@ -93,7 +94,7 @@ class LostFiles:
         for file in self.files:
             if (file.greatest("append_seq") or 0) > max(as_of, followed):
                 self._add_unknown(bounds, file)
-        if as_of < 0:  # nothing but the rows says where the log begins
+        if as_of < 0:  # without queue_bounds, only the files show where the log starts
             least = min(self._extent(file)[0] for file in self.files)
             first, end = bounds.get(log, (least, 0))
             bounds[log] = min(first, least), end
@@ -112,7 +113,7 @@ class LostFiles:
         )
 
     def _entries(self, as_of: int) -> Mapping[Queue, tuple[int, int]]:
-        """What consume_queue knows of appends that queue_bounds does not."""
+        """Return queue bounds from consume_queue, for the appends that queue_bounds does not cover."""
         if not self.queues_are_whole:
             return {}
         entries = followed_rows(self.at, CONSUME_QUEUE).where(F.col("append_seq") > as_of)
@@ -124,9 +125,9 @@ class LostFiles:
         )
 
     def _add_unknown(self, bounds: dict[Queue, tuple[int, int]], file: DataFile) -> None:
-        """Raise the end of each queue that rows of a file may lie in, where nothing else knows of these rows.
+        """Advance every queue that may have had rows in a file known only by its statistics.
 
-        No queue can have more of them than the file has rows, nor go further than the greatest offset among them.
+        A queue advances by at most the file's row count, and not beyond the file's highest queue offset.
         """
         least, greatest = file.least("topic"), file.greatest("topic")
         first_queue, last_queue = file.least("queue_id"), file.greatest("queue_id")
@@ -150,7 +151,7 @@ class LostFiles:
                         bounds[topic, queue_id] = begins, max(ends, end)
 
     def _log_end(self, as_of: int) -> int:
-        """Where the log ends after the lost rows: as their append's plan says, else at the end of their segment."""
+        """Return the end offset of the lost rows: from their append's plan, or else the end of their segment."""
         table, end = self.at.store.delta(COMMITLOG), 0
         for file in self.files:
             number = file.greatest("append_seq")
@@ -168,7 +169,7 @@ class LostFiles:
 
     @cached_property
     def ranges(self) -> list[tuple[int, int]]:
-        """The parts of the log that have no rows without the files."""
+        """The byte ranges that removing the files leaves empty."""
         segments = sorted({int(file.partition["segment"] or 0) for file in self.files})
         end = F.col("physical_offset") + F.col("size_bytes")
         in_order = Window.partitionBy("segment").orderBy("physical_offset")
@@ -182,7 +183,7 @@ class LostFiles:
         is_lost = in_ranges(
             lost, lambda least, last: (F.col("from") <= last) & (least < F.col("physical_offset"))
         )
-        found = [(row["from"], row.physical_offset) for row in gaps.where(is_lost).collect()]  # a few a file
+        found = [(row["from"], row.physical_offset) for row in gaps.where(is_lost).collect()]  # few per file
         ends = {
             row.segment: row.end for row in rows.groupBy("segment").agg(F.max("end").alias("end")).collect()
         }
@@ -204,7 +205,7 @@ class LostFiles:
         return self.at.store.settings.segment_bytes
 
     def _extent(self, file: DataFile) -> tuple[int, int]:
-        """Where the first and the last record of a file lie; without statistics its whole segment."""
+        """Return the offsets of a file's first and last record, or its whole segment if it has no statistics."""
         segment = int(file.partition["segment"] or 0)
         least, last = file.least("physical_offset"), file.greatest("physical_offset")
         if least is None or last is None:
@@ -212,7 +213,7 @@ class LostFiles:
         return int(least), int(last)
 
     def holes(self, now_ms: int) -> DataFrame:
-        """The rows of `holes`: one a part of the log, and one for each queue that goes on after a gap there."""
+        """Build the `holes` rows: one per lost log range, and one per resulting gap in a queue."""
         spark, head = self.at.store.spark, self.head
         of_log = [(begin, end, "", -1, None, None, self.reason, now_ms) for begin, end in self.ranges]
         ends = [
@@ -221,7 +222,7 @@ class LostFiles:
         ]
         starts = [(*queue, least) for queue, least in head.min_queue_offsets.items()]
         names = "topic string, queue_id int, queue_offset long, next_in_queue long, physical_offset long, end long"
-        rows = self.left.where(has_queue_slot()).select(
+        rows = self.left.where(has_queue_slot() & ~in_deleted_queue(self.at)).select(
             "topic",
             "queue_id",
             "queue_offset",
@@ -233,12 +234,12 @@ class LostFiles:
         least = frame_of(spark, starts, "topic string, queue_id int, least long")
         gaps = (
             rows.unionByName(frame_of(spark, ends, names))
-            .withColumn("goes_on_at", F.lag("next_in_queue").over(in_order))
+            .withColumn("expected_offset", F.lag("next_in_queue").over(in_order))
             .withColumn("from_offset", F.lag("end").over(in_order))
             .join(F.broadcast(least), ["topic", "queue_id"], "left")
-            .withColumn("goes_on_at", F.coalesce("goes_on_at", "least"))
+            .withColumn("expected_offset", F.coalesce("expected_offset", "least"))
             .withColumn("from_offset", F.coalesce("from_offset", F.lit(head.min_offset).cast("long")))
-            .where(F.col("goes_on_at") < F.col("queue_offset"))
+            .where(F.col("expected_offset") < F.col("queue_offset"))
         )
         of_queues = gaps.where(
             in_ranges(
@@ -250,7 +251,7 @@ class LostFiles:
             F.col("physical_offset").alias("to_offset"),
             "topic",
             "queue_id",
-            F.col("goes_on_at").alias("from_queue_offset"),
+            F.col("expected_offset").alias("from_queue_offset"),
             F.col("queue_offset").alias("to_queue_offset"),
             F.lit(self.reason).alias("reason"),
             F.lit(now_ms).cast("long").alias("cut_ms"),
@@ -259,15 +260,15 @@ class LostFiles:
 
 
 def _bounds(bounds: DataFrame) -> dict[Queue, tuple[int, int]]:
-    """Bounds by queue, a few bytes each."""
+    """Collect (min_offset, next_offset) by queue."""
     return {(row.topic, row.queue_id): (row.min_offset, row.next_offset) for row in bounds.collect()}
 
 
 def cut_out(store: Store, damaged: DamagedTable, queues_are_whole: bool, now_ms: int) -> None:
-    """Take the damaged files of the log out of it. What is derived from the log is to be rebuilt afterwards."""
+    """Remove the damaged files from the log. The caller must rebuild the derived tables afterwards."""
 
     def plan_ends(snapshot: Snapshot) -> Plan:
-        # The numbered commit of the cut would hide rows that a RESTORE has taken out.
+        # Advancing the transaction version would hide that a RESTORE has removed rows.
         expect_no_rows_lost(snapshot)
         ends = bounds_write(snapshot, LostFiles(snapshot, damaged.data, queues_are_whole).head)
         return Plan((replace(ends, may_lose=False),))
@@ -279,18 +280,20 @@ def cut_out(store: Store, damaged: DamagedTable, queues_are_whole: bool, now_ms:
 
     commit(store, plan_ends)
     commit(store, plan_holes)
-    # Before the cut: a kill between the two must not leave entries of rows that are gone.
+    # Invalidate first, so that a crash cannot leave valid index entries for removed rows.
     commit(store, lambda snapshot: plan_invalidate_progress(snapshot, DERIVED))
     while_open(store, lambda: _take_out(store, damaged.data))
-    # A deliver that was ending may have recorded its clock in between, and copies that it made may be among the lost rows.
+    # A concurrent deliver may have recorded its progress meanwhile, and its re-appended messages may be among the lost.
     commit(store, lambda snapshot: plan_invalidate_progress(snapshot, DERIVED))
 
 
 def cut_out_last_append(store: Store, damaged: DamagedTable) -> Damage | None:
-    """Take a last append that is not as planned out of the log, by its files, as others cannot be read; its damage.
+    """Quarantine a last append that differs from its plan, removing it by file because the log cannot be scanned.
 
-    With another commit after it that would never be seen again. None where the append is as planned, and where it has lost a
-    file itself, or shares one with other appends: its rows cannot be set aside then.
+    This must precede other commits, since only the last append is verified.
+
+    Returns:
+        The mismatch. None if there is none, or if the append has a damaged file or shares one with other appends.
     """
     snapshot = store.snapshot()
     damage = damage_of(snapshot)
@@ -302,7 +305,7 @@ def cut_out_last_append(store: Store, damaged: DamagedTable) -> Damage | None:
     if any(file.name in lost or file.least("append_seq") != damage.append_seq for file in own):
         return None
     commit(store, plan_set_aside)
-    # The others still say what the lost rows were.
+    # Keep the other derived tables valid, because they still describe the lost rows.
     followed = [table for table in DERIVED if covered(snapshot, table) >= damage.append_seq]
     if followed:
         commit(store, lambda snapshot: plan_invalidate_progress(snapshot, followed))
@@ -319,5 +322,5 @@ def _take_out(store: Store, files: Sequence[DataFile]) -> None:
         ):
             return
     raise CommitConflictError(
-        f"another writer kept winning for {ATTEMPTS} attempts: nothing was cut out, run it again"
+        f"all {ATTEMPTS} attempts to remove the damaged files conflicted with another writer; it is safe to retry"
     )

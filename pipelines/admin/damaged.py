@@ -1,4 +1,4 @@
-"""What is damaged of a store's files, found without reading a row: by the tables' Delta logs and by the lengths of files."""
+"""Detect missing or damaged files from Delta logs and file sizes, without reading rows."""
 
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -9,21 +9,22 @@ from commitlake.pipelines.spark_internals.delta_files import DataFile, LogDamage
 from commitlake.pipelines.store.store import Store
 from commitlake.schemas import COMMITLOG, DERIVED, PROGRESS, QUEUE_BOUNDS, STORE_SETTINGS, TABLES, Table
 
-# Nothing brings these back where they are gone, and a store without one of them is not a store.
+# A store cannot work without these tables, and only a backup can restore them.
 NEEDED = (COMMITLOG, STORE_SETTINGS)
-# Written as a whole or derived: `--repair` writes them again from the log, or from what they held before.
+# `--repair` rebuilds these tables from the log or from their previous version.
 REBUILT = (*DERIVED, PROGRESS, QUEUE_BOUNDS)
-# Where the files of what was set aside go.
+# Quarantine directory for damaged files.
 SET_ASIDE = "_damaged"
 
 
 @dataclass(frozen=True)
 class DamagedTable:
-    """A table some of whose files are missing or damaged.
+    """A table with missing or damaged files.
 
-    is_gone  there is no log of it at all
-    log      damage of its Delta log: then nothing is known of its data files
-    data     data files of its newest version
+    Attributes:
+        is_gone: The table has no Delta log.
+        log: Damaged Delta log files. If there are any, data files were not checked.
+        data: Damaged data files of the latest version.
     """
 
     table: Table
@@ -36,7 +37,7 @@ class DamagedTable:
         return self.table.name
 
     def complaints(self) -> list[str]:
-        """What is wrong, file by file, and what to do next."""
+        """Describe each damaged file, with the remedy."""
         if self.is_gone:
             return [f"{self.name}: the table's directory is gone; {self.remedy()}"]
         found = [f"{self.name}: _delta_log/{each.name} {each.wrong}" for each in self.log]
@@ -44,63 +45,67 @@ class DamagedTable:
         return [f"{each}; {self.remedy()}" for each in found]
 
     def remedy(self) -> str:
-        """What to do next, in words."""
+        """Return the recovery advice for this table."""
         if self.table in DERIVED:
-            return "--repair builds the table again from the log"
+            return "--repair rebuilds the table from the log"
         if self.table == PROGRESS:
-            return "--repair writes it again from nothing; followers start again and find by the log what is done"
+            return "--repair resets the table, and jobs recompute their progress from the log"
         if self.is_gone and self.table in NEEDED:
-            return "a backup has the table; nothing else can bring it back"
+            return "it can only be restored from a backup"
         if self.is_gone and self.table == QUEUE_BOUNDS:
-            return "put it back from a backup; else --repair writes it again from the log"
+            return "restore it from a backup, or use --repair to rebuild it from the log"
         if self.is_gone:
-            return "put it back from a backup; else --cut-damaged makes the table again without rows"
+            return "restore it from a backup, or use --cut-damaged to recreate it empty"
         if self.log:
-            return "--repair writes the log's file again where the files beside it tell what was in it"
+            return "--repair reconstructs the file if the neighbouring checksum files allow it"
         if self.table == QUEUE_BOUNDS:
-            return "--repair puts back what it held before and adds what the log has had since"
+            return "--repair restores the previous version and updates it from the log"
         if self.table == COMMITLOG:
-            return "put the file back from a backup; else --cut-damaged takes it out of the log and keeps the rest"
-        return "put the file back from a backup; else --cut-damaged puts back what the table held before"
+            return (
+                "restore the file from a backup, or use --cut-damaged to discard its rows and keep the rest"
+            )
+        return (
+            "restore the file from a backup, or use --cut-damaged to revert the table to an earlier version"
+        )
 
 
 def in_words(file: DataFile, table: Table) -> str:
-    """A damaged data file, and which rows are concerned.
+    """Describe a damaged data file and the rows it held.
 
     >>> in_words(DataFile("segment=0/a.parquet", 500, 120, {}, {}), COMMITLOG)
     'the file segment=0/a.parquet has 120 bytes and must have 500'
     """
     found = "is missing" if file.found is None else f"has {file.found} bytes and must have {file.size}"
-    said = f"the file {file.name} {found}"
+    text = f"the file {file.name} {found}"
     if file.rows is not None:
-        said += f": {file.rows} row" + ("" if file.rows == 1 else "s")
+        text += f": {file.rows} row" + ("" if file.rows == 1 else "s")
     first, last = file.least("physical_offset"), file.greatest("physical_offset")
     if table == COMMITLOG and first is not None:
-        said += f" from byte {first} to the record at byte {last}"
+        text += f" from byte {first} to the record at byte {last}"
         topics = {file.least("topic"), file.greatest("topic")}
-        said += f" (appends {file.least('append_seq')} to {file.greatest('append_seq')}, "
-        said += f"topic {topics.pop()})" if len(topics) == 1 else f"topics {min(topics)} to {max(topics)})"
-    return said
+        text += f" (appends {file.least('append_seq')} to {file.greatest('append_seq')}, "
+        text += f"topic {topics.pop()})" if len(topics) == 1 else f"topics {min(topics)} to {max(topics)})"
+    return text
 
 
 def describe_damage(damaged: Sequence[DamagedTable], uri: str) -> str:
-    """The first damage, where it lies, and what to do; for a job that has met it."""
-    complaints = [complaint for each in damaged for complaint in each.complaints()]
-    first, more = complaints[0].rpartition("; ")[0], len(complaints) - 1
+    """Summarize the damage for the error message of a job that it caused to fail."""
+    problems = [problem for each in damaged for problem in each.complaints()]
+    first, more = problems[0].rpartition("; ")[0], len(problems) - 1
     others = f", and {more} more" if more else ""
     return (
-        f"{first}{others}. Nothing was lost by this run; run `commitlake validate --store {uri}`, which lists what is "
-        "damaged and says what to do"
+        f"{first}{others}. This run did not cause the damage; run `commitlake validate --store {uri}` for the full list "
+        "and recovery steps"
     )
 
 
 def damaged_tables(store: Store) -> list[DamagedTable]:
-    """The tables whose files are missing or damaged; a table that a newer version adds is not."""
+    """Find the tables with missing or damaged files. Tables that the store never had are not reported."""
     with ThreadPoolExecutor(4) as pool:
         found = [
             each for each in pool.map(lambda table: _damage_of(store, table), TABLES) if each is not None
         ]
-    # What a damaged log records is compared once the log is whole.
+    # The recorded generation is unreadable until the Delta log of store_settings is repaired.
     is_readable = all(each.table != STORE_SETTINGS for each in found if each.is_gone or each.log)
     recorded = recorded_generation(store) if is_readable else 0
     lost = lost_of([each.table for each in found if each.is_gone], recorded)
@@ -112,12 +117,12 @@ def _is_needed(store: Store, table: Table) -> bool:
 
 
 def is_a_store(store: Store) -> bool:
-    """Whether there is something of a store: of its log or of its settings."""
+    """Return whether the directory has any Delta log file of commitlog or store_settings."""
     return any(TableFiles(store.spark, store.path(table)).newest >= 0 for table in NEEDED)
 
 
 def _has_messages(store: Store) -> bool:
-    """Whether the log was ever appended to: its first version makes the table."""
+    """Return whether the log has a commit after version 0, which creates the table."""
     return TableFiles(store.spark, store.path(COMMITLOG)).newest > 0
 
 

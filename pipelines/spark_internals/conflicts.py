@@ -1,4 +1,4 @@
-"""What Delta 4.4.0 raises where another commit came first, in Python and in Java."""
+"""Recognize Delta's commit conflicts among Python and Java exceptions. Written against Delta 4.4.0."""
 
 from typing import Any
 
@@ -6,7 +6,7 @@ from delta import exceptions
 
 from commitlake.pipelines.spark_internals.jvm import is_java, java_causes
 
-# In Java the first is the base class of the others; in Python none is a subclass of another.
+# In Java the first is the base class of the others, but their Python counterparts are unrelated classes.
 CONFLICTS = (
     exceptions.DeltaConcurrentModificationException,
     exceptions.ConcurrentAppendException,
@@ -18,7 +18,7 @@ CONFLICTS = (
     exceptions.ProtocolChangedException,
 )
 JAVA_CONFLICT = "org.apache.spark.sql.delta.DeltaConcurrentModificationException"
-# What a log store raises for a commit's file that exists: it puts a file only where there is none.
+# Raised by a LogStore when its put-if-absent finds an existing commit file.
 FILE_EXISTS = (
     "java.nio.file.FileAlreadyExistsException",
     "org.apache.hadoop.fs.FileAlreadyExistsException",
@@ -26,7 +26,7 @@ FILE_EXISTS = (
 
 
 def is_conflict(failure: BaseException) -> bool:
-    """Whether Delta refused a commit because another one came first."""
+    """Return whether Delta rejected a commit because of a concurrent one."""
     if isinstance(failure, CONFLICTS) or any(_is_java_conflict(cause) for cause in java_causes(failure)):
         return True
     inner = getattr(failure, "_cause", None) or failure.__cause__
@@ -40,6 +40,6 @@ def _is_java_conflict(exception: Any) -> bool:
         return bool(exception.getConflict())
     if any(is_java(exception, name) for name in FILE_EXISTS):
         return "_delta_log" in str(exception.getMessage())
-    # Delta's own attempts to commit after others are used up.
+    # Delta has exhausted its own conflict retries.
     is_named = is_java(exception, "org.apache.spark.SparkThrowable")
     return is_named and exception.getCondition() == "DELTA_MAX_COMMIT_RETRIES_EXCEEDED"

@@ -1,8 +1,8 @@
-"""The files of a Delta table, read without Delta, which refuses a damaged log as a whole, or reads less of it.
+"""Inspect and repair a Delta table's files directly, because Delta rejects a damaged log or reads only part of it.
 
-Read from Delta 4.4.0: every commit `N.json` has a line for each action, commitInfo first, and ends with a newline. Its
-checksum file `N.crc` repeats the whole state after it, with the table's files while they are few: so a lost commit can be
-written again from it and the one before.
+As of Delta 4.4.0, a commit file `N.json` has one action per line, starts with commitInfo and ends with a newline. The
+checksum file `N.crc` holds the resulting table state, including the file list if it is short. A lost commit can therefore be
+reconstructed from two consecutive checksum files.
 """
 
 import json
@@ -25,7 +25,7 @@ from commitlake.pipelines.spark_internals.delta_log import (
     ListedFile,
     commit_file,
 )
-from commitlake.pipelines.spark_internals.files import hadoop_path
+from commitlake.pipelines.spark_internals.files import hadoop_path, move_path
 from commitlake.pipelines.spark_internals.jvm import is_java, java_session, jvm
 from commitlake.pipelines.uris import literal_path
 
@@ -34,18 +34,19 @@ _CHECKSUM = re.compile(r"(\d{20})\.crc")
 _CHECKPOINT = re.compile(r"(\d{20})\.checkpoint\..*parquet")
 _HINT = "_last_checkpoint"
 _USER_METADATA = "spark.databricks.delta.commitInfo.userMetadata"
-# Further damage of one log is not listed.
+# Most damaged files to report per Delta log.
 _DAMAGE_LISTED = 20
 _PARQUET_ENDS_WITH = b"PAR1"
 
 
 @dataclass(frozen=True)
 class LogDamage:
-    """Damage of a Delta log.
+    """A missing or damaged file in a Delta log.
 
-    name     the file that is missing or damaged, in `_delta_log`
-    wrong    what is wrong with it, after its name in a sentence
-    version  of the commit; None for a checkpoint
+    Attributes:
+        name: File name in `_delta_log`.
+        wrong: The problem, phrased to follow the name, such as "is missing".
+        version: The commit's version, or None for a checkpoint.
     """
 
     name: str
@@ -55,13 +56,14 @@ class LogDamage:
 
 @dataclass(frozen=True)
 class DataFile:
-    """A data file of a table's newest version.
+    """A data file with its expected and actual size.
 
-    name       below the table's directory
-    size       bytes it must have
-    found      bytes it has; None where it is missing
-    partition  values of the columns that the table is partitioned by
-    stats      Delta's statistics of its rows
+    Attributes:
+        name: Path relative to the table.
+        size: Size in bytes according to the Delta log.
+        found: Actual size in bytes, or None if the file is missing.
+        partition: Partition values.
+        stats: Delta's file statistics.
     """
 
     name: str
@@ -72,7 +74,7 @@ class DataFile:
 
     @classmethod
     def of(cls, listed: ListedFile, found: int | None) -> "DataFile":
-        """A file as its table lists it, and the bytes that it has."""
+        """Combine a Delta log entry with the file's actual size."""
         return cls(listed.name, listed.size, found, listed.partition, json.loads(listed.stats or "{}"))
 
     @property
@@ -95,7 +97,7 @@ class TableFiles:
 
     @cached_property
     def log(self) -> dict[str, int]:
-        """The files of the Delta log and their lengths, bytes; empty where there is none."""
+        """Size in bytes of each file in `_delta_log`. Empty if the directory does not exist."""
         return dict(self._lengths("_delta_log"))
 
     @cached_property
@@ -104,18 +106,18 @@ class TableFiles:
 
     @cached_property
     def checkpoint(self) -> int:
-        """The version of the newest checkpoint that is whole; -1 without one."""
+        """The version of the latest intact checkpoint, or -1."""
         return max((version for version, is_whole in self._checkpoints() if is_whole), default=-1)
 
     @property
     def newest(self) -> int:
-        """The newest version that any file of the log is of."""
+        """The highest version among the commit, checksum and checkpoint files."""
         return max([self.checkpoint, *self.commits, *self._versions(_CHECKSUM)], default=-1)
 
     def log_damage(self) -> list[LogDamage]:
-        """What is wrong with the files that the newest version is read from."""
+        """Check the Delta log files needed to read the latest version."""
         found = [
-            LogDamage(name, "is not whole", None)
+            LogDamage(name, "is truncated", None)
             for name in self.log
             if (match := _CHECKPOINT.fullmatch(name))
             and int(match[1]) > self.checkpoint
@@ -124,25 +126,25 @@ class TableFiles:
         hint = self._hint()
         if hint > self.checkpoint and not found:
             found.append(LogDamage(f"{hint:020d}.checkpoint.parquet", "is missing"))
-        there = set(self.commits)
+        present = set(self.commits)
         for version in range(self.checkpoint + 1, self.newest + 1):
-            if version not in there:
+            if version not in present:
                 found.append(LogDamage(commit_file(version), "is missing", version))
             elif not self._is_whole_commit(version):
-                found.append(LogDamage(commit_file(version), "is cut short", version))
+                found.append(LogDamage(commit_file(version), "is truncated", version))
         return found[:_DAMAGE_LISTED]
 
     def can_do_without_checkpoint(self) -> bool:
-        """Whether every commit after the newest whole checkpoint is there."""
+        """Return whether every commit after the latest intact checkpoint exists."""
         return set(self.commits) >= set(range(self.checkpoint + 1, self.newest + 1))
 
     def commit_from_checksums(self, version: int) -> list[dict[str, Any]] | None:
-        """The actions of a lost commit, from its checksum file and the one before; None where they do not list all files."""
+        """Reconstruct a lost commit by comparing checksum files. Return None if either lacks the file list."""
         after = self._checksum(version)
         before = self._checksum(version - 1) if version else {"allFiles": []}
         if after is None or before is None or "allFiles" not in after or "allFiles" not in before:
             return None
-        actions = self._beside_files(version, before, after)
+        actions = self._metadata_actions(version, before, after)
         had = {each["path"]: each for each in before["allFiles"]}
         has = {each["path"]: each for each in after["allFiles"]}
         actions += [{"add": {**each, "dataChange": True}} for path, each in has.items() if path not in had]
@@ -156,7 +158,7 @@ class TableFiles:
                     "extendedFileMetadata": True,
                     "partitionValues": each.get("partitionValues", {}),
                     "size": each["size"],
-                    "stats": each.get("stats"),  # by which it is known whether rows are lost
+                    "stats": each.get("stats"),  # needed to detect removed rows
                 }
             }
             for path, each in had.items()
@@ -165,12 +167,10 @@ class TableFiles:
         return actions
 
     def append_from_data_files(self, version: int, statistics: Sequence[str]) -> list[dict[str, Any]] | None:
-        """The actions of a lost commit that only added files, where its checksum file does not list the table's files.
+        """Reconstruct a lost append from the data files that no other commit references.
 
-        statistics  the columns that the table keeps statistics of
-
-        The files are those in the table's directory that no other commit names. They count only where their number and
-        their bytes are what the commit added by the checksum files: else a writer that failed has left some. None then.
+        Returns None unless their count and size match the checksum files, because a failed writer may have left orphans.
+        `statistics` names the columns to compute statistics for.
         """
         after, before = self._checksum(version), self._checksum(version - 1)
         if after is None or before is None:
@@ -180,13 +180,13 @@ class TableFiles:
         added, grown = (after[key] - before[key] for key in ("numFiles", "tableSizeBytes"))
         if not unnamed or (len(unnamed), sum(unnamed.values())) != (added, grown):
             return None
-        actions = self._beside_files(version, before, after)
+        actions = self._metadata_actions(version, before, after)
         return actions + [
             {"add": self._add(name, size, statistics)} for name, size in sorted(unnamed.items())
         ]
 
     def _add(self, name: str, size: int, statistics: Sequence[str]) -> dict[str, Any]:
-        """The action that adds a data file, with the statistics of its rows."""
+        """Build the `add` action for a data file, computing its statistics."""
         rows = self._spark.read.parquet(literal_path(f"{self.path}/{name}"))
         columns = [each for each in statistics if each in rows.columns]
         bounds = [
@@ -210,7 +210,7 @@ class TableFiles:
         }
 
     def _data_files(self) -> Iterator[tuple[str, int]]:
-        """The Parquet files in the table's directory and one level below, and their lengths, bytes."""
+        """Yield name and size in bytes of the Parquet files in the table's directory and its direct subdirectories."""
         directory, files = hadoop_path(self._spark, self.path)
         folders = [
             str(status.getPath().getName()) for status in files.listStatus(directory) if status.isDirectory()
@@ -221,7 +221,7 @@ class TableFiles:
                     yield f"{folder}/{name}" if folder else name, size
 
     def _named_files(self, apart_from: int) -> set[str]:
-        """Every data file that another commit or the newest whole checkpoint adds or removes."""
+        """Return the data files referenced by the other commits or by the latest intact checkpoint."""
         paths = [
             (action.get("add") or action.get("remove") or {}).get("path")
             for version in self.commits
@@ -233,17 +233,17 @@ class TableFiles:
             for name in self.log
             if (match := _CHECKPOINT.fullmatch(name)) and int(match[1]) == self.checkpoint
         ]
-        if checkpoints:  # a few bytes a file
+        if checkpoints:  # collects only paths
             rows = self._spark.read.parquet(*checkpoints).select(
                 "add.path", F.col("remove.path").alias("removed")
             )
             paths += [path for row in rows.collect() for path in row]
         return {unquote(path) for path in paths if path is not None}
 
-    def _beside_files(
+    def _metadata_actions(
         self, version: int, before: Mapping[str, Any], after: Mapping[str, Any]
     ) -> list[dict[str, Any]]:
-        """The actions of a lost commit that are not about files."""
+        """Reconstruct the commitInfo, protocol, metaData and txn actions of a lost commit."""
         kept = self._actions(version)
         info = kept[0] if kept and "commitInfo" in kept[0] else {"commitInfo": self._info(version, after)}
         actions = [info]
@@ -258,7 +258,7 @@ class TableFiles:
         ]
 
     def write_commit(self, version: int, actions: Sequence[Mapping[str, Any]]) -> None:
-        """Write the file of a commit that is missing."""
+        """Write a missing commit file through the LogStore, which fails instead of overwriting a concurrent commit."""
         target, files = hadoop_path(self._spark, f"{self.path}/_delta_log/{commit_file(version)}")
         text = "".join(json.dumps(action, ensure_ascii=False) + "\n" for action in actions)
         stream = files.create(target, False)
@@ -266,27 +266,25 @@ class TableFiles:
         stream.close()
 
     def set_aside(self, name: str, directory: str) -> None:
-        """Move a file of the Delta log, where it is there, to a directory; the checkpoint's hint goes with a checkpoint."""
+        """Quarantine a Delta log file in `directory` if it exists. `_last_checkpoint` moves with a checkpoint."""
         if _CHECKPOINT.fullmatch(name):
             self.set_aside(_HINT, directory)
-        source, files = hadoop_path(self._spark, f"{self.path}/_delta_log/{name}")
-        if not files.exists(source):
-            return
-        target, _ = hadoop_path(self._spark, f"{directory}/{name}.{int(time.time() * 1000)}")
-        files.mkdirs(target.getParent())
-        files.rename(source, target)
+        source = f"{self.path}/_delta_log/{name}"
+        path, files = hadoop_path(self._spark, source)
+        if files.exists(path):
+            move_path(self._spark, source, f"{directory}/{name}.{int(time.time() * 1000)}")
 
     def damaged_data(self, version: DeltaSnapshot | None = None) -> list[DataFile]:
-        """Files of a version, else of the newest, that are missing or have another length. The log itself must be sound.
+        """Find the data files of a version (default: latest) that are missing or have the wrong size.
 
-        The driver gets a few bytes a file of the table's directory.
+        Requires an intact Delta log. Holds the name and size of every file on the driver.
         """
         newest = DeltaTable(self._spark, self.path).newest() if version is None else version
         found: dict[str, dict[str, int]] = {}
         damaged = []
         for each in newest.all_files(self._spark):
             if NOT_BELOW.search(each.name):
-                continue  # a file elsewhere
+                continue  # outside the table's directory
             folder, _, file = each.name.rpartition("/")
             if folder not in found:
                 found[folder] = dict(self._lengths(folder))
@@ -296,7 +294,7 @@ class TableFiles:
         return damaged
 
     def _info(self, version: int, checksum: Mapping[str, Any]) -> dict[str, Any]:
-        """What is known of who made a commit whose own commitInfo is lost."""
+        """Build a substitute for a lost commitInfo."""
         return {
             "timestamp": int(time.time() * 1000),
             "operation": "WRITE",
@@ -304,7 +302,7 @@ class TableFiles:
             "readVersion": version - 1,
             "isolationLevel": "Serializable",
             "isBlindAppend": False,
-            "engineInfo": "written again from the checksum file",
+            "engineInfo": "reconstructed from the checksum file",
             "txnId": checksum.get("txnId"),
         }
 
@@ -316,13 +314,13 @@ class TableFiles:
         info = next(each["commitInfo"] for each in actions if "commitInfo" in each)
         is_append = (info.get("operationParameters") or {}).get("mode") == "Append"
         rows = (info.get("operationMetrics") or {}).get("numOutputRows")
-        # Rows and not files: the file of a task without rows is counted, and is not added.
+        # Compare rows, because the file count in the metrics includes empty files that are not added.
         stats = [json.loads(each["add"].get("stats") or "{}") for each in actions if "add" in each]
         counts = [each.get("numRecords") for each in stats]
         return not is_append or rows is None or None in counts or int(rows) == sum(counts)
 
     def _actions(self, version: int) -> list[dict[str, Any]] | None:
-        """The actions of a commit up to the first line that is not whole; None where there is none."""
+        """Return a commit's actions up to the first truncated line, or None if there are none."""
         if commit_file(version) not in self.log:
             return None
         return _actions_in(self._read(commit_file(version)).decode(errors="replace")) or None
@@ -338,7 +336,7 @@ class TableFiles:
         return found if isinstance(found, dict) else None
 
     def _hint(self) -> int:
-        """The version of the checkpoint that the log's hint names; -1 without one that can be read."""
+        """Return the version in `_last_checkpoint`, or -1 if that file is missing or unreadable."""
         if _HINT not in self.log:
             return -1
         try:
@@ -367,7 +365,7 @@ class TableFiles:
                 yield str(status.getPath().getName()), int(status.getLen())
 
     def _read(self, name: str, last: int | None = None) -> bytes:
-        """The bytes of a file of the log, or its last ones, without Hadoop's own check: it refuses what is cut short."""
+        """Read a Delta log file, or its `last` bytes. Bypasses Hadoop's checksum, which rejects truncated files."""
         path, files = hadoop_path(self._spark, f"{self.path}/_delta_log/{name}")
         if is_java(files, "org.apache.hadoop.fs.LocalFileSystem"):
             files = files.getRaw()
@@ -381,7 +379,7 @@ class TableFiles:
 
 
 def _actions_in(text: str) -> list[dict[str, Any]]:
-    """The actions in the text of a commit, up to the first line that is not whole."""
+    """Parse a commit file up to the first truncated line."""
     actions = []
     for line in text.split("\n"):
         if line:
@@ -393,7 +391,7 @@ def _actions_in(text: str) -> list[dict[str, Any]]:
 
 
 def rows_of_files(spark: SparkSession, path: str, names: Sequence[str], like: DataFrame) -> DataFrame:
-    """The rows of some of a table's data files, with the columns of `like`."""
+    """Read the named data files of a table with the schema of `like`."""
     if not names:
         return like.limit(0)
     reader = spark.read.schema(like.schema).option("basePath", path)
@@ -403,9 +401,9 @@ def rows_of_files(spark: SparkSession, path: str, names: Sequence[str], like: Da
 def take_out(
     spark: SparkSession, path: str, names: Sequence[str], number: tuple[str, int] | None, token: str
 ) -> bool:
-    """Take data files out of a table without reading them, in a commit with a number; False where another came first.
+    """Remove data files from a table without reading them. Return False if the commit conflicts.
 
-    number  the application id and the commit's number; None for a table whose commits have none
+    `number` is the commit's (txnAppId, txnVersion), or None for a table without transaction versions.
     """
     java = jvm(spark)
     log = java.org.apache.spark.sql.delta.DeltaLog.forTable(java_session(spark), path)
@@ -435,5 +433,5 @@ def take_out(
 
 
 def forget_logs(spark: SparkSession) -> None:
-    """Have Delta read logs again whose files were changed by other means than a commit."""
+    """Clear Delta's log cache, after log files were changed other than by a commit."""
     jvm(spark).org.apache.spark.sql.delta.DeltaLog.clearCache()

@@ -1,4 +1,4 @@
-"""Whether some commits of a Delta table, together, have taken rows out of it."""
+"""Decide from file statistics whether a sequence of Delta commits removed rows."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -8,10 +8,11 @@ from typing import Any
 
 @dataclass(frozen=True)
 class LostRows:
-    """Rows that a commit without a number has taken out of a table.
+    """An external commit that removed rows.
 
-    version    the commit's; the version before has the rows
-    operation  what it was, by its own information, such as RESTORE
+    Attributes:
+        version: The commit's version. The previous version still has the rows.
+        operation: The operation in its commitInfo, such as RESTORE.
     """
 
     version: int
@@ -19,9 +20,9 @@ class LostRows:
 
 
 def loses_rows(actions: Sequence[Mapping[str, Any]], column: str) -> bool:
-    """Whether a partition is left with fewer rows, or with a lower greatest value of the column; true where it is not known.
+    """Return whether the actions lower a partition's row count or its maximum of `column`. True without statistics.
 
-    A file that is both removed and added is as it was.
+    Removing and adding the same file cancel out.
     """
     added, removed = dict[str, Mapping[str, Any]](), dict[str, Mapping[str, Any]]()
     for action in actions:
@@ -46,7 +47,7 @@ def loses_rows(actions: Sequence[Mapping[str, Any]], column: str) -> bool:
 
 
 def _add_up(found: dict[str, tuple[int, int]], file: Mapping[str, Any], column: str) -> bool:
-    """Add a file's rows, and the greatest value of a column, to its partition's. False where it has no statistics."""
+    """Accumulate a file's row count and column maximum by partition. Return False if it has no statistics."""
     stats = json.loads(file.get("stats") or "{}")
     if "numRecords" not in stats:
         return False

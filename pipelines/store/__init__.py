@@ -1,4 +1,4 @@
-"""All the tables of a store, read as of one version, and the one place that writes them."""
+"""The storage layer: versioned reads of a store's tables, and conflict-checked commits to them."""
 
 from commitlake.pipelines.store.store import Store
 

@@ -1,4 +1,4 @@
-"""What an open store keeps in memory: values derived from versions of its tables, and a thread that preloads."""
+"""In-memory cache of values computed from a store's tables, with a background loader."""
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -9,25 +9,25 @@ Versions = tuple[Any, ...]
 
 
 class StoreCache:
-    """The last value derived from a store's tables for each name, with the versions of the tables it was derived from.
+    """Caches the latest value per key, with the table versions it was computed from.
 
-    A job run needs the same small things (topics, the log's head) again and again, and tables seldom change in
-    between: comparing versions takes a tenth of the time of a query.
+    Jobs repeatedly need small values, such as the topics or the log head, that rarely change. Comparing versions takes a
+    tenth of the time of a query.
     """
 
     def __init__(self) -> None:
-        self._answers: dict[tuple[str, ...], tuple[Versions, Any]] = {}
-        # One thread loads table after table: cores are for the rows. It starts with the first table.
+        self._entries: dict[tuple[str, ...], tuple[Versions, Any]] = {}
+        # A single, lazily started thread leaves the other cores to Spark tasks.
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="preload")
 
-    def answer(self, question: tuple[str, ...], versions: Versions, find_out: Callable[[], T]) -> T:
-        """The value cached for these versions; else what `find_out` returns, which is then cached."""
-        known, answer = self._answers.get(question, ((), None))
-        if known != versions:
-            answer = find_out()
-            self._answers[question] = versions, answer
-        return cast(T, answer)
+    def answer(self, key: tuple[str, ...], versions: Versions, compute: Callable[[], T]) -> T:
+        """Return the value cached for these versions, computing it on a miss."""
+        cached_versions, value = self._entries.get(key, ((), None))
+        if cached_versions != versions:
+            value = compute()
+            self._entries[key] = versions, value
+        return cast(T, value)
 
     def preload(self, load: Callable[[], object]) -> None:
-        """Have the store's thread call `load`. A failure is dropped there; it is raised where what was loaded is needed."""
+        """Call `load` in the background. A failure is ignored, because it recurs when the value is needed."""
         self._thread.submit(load)

@@ -23,11 +23,13 @@ from tenacity import (
 from commitlake.pipelines.errors import CommitConflictError, StoreError
 from commitlake.pipelines.spark_internals.conflicts import is_conflict
 from commitlake.pipelines.spark_internals.delta_log import CommitInfo, DeltaSnapshot, commit_file
+from commitlake.pipelines.store.floors import LOG_OF_FLOORS, read_floors
+from commitlake.pipelines.store.head import head_as_found
 from commitlake.pipelines.store.lock import under_lock
 from commitlake.pipelines.store.plan import Plan, Write
 from commitlake.pipelines.store.planned import expect_as_planned, expect_no_rows_lost_by, with_plan
-from commitlake.pipelines.store.role import expect_role
-from commitlake.pipelines.store.snapshot import Snapshot, app_id
+from commitlake.pipelines.store.role import expect_role, is_local_append
+from commitlake.pipelines.store.snapshot import ALL_GROUPS, Snapshot, app_id
 from commitlake.pipelines.store.store import Store
 from commitlake.pipelines.store.tables import create_missing
 from commitlake.pipelines.store.threads import spark_thread_pool
@@ -88,11 +90,22 @@ def commit(store: Store, planner: Callable[[Snapshot], Plan], attempts: int = AT
             # Check the role after the plan has pinned the log. A later demotion fences the log, so the plan conflicts.
             expect_role(store.snapshot(), committed.plan)
             snapshot.preload(*(write.table for write in committed.plan.writes if write.number is not None))
+            ends_import = is_local_append(committed.plan) and _is_unmodified_import(snapshot)
             for writes in committed.plan.in_turn:
                 _write(store, writes, committed)
+            if ends_import:
+                log.warning(
+                    "This is the first local append to an imported store, so import_store can no longer add the broker's "
+                    "newer messages. To keep following a live broker, import into a new store with --follow."
+                )
             if committed.plan.afterwards is not None:
                 _write(store, (committed.plan.afterwards(store.snapshot()),), committed)
     return committed
+
+
+def _is_unmodified_import(snapshot: Snapshot) -> bool:
+    imported_to = read_floors(snapshot).get(LOG_OF_FLOORS)
+    return imported_to is not None and imported_to == head_as_found(snapshot).next_offset
 
 
 def _raise_retries_exhausted(state: RetryCallState) -> NoReturn:
@@ -227,6 +240,10 @@ def _expect_last(store: Store, write: Write, newest: DeltaSnapshot) -> None:
         raise CommitConflictError(
             f"planned transaction version {write.number} of {write.table.name}, but the table is at {found}"
         )
+    if write.key == ALL_GROUPS and newest.version != write.base_version:
+        raise CommitConflictError(f"a consumer group committed to {write.table.name} concurrently")
+    if write.key and newest.number(app_id(write.table, ALL_GROUPS)) != write.all_groups_after:
+        raise CommitConflictError(f"an import committed to {write.table.name} concurrently")
 
 
 def find_commit(store: Store, write: Write, token: str) -> CommitInfo | None:

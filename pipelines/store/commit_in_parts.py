@@ -1,4 +1,4 @@
-"""Work that is too much for one commit: plan a part, commit it, add its counts up, until nothing is left."""
+"""Split a large operation into a sequence of commits and sum their counts."""
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -16,18 +16,20 @@ def commit_in_parts(
     left: str = "more",
     after_each: Callable[[Mapping[str, Any]], None] = lambda result: None,
 ) -> dict[str, Any]:
-    """Commit part after part. Returns the result of the last part, with the counts `added_up` summed over all parts.
+    """Plan and commit parts until none remains.
 
-    commit      writes a plan, as `commitlake.pipelines.store.commit.commit` does for a store
-    plan_part   from a snapshot, and from what the part before it left (None for the first), to the plan of the next part
-    added_up    names of counts in a part's result
-    left        name of the value in a part's result that says whether, or where, more is left; a false value: nothing
-    after_each  is called with the result of each part
+    To terminate, a part that reports remaining work must make progress: it either writes rows that mark it as done, such
+    as claims, or returns a cursor that has advanced. That also applies to a part that turns out to be empty.
 
-    The loop ends because each part leaves less for the next. A planner that reports that more is left must ensure this:
-    either its plan writes rows by which the next plan finds, in its own snapshot, that this part is done (a claim of each
-    source), or the next plan begins after what it left, which lies further on each time. A plan whose part may turn out
-    empty must report that nothing is left or a start further on: the same part would otherwise be planned for ever.
+    Args:
+        commit: Commits a plan, like `JobContext.commit`.
+        plan_part: Plans a part from a snapshot and the previous part's cursor, which is None for the first.
+        added_up: Result keys to sum.
+        left: Result key of the cursor. A falsy value ends the loop.
+        after_each: Called with each part's result.
+
+    Returns:
+        The last part's result, with the `added_up` keys summed over all parts.
     """
     totals = dict.fromkeys(added_up, 0)
     rest = None

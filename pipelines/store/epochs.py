@@ -1,4 +1,4 @@
-"""Epochs: who was master from which offset on, and up to where two logs are one (docs/rocketmq/consume-filter-ha.md 5.5)."""
+"""Leader epochs, and the offset at which two logs diverge (docs/rocketmq/consume-filter-ha.md 5.5)."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -11,34 +11,34 @@ from commitlake.schemas import EPOCHS
 
 LOG_BEGINS = 0
 
-# The greatest number that may be chosen: each later promotion needs a greater one, and an epoch's number is an int.
+# Highest epoch that a user may choose. Epochs are 32-bit, and later promotions need higher ones.
 MOST_CHOSEN = 2_000_000_000
 
 
 @dataclass(frozen=True, order=True)
 class Epoch:
-    """One master's time: its number, and the physical offset of its first message."""
+    """One master's term: its number and the physical offset of its first message."""
 
     epoch: int
     start_offset: int
 
 
-# Of a store that nobody has promoted: its log is of one master from its first byte.
+# The only epoch of a store that has never been promoted.
 FIRST_EPOCH = Epoch(1, LOG_BEGINS)
 
 Epochs = Sequence[Epoch]
 
 
 def read_epochs(snapshot: Snapshot) -> Epochs:
-    """The epochs of a store, the oldest first.
+    """Return the store's epochs, oldest first.
 
-    Every log has the first one. A store that an earlier version promoted while its log was empty has no row of it.
+    Always includes the first epoch, which earlier releases did not record when they promoted an empty store.
     """
     return sorted({FIRST_EPOCH, *(Epoch(row.epoch, row.start_offset) for row in snapshot.rows(EPOCHS))})
 
 
 def consistent_point(own: Epochs, own_end: int, masters: Epochs, masters_end: int) -> int | None:
-    """The offset up to which a log and its master's are one by their epochs; None where they share no epoch.
+    """Return the offset up to which a log matches its master's according to their epochs, or None if they share none.
 
     >>> own = [Epoch(1, 0), Epoch(2, 300), Epoch(3, 500)]
     >>> masters = [Epoch(1, 0), Epoch(2, 300), Epoch(4, 700)]
@@ -47,12 +47,12 @@ def consistent_point(own: Epochs, own_end: int, masters: Epochs, masters_end: in
     >>> consistent_point([Epoch(1, 0)], 600, masters, 1000)
     300
 
-    The last epochs of a slave may begin after what it has of its master's log:
+    A slave may know of epochs that start beyond its log end:
 
     >>> consistent_point(masters, 600, masters[:2], 1000)
     600
 
-    With a master that was promoted while its log was empty a store shares no byte:
+    If the master was promoted with an empty log, the common prefix is empty:
 
     >>> consistent_point([Epoch(1, 0)], 600, [Epoch(1, 0), Epoch(2, 0)], 1000)
     0
@@ -65,41 +65,44 @@ def consistent_point(own: Epochs, own_end: int, masters: Epochs, masters_end: in
 
 
 def _ends(epochs: Epochs, log_end: int) -> dict[Epoch, int]:
-    """Where each epoch ends: where the next one starts, the last one at the log's end."""
+    """Return each epoch's end offset: the start of the next epoch, or the log end for the last."""
     in_order = sorted(epochs)
     ends = {epoch: following.start_offset for epoch, following in pairwise(in_order)}
     return {**ends, in_order[-1]: log_end}
 
 
 def epochs_before(epochs: Epochs, offset: int) -> Epochs:
-    """The epochs that have begun before an offset, and the first of all: a log without a message has it too."""
+    """Return the epochs that start before `offset`, or the first epoch if none does."""
     return [epoch for epoch in sorted(epochs) if epoch.start_offset < offset] or [min(epochs)]
 
 
 def with_promotion(epochs: Epochs, log_end: int, number: int | None) -> Epochs:
-    """The epochs once a store becomes master at its log's end; an epoch without a message gives way, but for the first.
+    """Add an epoch that starts at `log_end`, and drop epochs that have no messages.
 
-    number  of the new epoch; None: the one after the last
+    `number` defaults to the last epoch plus one.
 
     >>> with_promotion([Epoch(1, 0), Epoch(2, 500)], 500, None)
     [Epoch(epoch=1, start_offset=0), Epoch(epoch=3, start_offset=500)]
 
-    The first one is what all copies of the log have in common, also where it has no message yet:
+    The first epoch is kept even if it is empty, because all replicas share it:
 
     >>> with_promotion([Epoch(1, 0)], 0, None)
     [Epoch(epoch=1, start_offset=0), Epoch(epoch=2, start_offset=0)]
 
-    Raises BadInput for a number that is not after the last one, or where an int holds no later one.
+    Raises:
+        BadInput: If the number does not exceed the last epoch, or overflows 32 bits.
     """
     last = max(epochs)
     if number is not None and number <= last.epoch:
         raise BadInput(
-            f"--epoch is {number}; the store's last epoch is {last.epoch}, from byte {last.start_offset} on: give a "
-            "greater number, or none"
+            f"--epoch is {number}; the store's last epoch is {last.epoch}, starting at byte {last.start_offset}. Pass a "
+            "greater number, or omit the option",
+            code="EPOCH_TOO_LOW",
         )
     if (last.epoch if number is None else number - 1) >= INT_MAX:
         raise BadInput(
-            f"the epoch would be {(last.epoch + 1) if number is None else number}, and an epoch's number is an int, at most "
-            f"{INT_MAX}: no later epoch can begin. A new store begins at 1: `commitlake export_store`, then `import_store`"
+            f"the new epoch would be {(last.epoch + 1) if number is None else number}, above the maximum of {INT_MAX}. To "
+            "restart at epoch 1, run `commitlake export_store`, then `import_store` into a new store",
+            code="EPOCH_OVERFLOW",
         )
     return [*epochs_before(epochs, log_end), Epoch(last.epoch + 1 if number is None else number, log_end)]

@@ -1,19 +1,40 @@
-"""Floors: how far an imported broker had come when its store was imported."""
+"""Import watermarks: how far an imported broker had processed its log. Stored in the `floors` table."""
 
+import json
 from collections.abc import Mapping
+
+from pyspark.sql import Column
+from pyspark.sql import functions as F
 
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import FLOORS
 
-# An append id of an import begins with this; the bytes of the broker's log that it holds follow.
+# Prefix of an import's append id. The imported byte range of the broker's log follows it.
 IMPORT_PREFIX = "import:"
-# The follower whose position is the end of the broker's log, bytes: what the other floors speak of lies before it.
+# Watermark at the end of the broker's log, in bytes. The other watermarks apply only to rows before it.
 LOG_OF_FLOORS = "log"
-# The follower whose position is the end of an export's log, bytes. Due times of rows before it are trusted: a store of this
-# project decided them. Those of rows that a broker has appended to the export are checked against the level table.
+# Watermark at the end of an exported log, in bytes. Due times before it were computed by commitlake and are trusted. Those
+# of rows that a broker appended to the export are checked against the delay levels.
 OF_AN_EXPORT = "export"
+# Watermark `deleted:TOPIC:QUEUE_ID`: the queue's rows before this physical offset belong to a topic that was deleted.
+DELETED_PREFIX = "deleted:"
 
 
 def read_floors(snapshot: Snapshot) -> Mapping[str, int]:
-    """Position by follower: one for each delay level and a few more; empty for a store without an import."""
+    """Return the watermarks by name, including one per delay level. Empty if the store was not imported."""
     return {row.follower: row.position for row in snapshot.rows(FLOORS)}
+
+
+def in_deleted_queue(snapshot: Snapshot) -> Column:
+    """Return whether a log row belongs to a queue that the imported broker deleted. Such rows have no queue slot."""
+    ends = {
+        name.removeprefix(DELETED_PREFIX): position
+        for name, position in read_floors(snapshot).items()
+        if name.startswith(DELETED_PREFIX)
+    }
+    if not ends:
+        return F.lit(False)
+    queue = F.concat_ws(":", "topic", F.col("queue_id").cast("string"))
+    end = F.try_element_at(F.from_json(F.lit(json.dumps(ends)), "map<string,bigint>"), queue)
+    topics = sorted({name.rpartition(":")[0] for name in ends})
+    return F.coalesce(F.col("topic").isin(topics) & (F.col("physical_offset") < end), F.lit(False))

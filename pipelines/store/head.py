@@ -1,7 +1,6 @@
-"""The log head: where the next message will be written.
+"""Compute the log end offset and the next offset of each queue.
 
-The head is `queue_bounds` as of the one append its last commit covers, plus the log's appends since; the log is never
-scanned for it.
+`queue_bounds` checkpoints them as of one append. Only later appends are read, so the whole log is never scanned.
 """
 
 from collections.abc import Mapping
@@ -13,7 +12,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.rocketmq.queue_slots import has_queue_slot, next_in_queue
 from commitlake.pipelines.rocketmq.times import LAST_MS
-from commitlake.pipelines.store.floors import read_floors
+from commitlake.pipelines.store.floors import in_deleted_queue, read_floors
 from commitlake.pipelines.store.holes import holes_of_log
 from commitlake.pipelines.store.plan import Write
 from commitlake.pipelines.store.planned import expect_no_rows_lost, expect_whole
@@ -25,22 +24,22 @@ from commitlake.schemas.queue_bounds import LOG_BOUNDS_QUEUE, LOG_CLOCK_QUEUE, L
 
 Queue = tuple[str, int]
 
-# An append brings queue_bounds up to the head when this many appends have come since: a small append does not pay for
-# it each time, and reading the head stays a read of a few files.
+# Appends between updates of queue_bounds. This amortizes the extra commit and still leaves only a few files to read.
 APPENDS_BETWEEN_BOUNDS = 16
 
 
 @dataclass(frozen=True)
 class LogHead:
-    """Where the next message goes.
+    """The current bounds of the log and its queues.
 
-    append_seq            the last append (or fence, or cut) of the log; -1 for an empty log
-    min_offset            where the log starts, bytes
-    next_offset           where the log ends, bytes: the next record's physical offset unless it does not fit its segment
-    last_store_timestamp  store timestamp of the last row, epoch milliseconds; the next row's is never less
-    next_queue_offsets    the next offset of every queue that has ever had a message
-    min_queue_offsets     the first offset of every such queue
-    bounds_append_seq     the append as of which queue_bounds holds
+    Attributes:
+        append_seq: Transaction version of the last append, fence or truncation; -1 for an empty log.
+        min_offset: Log start offset in bytes.
+        next_offset: Log end offset in bytes. The next record starts here if it fits the segment.
+        last_store_timestamp: Store timestamp of the last row in epoch milliseconds, a lower bound for the next row.
+        next_queue_offsets: Next offset of every queue that has ever had a message.
+        min_queue_offsets: First offset of those queues.
+        bounds_append_seq: The last append that queue_bounds covers.
     """
 
     append_seq: int
@@ -59,14 +58,15 @@ EMPTY_HEAD = LogHead(-1, 0, 0, 0)
 
 
 def read_head(snapshot: Snapshot) -> LogHead:
-    """The head as of the snapshot: the bounds, and the appends since where there are any.
+    """Return the log head, after checking that it is safe to assign offsets from it.
 
-    Raises StoreError where the last append is not as planned, the log has lost rows to something other than a job, or the
-    bounds are of appends that the log does not have or of before an expiry: no plan may be made from that.
+    Raises:
+        StoreError: If the last append differs from its plan, an external commit removed log rows, or queue_bounds is
+            ahead of the log or predates a retention run.
     """
-    head = head_as_found(snapshot)  # first, as it pins the bounds before the log
+    head = head_as_found(snapshot)  # first, because it pins queue_bounds before the log
     expect_no_rows_lost(snapshot)
-    if head.bounds_append_seq < head.append_seq:  # the writer of the bounds has checked
+    if head.bounds_append_seq < head.append_seq:  # otherwise the writer of queue_bounds has run these checks
         expect_whole(snapshot)
         expect_nothing_expired_since_bounds(snapshot)
     if head.bounds_append_seq > head.append_seq:
@@ -75,16 +75,16 @@ def read_head(snapshot: Snapshot) -> LogHead:
 
 
 def has_begun(snapshot: Snapshot) -> bool:
-    """Whether the log has had a row, or it is known where its first one is to lie; a fence is a commit without a row."""
+    """Return whether the log has ever had a row or has a start offset. Fences, which add no rows, do not count."""
     if snapshot.number(COMMITLOG) < 0:
         return False
     return not snapshot.is_empty(COMMITLOG) or head_as_found(snapshot).next_offset > 0
 
 
 def _expect_in_log(snapshot: Snapshot, bounds_append_seq: int) -> None:
-    """Raises StoreError for bounds newer than the log itself: in a copy of different times offsets would be given twice.
+    """Raise StoreError if queue_bounds is ahead of the log, as in an inconsistent copy. Offsets would be reused.
 
-    Bounds that are only newer than the snapshot's log are valid.
+    The comparison uses the latest log, because queue_bounds may legitimately be ahead of the pinned one.
     """
     last = snapshot.store.delta(COMMITLOG).newest().number(app_id(COMMITLOG))
     if bounds_append_seq > last:
@@ -93,51 +93,53 @@ def _expect_in_log(snapshot: Snapshot, bounds_append_seq: int) -> None:
         )
         if cut is not None:
             raise StoreError(
-                f"{half_cut(cut.physical_offset)}. Nothing was written; run that job again (`commitlake replicate` or "
-                "`promote`), or, where it has ended well since, `commitlake validate --repair`"
+                f"{half_cut(cut.physical_offset)}. Nothing was written. Run that job again (`commitlake replicate` or "
+                "`promote`), or, if it has succeeded since, run `commitlake validate --repair`",
+                code="TRUNCATION_INCOMPLETE",
             )
         raise StoreError(
-            f"queue_bounds is as of append {bounds_append_seq}, but the log's last append is {last}: the store is a copy "
-            "whose tables are of different times, or its log was put back as it was earlier. Nothing was written; run "
-            f"`commitlake validate --store {snapshot.store.uri} --repair`, which puts queue_bounds right, then this again"
+            f"queue_bounds is as of append {bounds_append_seq}, but the log's last append is {last}: the tables were "
+            "copied at different times, or the log was restored to an earlier state. Nothing was written. Run "
+            f"`commitlake validate --store {snapshot.store.uri} --repair` to rebuild queue_bounds, then retry",
+            code="QUEUE_BOUNDS_AHEAD",
         )
 
 
 def half_cut(offset: int) -> str:
-    """What is known of a cut that is recorded and not made, in words."""
-    return f"the log is to be cut at byte {offset}, and the job that does it was stopped halfway or is still at work"
+    """Describe a truncation that is recorded but not applied."""
+    return f"a truncation of the log at byte {offset} is pending; its job was interrupted or is still running"
 
 
 def expect_nothing_expired_since_bounds(snapshot: Snapshot) -> None:
-    """Raises StoreError where messages have expired that came after the bounds: nothing says how far their queues went.
+    """Raise StoreError if retention deleted messages that queue_bounds does not cover. Their queue offsets are unknown.
 
-    An expiry writes bounds that have all that expires. So the bounds are of an earlier time: restored, or from a backup.
+    Retention updates queue_bounds before it deletes, so this only happens if that table was restored to an older state.
     """
-    first, (begins, ends) = _found(snapshot)[1], _log_bounds(snapshot)
-    # A log that goes on where the bounds end has lost nothing in between.
+    first, (begins, ends) = _cached_head(snapshot)[1], _log_bounds(snapshot)
+    # Nothing was deleted if the log continues at the recorded end offset.
     if first is None or first <= ends or holes_of_log(snapshot):
         return
     if begins < ends:
-        # Segments expire in order: the rows before the end of the bounds go first.
+        # Segments expire oldest first, so the rows that queue_bounds covers would be gone too.
         segments = [int(file.partition["segment"] or 0) for file in snapshot.all_files(COMMITLOG)]
         has_expired = min(segments, default=0) >= ends
     else:
-        # A broker's log may have had no record in its first segments.
+        # The first segments of an imported log may have been empty.
         segment_bytes = snapshot.store.settings.segment_bytes
         has_expired = first >= ends - ends % segment_bytes + segment_bytes and not read_floors(snapshot)
     if has_expired:
         raise StoreError(
-            f"queue_bounds says that the log ends at byte {ends}, and what came after that has expired up to byte {first}: "
-            "the table was put back as it was earlier, and offsets would be given twice. Nothing was written; put back the "
-            "newest version that it had, in a Spark session with Delta: `DESCRIBE HISTORY` lists them, and `RESTORE TABLE "
-            f"{delta_table(snapshot.store.path(QUEUE_BOUNDS))} TO VERSION AS OF N` puts one back. "
-            f"Where all are older, put the "
-            "whole store back from a backup that was made after the messages had expired"
+            f"queue_bounds records a log end at byte {ends}, but the log has expired up to byte {first}. The table was "
+            "restored to an earlier state, and offsets would be reused. Nothing was written. In Spark SQL, find the "
+            "version before the restore with `DESCRIBE HISTORY`, then run `RESTORE TABLE "
+            f"{delta_table(snapshot.store.path(QUEUE_BOUNDS))} TO VERSION AS OF N`. If there is no such version, restore "
+            "the whole store from a backup taken after the messages expired",
+            code="QUEUE_BOUNDS_STALE",
         )
 
 
 def _log_bounds(snapshot: Snapshot) -> tuple[int, int]:
-    """Where the log begins and ends, bytes, as of the bounds; (0, 0) without any."""
+    """Return the log start and end offsets in queue_bounds, in bytes, or (0, 0) if it is empty."""
     log = (LOG_TOPIC, LOG_BOUNDS_QUEUE)
     found = (
         (row.min_offset, row.next_offset)
@@ -148,37 +150,39 @@ def _log_bounds(snapshot: Snapshot) -> tuple[int, int]:
 
 
 def head_as_found(snapshot: Snapshot) -> LogHead:
-    """The head as `read_head` returns it, without its checks: for what gives no offsets by it."""
-    return _found(snapshot)[0]
+    """Like `read_head`, but unchecked. Do not assign offsets from the result."""
+    return _cached_head(snapshot)[0]
 
 
-def _found(snapshot: Snapshot) -> tuple[LogHead, int | None]:
-    """The head, and where the first row after the bounds lies, bytes; None without such a row."""
-    # Bounds are pinned before the log: they may be older than the log, never newer.
+def _cached_head(snapshot: Snapshot) -> tuple[LogHead, int | None]:
+    """Return the head, and the physical offset of the first row that queue_bounds does not cover, if any."""
+    # Pin queue_bounds first: it may lag the log, but must not be ahead.
     return snapshot.cached("head", (QUEUE_BOUNDS, COMMITLOG), lambda: _read_head(snapshot))
 
 
 def _read_head(snapshot: Snapshot) -> tuple[LogHead, int | None]:
-    # There is a row for each queue, and two for the log, of a few bytes each.
+    # One small row per queue, and two for the log.
     found = snapshot.rows(QUEUE_BOUNDS)
     bounds_append_seq = max((row.append_seq for row in found), default=-1)
     bounds = [(row.topic, row.queue_id, row.min_offset, row.next_offset) for row in found]
     append_seq, first = snapshot.number(COMMITLOG), None
     if bounds_append_seq < append_seq:
-        since = [tuple(row) for row in bounds_of(snapshot.read_after(COMMITLOG, bounds_append_seq)).collect()]
+        later = snapshot.read_after(COMMITLOG, bounds_append_seq)
+        since = [tuple(row) for row in bounds_of(later, in_deleted_queue(snapshot)).collect()]
         log = (LOG_TOPIC, LOG_BOUNDS_QUEUE)
         first = next((least for topic, queue_id, least, _ in since if (topic, queue_id) == log), None)
         bounds += since
     return _head(append_seq, bounds_append_seq, bounds), first
 
 
-def bounds_of(rows: DataFrame) -> DataFrame:
-    """Bounds that log rows imply: (topic, queue_id, min_offset, next_offset), and the two rows of the log itself.
+def bounds_of(rows: DataFrame, deleted: Column | None = None) -> DataFrame:
+    """Aggregate log rows to (topic, queue_id, min_offset, next_offset) per queue, plus two rows for the log itself.
 
-    Only store times of a calendar count: an imported record may hold any number, and no row after it is stored earlier
-    than the log's last.
+    Rows that match `deleted` count only for the log. Store timestamps outside the calendar are ignored: an imported record
+    may hold any value, which would become the lower bound for all later rows.
     """
-    by_queue = rows.where(has_queue_slot()).groupBy("topic", "queue_id")
+    in_queue = has_queue_slot() if deleted is None else has_queue_slot() & ~deleted
+    by_queue = rows.where(in_queue).groupBy("topic", "queue_id")
     queues = by_queue.agg(
         F.min("queue_offset").alias("min_offset"),
         F.max(next_in_queue()).alias("next_offset"),
@@ -233,7 +237,7 @@ def _head(append_seq: int, bounds_append_seq: int, found: list) -> LogHead:
 
 
 def bounds_write(snapshot: Snapshot, head: LogHead) -> Write:
-    """The write that brings queue_bounds to `head`; it may lose to another writer, and then nothing is lost."""
+    """Plan the update of queue_bounds to `head`. It is a cache update, so a conflict skips it."""
     queues = [
         (topic, queue_id, head.min_queue_offsets.get((topic, queue_id), 0), next_offset, head.append_seq)
         for (topic, queue_id), next_offset in sorted(head.next_queue_offsets.items())

@@ -1,7 +1,6 @@
-"""Holes: parts of the log whose rows are lost, taken out so that the rest is read.
+"""Holes: ranges of the log whose data files were lost and removed, so that the rest stays readable.
 
-Offsets stay as they are: a hole is room that no row takes, as a blank is, and a queue goes on after it where it would have
-gone on. Readers find no rows there and say why.
+Offsets do not change. The log and its queues continue after a hole, and readers report why its rows are missing.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -15,10 +14,10 @@ from commitlake.schemas import COMMITLOG, HOLES, QUEUE_BOUNDS
 
 
 def holes_of_log(snapshot: Snapshot) -> Sequence[Row]:
-    """The parts of the log that are lost, (from_offset, to_offset, reason, cut_ms): a few, one a lost file or less."""
+    """Return the lost log ranges (from_offset, to_offset, reason, cut_ms), at most one per lost file."""
     try:
         return snapshot.cached("holes", (HOLES,), lambda: _of_log(snapshot))
-    except TableMissingError:  # made by an earlier version
+    except TableMissingError:  # the store predates the table
         return ()
 
 
@@ -29,12 +28,12 @@ def _of_log(snapshot: Snapshot) -> Sequence[Row]:
 
 
 def is_in_a_hole(snapshot: Snapshot, first: Column, following: Column) -> Column:
-    """Whether the log has lost all of [first, following): a hole, or several that touch, cover it."""
+    """Return whether [first, following) lies entirely within one hole or several adjacent ones."""
     return _any_hole(snapshot, lambda begin, end: (begin <= first) & (following <= end))
 
 
 def touches_a_hole(snapshot: Snapshot, first: Column, following: Column) -> Column:
-    """Whether the log has lost something of [first, following)."""
+    """Return whether [first, following) overlaps a hole."""
     return _any_hole(snapshot, lambda begin, end: (begin < following) & (first < end))
 
 
@@ -44,7 +43,7 @@ def _any_hole(snapshot: Snapshot, condition: Callable[[Column, Column], Column])
 
 
 def in_ranges(ranges: Sequence[tuple[int, int]], condition: Callable[[Column, Column], Column]) -> Column:
-    """Whether a condition on (begin, end) holds of one of some ranges of offsets; unknown is false."""
+    """Return whether `condition(begin, end)` holds for any of the ranges. Null counts as false."""
     if not ranges:
         return F.lit(False)
     each = [
@@ -56,15 +55,15 @@ def in_ranges(ranges: Sequence[tuple[int, int]], condition: Callable[[Column, Co
 
 
 def lost_ends(snapshot: Snapshot) -> DataFrame:
-    """How far the log and each queue that has lost messages went at least: `topic`, `queue_id`, `lost_end`."""
+    """Return the end of the last hole in the log and in each affected queue: `topic`, `queue_id`, `lost_end`."""
     end = F.max(F.coalesce("to_queue_offset", "to_offset")).alias("lost_end")
     return snapshot.read(HOLES).groupBy("topic", "queue_id").agg(end)
 
 
 def ends_in_holes(snapshot: Snapshot, offset: int) -> Mapping[tuple[str, int], int]:
-    """Where queues end, for a log that ends at an offset, whose next message there is lost.
+    """Return the end offset, after a truncation at `offset`, of each queue whose next message is lost.
 
-    Not of those that may have lost some of the same row of `holes` before: nothing says how many of them lay where.
+    Queues with a hole that spans `offset` are omitted, because the number of lost messages on each side is unknown.
     """
     if not holes_of_log(snapshot):
         return {}
@@ -72,12 +71,12 @@ def ends_in_holes(snapshot: Snapshot, offset: int) -> Mapping[tuple[str, int], i
     ends = lost.groupBy("topic", "queue_id").agg(
         F.min("from_queue_offset").alias("end"), F.bool_or("is_before").alias("is_split")
     )
-    # A row a queue that has lost some.
+    # Collects one row per affected queue.
     return {(row.topic, row.queue_id): row.end for row in ends.where(~F.col("is_split")).collect()}
 
 
 def holes_before(snapshot: Snapshot, offset: int) -> DataFrame | None:
-    """The rows of `holes` for a log that ends at an offset, as `queue_bounds` has it; None where they stay as they are."""
+    """Clip `holes` to a log that ends at `offset` and to `queue_bounds`. Return None if nothing changes."""
     if not any(offset < row.to_offset for row in holes_of_log(snapshot)):
         return None
     is_of_a_queue = F.col("topic") != ""
@@ -92,15 +91,15 @@ def holes_before(snapshot: Snapshot, offset: int) -> DataFrame | None:
 
 
 def holes_without_rows(snapshot: Snapshot) -> DataFrame | None:
-    """The rows of `holes` but for those of parts in which the log has rows; None where it has none in any.
+    """Return `holes` without the ranges in which the log has rows, or None if there are no such ranges.
 
-    A cut that was killed before it took the damaged files out has recorded them, and the files were put back since.
+    They arise if a repair is interrupted after recording the holes, and the damaged files are then restored.
     """
     holes = [(row.from_offset, row.to_offset) for row in holes_of_log(snapshot)]
     if not holes:
         return None
     log = snapshot.read(COMMITLOG)
-    left = [  # a short query of a hole's segment each
+    left = [  # one single-segment query per hole
         (begin, end)
         for begin, end in holes
         if log.where(F.col("physical_offset").between(begin, end - 1)).isEmpty()
@@ -112,7 +111,7 @@ def holes_without_rows(snapshot: Snapshot) -> DataFrame | None:
 
 
 def _split(snapshot: Snapshot, offset: int) -> DataFrame:
-    """The rows of `holes`, and whether what they say is lost lies before an offset, or after it, or both."""
+    """Return `holes` with `is_before` and `is_after`: whether the lost bytes lie before `offset`, after it, or both."""
     first, following = F.col("from_offset"), F.col("to_offset")
     lost = [(row.from_offset, row.to_offset) for row in holes_of_log(snapshot)]
     is_before = in_ranges(
@@ -127,7 +126,7 @@ def _split(snapshot: Snapshot, offset: int) -> DataFrame:
 
 
 def joined(ranges: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
-    """Half-open ranges as few that cover the same.
+    """Merge overlapping and adjacent half-open ranges.
 
     >>> joined([(0, 5), (5, 7), (9, 10), (1, 2)])
     [(0, 7), (9, 10)]
@@ -142,7 +141,7 @@ def joined(ranges: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
 
 
 def lost_in_queue(snapshot: Snapshot, topic: str, queue_id: int, first: int, following: int) -> str | None:
-    """Why offsets [first, following) of a queue have no messages, in words; None where none of them is known to be lost."""
+    """Describe the recorded losses in a queue's offsets [first, following), or return None if there are none."""
     if not holes_of_log(snapshot):
         return None
     of_queue = snapshot.read(HOLES).where((F.col("topic") == topic) & (F.col("queue_id") == queue_id))
@@ -159,12 +158,12 @@ def lost_in_queue(snapshot: Snapshot, topic: str, queue_id: int, first: int, fol
 
 
 def hole_at(snapshot: Snapshot, offset: int) -> Row | None:
-    """The part of the log that is lost in which a byte lies; None where none is known to be."""
+    """Return the hole that contains a physical offset, if any."""
     return next((row for row in holes_of_log(snapshot) if row.from_offset <= offset < row.to_offset), None)
 
 
 def lost_at(snapshot: Snapshot, offset: int) -> str | None:
-    """Why there is no record at a byte of the log, in words; None where none is known to be lost there."""
+    """Describe the hole that contains a physical offset, or return None if there is none."""
     row = hole_at(snapshot, offset)
     if row is None:
         return None

@@ -1,10 +1,10 @@
-"""One writer at a time on a local store.
+"""Serialize writers of a local store with a file lock.
 
-Delta's log store for local files is safe between the threads of one JVM only. Stores on HDFS and object stores rely on
-put-if-absent instead and take no lock here.
+Delta's local LogStore is safe only within one JVM. Remote stores are not locked: they rely on put-if-absent, which
+commit_safety.py checks.
 
-The lock is a lock on a file, taken by the JVM that commits, because that JVM outlives a killed Python and may still
-commit for a second or two. A lock within the process is taken first, since a file lock belongs to the whole JVM.
+The JVM holds the lock, because it can outlive a killed Python process and still commit for a second or two. File locks are
+per process, so an in-process lock is taken first.
 """
 
 import logging
@@ -28,18 +28,18 @@ log = logging.getLogger(__name__)
 
 LOCK_FILE = ".commit.lock"
 
-# A commit of a small append has ended by then; a longer wait is reported with its reason.
+# Longer than the commit of a small append. Waits beyond this are logged.
 SILENT_SECONDS = 3
 
 T = TypeVar("T")
-Directory = tuple[int, int]  # device and inode: the same for all paths of a directory
+Directory = tuple[int, int]  # device and inode, which identify a directory under any path
 
 _in_this_process: defaultdict[Directory, threading.RLock] = defaultdict(threading.RLock)
 _depth: defaultdict[Directory, int] = defaultdict(int)
 
 
 def is_same_directory(one: str, other: str) -> bool:
-    """Whether two URIs name one directory; on this machine's file system also by links and other names."""
+    """Return whether two URIs name the same directory. Local links are resolved."""
     paths = local_path(one), local_path(other)
     if one == other:
         return True
@@ -52,7 +52,7 @@ def is_same_directory(one: str, other: str) -> bool:
 
 
 def is_inside(uri: str, directory: str) -> bool:
-    """Whether a URI lies below a directory; on this machine's file system also by links and other names."""
+    """Return whether a URI is inside a directory. Local links are resolved."""
     paths = local_path(uri), local_path(directory)
     if paths[0] is None or paths[1] is None:
         return uri.startswith(directory.rstrip("/") + "/")
@@ -60,13 +60,11 @@ def is_inside(uri: str, directory: str) -> bool:
 
 
 def under_lock(spark: SparkSession, uri: str, write: Callable[[], T]) -> T:
-    """The result of `write`, which runs while this thread holds the store's lock; no lock where the store is not local.
+    """Call `write` while holding the store's lock, and return its result. Remote stores are not locked.
 
-    Ctrl-C interrupts Python's main thread, but not what the JVM does for it, which may be a commit. So the main thread
-    has another thread hold the lock and write, to the end of the write. When interrupted, it waits for that end; when
-    interrupted again it does not wait, and the lock is held until the write or the JVM has ended.
-
-    Raises what `write` raises, or what interrupted the main thread: before the lock was taken nothing has been written.
+    Ctrl-C interrupts Python's main thread but not a commit running in the JVM, so the main thread delegates locking and
+    writing to another thread. The first Ctrl-C cancels a write that has not started, and otherwise waits for it. The second
+    stops waiting, and the lock stays held until the write finishes or the JVM exits.
     """
     if threading.current_thread() is not threading.main_thread():
         make_active(spark)
@@ -88,7 +86,7 @@ def under_lock(spark: SparkSession, uri: str, write: Callable[[], T]) -> T:
             outcome.set_result(result)
 
     try:
-        # A daemon: the second Ctrl-C ends the process, and so the JVM and its lock.
+        # A daemon thread lets a second Ctrl-C end the process, which stops the JVM and releases the lock.
         InheritableThread(target=hold_and_write, name="write", daemon=True).start()
         wait([outcome])
     except BaseException:
@@ -100,13 +98,13 @@ def under_lock(spark: SparkSession, uri: str, write: Callable[[], T]) -> T:
 
 def _wait_for_end(outcome: "Future[T]") -> None:
     if wait([outcome], timeout=SILENT_SECONDS).not_done:
-        log.warning("a commit is under way and is waited for; press Ctrl-C again to end without waiting")
+        log.warning("waiting for a commit in progress; press Ctrl-C again to exit without waiting")
         wait([outcome])
 
 
-def _say_why(path: str) -> None:
+def _log_wait(path: str) -> None:
     log.warning(
-        "another job is writing to %s and is waited for (it holds %s); `commitlake doctor` shows whether it still does",
+        "another job is writing to %s; waiting for it to release %s. `commitlake doctor` shows whether the lock is held",
         path,
         LOCK_FILE,
     )
@@ -114,7 +112,7 @@ def _say_why(path: str) -> None:
 
 @contextmanager
 def _lock(spark: SparkSession, uri: str) -> Iterator[None]:
-    """Hold the store's lock; other threads, processes and their JVMs wait."""
+    """Hold the store's lock against other threads and processes. Reentrant."""
     path = local_path(uri)
     if path is None:
         yield
@@ -125,7 +123,7 @@ def _lock(spark: SparkSession, uri: str) -> Iterator[None]:
         if _depth[directory]:  # this thread holds the lock already
             yield
             return
-        with locked_by_jvm(spark, Path(path) / LOCK_FILE, SILENT_SECONDS, lambda: _say_why(path)):
+        with locked_by_jvm(spark, Path(path) / LOCK_FILE, SILENT_SECONDS, lambda: _log_wait(path)):
             _depth[directory] += 1
             try:
                 yield

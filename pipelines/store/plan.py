@@ -1,4 +1,4 @@
-"""Plans: what a job run will write, worked out but not written."""
+"""Plans: descriptions of writes, computed from a snapshot and executed by `commit`."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -11,12 +11,13 @@ from commitlake.schemas import Table
 
 @dataclass(frozen=True)
 class PlannedContents:
-    """What a commit will hold; the commit is compared with it once it is made (see planned.py).
+    """The expected contents of a commit, which planned.py verifies after the write. None means unknown.
 
-    rows         how many rows it adds; None where only its bounds are known
-    first_offset, last_offset  of an append to the log: physical offsets of its first and its last row, bytes; None where
-                               unknown
-    next_offset  of an append to the log: where the log ends after it, bytes
+    Attributes:
+        rows: Number of rows added.
+        first_offset: For a log append, the physical offset of the first row, in bytes.
+        last_offset: For a log append, the physical offset of the last row, in bytes.
+        next_offset: For a log append, the resulting log end offset, in bytes.
     """
 
     rows: int | None
@@ -27,18 +28,19 @@ class PlannedContents:
 
 @dataclass(frozen=True)
 class Write:
-    """Rows for one table, in one Delta commit, with the number `after` + 1 where commits are numbered.
+    """One atomic Delta commit to one table, with transaction version `after` + 1.
 
-    table          where the rows go
-    rows           the rows, with the table's columns
-    after          the last commit number in the snapshot the plan was made from; -1 before the first; None for rows that
-                   follow from nothing in their table and may come in any order
-    base_version   the table's version in that snapshot
-    replace_where  None: the rows are added; a predicate: they replace the rows it matches
-    partitions     of a replacement of whole partitions: partition column -> values, {} for all rows; None for another
-    key            the commits of this key are numbered apart from the rest of the table; '': of all the table
-    may_lose       whether another writer may come first and nothing is lost: so with caches
-    planned        what the commit must hold; None where that is not known in advance
+    Attributes:
+        table: The target table.
+        rows: The rows, with the table's columns.
+        after: The transaction version in the plan's snapshot: -1 before the first commit, None for a blind append.
+        base_version: The table's Delta version in that snapshot.
+        replace_where: Predicate of the rows to replace, or None to append.
+        key: The group whose transaction version is used, or "" for the table's.
+        may_lose: Skip the write if it conflicts, instead of planning again. For caches.
+        planned: The expected contents, if known.
+        partitions: If whole partitions are replaced, their values by column; empty for the whole table.
+        all_groups_after: If `key` is set, the transaction version of ALL_GROUPS in the plan's snapshot.
     """
 
     table: Table
@@ -50,6 +52,7 @@ class Write:
     may_lose: bool = False
     planned: PlannedContents | None = None
     partitions: Mapping[str, Sequence[str]] | None = None
+    all_groups_after: int | None = None
 
     @property
     def number(self) -> int | None:
@@ -58,12 +61,15 @@ class Write:
 
 @dataclass(frozen=True)
 class Plan:
-    """Writes in the order they are made, rows first and caches last, and the result that the job run reports.
+    """An ordered list of writes, and the result to report.
 
-    side_by_side  the first N writes are made at once: each of a table of its own, and none needs another
-    afterwards    makes the write of a cache that refers to the other writes, from a snapshot taken after them; None where
-                  there is no such cache
-    follows_master  the URI of the master whose rows it brings: only a slave of that master takes it; None for other plans
+    Attributes:
+        writes: In commit order: data first, caches last.
+        result: Values for the job's result.
+        side_by_side: How many leading writes run concurrently. They must be independent and target different tables.
+        afterwards: Plans a final cache write from a snapshot taken after the other writes.
+        follows_master: For replication, the master's URI. Only a slave of that master accepts the plan.
+        is_import: The plan imports a broker's records, so a mirror accepts it.
     """
 
     writes: tuple[Write, ...] = ()
@@ -71,10 +77,11 @@ class Plan:
     side_by_side: int = 0
     afterwards: Callable[[Any], Write] | None = None
     follows_master: str | None = None
+    is_import: bool = False
 
     @property
     def in_turn(self) -> Iterator[Sequence[Write]]:
-        """The writes in batches: those that are made at once, then each of the others alone."""
+        """The writes in execution batches: the concurrent ones together, then the rest one at a time."""
         if self.side_by_side:
             yield self.writes[: self.side_by_side]
         for write in self.writes[self.side_by_side :]:

@@ -1,9 +1,8 @@
-"""What a commit was planned to hold, compared with what it holds by its own statistics, before anything follows from it.
+"""Verify commits against their plans, and detect log rows removed by external commits.
 
-A plan gives every row its offsets before it is written. Whether the rows are those of the plan is checked here: right after
-a commit, and again when the log's head is read, since a writer may be killed in between. The plan's numbers are therefore
-stored with the commit, after its token. A later append would lie on offsets that are taken, so nothing is appended after
-a commit that is not as planned.
+A plan assigns offsets before its rows are written. The commit's statistics are compared with the plan right after the write,
+and again when the log head is read, in case the writer crashed in between. For that, the plan is stored in the commit's user
+metadata. A mismatch blocks further appends, which could otherwise reuse offsets.
 """
 
 import json
@@ -25,7 +24,7 @@ from commitlake.schemas import COMMITLOG, DERIVED
 
 @dataclass(frozen=True)
 class Damage:
-    """An append that is not as it was planned."""
+    """A mismatch between an append and its plan."""
 
     append_seq: int
     planned: PlannedContents
@@ -35,32 +34,34 @@ class Damage:
         found = f"{self.found.rows} rows"
         if self.found.rows:
             found += f", the first at byte {self.found.least} and the last at byte {self.found.greatest}"
-        return f"append {self.append_seq} of the log holds {found}; planned were {_in_words(self.planned)}"
+        return f"append {self.append_seq} of the log holds {found}; expected {_describe_plan(self.planned)}"
 
 
 def with_plan(token: str, planned: PlannedContents | None) -> str:
-    """A commit's user metadata: the token, and what was planned where that is known."""
+    """Build a commit's user metadata from its token and, if known, its planned contents."""
     return token if planned is None else f"{token} {json.dumps(asdict(planned))}"
 
 
 def plan_of(metadata: str) -> PlannedContents | None:
-    """What was planned, from a commit's user metadata; None where the metadata has no plan.
+    """Parse the planned contents from a commit's user metadata, or return None if it has none.
 
-    >>> plan_of(with_plan("token", Planned(3, 0, 200, 300))), plan_of("token")
-    (Planned(rows=3, first_offset=0, last_offset=200, next_offset=300), None)
+    >>> plan_of(with_plan("token", PlannedContents(3, 0, 200, 300))), plan_of("token")
+    (PlannedContents(rows=3, first_offset=0, last_offset=200, next_offset=300), None)
     """
     _, _, planned = metadata.partition(" ")
     return PlannedContents(**json.loads(planned)) if planned.startswith("{") else None
 
 
 def is_as_planned(planned: PlannedContents, found: AddedRows) -> bool:
-    """Whether rows, first and last offset are the plan's, and none lies beyond the planned end.
+    """Return whether the row count and the first and last offsets match, and no row lies beyond the planned end.
 
-    >>> planned = Planned(3, 0, 200, 300)
+    >>> planned = PlannedContents(3, 0, 200, 300)
     >>> is_as_planned(planned, AddedRows(3, 0, 200)), is_as_planned(planned, AddedRows(4, 0, 200))
     (True, False)
-    >>> is_as_planned(Planned(3, 0, None, 300), AddedRows(3, 0, 300)), is_as_planned(Planned(3), AddedRows(3, None, None))
-    (False, True)
+    >>> is_as_planned(PlannedContents(3, 0, None, 300), AddedRows(3, 0, 300))
+    False
+    >>> is_as_planned(PlannedContents(3), AddedRows(3, None, None))
+    True
     """
     end = planned.next_offset
     return (
@@ -72,7 +73,7 @@ def is_as_planned(planned: PlannedContents, found: AddedRows) -> bool:
 
 
 def expect_as_planned(store: Store, write: Write, ours: CommitInfo) -> None:
-    """Compare a commit that was just made with its plan. Raises StoreError where they differ."""
+    """Raise StoreError if a commit that was just written differs from its plan."""
     if write.planned is None or write.number is None:
         return
     name = write.table.name
@@ -83,66 +84,63 @@ def expect_as_planned(store: Store, write: Write, ours: CommitInfo) -> None:
     if found is None or is_as_planned(write.planned, found):
         return
     if is_log:
-        raise _refusal(Damage(write.number, write.planned, found))
-    cure = "run `commitlake dispatch --rebuild`" if write.table in DERIVED else "run this again"
+        raise _mismatch_error(Damage(write.number, write.planned, found))
+    remedy = "run `commitlake dispatch --rebuild`" if write.table in DERIVED else "run this again"
     raise StoreError(
-        f"commit {write.number} of {name} holds {found.rows} rows; expected were {write.planned.rows}. The log is as it "
-        f"was: {cure}"
+        f"commit {write.number} of {name} holds {found.rows} rows; expected {write.planned.rows}. The commit log is "
+        f"unaffected: {remedy}",
+        code="COMMIT_MISMATCH",
     )
 
 
 def has_lost_rows(snapshot: Snapshot) -> bool:
-    """Whether something other than a job, such as a RESTORE, has taken rows out of the log after a job's last commit."""
+    """Return whether an external commit, such as a RESTORE, has removed log rows since the last job's commit."""
     return lost_in_words(snapshot) is not None
 
 
 def lost_in_words(snapshot: Snapshot) -> str | None:
-    """What has taken rows out of the log, and how they come back; None where none are lost.
+    """Describe the external commit that removed log rows and how to undo it, or return None if no rows are missing.
 
-    The log's number stays then, and its last append was as planned. But the log ends earlier, and the offsets of the lost
-    rows, which groups may have read, would be given again.
+    Such a commit keeps the transaction version but moves the log end back, so consumed offsets could be reused.
     """
-    return _loss(snapshot.store.path(COMMITLOG), snapshot.lost_rows(COMMITLOG, "physical_offset"))
+    return _describe_loss(snapshot.store.path(COMMITLOG), snapshot.lost_rows(COMMITLOG, "physical_offset"))
 
 
 def expect_no_rows_lost(snapshot: Snapshot) -> None:
-    """Raises StoreError where the log has lost rows to something other than a job."""
-    _refuse(lost_in_words(snapshot))
+    """Raise StoreError if an external commit has removed log rows."""
+    _raise_if_lost(lost_in_words(snapshot))
 
 
 def expect_no_rows_lost_by(path: str, newest: DeltaSnapshot) -> None:
-    """As `expect_no_rows_lost`, of the log's newest version, right before a commit that was planned from another one."""
-    _refuse(_loss(path, newest.lost_rows(app_id(COMMITLOG), "physical_offset")))
+    """Like `expect_no_rows_lost`, but for the latest version of the log, just before a commit."""
+    _raise_if_lost(_describe_loss(path, newest.lost_rows(app_id(COMMITLOG), "physical_offset")))
 
 
-def _refuse(lost: str | None) -> None:
+def _raise_if_lost(lost: str | None) -> None:
     if lost is not None:
-        raise StoreError(f"{lost}. Nothing was written")
+        raise StoreError(f"{lost}. Nothing was written", code="LOG_ROWS_REMOVED")
 
 
-def _loss(path: str, lost: LostRows | None) -> str | None:
+def _describe_loss(path: str, lost: LostRows | None) -> str | None:
     if lost is None:
         return None
     return (
-        f"the log has lost rows: version {lost.version} of commitlog, a {lost.operation}, has taken them out, and their "
-        "offsets would be given again; put them back, in a Spark session with Delta: `RESTORE TABLE "
-        f"{delta_table(path)} TO VERSION AS OF {lost.version - 1}`. Where their files no longer exist, put the whole store "
-        "back from a backup"
+        f"the log has lost rows: version {lost.version} of commitlog, a {lost.operation}, removed them, and their "
+        "offsets would be reused; undo it in Spark SQL with `RESTORE TABLE "
+        f"{delta_table(path)} TO VERSION AS OF {lost.version - 1}`. If the data files no longer exist, restore the whole "
+        "store from a backup"
     )
 
 
 def expect_whole(snapshot: Snapshot) -> None:
-    """Raises StoreError where the log's last append is not as it was planned.
-
-    The appends before it are: the writer of the next one has checked.
-    """
+    """Raise StoreError if the last append differs from its plan. Each earlier one was checked by the next writer."""
     damage = damage_of(snapshot)
     if damage is not None:
-        raise _refusal(damage)
+        raise _mismatch_error(damage)
 
 
 def damage_of(snapshot: Snapshot) -> Damage | None:
-    """What is wrong with the log's last append; None where it is as planned, or its plan is not known."""
+    """Compare the last append with its plan. Return None if they match or the plan is unavailable."""
     return snapshot.cached("last append", (COMMITLOG,), lambda: _damage_of(snapshot))
 
 
@@ -160,7 +158,7 @@ def _damage_of(snapshot: Snapshot) -> Damage | None:
 
 
 def _counted(snapshot: Snapshot, append_seq: int) -> AddedRows:
-    """The counts and bounds of an append, from its rows: a session may have written files without statistics."""
+    """Scan an append for its row count and offset range. Needed if its files were written without statistics."""
     offset = F.col("physical_offset")
     mine = snapshot.read(COMMITLOG).where(F.col("append_seq") == append_seq)
     found = mine.agg(F.count("*"), F.min(offset), F.max(offset)).first()
@@ -168,14 +166,15 @@ def _counted(snapshot: Snapshot, append_seq: int) -> AddedRows:
     return AddedRows(*found)
 
 
-def _refusal(damage: Damage) -> StoreError:
+def _mismatch_error(damage: Damage) -> StoreError:
     return StoreError(
-        f"{damage}. Nothing follows from it and nothing is appended after it: run `commitlake validate --repair`, which "
-        "sets its rows aside, and then the job that wrote them again"
+        f"{damage}. Dispatch and further appends are blocked. Run `commitlake validate --repair` to quarantine its "
+        "rows, then rerun the job that wrote them",
+        code="APPEND_MISMATCH",
     )
 
 
-def _in_words(planned: PlannedContents) -> str:
+def _describe_plan(planned: PlannedContents) -> str:
     offsets: Mapping[str, Any] = {
         "the first at byte": planned.first_offset,
         "the last at byte": planned.last_offset,

@@ -1,18 +1,15 @@
-"""Progress: how far a follower of the log has come.
+"""Track and verify how far derived tables and scheduled jobs have processed the log.
 
-A row of `progress` is about other tables: a derived table has its rows of the log up to an append. So the row names that
-table and the log, and counts only while both are still the same: the table (its id) at the same or a later commit, the log
-with the very commit it had then. A table that was made again, and a copy whose tables are of different times, have rows
-that do not count; nor does a row whose table others have changed since, as a RESTORE does: Delta keeps the table's id and
-its commit number then. Then the table is rebuilt from the log, and readers use the log meanwhile. While the log itself has
-lost rows so, no row counts, and no job goes on: see `expect_no_rows_lost` in planned.py.
+A `progress` row is valid only for the tables it was written for. It records the derived table's id and transaction version,
+and the log's id, Delta version and txnId. Recreating a table or copying tables at different times invalidates the row. So
+does an external change such as a RESTORE, although Delta keeps the id and transaction version. Dispatch then rebuilds the
+table, and queries read the log meanwhile. If the log itself has lost rows, no row is valid (see planned.py).
 
-Rows of a derived table after the append that its progress proves do not count either. An interrupted run has left them, or
-the log has lost the appends they are of; the next dispatch replaces them.
+Derived rows beyond the recorded append are ignored until the next dispatch replaces them. They come from an interrupted run
+or from appends that the log has lost.
 
-A job that acts by a clock (deliver, check_transactions) has its clock in the same row as its append. Neither means anything
-without the other, so they share one proof and one commit. The proof names the log as it is once the job's copies are in it:
-a log that lacks them is another log.
+A scheduled job (deliver, check_transactions) stores its clock and its append in one row, because they are only meaningful
+together. That row refers to the log after the job's own appends, so it is invalid for a log that lacks them.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -28,14 +25,14 @@ from commitlake.pipelines.store.small_tables import whole_table_write
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, DERIVED, PROGRESS, Table
 
-# Up to version 0.1 a job's clock was a row of its own, `JOB:clock_ms`, with the clock in `append_seq`.
+# Format 1 stored a job's clock in the `append_seq` column of a separate row named `JOB:clock_ms`.
 CLOCK_ROW_SUFFIX = ":clock_ms"
 PROOF = ("log_id", "log_version", "log_commit")
 
 
 @dataclass(frozen=True)
 class ClockProgress:
-    """What a job that acts by a clock has done: all that was due at `clock_ms`, of the appends up to `append_seq`."""
+    """A scheduled job's position: it has processed every message due by `clock_ms` in appends up to `append_seq`."""
 
     append_seq: int
     clock_ms: int
@@ -46,11 +43,12 @@ NOTHING_SEEN = ClockProgress(-1, -(2**62))
 
 @dataclass(frozen=True)
 class DerivedProgress:
-    """How far a derived table has followed the log.
+    """A derived table's position in the log.
 
-    append_seq  the last append whose rows are all there; -1 before the first
-    is_exact    the table is known to have no rows of later appends
-    is_void     the table does not have the rows that its row of `progress` says it has
+    Attributes:
+        append_seq: The last fully dispatched append, or -1.
+        is_exact: The table is known to have no rows of later appends.
+        is_void: The table's `progress` row is invalid, so the table must be rebuilt.
     """
 
     append_seq: int
@@ -59,12 +57,12 @@ class DerivedProgress:
 
 
 def covered(snapshot: Snapshot, table: Table) -> int:
-    """The last append of the log that a derived table has followed; -1 before the first."""
+    """Return the last append dispatched to a derived table, or -1."""
     return followed_by(snapshot, table).append_seq
 
 
 def followed_rows(snapshot: Snapshot, table: Table) -> DataFrame:
-    """The rows of a derived table that count: those of appends it has followed."""
+    """Return a derived table's rows, restricted to fully dispatched appends."""
     followed, rows = followed_by(snapshot, table), snapshot.read(table)
     if followed.append_seq < 0:
         return rows.limit(0)
@@ -72,23 +70,24 @@ def followed_rows(snapshot: Snapshot, table: Table) -> DataFrame:
 
 
 def followed_by(snapshot: Snapshot, table: Table) -> DerivedProgress:
-    """How far a derived table has followed the log."""
-    # Progress is pinned before the table: it may be older than the table, never newer.
+    """Return the verified position of a derived table."""
+    # Pin progress first: it may lag the table, but must not be ahead.
     return snapshot.cached("followed", (PROGRESS, table, COMMITLOG), lambda: _followed(snapshot, table))
 
 
 def expect_intact(snapshot: Snapshot, table: Table) -> None:
-    """Raises StoreError where a derived table has lost rows: readers that keep an offset in it must wait."""
+    """Raise StoreError if a derived table needs a rebuild. Consumers must not advance their offsets until then."""
     if followed_by(snapshot, table).is_void:
         raise StoreError(
-            f"{table.name} does not have the rows that were dispatched to it: it was made again, put back as it was "
-            "earlier, changed by hand, or copied at another time than the log; run `commitlake dispatch --store "
-            f"{snapshot.store.uri}`, then this again"
+            f"{table.name} does not have the rows that were dispatched to it: it was recreated, restored, modified by "
+            "another tool, or copied at a different time than the log; run `commitlake dispatch --store "
+            f"{snapshot.store.uri}`, then retry",
+            code="DERIVED_TABLE_INVALID",
         )
 
 
 def greatest_append(snapshot: Snapshot, table: Table) -> int:
-    """The last append that rows of a derived table are of; -1 without rows."""
+    """Return the highest `append_seq` in a derived table, or -1 if it is empty."""
     return snapshot.cached("greatest", (table,), lambda: _greatest_append(snapshot, table))
 
 
@@ -96,7 +95,7 @@ def _followed(snapshot: Snapshot, table: Table) -> DerivedProgress:
     row = next((row for row in progress_rows(snapshot) if row.follower == table.name), None)
     last_append = snapshot.number(COMMITLOG)
     if row is None or row.log_id is None:
-        # There is no row about the table, or an earlier version wrote one without proof: the table's rows decide.
+        # No progress row, or an unverifiable one from an earlier release: use the table's own rows.
         greatest = greatest_append(snapshot, table)
         is_ahead = greatest > last_append or (row is not None and row.append_seq > last_append)
         return (
@@ -118,7 +117,7 @@ def _followed(snapshot: Snapshot, table: Table) -> DerivedProgress:
 
 
 def _version_of(row: Row, newest: int) -> int:
-    """The table's version from which on a row vouches for it; of a row of an earlier version, the one before the newest."""
+    """Return the Delta version after which to look for external changes. For a legacy row, check only the last commit."""
     return newest - 1 if row.table_version is None else int(row.table_version)
 
 
@@ -131,7 +130,7 @@ def _greatest_append(snapshot: Snapshot, table: Table) -> int:
 
 
 def seen_by(snapshot: Snapshot, job: str) -> ClockProgress:
-    """What a job has done of this very log; NOTHING_SEEN where that is unknown: claims show it too."""
+    """Return a scheduled job's verified position, or NOTHING_SEEN. Starting over is safe, as claims mark finished work."""
     row = _proven(snapshot).get(job)
     return (
         NOTHING_SEEN if row is None or row.clock_ms is None else ClockProgress(row.append_seq, row.clock_ms)
@@ -139,9 +138,9 @@ def seen_by(snapshot: Snapshot, job: str) -> ClockProgress:
 
 
 def seen_write(snapshot: Snapshot, job: str, seen: ClockProgress) -> Write:
-    """The write that records what a job has done; it may lose the race, because the claims in the log show it too.
+    """Plan to record a scheduled job's position. A conflict skips the write, because claims also mark finished work.
 
-    at  a snapshot whose log has what the job has appended
+    The snapshot must include the job's own appends.
     """
     return progress_write(snapshot, {job: seen.append_seq}, clock_ms=seen.clock_ms)
 
@@ -149,11 +148,12 @@ def seen_write(snapshot: Snapshot, job: str, seen: ClockProgress) -> Write:
 def progress_write(
     snapshot: Snapshot, followed: Mapping[str, int], writes: Iterable[Write] = (), clock_ms: int | None = None
 ) -> Write:
-    """The write that records how far followers have come; it may lose the race, because their rows show it too.
+    """Plan to record new positions. A conflict skips the write, because positions can be recomputed.
 
-    followed  the last append that each of them has followed
-    writes    of the same plan, made before this one
-    clock_ms  the clock they have followed it by, epoch milliseconds; None where they do not act by a clock
+    Args:
+        followed: The last processed append, by derived table or job.
+        writes: Earlier writes of the same plan.
+        clock_ms: The clock of a scheduled job, in epoch milliseconds.
     """
     log = _log_of(snapshot)
     numbers = {write.table.name: write.number for write in writes}
@@ -164,26 +164,29 @@ def progress_write(
             table = next((table for table in DERIVED if table.name == follower), None)
             of_table: tuple[str | None, int | None, int | None] = (None, None, None)
             if table is not None:
-                # The version before the writes: what another commits meanwhile is noticed too.
+                # Record the version before the writes, so that concurrent external commits are detected too.
                 number = numbers.get(follower, snapshot.number(table))
                 of_table = (snapshot.table_id(table), number, snapshot.version(table))
             rows.append((follower, followed[follower], *of_table, *log, clock_ms))
             continue
         row = kept[follower]
-        # The proof is renewed for the log as it is now, so that it outlives the commits that Delta cleans up. A row that
-        # does not count stays as it is: it shows that its table must be rebuilt.
-        is_older = follower in proven and row.log_version < log[1]
-        of_log = log if is_older else tuple(row[name] for name in PROOF)
+        of_log = tuple(row[name] for name in PROOF)
+        if follower in proven:
+            # Refer to the current log, so that verifying all rows reads a single, recent commit file.
+            of_log = log if row.log_version < log[1] else of_log
+        elif row.log_id == log[0]:
+            # Keep the row invalid after Delta deletes the commit file that disproves it.
+            of_log = ("", row.log_version, row.log_commit)
         of_its_table = (row.table_id, row.table_number, row.table_version)
         rows.append((follower, row.append_seq, *of_its_table, *of_log, row.clock_ms))
     return whole_table_write(snapshot, PROGRESS, rows, may_lose=True)
 
 
 def plan_invalidate_progress(snapshot: Snapshot, tables: Collection[Table]) -> Plan:
-    """The plan that makes derived tables cover nothing, whatever they hold, until a dispatch has rebuilt them.
+    """Plan to invalidate derived tables until dispatch rebuilds them, before rows are removed from the log.
 
-    It is for a log that loses rows. Some may be copies that deliver or check_transactions have made, so what these jobs have
-    done by the clock counts no more either: they look at every message that waits again, and claims tell which are done.
+    The removed rows may include messages re-appended by deliver or check_transactions, so those jobs' positions are reset
+    too. They then examine every pending message again, and skip those that have a claim.
     """
     names = {table.name for table in tables}
     kept = [
@@ -196,13 +199,13 @@ def plan_invalidate_progress(snapshot: Snapshot, tables: Collection[Table]) -> P
 
 
 def _log_of(snapshot: Snapshot) -> tuple[str, int, str | None]:
-    """The log in the snapshot, as the values of PROOF."""
+    """Return the values of the PROOF columns for the pinned log."""
     version = snapshot.version(COMMITLOG)
     return snapshot.table_id(COMMITLOG), version, snapshot.commit_id(COMMITLOG, version)
 
 
 def progress_rows(snapshot: Snapshot) -> Sequence[Row]:
-    """All rows of progress, one a follower; a clock that version 0.1 wrote as a row is put into its job's row."""
+    """Return one progress row per log reader, merging the separate clock rows of format 1."""
     return snapshot.cached("progress", (PROGRESS,), lambda: _with_clocks(snapshot.rows(PROGRESS)))
 
 
@@ -215,7 +218,7 @@ def _with_clocks(stored: Sequence[Row]) -> Sequence[Row]:
             continue
         values = row.asDict()
         clock = clocks.get(f"{row.follower}{CLOCK_ROW_SUFFIX}")
-        # A clock without the proof of its append is of another log, or was written before that append.
+        # If the two rows refer to different log versions, the clock is stale or belongs to another log.
         if clock is not None and all(row[name] == clock[name] for name in PROOF):
             values["clock_ms"] = clock.append_seq
         rows.append(row_of(*(values[name] for name in PROGRESS.names)))
@@ -223,12 +226,12 @@ def _with_clocks(stored: Sequence[Row]) -> Sequence[Row]:
 
 
 def _proven(snapshot: Snapshot) -> Mapping[str, Row]:
-    """The rows of progress, by follower, that are about this very log, as it is or as it was earlier."""
+    """Return, by name, the progress rows that refer to this log or to an earlier version of it."""
     return snapshot.cached("proven", (PROGRESS, COMMITLOG), lambda: _of_this_log(snapshot))
 
 
 def _of_this_log(snapshot: Snapshot) -> Mapping[str, Row]:
-    # A RESTORE of the log keeps the commits that prove progress, and takes out rows that it is about.
+    # A RESTORE keeps the commits that progress refers to, but removes the rows.
     if has_lost_rows(snapshot):
         return {}
     log_id, found = snapshot.table_id(COMMITLOG), dict[int, str | None]()
@@ -238,6 +241,10 @@ def _of_this_log(snapshot: Snapshot) -> Mapping[str, Row]:
             continue
         if row.log_version not in found:
             found[row.log_version] = snapshot.commit_id(COMMITLOG, row.log_version)
-        if found[row.log_version] == row.log_commit:
+        # Delta deletes old commit files once a checkpoint covers them. The table id and the version must then suffice.
+        is_cleaned_up = found[row.log_version] is None and row.log_version <= snapshot.checkpoint_version(
+            COMMITLOG
+        )
+        if found[row.log_version] == row.log_commit or is_cleaned_up:
             proven[row.follower] = row
     return proven

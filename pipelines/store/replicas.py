@@ -1,7 +1,7 @@
-"""The table `replicas`: the copies of a store and how far each has come (docs/rocketmq/consume-filter-ha.md 6, R2, R4).
+"""Track replicas and their acknowledged offsets (docs/rocketmq/consume-filter-ha.md 6, R2, R4).
 
-A master has a row for each slave that has reported. A slave has its master's rows and one about the master, as of its last
-run: so it knows the others when the master is gone.
+A master's `replicas` table has a row per slave that has reported. Each replication run copies those rows to the slave and
+adds one for the master, so that the slave knows its peers if the master fails.
 """
 
 from collections.abc import Mapping
@@ -21,10 +21,11 @@ MASTERS_ID = "0"
 
 @dataclass(frozen=True)
 class Replica:
-    """A copy of the log.
+    """A row of the `replicas` table.
 
-    acked_offset  up to where it has the log, bytes; of the master's own row in a slave: up to where consumers may read
-    in_sync       whether it lacked no more than haMaxGapNotInSync when it last reported
+    Attributes:
+        acked_offset: The replica's log end offset in bytes. In a slave's row for its master, the confirm offset.
+        in_sync: Whether its lag was at most haMaxGapNotInSync when it last reported.
     """
 
     replica_id: str
@@ -36,12 +37,12 @@ class Replica:
 
 
 def read_replicas(snapshot: Snapshot) -> Mapping[str, Replica]:
-    """All rows of the table, by id."""
+    """Return all replicas by id."""
     return {row.replica_id: Replica(**row.asDict()) for row in snapshot.rows(REPLICAS)}
 
 
 def read_slaves(snapshot: Snapshot) -> Mapping[str, Replica]:
-    """The slaves of a set, by id; a master is none of its own, also where it was one when the rows were written."""
+    """Return the slaves by id. A promoted master omits its own former row."""
     slaves = {name: each for name, each in read_replicas(snapshot).items() if name != MASTERS_ID}
     if is_slave(snapshot):
         return slaves
@@ -51,18 +52,18 @@ def read_slaves(snapshot: Snapshot) -> Mapping[str, Replica]:
 
 
 def has_followed(snapshot: Snapshot, master_uri: str) -> bool:
-    """Whether a slave has ended a run with its master since it took the role.
+    """Return whether the slave has completed a replication run from this master.
 
-    Until then its log may still have what that master never had.
+    Until then, its log may contain rows that the master never had.
     """
     known = read_replicas(snapshot).get(MASTERS_ID)
     return known is not None and known.uri != NO_MASTER and is_same_directory(known.uri, master_uri)
 
 
 def is_in_sync(snapshot: Snapshot, acked_offset: int, log_end: int) -> bool:
-    """Whether a replica that has the log up to `acked_offset` counts as a copy of it (5.4, R7).
+    """Return whether a replica at `acked_offset` belongs in the in-sync set (5.4, R7).
 
-    With allAckInSyncStateSet it has all that consumers may have seen: the confirm offset does not go back for it (5.5).
+    With allAckInSyncStateSet it must have reached the confirm offset, which never moves backwards (5.5).
     """
     settings = settings_now(snapshot)
     if settings["allAckInSyncStateSet"] and acked_offset < confirm_offset(snapshot, log_end):
@@ -71,27 +72,28 @@ def is_in_sync(snapshot: Snapshot, acked_offset: int, log_end: int) -> bool:
 
 
 def in_sync_copies(snapshot: Snapshot) -> int:
-    """How many stores of a set are in sync, the master included (SyncStateSet, 5.5)."""
+    """Return the size of the in-sync set, including the master (SyncStateSet, 5.5)."""
     return 1 + sum(each.in_sync for each in read_slaves(snapshot).values())
 
 
 def expect_enough_copies(snapshot: Snapshot) -> None:
-    """Raises StoreError for a SYNC_MASTER with fewer copies in sync than minInSyncReplicas: nothing is appended (5.4)."""
+    """Raise StoreError if a SYNC_MASTER has fewer in-sync replicas than minInSyncReplicas (5.4)."""
     settings = settings_now(snapshot)
     if settings["brokerRole"] != "SYNC_MASTER":
         return
     copies, need = in_sync_copies(snapshot), settings["minInSyncReplicas"]
     if copies < need:
         raise StoreError(
-            f"IN_SYNC_REPLICAS_NOT_ENOUGH: {copies} of the store's copies are in sync, this one included; expected at least "
-            f"{need} (minInSyncReplicas). Nothing was written; run `commitlake replicate` for its slaves, then this again"
+            f"IN_SYNC_REPLICAS_NOT_ENOUGH: {copies} of the store's replicas are in sync, including the master; expected at "
+            f"least {need} (minInSyncReplicas). Nothing was written. Run `commitlake replicate` on the slaves, then retry",
+            code="IN_SYNC_REPLICAS_NOT_ENOUGH",
         )
 
 
 def is_acknowledged(snapshot: Snapshot, offset: int) -> bool:
-    """Whether as many copies as a put waits for have the log up to an offset (5.4).
+    """Return whether enough replicas have the log up to `offset` to acknowledge a put (5.4).
 
-    They are `inSyncReplicas`, this one included; with allAckInSyncStateSet also all that are in sync.
+    That takes `inSyncReplicas` including the master, and with allAckInSyncStateSet also every in-sync replica.
     """
     settings, slaves = settings_now(snapshot), read_slaves(snapshot).values()
     copies = 1 + sum(each.acked_offset >= offset for each in slaves)
@@ -100,9 +102,10 @@ def is_acknowledged(snapshot: Snapshot, offset: int) -> bool:
 
 
 def confirm_offset(snapshot: Snapshot, log_end: int) -> int:
-    """Up to where consumers may read the log, bytes (5.5, R4): its end, unless allAckInSyncStateSet is on.
+    """Return the high watermark: the physical offset up to which consumers may read (5.5, R4).
 
-    Then it is what all copies in sync have. A slave knows how far that was at its last run, and nothing before the first.
+    On a master it is the log end, or with allAckInSyncStateSet the lowest in-sync offset. A slave uses the value from its
+    last replication run, and 0 before the first.
     """
     if is_slave(snapshot):
         master = read_replicas(snapshot).get(MASTERS_ID)
@@ -113,22 +116,24 @@ def confirm_offset(snapshot: Snapshot, log_end: int) -> int:
 
 
 def acks_within_log(snapshot: Snapshot) -> tuple[Write, ...]:
-    """The write that comes before an append and takes back what slaves have reported beyond the log's end; none without.
+    """Plan to cap acknowledged offsets at the log end, ahead of an append.
 
-    The log was put back as it was earlier, or was cut: what a slave has there is not what comes there now.
+    After a restore or truncation, a slave's rows beyond the log end differ from those about to be appended.
     """
     settings = settings_now(snapshot)
-    if settings["inSyncReplicas"] <= 1 and not settings["allAckInSyncStateSet"]:  # nothing waits for a report
+    if (
+        settings["inSyncReplicas"] <= 1 and not settings["allAckInSyncStateSet"]
+    ):  # acknowledgements are unused
         return ()
     log_end = head_as_found(snapshot).next_offset
     if all(each.acked_offset <= log_end for each in read_replicas(snapshot).values()):
         return ()
-    # Read again: a slave may have reported what was appended since the log was pinned.
+    # Use a new snapshot: a slave may have acknowledged rows appended after the log was pinned.
     return acks_up_to(snapshot, head_as_found(Snapshot(snapshot.store)).next_offset)
 
 
 def acks_up_to(snapshot: Snapshot, offset: int) -> tuple[Write, ...]:
-    """The write after which no copy has the log beyond an offset; none where that is so."""
+    """Plan to cap every replica's acknowledged offset at `offset`. Returns no write if none exceeds it."""
     known = read_replicas(snapshot)
     within = {
         name: replace(each, acked_offset=min(each.acked_offset, offset)) for name, each in known.items()
@@ -137,7 +142,7 @@ def acks_up_to(snapshot: Snapshot, offset: int) -> tuple[Write, ...]:
 
 
 def plan_forget(snapshot: Snapshot, replica_id: str) -> Plan:
-    """The plan that takes a slave off the list, so that nothing waits for it; empty where it is not on it."""
+    """Plan to unregister a slave, so that puts no longer wait for it. The plan is empty for an unknown id."""
     known = read_replicas(snapshot)
     kept = {name: each for name, each in known.items() if name != replica_id}
     return Plan(write_if_changed(snapshot, REPLICAS, known, kept))

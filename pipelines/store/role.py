@@ -1,7 +1,7 @@
-"""A store's role: a slave takes messages, topics and groups from its master alone (docs/rocketmq/consume-filter-ha.md 5.1).
+"""Enforce a store's role: master, slave or mirror of a broker (docs/rocketmq/consume-filter-ha.md 5.1).
 
-The role and the master's URI are settings, so one commit changes both. They are read again for every commit: a master that
-is made a slave while it plans an append must not make that append.
+The role and the master's URI are settings, so they change atomically. Every commit reads them again, because a master that
+is demoted while it plans an append must not commit that append.
 """
 
 from collections.abc import Mapping
@@ -15,6 +15,7 @@ from commitlake.schemas import (
     COMMITLOG,
     FILTER_CLASSES,
     FLOORS,
+    INGESTIONS,
     REJECTED_MESSAGES,
     STORE_SETTINGS,
     SUBSCRIPTION_GROUPS,
@@ -23,12 +24,12 @@ from commitlake.schemas import (
 )
 
 SLAVE = "SLAVE"
-ROLE = ("brokerRole", "brokerId", "haMasterAddress")
-# Of a slave that is being promoted: it follows nobody any more.
+ROLE = ("brokerRole", "brokerId", "haMasterAddress", "mirrorOf")
+# The master URI of a slave during its promotion.
 NO_MASTER = ""
 
-# What a slave has from its master. All else is its own: what is derived from its log, the offsets of groups that read from
-# it, its locks, its reports.
+# On a slave, only replication writes these tables. The slave maintains its own derived tables, consumer offsets, locks and
+# reports.
 OF_THE_MASTER = (
     COMMITLOG,
     TOPICS,
@@ -36,17 +37,18 @@ OF_THE_MASTER = (
     SUBSCRIPTIONS,
     FILTER_CLASSES,
     FLOORS,
+    INGESTIONS,
     REJECTED_MESSAGES,
 )
 
 
 def without_role(given: Mapping[str, str]) -> dict[str, str]:
-    """Settings of a store or a broker, but for those that say whether it is a slave, and of whom."""
+    """Return the settings without those that define the role."""
     return {name: value for name, value in given.items() if name not in ROLE}
 
 
 def settings_now(snapshot: Snapshot) -> Settings:
-    """The settings as of the snapshot; those of an open store are as they were when it was opened."""
+    """Return the settings in the snapshot. `Store.settings`, by contrast, is read once and cached."""
 
     def find() -> Settings:
         return Settings.of({row.name: row.value for row in snapshot.rows(STORE_SETTINGS)})
@@ -58,13 +60,18 @@ def is_slave(snapshot: Snapshot) -> bool:
     return bool(settings_now(snapshot)["brokerRole"] == SLAVE)
 
 
+def is_mirror(snapshot: Snapshot) -> bool:
+    """Return whether the store follows a live broker through imports."""
+    return bool(settings_now(snapshot)["mirrorOf"])
+
+
 def master_of(snapshot: Snapshot) -> str | None:
-    """The URI of a slave's master; None for a master, and for a slave that has not followed one yet."""
+    """Return the URI of a slave's master, or None if the store is a master or has not replicated yet."""
     return settings_now(snapshot)["haMasterAddress"] or None if is_slave(snapshot) else None
 
 
 def follows(snapshot: Snapshot, uri: str) -> bool:
-    """Whether the store is a slave of the one at a URI, by whichever path that is named; of nobody for NO_MASTER."""
+    """Return whether the store is a slave of `uri`, under any spelling. NO_MASTER matches a slave without a master."""
     master = master_of(snapshot) or NO_MASTER
     return is_slave(snapshot) and (
         master == uri or (NO_MASTER not in (master, uri) and is_same_directory(master, uri))
@@ -72,34 +79,58 @@ def follows(snapshot: Snapshot, uri: str) -> bool:
 
 
 def expect_master(snapshot: Snapshot) -> None:
-    """Raises BadInput for a slave, which refuses every job that writes messages, topics or groups."""
+    """Raise BadInput if the store is a slave, which rejects local writes of messages, topics and groups."""
     if not is_slave(snapshot):
         return
     store, master = snapshot.store.uri, master_of(snapshot)
     if master is None:
         raise BadInput(
-            f"the store at {store} is a slave (brokerRole SLAVE) and has followed no master yet: messages, topics and "
-            f"groups come to it with `commitlake replicate --store {store} --master URI`"
+            f"the store at {store} is a slave (brokerRole SLAVE) and has no master yet. It receives messages, topics and "
+            f"groups only through `commitlake replicate --store {store} --master URI`",
+            code="STORE_IS_SLAVE",
         )
     raise BadInput(
-        f"the store at {store} is a slave of {master} (brokerRole SLAVE): messages, topics and groups come to it from its "
-        f"master alone. Run this with --store {master}"
+        f"the store at {store} is a slave of {master} (brokerRole SLAVE) and receives messages, topics and groups only by "
+        f"replication. Run this with --store {master}",
+        code="STORE_IS_SLAVE",
     )
 
 
+def expect_not_mirror(snapshot: Snapshot) -> None:
+    """Raise BadInput if the store is a mirror, whose log must stay identical to the broker's."""
+    if is_mirror(snapshot):
+        uri = snapshot.store.uri
+        raise BadInput(
+            f"the store at {uri} mirrors the broker at {settings_now(snapshot)['mirrorOf']} and accepts no local appends. "
+            f"Stop the broker and run `commitlake promote --store {uri}` to cut over",
+            code="STORE_IS_MIRROR",
+        )
+
+
 def expect_role(snapshot: Snapshot, plan: Plan) -> None:
-    """Raises BadInput for a plan that is not for a store of this role."""
+    """Raise BadInput if the store's role does not allow the plan."""
     if plan.follows_master is not None:
         if not follows(snapshot, plan.follows_master):
             raise BadInput(
                 f"the store at {snapshot.store.uri} does not follow {plan.follows_master or 'a master'} any more: it was "
-                "promoted, or another run has made it the slave of another master. Nothing was written since then"
+                "promoted or assigned to another master during this run. Nothing was written after that change",
+                code="ROLE_CHANGED",
             )
-    elif any(_is_of_the_master(write) for write in plan.writes):
+    elif any(_needs_master(write) for write in plan.writes):
         expect_master(snapshot)
+    if is_local_append(plan):
+        expect_not_mirror(snapshot)
 
 
-def _is_of_the_master(write: Write) -> bool:
-    # A slave may cut its own log where an append is damaged: that takes rows away and adds none.
-    is_cut = write.table is COMMITLOG and write.replace_where is not None
-    return write.table in OF_THE_MASTER and not is_cut
+def is_local_append(plan: Plan) -> bool:
+    """Return whether the plan appends log rows that are neither imported nor replicated. A fence has no rows."""
+    if plan.is_import or plan.follows_master is not None:
+        return False
+    appends = [write for write in plan.writes if write.table is COMMITLOG and write.replace_where is None]
+    return any(write.planned is None or write.planned.rows != 0 for write in appends)
+
+
+def _needs_master(write: Write) -> bool:
+    # A slave may truncate a damaged append from its own log, because that adds no rows.
+    is_truncation = write.table is COMMITLOG and write.replace_where is not None
+    return write.table in OF_THE_MASTER and not is_truncation

@@ -1,4 +1,4 @@
-"""Small tables of state: they have a few thousand rows at most; the driver reads them and replaces them as a whole."""
+"""Rewrite state tables of up to a few thousand rows in full from the driver."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
@@ -13,9 +13,9 @@ from commitlake.schemas import Table
 def write_if_changed(
     snapshot: Snapshot, table: Table, before: Mapping[Any, Any], after: Mapping[Any, Any]
 ) -> tuple[Write, ...]:
-    """The write that replaces all rows of the table with `after`; an empty tuple where `after` equals `before`.
+    """Plan to replace the table with `after`, unless it equals `before`.
 
-    before, after  rows by key: dataclasses or mappings with the table's columns; written in the order of their keys
+    Both map keys to rows, which are dataclasses or mappings. Rows are written in key order.
     """
     if after == before:
         return ()
@@ -28,9 +28,6 @@ def write_if_changed(
 
 
 def whole_table_write(snapshot: Snapshot, table: Table, rows: Sequence[Any], may_lose: bool = False) -> Write:
-    """The write that replaces all rows of the table with these, in one file.
-
-    rows  tuples in the order of the table's columns, or mappings with them
-    """
+    """Plan to replace the table with one file of `rows`, which are mappings or tuples in column order."""
     frame = frame_of(snapshot.store.spark, rows, table.columns)
     return snapshot.replace(table, frame.coalesce(1), may_lose=may_lose)

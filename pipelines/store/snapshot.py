@@ -27,6 +27,9 @@ from commitlake.schemas import DERIVED, PROGRESS, STORE_SETTINGS, Table
 
 T = TypeVar("T")
 
+# The key of a write that covers many consumer groups. It conflicts with the writes of every group.
+ALL_GROUPS = "*"
+
 # Most partitions to read directly from their files. Each partition needs its own scan.
 PARTITIONS_READ = 8
 # Largest table, in files and bytes, to read directly instead of through Delta.
@@ -77,6 +80,10 @@ class Snapshot:
     def commit_id(self, table: Table, version: int) -> str | None:
         """Return the Delta txnId of a version, or None if its commit file does not exist."""
         return self.store.delta(table).commit_id(version)
+
+    def checkpoint_version(self, table: Table) -> int:
+        """Return the version of the checkpoint that the pinned version is read from, or -1."""
+        return self._pin(table).checkpoint()[0]
 
     def has_other_changes(self, table: Table, since: int) -> bool:
         """Return whether an external commit changed rows after Delta version `since`."""
@@ -242,7 +249,9 @@ class Snapshot:
     ) -> Write:
         """Plan an append that conflicts if the transaction version has advanced since this snapshot."""
         number, version = self.number(table, key), self.version(table)
-        return Write(table, rows, number, version, None, key, may_lose, planned)
+        return Write(
+            table, rows, number, version, None, key, may_lose, planned, None, self._all_groups(table)
+        )
 
     def append_unnumbered(self, table: Table, rows: DataFrame) -> Write:
         """Plan a blind append, which never conflicts. Only for tables that no plan depends on."""
@@ -260,7 +269,9 @@ class Snapshot:
         """Plan to replace the rows that match `where` (default: all) with `rows`."""
         number, version = self.number(table, key), self.version(table)
         whole: Mapping[str, Sequence[str]] | None = {} if where == "true" else None
-        return Write(table, rows, number, version, where, key, may_lose, planned, whole)
+        return Write(
+            table, rows, number, version, where, key, may_lose, planned, whole, self._all_groups(table)
+        )
 
     def replace_partitions(
         self, table: Table, rows: DataFrame, partitions: Mapping[str, Sequence[str]], key: str = ""
@@ -276,7 +287,19 @@ class Snapshot:
             for column, values in partitions.items()
         )
         number, version = self.number(table, key), self.version(table)
-        return Write(table, rows, number, version, where, key, partitions=partitions)
+        return Write(
+            table,
+            rows,
+            number,
+            version,
+            where,
+            key,
+            partitions=partitions,
+            all_groups_after=self._all_groups(table),
+        )
+
+    def _all_groups(self, table: Table) -> int | None:
+        return self.number(table, ALL_GROUPS) if table.numbered_by == "group" else None
 
     def _pin(self, table: Table) -> DeltaSnapshot:
         if table.name not in self._pinned:

@@ -1,16 +1,15 @@
-"""Names and values in SQL text, for the few commands of Spark and Delta that take nothing else."""
+"""Quote identifiers and values for the Spark and Delta commands that accept only SQL text."""
 
 import re
 
-# Any other text is unsafe in quotes: a quote ends it, a backslash may begin an escape, a setting replaces ${name}.
+# Text that is safe between quotes: no quote, no backslash escape and no ${name} substitution.
 _PLAIN = re.compile(r"[^'\\$]*")
 
 
 def text_literal(text: str) -> str:
-    """An expression whose value is the text, whatever is in it.
+    """Return a SQL expression that evaluates to exactly `text`.
 
-    Spark reads quotes and backslashes differently with spark.sql.parser.escapedStringLiterals; bytes mean the same
-    with and without it.
+    Special characters are hex-encoded, because their escaping depends on spark.sql.parser.escapedStringLiterals.
     """
     if _PLAIN.fullmatch(text):
         return f"'{text}'"
@@ -18,10 +17,10 @@ def text_literal(text: str) -> str:
 
 
 def quoted_name(name: str) -> str:
-    """The name of a column, table or database, whatever is in it."""
+    """Quote a column, table or database name."""
     return "`" + name.replace("`", "``") + "`"
 
 
 def delta_table(path: str) -> str:
-    """A Delta table by its directory, where SQL takes a table."""
+    """Return the SQL identifier of the Delta table at a path."""
     return f"delta.{quoted_name(path)}"

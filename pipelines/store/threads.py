@@ -1,4 +1,4 @@
-"""Threads that use Spark beside the one that waits for them."""
+"""Thread pool that shares a SparkSession and cancels its jobs on failure."""
 
 import threading
 import uuid
@@ -10,22 +10,22 @@ from pyspark.sql import SparkSession
 
 from commitlake.pipelines.spark_internals.sessions import make_active
 
-# One job of a thread may begin just after another was cancelled.
+# Cancellation repeats at this interval, because a thread may start another job after one is cancelled.
 SECONDS_BETWEEN_TRIES = 0.1
 
 
 @contextmanager
 def spark_thread_pool(spark: SparkSession, threads: int = 1) -> Iterator[ThreadPoolExecutor]:
-    """Threads with this session, all of which have ended when the block does.
+    """Yield a pool whose threads use this session, and wait for them on exit.
 
-    Where the block fails, by a Ctrl-C too, their Spark jobs are cancelled. Spark's own handler of Ctrl-C cancels the jobs
-    that run then: one that a thread was about to begin would go on to its end, and be waited for.
+    If the block fails or is interrupted, their Spark jobs are cancelled. Spark's own Ctrl-C handler cancels only running
+    jobs, so one that was about to start would otherwise run to completion.
     """
     group, have_ended = uuid.uuid4().hex, threading.Event()
 
     def begin() -> None:
         make_active(spark)
-        spark.sparkContext.setJobGroup(group, "beside others")
+        spark.sparkContext.setJobGroup(group, "commitlake concurrent task")
 
     def end() -> None:
         pool.shutdown()
@@ -33,11 +33,11 @@ def spark_thread_pool(spark: SparkSession, threads: int = 1) -> Iterator[ThreadP
 
     def cancel() -> None:
         while not have_ended.wait(SECONDS_BETWEEN_TRIES):
-            with suppress(Exception):  # Java has ended, and the jobs with it
+            with suppress(Exception):  # the JVM has exited, which ended the jobs
                 spark.sparkContext.cancelJobGroup(group)
 
     def wait() -> None:
-        # Not for the threads themselves: Python 3.11 takes a thread for ended once a Ctrl-C has interrupted the wait for it.
+        # Wait on an event: Python 3.11 marks a thread as finished if Ctrl-C interrupts its join().
         threading.Thread(target=end, daemon=True).start()
         have_ended.wait()
 
