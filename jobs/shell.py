@@ -130,7 +130,11 @@ def _run_line(run: Run, line: str) -> int:
     if arguments and arguments[0].replace("-", "_") in UNAVAILABLE:
         print(f"error: {arguments[0]} needs its own process; run it outside the shell", file=sys.stderr)
         return 2
-    if run.store_uri and arguments[:1] and not any(each.split("=")[0] == "--store" for each in arguments):
+    if (
+        run.store_uri
+        and arguments[:1]
+        and not any(each.split("=")[0] in ("--store", "--cluster") for each in arguments)
+    ):
         arguments[1:1] = ["--store", run.store_uri]  # first, in case the line contains `--`
     try:
         run_command(arguments)

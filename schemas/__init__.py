@@ -7,6 +7,7 @@ from commitlake.schemas.consumer_offsets import CONSUMER_OFFSETS
 from commitlake.schemas.cut_rows import CUT_ROWS
 from commitlake.schemas.cuts import CUTS
 from commitlake.schemas.epochs import EPOCHS
+from commitlake.schemas.failures import FAILURES
 from commitlake.schemas.filter_classes import FILTER_CLASSES
 from commitlake.schemas.floors import FLOORS
 from commitlake.schemas.holes import HOLES
@@ -52,6 +53,7 @@ TABLES = (
     EPOCHS,
     JOB_RUNS,
     VALIDATIONS,
+    FAILURES,
     INGESTIONS,
 )
 TABLES_BY_NAME = {table.name: table for table in TABLES}
@@ -65,6 +67,7 @@ __all__ = [
     "CUT_ROWS",
     "DERIVED",
     "EPOCHS",
+    "FAILURES",
     "FILTER_CLASSES",
     "FLOORS",
     "HOLES",

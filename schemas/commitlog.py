@@ -35,7 +35,7 @@ COMMITLOG = Table(
     partition_by=("segment",),
     statistics=(
         "physical_offset", "topic", "queue_id", "queue_offset", "store_timestamp",
-        "append_seq", "append_id", "due_ms", "source_offset", "origin_offset", "claim",
+        "append_seq", "append_id", "due_ms", "source_offset", "origin_offset", "claim", "sys_flag",
     ),
     properties={"delta.appendOnly": "true"},
 )  # fmt: skip

@@ -5,7 +5,6 @@ import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import cached_property
 
 from pyspark.sql import SparkSession
 
@@ -32,14 +31,21 @@ class BaseRun(ABC):
     fixed_now_ms: int | None = None
     run_id: str = field(default_factory=lambda: uuid.uuid4().hex, kw_only=True)
     wrote: bool = field(default=False, kw_only=True)
+    _store: Store | None = field(default=None, init=False)
 
     @property
     @abstractmethod
     def spark(self) -> SparkSession: ...
 
-    @cached_property
+    @property
     def store(self) -> Store:
-        return Store.open(self.spark, self.store_uri)
+        if self._store is None:
+            self._store = Store.open(self.spark, self.store_uri)
+        return self._store
+
+    @store.setter
+    def store(self, store: Store) -> None:
+        self._store = store
 
     @property
     def now_ms(self) -> int:

@@ -37,6 +37,10 @@ class JobContext(Protocol):
     def store(self) -> Store:
         """The store, opened on first use. Raises BadInput if it does not exist."""
 
+    @store.setter
+    def store(self, store: Store) -> None:
+        """Redirect the rest of the run to another store, such as the master of a replica."""
+
     @property
     def now_ms(self) -> int:
         """The current time in epoch milliseconds. Read it for each plan, because other jobs append meanwhile."""
