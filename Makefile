@@ -1,100 +1,103 @@
-# What a user or a developer types. Everything runs from .venv and jars/, which `make setup` makes and keeps right.
+# Development tasks. Everything runs from .venv and jars/, which `make setup` creates and keeps current.
 #
-# To renew the pinned packages after a change of pyproject.toml, with UV="uv pip compile --python-version 3.11
-# --generate-hashes --no-annotate --no-header" (.venv/bin/uv; --upgrade-package NAME for a newer one):
-#     $UV pyproject.toml -o requirements.txt                        what running needs
-#     $UV --group dev -c requirements.txt -o requirements-dev.txt   what tests, lint and types need beside it
-#     $UV --group setup -o requirements-setup.txt                   what installs them
-#     $UV --group audit -o requirements-audit.txt                   what looks for known vulnerabilities
-# Airflow's, which have an environment of their own:
-#     printf 'apache-airflow==3.3.2\napache-airflow-providers-apache-spark==6.3.4\nsetuptools\n' | uv pip compile - \
-#         --python-version 3.11 --generate-hashes --no-annotate --no-header -o requirements-airflow.txt
-# To renew the jars after a change of the version (in pom.xml, scripts/setup.sh, spark-conf/cluster.conf and
-# pyproject.toml): empty jars/, run the mvn command of scripts/setup.sh with -DoutputDirectory=jars, and
-#     (cd jars && sha256sum *.jar) > scripts/jars.sha256
+# To update the lock files after changing pyproject.toml (add --upgrade-package NAME for a newer version):
+#     UV=".venv/bin/uv pip compile --python-version 3.11 --generate-hashes --no-annotate --no-header"
+#     $UV pyproject.toml -o requirements.txt
+#     $UV --group dev -c requirements.txt -o requirements-dev.txt
+#     $UV --group setup -o requirements-setup.txt
+#     $UV --group audit -o requirements-audit.txt
+#     printf 'apache-airflow==3.3.2\napache-airflow-providers-apache-spark==6.3.4\nsetuptools\n' |
+#         $UV - -o requirements-airflow.txt
+# After upgrading Spark or Delta, `make setup` stops at the jar checksums. To accept the new jars:
+#     (cd .setup/jars && sha256sum *.jar) > scripts/jars.sha256
 
 SHELL := /bin/bash
 VENV := .venv/bin
-# Each of the two has a Spark session, for all its tests: one alone leaves a third of two cores idle. Files come in the order
-# of tests/conftest.py, long ones first; xdist's own puts the files of many tests first, which are the short ones here.
-PYTEST_SIDE_BY_SIDE := $(VENV)/python -m pytest -n 2 --dist loadfile --no-loadscope-reorder
+PYTEST := $(VENV)/python -m pytest
+# Two workers with one Spark session each, because one leaves a third of two cores idle. Keep the file order from
+# tests/conftest.py, which starts the longest first.
+PYTEST_PARALLEL := $(PYTEST) -n 2 --dist loadfile --no-loadscope-reorder
+SHARD ?= core
 export PYTHON
 
-.PHONY: help setup setup-dev demo airflow airflow-demo package test test-quick test-slow test-all prepare-slow test-nightly \
-	test-engine bench lint types audit clean
+.PHONY: help setup setup-dev demo airflow airflow-demo package wheel test test-quick test-slow test-all test-nightly \
+	test-shard test-install test-engine prepare-slow soak bench docs lint types audit clean
 
 help:
-	@echo "make setup       .venv with what running needs, jars/ with Delta; again: nothing to do"
-	@echo "make demo        setup, then a real RocketMQ store becomes tables, with answers in SQL"
-	@echo "make airflow     Airflow in an environment of its own (airflow-demo: the DAGs on a sample store, in a browser)"
-	@echo "make package     dist/: what the executors of a cluster need, and settings for each kind of cluster"
-	@echo "make test        setup, then the test suite (test-quick: under 3 minutes; test-slow: histories and scenes;"
-	@echo "                 test-all: both in one go, as CI does;"
-	@echo "                 test-nightly: longer ones; test-engine: groups and deliveries on the engine users run)"
-	@echo "make bench       setup, then the benchmarks: 40 minutes, and a page with charts"
-	@echo "make lint types  ruff, the order of imports, and mypy"
-	@echo "make audit       known vulnerabilities of the pinned packages; needs the network"
-	@echo "make clean       remove what setup and runs have made"
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-14s %s\n", $$1, $$2}' Makefile
 
-setup:
+setup: ## Create .venv and download the Delta jars
 	@scripts/setup.sh
 
-# What tests, lint and types need beside it.
-setup-dev:
+setup-dev: ## Also install the test, lint and type-checking tools
 	@scripts/setup.sh dev
 
-demo:
+demo: ## Import a sample RocketMQ store and query it
 	@scripts/setup.sh demo
 
-airflow: setup
+airflow: setup ## Install Airflow in a separate environment
 	@scripts/setup_airflow.sh
 
-airflow-demo: airflow
+airflow-demo: airflow ## Run the DAGs on a sample store, with Airflow's web UI
 	@.airflow/venv/bin/python scripts/airflow_demo.py $(if $(KEEP),--keep)
 
-package: setup
-	@scripts/package.sh
+package: setup ## Write the cluster bundle and profiles to dist/
+	@scripts/package.sh $(ARGS)
 
-test: setup-dev
-	$(PYTEST_SIDE_BY_SIDE) -m "not slow and not nightly" --durations=15
+wheel: setup ## Build the sdist and the wheel in dist/
+	$(VENV)/uv build --quiet --no-build-isolation --python $(VENV)/python
 
-test-quick: setup-dev
-	$(VENV)/python -m pytest -m "quick and not slow and not nightly"
+test: setup-dev ## Run the default tests
+	$(PYTEST_PARALLEL) -m "not slow and not nightly and not install" --durations=15
 
-test-slow: prepare-slow
-	$(PYTEST_SIDE_BY_SIDE) -m "slow and not nightly" --durations=10
+test-quick: setup-dev ## Run a small subset, for the edit-test loop
+	$(PYTEST) -m "quick and not slow and not nightly and not install"
 
-# Both in one go: sessions, templates and imported stores are made once, and long files run beside short ones.
-test-all: prepare-slow
-	$(PYTEST_SIDE_BY_SIDE) -m "not nightly" --durations=25
+test-slow: prepare-slow ## Run the integration tests
+	$(PYTEST_PARALLEL) -m "slow and not nightly and not install" --durations=10
+
+test-all: prepare-slow ## Run the default and integration tests together, sharing their fixtures
+	$(PYTEST_PARALLEL) -m "not nightly and not install" --durations=25
+
+test-nightly: prepare-slow ## Run the longest scenarios, including crashes and clusters
+	$(PYTEST) -m "nightly and not install" -v
+
+test-shard: prepare-slow ## Run part of the slow and nightly tests: SHARD=core, 3/12 or core,3/12
+	$(PYTEST_PARALLEL) -m "not install" --shard "$(SHARD)" --durations=15
+
+test-install: setup-dev ## Install and run the package on the oldest and newest supported engine
+	$(PYTEST) -n 2 --dist loadgroup -m install --durations=10 tests/install
+
+test-engine: setup-dev ## Run the consumer and delivery tests with code generation and adaptive execution
+	COMMITLAKE_TEST_ENGINE=users $(PYTEST) -m "not nightly" --durations=15 \
+		tests/consume tests/delay tests/retry tests/transaction
 
 prepare-slow: setup-dev airflow package
 	@scripts/browser.sh
 	@scripts/test_jars.sh rocketmq tests/export/pom.xml
-
-# Not in .ci/run: longer than a change can wait for.
-test-nightly: prepare-slow
 	@scripts/test_jars.sh hdfs tests/scenes/pom.xml
-	$(VENV)/python -m pytest -m nightly -v
 
-test-engine: setup-dev
-	COMMITLAKE_TEST_ENGINE=users $(VENV)/python -m pytest -m "not nightly" --durations=15 \
-		tests/consume tests/delay tests/retry tests/transaction
+soak: setup ## Run the soak test; pass options in ARGS
+	$(VENV)/python -m tests.soak $(ARGS)
 
-bench: setup
+bench: setup ## Run the benchmarks and chart the results (about 40 minutes)
 	@$(VENV)/python benchmarks/bench.py
 
-lint: setup-dev
+docs: setup-dev ## Regenerate the reference pages
+	$(VENV)/python scripts/generate_docs.py
+
+lint: setup-dev ## Check style, formatting and import layers
 	$(VENV)/ruff check .
+	$(VENV)/ruff format --check .
 	$(VENV)/lint-imports --no-cache
 
-types: setup-dev
+types: setup-dev ## Run mypy
 	$(VENV)/mypy
 
-audit:
+audit: ## Check the lock files for known vulnerabilities (needs PyPI)
 	@scripts/audit.sh
 
-clean:
-	rm -rf .venv .airflow .setup jars build dist *.egg-info spark-warehouse metastore_db derby.log
+clean: ## Delete environments, build output and caches in this checkout
+	rm -rf .venv .airflow .setup jars build dist *.egg-info src/*.egg-info spark-warehouse metastore_db derby.log
 	rm -rf .pytest_cache .mypy_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

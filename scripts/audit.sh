@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Known vulnerabilities of the pinned packages, asked of PyPI by pip-audit. Run by `make audit`; not in .ci/run: the answer
-# changes without a change here, and it needs a network that knows.
+# Check the lock files for known vulnerabilities with pip-audit. Run by `make audit`. Not part of CI, because it needs PyPI's
+# vulnerability service and its result can change without a commit.
 #
-# Exit status 1 where one is known, and where a package could not be looked up: no answer is not a good one.
+# Exits with status 1 if a package is vulnerable or cannot be looked up.
 set -euo pipefail
 source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
 
@@ -14,14 +14,14 @@ main_audit() {
     local file failed=""
     for file in requirements*.txt; do
         say "audit of $file"
-        # The files name everything, so nothing is resolved. --strict: a package that PyPI does not know of is an error.
+        # Lock files are complete, so nothing is resolved. --strict fails on packages that PyPI does not know.
         .setup/audit-venv/bin/pip-audit --progress-spinner off --strict --disable-pip --require-hashes -r "$file" || failed="$failed $file"
     done
-    [ -z "$failed" ] || stop "vulnerable, or not known to be free of known vulnerabilities:$failed; pip-audit says above which. \
-Take a newer version (the head of the Makefile tells how), or try again where PyPI's service of vulnerabilities is reached"
+    [ -z "$failed" ] || stop "vulnerable or unchecked packages in:$failed. See pip-audit's output above, then \
+upgrade them as described at the top of the Makefile, or retry with access to PyPI"
 }
 
-# An environment of its own: it pins another pip.
+# pip-audit gets a separate environment because it pins another pip.
 install_audit() {
     local wanted
     wanted=$(digest requirements-audit.txt requirements-setup.txt)

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A browser for the tests of the report's page: the one that is there, else Debian's chromium. Run by `make test-slow` and `make test-all`.
+# Install Debian's chromium for the report's browser tests, unless it is on the PATH. Run by `make prepare-slow`.
 set -euo pipefail
 
 command -v chromium >/dev/null && exit 0
@@ -9,5 +9,5 @@ if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; then
     DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends chromium >&2
     exit 0
 fi
-echo "error: the tests of the report's page need a browser called chromium; found none; install it (Debian: apt-get install chromium)" >&2
+echo "error: the report's browser tests need chromium on the PATH; install it (Debian: apt-get install chromium)" >&2
 exit 1

@@ -1,14 +1,11 @@
-"""Run jobs on a small store and end the JVM, which writes the classes they loaded to a file. Run by scripts/setup.sh."""
+"""Run typical jobs on a small store, so that the JVM archives their classes on exit. Run by scripts/setup.sh."""
 
 import json
-import sys
 import tempfile
 from pathlib import Path
 
 from pyspark import SparkContext
 from pyspark.sql import SparkSession
-
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from commitlake.jobs.launch.cli import run as commitlake
 
@@ -43,11 +40,11 @@ def run(job: str, store: str, *arguments: object) -> None:
 
 
 def end_jvm() -> None:
-    """Let the JVM exit by itself: it writes the file as it exits."""
-    # Otherwise pyspark's thread that waits for the JVM's accumulators reports that the JVM has gone.
+    """Shut the JVM down normally, which makes it write the archive."""
+    # Stop the session first, or PySpark's accumulator thread reports a lost connection.
     SparkSession.builder.getOrCreate().stop()
     gateway = SparkContext._gateway
-    assert gateway is not None, "the jobs have started one"
+    assert gateway is not None, "the jobs started a JVM"
     gateway.proc.stdin.close()
     gateway.proc.wait(LONGEST_EXIT_SECONDS)
 

@@ -1,4 +1,4 @@
-"""The machine and what is installed on it; nothing here needs Java or Spark."""
+"""Doctor checks of the machine and the installed software. None needs a Spark session."""
 
 import hashlib
 import os
@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+import zipfile
 from collections.abc import Mapping, Sequence
 from functools import partial
 from importlib.metadata import PackageNotFoundError, requires, version
@@ -17,16 +18,19 @@ from packaging.requirements import Requirement
 from rich.filesize import decimal
 
 from commitlake.pipelines.health.check import Check, Look, bad, ok, warn
+from commitlake.pipelines.runtime.delta_jars import delta_jars, installed_delta_artifact
+from commitlake.pipelines.runtime.maven import jar_cache
+from commitlake.pipelines.runtime.resources import IS_CHECKOUT
 
-LEAST_JAVA = 17
-PYTHON = (3, 11)
-SET_UP = "run `make setup`"
+SUPPORTED_JAVA = (17, 21)
+SUPPORTED_PYTHON = ("3.11", "3.12", "3.13")
+SET_UP = "run `make setup`" if IS_CHECKOUT else "reinstall commitlake with pip"
 
-# A job's shuffles and sorts spill next to nothing for a small store, some gigabytes for a large put.
+# Free bytes. Shuffles and sorts spill almost nothing for a small store, but several gigabytes for a large put.
 DISK_NEEDED, DISK_WANTED = 1_000_000_000, 5_000_000_000
-# Beside the driver's JVM: Python, its workers, the system.
+# The remaining memory is for Python, its workers and the operating system.
 SHARE_FOR_DRIVER = 0.75
-# What Spark gives a driver that asks for nothing.
+# Spark's default.
 DRIVER_MEMORY = "1g"
 _UNITS = {"": 1024**2, "b": 1, "k": 1024, "m": 1024**2, "g": 1024**3, "t": 1024**4}
 
@@ -34,19 +38,19 @@ _UNITS = {"": 1024**2, "b": 1, "k": 1024, "m": 1024**2, "g": 1024**3, "t": 1024*
 def machine_looks(
     project: Path, settings: Mapping[str, str], places: Sequence[Path]
 ) -> list[tuple[str, Look]]:
-    """The checks of a machine.
+    """List the machine checks.
 
-    project   where scripts/jars.sha256 and jars/ are
-    settings  the session's, by their Spark names
-    places    directories jobs write to, beside the temporary one
+    Args:
+        project: The checkout or the installed package.
+        settings: The Spark settings that a session would start with.
+        places: Directories that jobs write to, in addition to the temporary directory.
     """
     temporary = Path(settings.get("spark.local.dir", tempfile.gettempdir()))
     looks: list[tuple[str, Look]] = [
         ("python", python),
         ("java", java),
         ("packages", packages),
-        ("jars", partial(jars, project)),
-        ("delta and spark", partial(delta_and_spark, project)),
+        *_jar_checks(project, settings),
         ("memory", partial(memory, settings.get("spark.driver.memory", DRIVER_MEMORY))),
         ("cores", cores),
         ("loopback", loopback),
@@ -56,54 +60,69 @@ def machine_looks(
     ]
 
 
+def _jar_checks(project: Path, settings: Mapping[str, str]) -> list[tuple[str, Look]]:
+    if (project / "jars").exists():
+        return [("jars", partial(jars, project)), ("delta and spark", partial(delta_and_spark, project))]
+    # Otherwise the profile or spark-submit may provide Delta, and then the cache is not used.
+    return [("jars", cached_jars)] if str(jar_cache()) in settings.get("spark.jars", "") else []
+
+
 def python() -> Check:
+    """Check the version of this interpreter."""
     found = f"{sys.version.partition(' ')[0]} at {sys.executable}"
-    if sys.version_info[:2] == PYTHON:
+    if ".".join(map(str, sys.version_info[:2])) in SUPPORTED_PYTHON:
         return ok("python", found)
-    wanted = ".".join(map(str, PYTHON))
-    return bad("python", f"{found}; expected {wanted}", f"install Python {wanted}, then {SET_UP}")
+    supported = f"{SUPPORTED_PYTHON[0]} to {SUPPORTED_PYTHON[-1]}"
+    return bad("python", f"{found}; expected {supported}", f"install Python {supported}, then {SET_UP}")
 
 
 def java() -> Check:
-    """The Java that Spark starts: of JAVA_HOME, else of the PATH."""
+    """Check the Java that Spark would start: the one in JAVA_HOME, or else the one on the PATH."""
     home = os.environ.get("JAVA_HOME")
-    remedy = f"install Java {LEAST_JAVA} or newer (Debian: apt-get install openjdk-17-jre-headless) and set JAVA_HOME"
+    supported = " or ".join(map(str, SUPPORTED_JAVA))
+    remedy = f"install Java {supported} (Debian: apt-get install openjdk-17-jre-headless) and set JAVA_HOME"
     command = shutil.which(str(Path(home, "bin", "java")) if home else "java")
     if command is None:
-        where = (
-            f"JAVA_HOME is {home}, where bin/java is missing" if home else "none on the PATH, no JAVA_HOME"
+        problem = (
+            f"JAVA_HOME is {home}, which has no bin/java"
+            if home
+            else "not on the PATH, and JAVA_HOME is unset"
         )
-        return bad("java", where, remedy)
-    said = subprocess.run([command, "-version"], capture_output=True, text=True, timeout=60).stderr
-    found = java_version(said)
+        return bad("java", problem, remedy)
+    found = java_version(
+        subprocess.run([command, "-version"], capture_output=True, text=True, timeout=60).stderr
+    )
     if found is None:
-        return bad("java", f"{command} does not say its version", remedy)
-    if found < LEAST_JAVA:
-        return bad("java", f"{found} at {command}; expected {LEAST_JAVA} or newer", remedy)
+        return bad("java", f"{command} does not report its version", remedy)
+    if found not in SUPPORTED_JAVA:
+        verdict = bad if found < min(SUPPORTED_JAVA) else warn
+        return verdict("java", f"{found} at {command}; expected {supported}", remedy)
     return ok("java", f"{found} at {command}")
 
 
-def java_version(said: str) -> int | None:
-    """The version in what `java -version` says.
+def java_version(output: str) -> int | None:
+    """Parse the major version from the output of `java -version`.
 
     >>> java_version('openjdk version "17.0.15" 2025-04-15'), java_version('java version "1.8.0_412"'), java_version("")
     (17, 8, None)
     """
-    found = re.search(r'version "(?:1\.)?(\d+)', said)
+    found = re.search(r'version "(?:1\.)?(\d+)', output)
     return int(found[1]) if found else None
 
 
 def packages() -> Check:
-    """What the project asks for is installed, in the versions it asks for."""
+    """Check that commitlake's dependencies are installed in supported versions."""
     try:
         wanted = [Requirement(line) for line in requires("commitlake") or []]
     except PackageNotFoundError:
-        return warn("packages", "commitlake is not installed here, so its packages are not known", SET_UP)
+        return warn(
+            "packages", "commitlake is not installed as a package, so its dependencies are unknown", SET_UP
+        )
     needed = [one for one in wanted if one.marker is None or one.marker.evaluate({"extra": ""})]
-    complaints = [said for said in map(package_violation, needed) if said]
-    if complaints:
-        return bad("packages", "; ".join(complaints), SET_UP)
-    return ok("packages", f"{len(needed)} installed as asked for")
+    violations = [violation for violation in map(package_violation, needed) if violation]
+    if violations:
+        return bad("packages", "; ".join(violations), SET_UP)
+    return ok("packages", f"{len(needed)} installed in supported versions")
 
 
 def package_violation(wanted: Requirement) -> str | None:
@@ -116,53 +135,57 @@ def package_violation(wanted: Requirement) -> str | None:
     return f"{wanted.name} is {found}, expected {wanted.specifier}"
 
 
+def cached_jars() -> Check:
+    """Check that the Delta jars in the user's cache are complete archives."""
+    cached = delta_jars()
+    if corrupt := [str(jar) for jar in cached if not zipfile.is_zipfile(jar)]:
+        return bad("jars", f"corrupt: {', '.join(corrupt)}", "delete them and run `commitlake install_jars`")
+    return ok("jars", f"{len(cached)} for Delta {installed_delta_artifact().version} in {jar_cache()}")
+
+
 def jars(project: Path) -> Check:
-    """Delta's jars, each with the content it had when it was pinned."""
+    """Check a checkout's Delta jars against their pinned checksums."""
     sums = project / "scripts" / "jars.sha256"
-    if not sums.exists():
-        return warn(
-            "jars", "no scripts/jars.sha256 here, so the jars are not known", "run doctor from a checkout"
-        )
     pinned = [line.split() for line in sums.read_text().splitlines() if line.strip()]
     wanted = {name: digest for digest, name in pinned}
     found = {jar.name: jar for jar in (project / "jars").glob("*.jar")}
-    complaints = [f"{name} is missing" for name in sorted(wanted.keys() - found.keys())]
-    complaints += [f"{name} does not belong there" for name in sorted(found.keys() - wanted.keys())]
+    violations = [f"{name} is missing" for name in sorted(wanted.keys() - found.keys())]
+    violations += [f"{name} does not belong there" for name in sorted(found.keys() - wanted.keys())]
     for name in sorted(wanted.keys() & found.keys()):
         if hashlib.sha256(found[name].read_bytes()).hexdigest() != wanted[name]:
-            complaints.append(f"{name} is not the file that was pinned")
-    if complaints:
-        return bad("jars", "; ".join(complaints), f"remove {project / 'jars'} and {SET_UP}")
+            violations.append(f"{name} is not the file that was pinned")
+    if violations:
+        return bad("jars", "; ".join(violations), f"remove {project / 'jars'} and {SET_UP}")
     return ok("jars", f"{len(wanted)} in {project / 'jars'}, as pinned")
 
 
 def delta_and_spark(project: Path) -> Check:
-    """Delta's Python package and its jar are one version, made for this Spark."""
+    """Check that a checkout's Delta jar matches the installed delta-spark and PySpark versions."""
     spark, delta = version("pyspark"), version("delta-spark")
     name = "delta and spark"
     jar = next(iter(sorted((project / "jars").glob("delta-spark_*.jar"))), None)
-    made = re.fullmatch(r"delta-spark_([\d.]+)_[\d.]+-(.+)\.jar", jar.name) if jar else None
-    if made is None:
+    built_for = re.fullmatch(r"delta-spark_([\d.]+)_[\d.]+-(.+)\.jar", jar.name) if jar else None
+    if built_for is None:
         return warn(name, f"pyspark {spark}, delta-spark {delta}; no Delta jar in jars/", SET_UP)
-    if made[2] != delta or not spark.startswith(f"{made[1]}."):
-        found = f"pyspark {spark}, delta-spark {delta}, but the jar is Delta {made[2]} for Spark {made[1]}"
+    if built_for[2] != delta or not spark.startswith(f"{built_for[1]}."):
+        found = f"pyspark {spark}, delta-spark {delta}, but the jar is Delta {built_for[2]} for Spark {built_for[1]}"
         return bad(name, found, SET_UP)
     return ok(name, f"pyspark {spark}, Delta {delta} in Python and as jar")
 
 
 def memory(driver_memory: str) -> Check:
-    """The driver's heap leaves room on the machine."""
+    """Check that the driver's heap fits in the machine's memory."""
     machine, asked = machine_memory(), bytes_of(driver_memory)
     found = f"{decimal(machine)}, {decimal(asked)} of it for the driver (spark.driver.memory {driver_memory})"
     if asked <= machine * SHARE_FOR_DRIVER:
         return ok("memory", found)
     most = max(1, int(machine * SHARE_FOR_DRIVER) // 1024**3)
-    remedy = f"set spark.driver.memory to {most}g or less in the session's settings (spark-conf/local.conf)"
+    remedy = f"set spark.driver.memory to {most}g or less in the Spark profile (COMMITLAKE_SPARK_CONF)"
     return bad("memory", found, remedy) if asked > machine else warn("memory", found, remedy)
 
 
 def machine_memory() -> int:
-    """Bytes of memory this process may come to use: the machine's, or its container's share."""
+    """Return the physical memory in bytes, or the container's limit if that is lower."""
     physical = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     share = Path("/sys/fs/cgroup/memory.max")
     limit = share.read_text().strip() if share.exists() else "max"
@@ -170,52 +193,52 @@ def machine_memory() -> int:
 
 
 def bytes_of(amount: str) -> int:
-    """An amount of memory as Spark reads it; without a unit it is mebibytes.
+    """Parse a Spark memory size into bytes. The default unit is mebibytes.
 
     >>> bytes_of("4g"), bytes_of("512"), bytes_of("1024k")
     (4294967296, 536870912, 1048576)
     """
     written = re.fullmatch(r"(\d+)([bkmgt]?)b?", amount.strip().lower())
     if written is None:
-        raise ValueError(f"{amount!r} is not an amount of memory as Spark reads one, such as 4g")
+        raise ValueError(f"{amount!r} is not a Spark memory size such as 4g")
     return int(written[1]) * _UNITS[written[2]]
 
 
 def cores() -> Check:
-    # Those this process may run on, where the system tells.
+    """Check the number of cores that this process may use."""
     usable = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     if usable > 1:
         return ok("cores", str(usable))
-    return warn("cores", "1", "jobs run, one task after the other; two cores or more are faster")
+    return warn("cores", "1", "tasks run one at a time; use two or more cores for better throughput")
 
 
 def loopback() -> Check:
-    """Spark's processes find one another by the loopback address."""
+    """Check the loopback interface, over which Spark's processes communicate."""
     try:
         with socket.create_server(("127.0.0.1", 0)):
             pass
     except OSError as failure:
         remedy = "bring the loopback interface up (ip link set lo up)"
-        return bad("loopback", f"127.0.0.1 cannot be listened on: {failure.strerror}", remedy)
+        return bad("loopback", f"cannot listen on 127.0.0.1: {failure.strerror}", remedy)
     for name, verdict in (("localhost", bad), (socket.gethostname(), warn)):
         try:
             socket.getaddrinfo(name, None)
         except OSError:
             remedy = f"add a line `127.0.0.1 {name}` to /etc/hosts"
             return verdict("loopback", f"the name {name} does not resolve", remedy)
-    return ok("loopback", f"127.0.0.1 can be listened on; localhost and {socket.gethostname()} resolve")
+    return ok("loopback", f"can listen on 127.0.0.1; localhost and {socket.gethostname()} resolve")
 
 
 def disk(place: Path) -> Check:
-    """Free space where a directory is or would be made, and whether one may write there."""
+    """Check free space and write access for a directory, or for its nearest existing parent."""
     name = f"disk of {place}"
-    there = next(one for one in (place.absolute(), *place.absolute().parents) if one.exists())
-    if not os.access(there, os.W_OK | os.X_OK):
-        return bad(name, f"{there} cannot be written to", "run as its owner, or name another place")
-    free = shutil.disk_usage(there).free
+    existing = next(path for path in (place.absolute(), *place.absolute().parents) if path.exists())
+    if not os.access(existing, os.W_OK | os.X_OK):
+        return bad(name, f"{existing} is not writable", "run as its owner, or choose another directory")
+    free = shutil.disk_usage(existing).free
     found = f"{decimal(free)} free"
     if free < DISK_NEEDED:
-        return bad(name, found, "make room: jobs write temporary files here")
+        return bad(name, found, "free some space; jobs write temporary files here")
     if free < DISK_WANTED:
         return warn(name, found, "a large put or import may need more")
     return ok(name, found)

@@ -4,6 +4,7 @@ import os
 import re
 import shlex
 import sys
+import sysconfig
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
@@ -46,9 +47,12 @@ def resolve_paths(profile: Mapping[str, str]) -> dict[str, str]:
         name: value.replace("=spark-conf/", f"={shlex.quote(str(PROFILES))}/")
         for name, value in profile.items()
     }
-    for name in ("spark.pyspark.python", "spark.pyspark.driver.python"):
-        if settings.get(name) == ".venv/bin/python":
-            settings[name] = sys.executable
+    local_values = {
+        ".venv/bin/python": sys.executable,
+        "python3.11": f"python3.{sys.version_info.minor}",
+        "packages:.venv/lib/python3.11/site-packages": f"packages:{sysconfig.get_path('purelib')}",
+    }
+    settings = {name: local_values.get(value, value) for name, value in settings.items()}
     if jars := settings.get("spark.jars"):
         settings["spark.jars"] = ",".join(_resolve_jars(entry.strip()) for entry in jars.split(","))
     if settings.get(WAREHOUSE) == "spark-warehouse":
@@ -75,9 +79,9 @@ def add_java_options(settings: dict[str, str], options: str) -> None:
 
 
 def merge_settings(base: Mapping[str, str], overrides: Mapping[str, str]) -> dict[str, str]:
-    """Apply overrides. Lists of jars and SQL extensions are concatenated, so that Delta's entries remain."""
+    """Apply overrides. Lists of jars, Python files and SQL extensions are concatenated instead of replaced."""
     merged = {**base, **overrides}
-    for name in ("spark.jars", "spark.sql.extensions"):
+    for name in ("spark.jars", "spark.submit.pyFiles", "spark.sql.extensions"):
         if base.get(name) and overrides.get(name):
             merged[name] = ",".join(dict.fromkeys(f"{base[name]},{overrides[name]}".split(",")))
     return merged

@@ -69,7 +69,7 @@ def start_session(
         )
     try:
         with environment(variables):
-            return builder.appName(settings.get("spark.app.name", app_name)).getOrCreate()
+            spark = builder.appName(settings.get("spark.app.name", app_name)).getOrCreate()
     except PySparkRuntimeError as failure:
         raise StoreError(
             f"Spark did not start: {failure} It needs Java 17 or 21; check JAVA_HOME and `java -version`.",
@@ -82,6 +82,11 @@ def start_session(
                 code="SPARK_PORT_IN_USE",
             ) from failure
         raise
+    # PySpark gives executors the driver's interpreter path, which a cluster's nodes may not have.
+    context = spark.sparkContext
+    if not context.getConf().contains("spark.pyspark.python"):
+        context.pythonExec = context.environment.get("PYSPARK_PYTHON", context.pythonExec)
+    return spark
 
 
 @contextmanager

@@ -13,7 +13,7 @@ SETTING = re.compile(r"(# )?(spark\.[\w.\-]+) +\S")
 # Names that Spark and its neighbours look up without declaring them, by their beginning.
 OPEN_NAMES = (
     "spark.master", "spark.hadoop.", "spark.executorEnv.", "spark.yarn.appMasterEnv.", "spark.kubernetes.driverEnv.",
-    "spark.delta.logStore.", "spark.io.delta.storage.S3DynamoDBLogStore.",
+    "spark.delta.logStore.",
 )  # fmt: skip
 
 

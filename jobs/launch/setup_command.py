@@ -1,0 +1,40 @@
+"""Error handling and the result line for commands that take no store."""
+
+import sys
+import time
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+from commitlake.jobs.launch.command_line import (
+    EXIT_BAD_INPUT,
+    EXIT_FAILED,
+    has_begun,
+    print_result,
+    result_line,
+)
+from commitlake.jobs.launch.printable import printable
+from commitlake.pipelines.errors import BadInput, StoreError
+
+
+def setup_command(function: Callable[..., dict[str, Any] | None]) -> Callable[..., None]:
+    """Turn a function into a command. If it returns None, it has printed its own output and gets no result line."""
+
+    @wraps(function)
+    def command(**options: Any) -> None:
+        started = time.monotonic()
+
+        def report(status: str, values: dict[str, Any]) -> None:
+            print_result(result_line(function.__name__, status, None, time.monotonic() - started, values))
+
+        has_begun.set()
+        try:
+            result = function(**options)
+        except (StoreError, OSError) as failure:
+            print(f"error: {printable(str(failure))}", file=sys.stderr)
+            report("failed", {"error_code": failure.code if isinstance(failure, StoreError) else "IO_ERROR"})
+            raise SystemExit(EXIT_BAD_INPUT if isinstance(failure, BadInput) else EXIT_FAILED) from None
+        if result is not None:
+            report("ok", result)
+
+    return command

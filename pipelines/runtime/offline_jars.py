@@ -1,0 +1,19 @@
+"""Fill a jar cache in advance, for container images and machines without network access."""
+
+from collections.abc import Iterable
+from pathlib import Path
+
+from commitlake.pipelines.runtime.delta_jars import delta_jars
+from commitlake.pipelines.runtime.log_store_jar import log_store_jar
+from commitlake.pipelines.runtime.maven import CACHE_VARIABLE, Artifact, add_to_cache, fetch_jars
+from commitlake.pipelines.runtime.session import environment
+
+
+def fill_jar_cache(directory: Path, extra: Iterable[Artifact] = ()) -> list[Path]:
+    """Put the Delta jars, the log store and any extra artifacts into a directory that can serve as COMMITLAKE_JARS."""
+    log_store = log_store_jar()  # First, so that its compile-time dependencies stay out of the directory.
+    with environment({CACHE_VARIABLE: str(directory)}):
+        jars = [*delta_jars(), *fetch_jars(extra)]
+        if log_store is not None:
+            jars.append(add_to_cache(log_store.name, log_store.read_bytes()))
+    return jars

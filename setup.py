@@ -1,0 +1,36 @@
+"""Add the compiled S3 log store to the wheel. All other build settings are in pyproject.toml."""
+
+import shutil
+import sys
+from pathlib import Path
+
+from setuptools import setup
+from setuptools.command.build_py import build_py
+
+sys.path.insert(0, str(Path(__file__).resolve().parent / "src"))
+
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.runtime.log_store_jar import BUNDLED_JAR, log_store_jar
+
+
+class BuildWithLogStore(build_py):
+    """Bundles the jar if it can be built. Local stores do not need it, and it can be compiled on first use instead."""
+
+    def run(self) -> None:
+        super().run()
+        if self.editable_mode:
+            return
+        target = Path(self.build_lib, "commitlake", BUNDLED_JAR)
+        target.unlink(missing_ok=True)  # An earlier build may have left an outdated jar.
+        try:
+            jar, reason = log_store_jar(), "no JDK was found"
+        except StoreError as failure:
+            jar, reason = None, str(failure)
+        if jar is None:
+            self.warn(f"building without the S3 log store: {reason}")
+            return
+        target.parent.mkdir(exist_ok=True)
+        shutil.copyfile(jar, target)
+
+
+setup(cmdclass={"build_py": BuildWithLogStore})
