@@ -21,7 +21,7 @@ SHARD ?= core
 export PYTHON
 
 .PHONY: help setup setup-dev demo airflow airflow-demo package wheel test test-quick test-slow test-all test-nightly \
-	test-shard test-install test-engine prepare-slow soak bench docs lint types audit clean
+	test-shard test-install test-engine minio prepare-slow soak bench docs lint types audit clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-14s %s\n", $$1, $$2}' Makefile
@@ -72,7 +72,10 @@ test-engine: setup-dev ## Run the consumer and delivery tests with code generati
 	COMMITLAKE_TEST_ENGINE=users $(PYTEST) -m "not nightly" --durations=15 \
 		tests/consume tests/delay tests/retry tests/transaction
 
-prepare-slow: setup-dev airflow package
+minio: ## Install MinIO for the S3 tests
+	@scripts/minio.sh
+
+prepare-slow: setup-dev airflow package minio
 	@scripts/browser.sh
 	@scripts/test_jars.sh rocketmq tests/export/pom.xml
 	@scripts/test_jars.sh hdfs tests/scenes/pom.xml

@@ -94,10 +94,9 @@ def java() -> Check:
     )
     if found is None:
         return bad("java", f"{command} does not report its version", remedy)
-    if found not in SUPPORTED_JAVA:
-        verdict = bad if found < min(SUPPORTED_JAVA) else warn
-        return verdict("java", f"{found} at {command}; expected {supported}", remedy)
-    return ok("java", f"{found} at {command}")
+    if found < min(SUPPORTED_JAVA):
+        return bad("java", f"{found} at {command}; expected {supported}", remedy)
+    return ok("java", f"{found} at {command}" + ("" if found in SUPPORTED_JAVA else f"; tested only on {supported}"))
 
 
 def java_version(output: str) -> int | None:

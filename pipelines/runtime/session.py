@@ -18,6 +18,8 @@ from commitlake.pipelines.runtime.profiles import (
 )
 from commitlake.pipelines.spark_internals.jvm import is_running
 
+# Allows the first S3 URI to add jars and a log store to an application that commitlake started.
+_S3_AUTO_CONFIGURE = "spark.commitlake.s3.autoConfigure"
 # Settings of local.conf that would also affect an application's own UDFs, tables and streams.
 _COMMAND_ONLY_SETTINGS = (
     "spark.python.daemon.module",
@@ -86,6 +88,8 @@ def start_session(
     context = spark.sparkContext
     if not context.getConf().contains("spark.pyspark.python"):
         context.pythonExec = context.environment.get("PYSPARK_PYTHON", context.pythonExec)
+    if spark.conf.get(_S3_AUTO_CONFIGURE, None) is None:
+        spark.conf.set(_S3_AUTO_CONFIGURE, "true")
     return spark
 
 
