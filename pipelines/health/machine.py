@@ -80,7 +80,7 @@ def java() -> Check:
     """Check the Java that Spark would start: the one in JAVA_HOME, or else the one on the PATH."""
     home = os.environ.get("JAVA_HOME")
     supported = " or ".join(map(str, SUPPORTED_JAVA))
-    remedy = f"install Java {supported} (Debian: apt-get install openjdk-17-jre-headless) and set JAVA_HOME"
+    remedy = f"install Java {min(SUPPORTED_JAVA)} or newer (Debian: apt install openjdk-17-jre-headless) and set JAVA_HOME"
     command = shutil.which(str(Path(home, "bin", "java")) if home else "java")
     if command is None:
         problem = (
@@ -96,7 +96,9 @@ def java() -> Check:
         return bad("java", f"{command} does not report its version", remedy)
     if found < min(SUPPORTED_JAVA):
         return bad("java", f"{found} at {command}; expected {supported}", remedy)
-    return ok("java", f"{found} at {command}" + ("" if found in SUPPORTED_JAVA else f"; tested only on {supported}"))
+    return ok(
+        "java", f"{found} at {command}" + ("" if found in SUPPORTED_JAVA else f"; tested only on {supported}")
+    )
 
 
 def java_version(output: str) -> int | None:

@@ -21,6 +21,6 @@ def test_private_names_are_used_in_spark_internals_only() -> None:
         for file in files
         if INTERNALS not in file.parents
         for number, line in enumerate(file.read_text().splitlines(), 1)
-        if PRIVATE.search(line)
+        if PRIVATE.search(line) and "Artifact(" not in line  # Maven coordinates
     ]
     assert found == []

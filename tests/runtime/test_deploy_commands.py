@@ -1,0 +1,92 @@
+"""`submit`, `package`, `install_dags` and `demo`, without starting Spark."""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from commitlake.pipelines.runtime import dag_files
+from commitlake.pipelines.runtime.bundle import required_packages, write_profile
+from commitlake.pipelines.runtime.profiles import parse_profile
+from commitlake.pipelines.runtime.sample import prepare_demo_directory
+from tests.conftest import PROJECT, run_job
+
+
+@pytest.fixture(autouse=True)
+def outside_checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def test_submit_resolves_paths_and_passes_job_arguments() -> None:
+    options = ["--print", "--profile", "spark-conf/ticks.conf", "--conf", "spark.jars=own.jar"]
+    submission = run_job(["submit", *options, "run-cycle", "--store", "a b", "--master", "x"]).result
+    assert submission["application"] == str(PROJECT / "jobs" / "run_cycle.py")
+    assert submission["arguments"] == ["--store", "a b", "--master", "x"]
+    assert submission["conf"]["spark.pyspark.python"] == sys.executable
+    assert submission["conf"]["spark.jars"].split(",") == [
+        *map(str, sorted(PROJECT.glob("jars/*.jar"))),
+        "own.jar",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code"),
+    [
+        ("submit --print demo", "JOB_NOT_FOUND"),
+        ("submit --print --profile missing dispatch", "PROFILE_NOT_FOUND"),
+        ("submit --print --profile cluster dispatch", "BUNDLE_NOT_FOUND"),
+        ("submit --print --conf name dispatch", "USAGE"),
+        ("package --packages-from .", "PACKAGE_NOT_FOUND"),
+    ],
+)
+def test_bad_arguments(arguments: str, code: str) -> None:
+    run = run_job(arguments.split())
+    assert (run.exit_status, run.result["error_code"]) == (2, code)
+
+
+def test_cluster_mode_does_not_name_this_interpreter(tmp_path: Path) -> None:
+    profile = write_profile(tmp_path, "yarn")
+    submission = run_job(
+        ["submit", "--print", "--profile", str(profile), "--deploy-mode", "cluster", "dispatch"]
+    ).result
+    settings = parse_profile(profile) | submission["conf"] | submission["env"]
+    assert settings["spark.submit.pyFiles"] == (tmp_path / "commitlake.zip").as_uri()
+    assert not [value for value in settings.values() if "bin/python" in value]
+
+
+def test_bundle_has_the_drivers_dependencies() -> None:
+    names = required_packages(False, sys.path).keys()
+    assert names >= {"typer", "packaging", "rich", "pygments", "pyarrow", "delta-spark"}
+    assert names.isdisjoint({"pyspark", "py4j", "great-expectations"})
+    assert "great-expectations" in required_packages(True, sys.path)
+
+
+def test_dag_upgrade_replaces_unedited_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "tick.py").write_text("older release")
+    with monkeypatch.context() as patch:
+        patch.setattr(dag_files, "DAGS", tmp_path)
+        dag_files.copy_dags(tmp_path / "dags")
+    assert run_job(["install_dags", "--to", "dags"]).exit_status == 0
+    assert Path("dags/tick.py").read_text() == (PROJECT / "dags" / "tick.py").read_text()
+
+
+def test_users_dag_is_overwritten_only_with_force(tmp_path: Path) -> None:
+    Path("ingest.py").write_text("mine")
+    assert run_job(["install_dags", "--to", "."]).result["error_code"] == "DAG_FILE_EXISTS"
+    assert [path.read_text() for path in tmp_path.iterdir()] == ["mine"]
+    assert run_job(["install_dags", "--to", ".", "--force"]).exit_status == 0
+    assert Path("ingest.py").read_text() != "mine"
+
+
+def test_demo_rejects_a_directory_it_did_not_create() -> None:
+    Path("demo/store").mkdir(parents=True)
+    assert run_job(["demo"]).result["error_code"] == "DIRECTORY_NOT_EMPTY"
+    assert Path("demo/store").exists()
+
+
+def test_second_demo_replaces_only_its_store(tmp_path: Path) -> None:
+    prepare_demo_directory(tmp_path)
+    Path("store").mkdir()
+    Path("notes.txt").touch()
+    prepare_demo_directory(tmp_path)
+    assert sorted(path.name for path in tmp_path.glob("[!.]*")) == ["broker", "messages.jsonl", "notes.txt"]

@@ -1,0 +1,172 @@
+"""The jar cache, against a Maven repository on loopback."""
+
+import hashlib
+import threading
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+
+import pytest
+
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.runtime.delta_jars import delta_artifact, delta_jars, installed_delta_artifact
+from commitlake.pipelines.runtime.maven import Artifact, fetch_jars, jar_cache
+from commitlake.pipelines.runtime.maven_settings import central_url, read_maven_settings
+from tests.conftest import run_job
+
+JAR = Artifact("org.example", "library", "1.0")
+
+
+@dataclass
+class Repository:
+    url: str = ""
+    files: dict[str, bytes] = field(default_factory=dict)
+    logins: list[str | None] = field(default_factory=list)
+
+    def publish(self, artifact: Artifact, content: bytes) -> None:
+        self.files[f"/{artifact.repository_path}"] = content
+        self.files[f"/{artifact.repository_path}.sha1"] = hashlib.sha1(content).hexdigest().encode()
+
+
+def write_settings(xml: str) -> None:
+    path = Path.home() / ".m2" / "settings.xml"
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(f'<settings xmlns="http://maven.apache.org/SETTINGS/1.2.0">{xml}</settings>')
+
+
+def mirror(url: str, of: str = "*") -> str:
+    return f"<mirrors><mirror><id>m</id><mirrorOf>{of}</mirrorOf><url>{url}</url></mirror></mirrors>"
+
+
+@pytest.fixture(autouse=True)
+def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Repository]:
+    for name in ("HOME", "MAVEN_HOME", "XDG_CACHE_HOME", "JAVA_HOME"):
+        monkeypatch.setenv(name, str(tmp_path))
+    for name in ("COMMITLAKE_JARS", "COMMITLAKE_MAVEN_REPOSITORY"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    repository = Repository()
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            repository.logins.append(self.headers["Authorization"])
+            self.send_response(200 if self.path in repository.files else 404)
+            self.end_headers()
+            self.wfile.write(repository.files.get(self.path, b""))
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        repository.url = f"http://127.0.0.1:{server.server_port}"
+        repository.publish(JAR, b"classes")
+        write_settings(mirror(repository.url))
+        yield repository
+        server.shutdown()
+
+
+def failure_of(artifact: Artifact) -> StoreError:
+    with pytest.raises(StoreError) as raised:
+        fetch_jars([artifact])
+    assert not list(jar_cache().glob("*"))
+    return raised.value
+
+
+def test_second_fetch_uses_the_cache(repository: Repository) -> None:
+    (path,) = fetch_jars([JAR])
+    repository.files.clear()
+    assert fetch_jars([JAR]) == [path]
+    assert path.read_bytes() == b"classes"
+
+
+def test_mirror_gets_its_credentials(repository: Repository, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TOKEN", "b")
+    server = "<server><id>m</id><username>a</username><password>${env.TOKEN}</password></server>"
+    write_settings(f"{mirror(repository.url)}<servers>{server}</servers>")
+    fetch_jars([JAR])
+    assert set(repository.logins) == {"Basic YTpi"}
+
+
+def test_download_error_hides_the_password(repository: Repository, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(
+        "COMMITLAKE_MAVEN_REPOSITORY", repository.url.replace("//", "//user:secret@") + "/empty"
+    )
+    failure = failure_of(JAR)
+    assert failure.code == "JAR_DOWNLOAD_FAILED"
+    assert "secret" not in str(failure)
+
+
+def test_wrong_checksum_is_not_cached(repository: Repository) -> None:
+    assert failure_of(replace(JAR, sha256="0" * 64)).code == "JAR_CHECKSUM_MISMATCH"
+    repository.files[f"/{JAR.repository_path}"] = b"class"
+    assert failure_of(JAR).code == "JAR_CHECKSUM_MISMATCH"
+
+
+def test_offline_mode_uses_only_the_local_repository(repository: Repository, tmp_path: Path) -> None:
+    write_settings(
+        mirror(repository.url) + "<offline>true</offline><localRepository>${user.home}/r</localRepository>"
+    )
+    assert failure_of(JAR).code == "JAR_DOWNLOAD_FAILED"
+    local = tmp_path / "r" / JAR.repository_path
+    local.parent.mkdir(parents=True)
+    local.write_bytes(b"local")
+    assert fetch_jars([JAR])[0].read_bytes() == b"local"
+    assert repository.logins == []
+
+
+def test_proxy_receives_the_request(repository: Repository, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("no_proxy", "")
+    proxy = f"<proxy><host>127.0.0.1</host><port>{repository.url.rpartition(':')[2]}</port></proxy>"
+    write_settings(f"{mirror(repository.url)}<proxies>{proxy}</proxies>")
+    # Only requests to a proxy carry the absolute URL.
+    repository.files = {repository.url + path: content for path, content in repository.files.items()}
+    assert fetch_jars([JAR])[0].read_bytes() == b"classes"
+
+
+def test_unwritable_cache_is_reported(tmp_path: Path) -> None:
+    (tmp_path / "commitlake").touch()
+    assert failure_of(JAR).code == "JAR_CACHE_NOT_WRITABLE"
+
+
+@pytest.mark.parametrize(
+    ("pattern", "applies"),
+    [("central", True), ("a, external:*", True), ("*,!central", False), ("external:http:*", False)],
+)
+def test_mirror_patterns(repository: Repository, pattern: str, applies: bool) -> None:
+    write_settings(mirror(repository.url, pattern))
+    assert read_maven_settings().url == (repository.url if applies else central_url())
+
+
+def test_installed_jars_work_offline(
+    repository: Repository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    delta, storage = installed_delta_artifact(), Artifact("io.delta", "delta-storage", "1")
+    dependencies = "".join(
+        f"<dependency><groupId>{group}</groupId><artifactId>{name}</artifactId><version>1</version>{scope}</dependency>"
+        for group, name, scope in [
+            ("io.delta", storage.name, ""),
+            ("io.delta", "t", "<scope>test</scope>"),
+            ("a", "b", ""),
+        ]
+    )
+    for artifact in (delta, storage):
+        repository.publish(artifact, b"classes")
+        pom = f"<project><dependencies>{dependencies}</dependencies></project>"
+        repository.publish(replace(artifact, extension="pom"), pom.encode())
+    assert run_job(["install_jars", "--to", str(tmp_path / "jars")]).exit_status == 0
+
+    repository.files.clear()
+    copied = (tmp_path / "jars").rename(tmp_path / "copied")
+    monkeypatch.setenv("COMMITLAKE_JARS", str(copied))
+    assert delta_jars() == [copied / delta.file_name, copied / storage.file_name]
+
+
+def test_delta_artifact_matches_spark() -> None:
+    assert delta_artifact("4.0.1+vendor.0", "4.0.1").file_name == "delta-spark_2.13-4.0.1.jar"
+    assert delta_artifact("4.0.5", "4.4.0").file_name == "delta-spark_4.0_2.13-4.4.0.jar"
+
+
+@pytest.mark.parametrize("versions", [("3.5.6", "3.3.2"), ("4.1.1", "4.0.0")])
+def test_unsupported_engine_is_rejected(versions: tuple[str, str]) -> None:
+    with pytest.raises(StoreError) as raised:
+        delta_artifact(*versions)
+    assert raised.value.code == "ENGINE_UNSUPPORTED"
