@@ -1,13 +1,13 @@
-"""Floors: how far an imported broker had come."""
+"""Import watermarks: the progress of an imported broker's internal services."""
 
 from commitlake.schemas.table import Table, columns
 
 FLOORS = Table(
     "floors",
-    "One row per follower of an imported broker: how far it had delivered, checked and dispatched.",
+    "Import watermarks: how far an imported broker had delivered, checked and dispatched, and which queues it had deleted.",
     columns(
-        ("follower", "string", "who followed: a delay level, the timer, the transaction check, …"),
-        ("position", "long", "everything below is settled"),
+        ("follower", "string", "name of the watermark, such as schedule:LEVEL, half or deleted:TOPIC:QUEUE"),
+        ("position", "long", "offset or time below which the broker had finished"),
     ),
     key=("follower",),
 )

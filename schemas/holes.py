@@ -1,19 +1,19 @@
-"""Holes: parts of the log whose rows are lost."""
+"""Ranges of the commit log whose rows are lost."""
 
 from commitlake.schemas.table import Table, columns
 
 HOLES = Table(
     "holes",
-    "One row per part of the log whose rows are lost, and per queue that had some there: their file was lost and taken out.",
+    "One row per lost log range, and one per affected queue. Written by validate --cut-damaged and by import_store.",
     columns(
-        ("from_offset", "long", "physical offset from which the log has no rows, bytes"),
-        ("to_offset", "long", "physical offset from which it has rows again, bytes; or its end then"),
-        ("topic", "string", "topic whose messages are lost; '' in the row about the log itself"),
-        ("queue_id", "int", "queue of the topic; -1 in the row about the log itself"),
-        ("from_queue_offset", "long", "the first offset of the queue that is lost; null in the row about the log itself"),
-        ("to_queue_offset", "long", "the offset at which the queue goes on; null in the row about the log itself"),
-        ("reason", "string", "which file was lost, and what was wrong with it"),
-        ("cut_ms", "long", "when it was taken out of the log, epoch milliseconds"),
+        ("from_offset", "long", "physical offset at which the lost range starts"),
+        ("to_offset", "long", "physical offset at which the lost range ends, exclusive"),
+        ("topic", "string", "topic that lost messages; '' in the row for the log itself"),
+        ("queue_id", "int", "queue of the topic; -1 in the row for the log itself"),
+        ("from_queue_offset", "long", "first lost queue offset; null in the row for the log itself"),
+        ("to_queue_offset", "long", "queue offset at which the queue resumes; null in the row for the log itself"),
+        ("reason", "string", "cause of the loss"),
+        ("cut_ms", "long", "when the loss was recorded, epoch milliseconds"),
     ),
     key=("topic", "queue_id", "from_offset"),
     generation=4,

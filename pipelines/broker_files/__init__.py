@@ -1,1 +1,1 @@
-"""A real broker's directory: its log, its queues, its config, read as a restarted broker would read them."""
+"""Read a RocketMQ broker's commit log, consume queues and configuration as a restarted broker would."""

@@ -1,19 +1,19 @@
-"""A broker's `config/` directory: topics, groups, consumer offsets, filters, and the progress of its own followers.
+"""Read a broker's `config/` directory: topics, groups, consumer offsets, filters and internal progress.
 
-An import writes it to these tables:
+An import maps the files to these tables:
 
-- `topics.json`, `subscriptionGroup.json`: tables topics and subscription_groups
-- `consumerOffset.json`, `lmqConsumerOffset.json`: table consumer_offsets (client_id '', clustering)
-- `consumerFilter.json`: table subscriptions
-- table floors: one row per follower; everything below `position` is settled:
+- `topics.json`, `subscriptionGroup.json`: `topics` and `subscription_groups`
+- `consumerOffset.json`, `lmqConsumerOffset.json`: `consumer_offsets`, in clustering mode
+- `consumerFilter.json`: `subscriptions`
+- internal progress: the import watermarks in `floors`
 
-      schedule:LEVEL       next queue offset of that delay level, from 1 (`delayOffset.json`)
-      timer:read_time_ms   the slot the timer reads next, epoch milliseconds (`timercheck`)
-      timer:log_position   bytes of the timer log that had reached the disk
+      schedule:LEVEL       next queue offset of that 1-based delay level (`delayOffset.json`)
+      timer:read_time_ms   next slot that the timer reads, in epoch milliseconds (`timercheck`)
+      timer:log_position   flushed bytes of the timer log
       timer:queue_offset   next queue offset of rmq_sys_wheel_timer
-      half, op             next queue offset of the transaction check in the half and op topics (group CID_RMQ_SYS_TRANS)
+      half, op             next queue offsets of the transaction check (group CID_RMQ_SYS_TRANS)
       dispatch             physical offset up to which the consume queues cover the log
-      export               physical offset up to which an export wrote the log: due times before it are a store's own
+      export               end of the range written by export_store, whose due times are trusted
 """
 
 import json
@@ -51,12 +51,12 @@ Parsed = TypeVar("Parsed")
 Named = TypeVar("Named")
 QueueOfGroup = tuple[str, str, int]
 
-# Strings match first, so that a comma and a number inside one are never taken for a key.
+# Strings match first, so that text inside a string is never mistaken for a key.
 _STRING_OR_NUMBER_KEY = re.compile(r'("(?:[^"\\]|\\.)*")|([{,]\s*)(-?[0-9]+)(\s*:)', re.DOTALL)
 
 
 def parse_fastjson(text: str) -> Any:
-    """The value of JSON as RocketMQ writes it: integer keys have no quotes.
+    """Parse RocketMQ's JSON dialect, in which integer keys are unquoted.
 
     >>> parse_fastjson('{"offsetTable":{1:14,-2:10},"a":["x,3:4"]}')
     {'offsetTable': {'1': 14, '-2': 10}, 'a': ['x,3:4']}
@@ -68,18 +68,20 @@ def parse_fastjson(text: str) -> Any:
     return json.loads(_STRING_OR_NUMBER_KEY.sub(quoted, text))
 
 
-# Types of a subscription's expression that a broker writes, and that are data, not code.
+# The subscription types that are safe to import, because they contain no code.
 EXPRESSION_TYPES = ("TAG", "SQL92")
 
 
 @dataclass(frozen=True)
 class BrokerConfig:
-    """The content of a broker's config files; None for topics or groups without a file.
+    """The contents of a broker's config files.
 
-    topics, groups      by name
-    consumer_offsets    next offset by (group, topic, queue)
-    subscriptions       (group, topic, expression_type, expression, sub_version)
-    floors              position by follower, without `dispatch`
+    Attributes:
+        topics: Topics by name, or None if the file is absent.
+        groups: Groups by name, or None if the file is absent.
+        consumer_offsets: Next offset per (group, topic, queue id).
+        subscriptions: Tuples of (group, topic, expression_type, expression, sub_version).
+        floors: Import watermarks by name, except `dispatch`.
     """
 
     topics: Mapping[str, TopicConfig] | None
@@ -89,12 +91,10 @@ class BrokerConfig:
     floors: Mapping[str, int]
 
     def with_valid_names(self, settings: Settings) -> tuple["BrokerConfig", list[str]]:
-        """(the config without topics and groups whose names RocketMQ's own validator refuses, a sentence about each).
+        """Return the config without invalid topic and group names, and a validation error for each such name.
 
-        It has no subscriptions of other types than EXPRESSION_TYPES either: see `refused_subscriptions`.
-
-        Not checked are topics that a broker makes for itself, named after its host or cluster, and light queues, which have
-        any name.
+        Also drops the subscriptions that `refused_subscriptions` reports. Light queues and system topics, which may be
+        named after a host or cluster, are exempt.
         """
 
         def topic_violation(name: str) -> str | None:
@@ -141,7 +141,7 @@ class BrokerConfig:
         ]
 
     def expect_few_queues(self, settings: Settings) -> None:
-        """Raises BadInput for a topic or a group with more queues than the setting maxTopicQueueNums allows."""
+        """Raise BadInput if a topic or a group's retry topic has more than maxTopicQueueNums queues."""
         queues = {
             f"topic {one.topic} (topics.json)": max(one.read_queue_nums, one.write_queue_nums)
             for one in (self.topics or {}).values()
@@ -153,12 +153,12 @@ class BrokerConfig:
             complaint = queue_count_violation(what, count, settings)
             if complaint is not None:
                 raise BadInput(
-                    f"{complaint}. Nothing was imported: correct the broker's file, or set it higher in a file that "
-                    "--broker-conf names"
+                    f"{complaint}. Nothing was imported. Correct the broker's file, or raise the limit with "
+                    "--set maxTopicQueueNums=N.", code="TOO_MANY_QUEUES"
                 )
 
     def refused_subscriptions(self) -> list[str]:
-        """A sentence about each subscription that is left out for its type: a class filter would be code from the broker."""
+        """Describe each subscription of an unsupported type. Importing a class filter would import executable code."""
         return [
             f"the subscription of group {group} to topic {topic} has type {kind!r}; expected {' or '.join(EXPRESSION_TYPES)}"
             for group, topic, kind, _, _ in self.subscriptions
@@ -167,18 +167,18 @@ class BrokerConfig:
 
     @classmethod
     def read(cls, directory: BrokerDirectory) -> "BrokerConfig":
-        """The config from the files, read as a broker reads them: where one is missing, empty or damaged, its .bak."""
+        """Read the config files. Like a broker, fall back to the .bak file if one is missing, empty or corrupt."""
         offsets = dict(_load(directory, "consumerOffset.json", _consumer_offsets) or {})
-        # A broker with enableLmq has all groups in this one; the other may be of before.
+        # With enableLmq this file has all groups, and consumerOffset.json may be stale.
         for queue, offset in (_load(directory, "lmqConsumerOffset.json", _lmq_offsets) or {}).items():
             offsets[queue] = max(offset, offsets.get(queue, offset))
         floors = dict(_load(directory, "delayOffset.json", _delay_floors) or {})
         note = read_export_note(directory)
         floors.update(_timer_floors(directory, note.get("timer") or []))
         if note:
-            # A run that was cut short has written more than what the one before it had.
+            # An interrupted export may have written beyond the end of the last completed one.
             floors[OF_AN_EXPORT] = max(note.get("end_offset", 0), note.get("under_way_to", 0))
-        # What consumers of the exported directory have subscribed to since is in the broker's own file.
+        # The broker's own file wins, because it has the subscriptions made after the export.
         filters = _load(directory, "consumerFilter.json", _subscriptions) or []
         noted = [(group, topic, "TAG", tags, 0) for group, topic, tags in note.get("subscriptions") or []]
         for follower, topic in (("half", HALF_TOPIC), ("op", OP_TOPIC)):
@@ -194,7 +194,7 @@ class BrokerConfig:
 
 
 def floor_queue(follower: str) -> tuple[str, int] | None:
-    """The queue of a floor that is a queue offset; None for one that is a time or a position in a file.
+    """Return the queue that a watermark refers to, or None if the watermark is a time or a file position.
 
     >>> floor_queue("schedule:3")
     ('SCHEDULE_TOPIC_XXXX', 2)
@@ -208,7 +208,7 @@ def floor_queue(follower: str) -> tuple[str, int] | None:
 
 
 def _load(directory: BrokerDirectory, name: str, parse: Callable[[Any], Parsed]) -> Parsed | None:
-    """A parsed config file, else its backup; None where neither exists. Raises BadInput where none can be parsed."""
+    """Parse a config file or its backup. Returns None if neither exists, and raises BadInput if neither parses."""
     failures = []
     for path in (f"{CONFIG}/{name}", f"{CONFIG}/{name}.bak"):
         content = directory.read(path)
@@ -220,14 +220,14 @@ def _load(directory: BrokerDirectory, name: str, parse: Callable[[Any], Parsed])
             failures.append(f"{path} ({describe_failure(failure)})")
     if failures:
         raise BadInput(
-            f"cannot read {' nor '.join(failures)}; expected RocketMQ's JSON. Restore one of them, or move both away "
-            "to import without"
+            f"cannot read {' nor '.join(failures)}; expected RocketMQ's JSON. Restore the file, or move it and its .bak "
+            "away to import without it.", code="BROKER_CONFIG_CORRUPT"
         )
     return None
 
 
 def _fitting(config: Named, table: Table) -> Named:
-    """The config, with values that the table can hold. Raises ValueError where one does not have its column's type."""
+    """Return the config unchanged, or raise ValueError if a value does not fit its column's type."""
     for column in table.columns:
         value = getattr(config, column.name)
         if not _fits(value, column.dataType):
@@ -245,10 +245,10 @@ def _fits(value: Any, kind: DataType) -> bool:
 
 
 def _number(value: Any, most: int = LONG_MAX) -> int:
-    """A whole number, from a number or from its text, as a key in JSON is. Raises ValueError for another value."""
+    """Convert a JSON number or numeric key to an integer. Raises ValueError for any other value."""
     number = int(value) if isinstance(value, str) else value
     if not _fits(number, IntegerType() if most == INT_MAX else LongType()):
-        raise ValueError(f"{value!r} where a whole number of at most {most} is expected")
+        raise ValueError(f"found {value!r}, expected an integer of at most {most}")
     return int(number)
 
 
@@ -300,7 +300,7 @@ def _group(name: str, one: Mapping[str, Any]) -> SubscriptionGroupConfig:
 
 
 def _consumer_offsets(content: Any) -> dict[QueueOfGroup, int]:
-    """Offsets by (group, topic, queue), from `{"TOPIC@GROUP": {queue: offset}}`."""
+    """Parse `{"TOPIC@GROUP": {queue: offset}}` into offsets per (group, topic, queue id)."""
     return {
         (group, topic, _number(queue, INT_MAX)): _number(offset)
         for topic_at_group, queues in (content["offsetTable"] or {}).items()
@@ -310,7 +310,7 @@ def _consumer_offsets(content: Any) -> dict[QueueOfGroup, int]:
 
 
 def _lmq_offsets(content: Any) -> dict[QueueOfGroup, int]:
-    """Offsets by (group, topic, queue), of groups of light queues from `{"TOPIC@GROUP": offset}`: their queue is 0."""
+    """Parse ordinary offsets and those of light queues, which have the form `{"TOPIC@GROUP": offset}` and queue id 0."""
     return _consumer_offsets({"offsetTable": content.get("offsetTable")}) | {
         (group, topic, 0): _number(offset)
         for topic_at_group, offset in (content.get("lmqOffsetTable") or {}).items()
@@ -334,7 +334,7 @@ def _subscriptions(content: Any) -> list[tuple[str, str, str, str, int]]:
 
 def _text(value: Any) -> str:
     if not isinstance(value, str):
-        raise ValueError(f"{value!r} where a text is expected")
+        raise ValueError(f"found {value!r}, expected a string")
     return value
 
 
@@ -346,17 +346,18 @@ def _delay_floors(content: Any) -> dict[str, int]:
 
 
 def _timer_floors(directory: BrokerDirectory, exported: Sequence[int]) -> dict[str, int]:
-    """How far the timer had come.
+    """Read the timer's watermarks from its checkpoint file.
 
-    exported  of an export: where its timer read next, and the slot of the first message that waits there or before. While
-              no broker has run on it, what waits since then is overdue and not delivered.
+    Args:
+        exported: For an export, the timer's read time and the earliest overdue slot. If no broker has advanced the timer
+            since, messages from that slot on are still pending.
     """
     content = directory.read(f"{CONFIG}/timercheck")
     if content is None:
         return {}
     if len(content) < 24:
         raise BadInput(
-            f"{CONFIG}/timercheck has {len(content)} bytes; expected 24 or more. Restore the file, or move it away"
+            f"{CONFIG}/timercheck has {len(content)} bytes; expected 24 or more. Restore the file, or move it away.", code="BROKER_CONFIG_CORRUPT"
         )
     names = ("timer:read_time_ms", "timer:log_position", "timer:queue_offset")
     floors = dict(zip(names, struct.unpack_from(">qqq", content), strict=True))

@@ -1,4 +1,4 @@
-"""The chain of records in one segment file, read a few megabytes at a time."""
+"""Scan the records of one segment file in buffers of a few megabytes."""
 
 import struct
 from collections.abc import Iterator
@@ -19,18 +19,19 @@ from commitlake.pipelines.broker_files.records import (
 from commitlake.pipelines.broker_files.segments import Segment
 from commitlake.pipelines.errors import StoreError
 
-# Bytes of a piece: large enough that object stores read at full speed, small enough that a task can hold a few.
+# Large enough for full throughput on object stores, and small enough for a task to hold several buffers.
 PIECE_BYTES = 8 * 1024 * 1024
-# At most this many damaged parts of a segment are kept one by one: a segment of a gigabyte may have millions.
+# Maximum number of corrupt ranges tracked individually per segment. A 1 GB segment could have millions.
 SKIPPED_LISTED = 1_000
 
 
 @dataclass(frozen=True)
 class Checks:
-    """The checks of a record besides its length (docs/rocketmq/store.md 1.7 and 3.5).
+    """The integrity checks to apply in addition to the length check (docs/rocketmq/store.md 1.7 and 3.5).
 
-    crc          compare CRCs
-    by_property  compare the CRC in the properties, which is of the whole record, and not the body's
+    Attributes:
+        crc: Verify CRCs.
+        by_property: Verify the whole-record CRC stored in the properties instead of the body CRC.
     """
 
     crc: bool = False
@@ -39,9 +40,10 @@ class Checks:
 
 @dataclass(frozen=True)
 class Skipped:
-    """Bytes [from_at, to_at) of a segment that hold no whole record.
+    """A corrupt byte range [from_at, to_at) of a segment.
 
-    parts  number of damaged parts in them, with whole records between: 1, or all after the first SKIPPED_LISTED
+    Attributes:
+        parts: Normally 1. Beyond SKIPPED_LISTED, the number of ranges merged into this one, with valid records between.
     """
 
     from_at: int
@@ -51,17 +53,16 @@ class Skipped:
 
 
 class RecordChain:
-    """The records of one segment file that start in [from_at, to_at), positions in the file.
+    """Scans the records of a segment file that start in the position range [from_at, to_at).
 
-    `to_at` is where a record starts, or the end. In a file of DLedger's entries records are the bodies of entries, and both
-    positions are those of entries. Where the chain is broken the reading ends, unless `skip_damage`: then it goes on at
-    the next record whose own physical offset is where it lies. After `pieces()`, `ended_at` is the position
-    where it ended and `stopped` says how:
+    `to_at` must be a record boundary or the end of the file. In a DLedger file, both positions are entry boundaries.
+    Corruption ends the scan unless `skip_damage` is set, in which case it resumes at the next record whose stored
+    physical offset matches its position.
 
-    end     at `to_at`
-    blank   at the blank that closes the segment
-    broken  at something that is not a record: `reason` says why
-    uncommitted  at an entry after the last committed one
+    Attributes:
+        ended_at: The position that `pieces()` has reached.
+        stopped: Why the scan ended: `end` (at `to_at`), `blank` (at the end-of-segment marker), `broken` (at invalid
+            data, described by `reason`) or `uncommitted` (at an uncommitted DLedger entry).
     """
 
     def __init__(
@@ -81,23 +82,23 @@ class RecordChain:
         self._checks = checks or Checks()
         self._piece_bytes = piece_bytes
         self._committed_index, self._header_bytes = segment.committed_index, segment.header_bytes
-        self._index: int | None = None  # of the entry before `ended_at`
+        self._index: int | None = None  # index of the DLedger entry before `ended_at`
         self.ended_at = from_at
         self.stopped = "end"
         self.reason = ""
         self.skipped: list[Skipped] = []
-        # The bytes read last, and their position: after damage the same bytes are needed again.
+        # The last buffer and its position, cached because resynchronizing after corruption rereads it.
         self._window_at, self._window = 0, memoryview(b"")
-        # Positions of records whose own physical offset is where they lie, found by searching up to `_located_to`.
+        # Positions of valid records found by resynchronization, which has searched up to `_located_to`.
         self._located, self._located_to = np.zeros(0, np.int64), 0
 
     def pieces(self) -> Iterator[tuple[int, Fields]]:
-        """Whole records in order, piece by piece: (position of the piece in the file, fields of its records)."""
+        """Yield each buffer's file position and the fields of its valid records, in log order."""
         while self.ended_at < self._to_at:
             piece_at, going_on = self.ended_at, True
             piece = self._piece(piece_at)
             walked = self._walk(piece, piece_at)
-            if walked.stopped == "more" and not walked.starts:  # one record is longer than the piece
+            if walked.stopped == "more" and not walked.starts:  # the record is larger than the buffer
                 piece = self._read(piece_at, self._length(piece))
                 walked = self._walk(piece, piece_at)
             starts = np.array(walked.starts, np.int64)
@@ -137,12 +138,12 @@ class RecordChain:
         return entry_bytes(piece) if self._header_bytes else int(struct.unpack_from(">i", piece)[0])
 
     def _pass_by(self, length: int, reason: str) -> None:
-        """Go on after a whole entry that holds no whole record: DLedger's own recovery does not look into entries."""
+        """Skip a valid DLedger entry that holds no valid record. DLedger's recovery ignores entry contents."""
         self._skip(Skipped(self.ended_at, self.ended_at + length, reason))
         self.ended_at, self._index = self.ended_at + length, None
 
     def _first_bad(self, fields: Fields) -> tuple[int, str]:
-        """(index, reason) of the first record that is not whole or whose CRC is wrong; the number of records without one."""
+        """Return the index of the first invalid record and the reason, or the record count if all are valid."""
         count = len(fields.starts)
         broken = np.flatnonzero(~fields.is_whole)
         good = int(broken[0]) if len(broken) else count
@@ -155,7 +156,7 @@ class RecordChain:
         return good, reason
 
     def _broken(self, reason: str) -> bool:
-        """Whether reading goes on after the chain breaks at `ended_at`: with `skip_damage`, after the damage."""
+        """Handle corruption at `ended_at`, and return whether the scan continues after it."""
         if not self._skip_damage:
             self.stopped, self.reason = "broken", reason
             return False
@@ -173,20 +174,20 @@ class RecordChain:
             self.skipped[-1] = replace(last, to_at=part.to_at, parts=last.parts + 1)
 
     def _next_record(self, from_at: int) -> int | None:
-        """The first position from `from_at` on of a record whose own offset is where it lies. Searches each byte once."""
+        """Find the next record whose stored offset matches its position. Searches each byte only once."""
         following = int(np.searchsorted(self._located, from_at))
         while following == len(self._located):
             at = max(from_at, self._located_to)
             if at >= self._file_bytes:
                 return None
-            # Twice the length: a record that starts in the first half is read whole.
+            # Read two buffers, so that a record starting in the first one is complete.
             found = located_records(self._read(at, self._piece_bytes * 2), self._file_offset + at)
             self._located_to = at + self._piece_bytes
             self._located, following = at + found[found < self._piece_bytes], 0
         return int(self._located[following])
 
     def _piece(self, at: int) -> memoryview:
-        """The bytes from `at` on: the rest of those read last where it is at least half a piece, else a new piece."""
+        """Return the bytes from a position on, reusing the cached buffer if at least half a buffer remains."""
         left = self._window_at + len(self._window) - at
         is_enough = at >= self._window_at and left >= min(self._piece_bytes // 2, self._file_bytes - at)
         return self._read(at, left if is_enough else self._piece_bytes)
@@ -201,14 +202,14 @@ class RecordChain:
         if len(found) < expected:
             raise StoreError(
                 f"segment {self._file_offset:020d} ends at byte {at + len(found)} of {self._file_bytes}: it became shorter "
-                "while it was read. Nothing of this append was written, import again from a directory that is whole"
+                "while it was read. This append was not written; import again from a complete directory.", code="BROKER_FILE_CHANGED"
             )
         self._window_at, self._window = at, found
         return found
 
 
 def is_zero_from(file: pa.NativeFile, at: int, file_bytes: int) -> bool:
-    """Whether only zeros follow: nothing was ever written after this position."""
+    """Return whether the rest of the file is all zeros, meaning that it was never written."""
     while at < file_bytes:
         file.seek(at)
         piece = file.read(min(PIECE_BYTES, file_bytes - at))

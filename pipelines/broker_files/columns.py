@@ -1,4 +1,4 @@
-"""Records of a segment as columns of the commit log."""
+"""Convert decoded records to Arrow batches with the commit log's columns."""
 
 import codecs
 import ipaddress
@@ -12,7 +12,7 @@ from commitlake.pipelines.broker_files.due import DueTimes
 from commitlake.pipelines.broker_files.records import BORN_HOST_AT, Fields, bodies, properties, topics
 from commitlake.pipelines.rocketmq.flags import BORN_HOST_IPV6, STORE_HOST_IPV6
 
-# The columns of `commitlog` that a record holds, and those for where it lies; all others are the same in one append.
+# The `commitlog` columns that come from a record or its position. The others are constant within an append.
 SCHEMA = pa.schema(
     [
         ("segment", pa.int64()),
@@ -40,7 +40,7 @@ SCHEMA_WITH_DUE_TIMES = SCHEMA.append(pa.field("due_ms", pa.int64()))
 
 @dataclass(frozen=True)
 class LogColumns:
-    """Turns records of one task's pieces into record batches; with `due_times` they have due_ms too."""
+    """Converts a task's records to Arrow batches, adding `due_ms` if `due_times` is set."""
 
     due_times: DueTimes | None = None
 
@@ -49,9 +49,9 @@ class LogColumns:
         return SCHEMA if self.due_times is None else SCHEMA_WITH_DUE_TIMES
 
     def of(self, fields: Fields, segment_offset: int, piece_at: int) -> pa.RecordBatch:
-        """One row per record; their piece starts `piece_at` bytes after the segment's start.
+        """Return one row per record of the buffer that starts `piece_at` bytes into the segment.
 
-        A row's physical offset is where the record lies, also where a damaged record has another one.
+        `physical_offset` is the record's actual position, even if a corrupt record stores a different one.
         """
         physical_offset = fields.starts + (segment_offset + piece_at)
         topic, stored_properties = text(topics(fields)), text(properties(fields))
@@ -84,10 +84,10 @@ class LogColumns:
 
 
 def text(encoded: pa.Array) -> pa.Array:
-    """UTF-8 bytes as text; each byte that is not UTF-8 becomes a replacement character.
+    """Decode UTF-8, replacing each invalid byte with a replacement character.
 
-    Java has one for all bytes of a character that is cut off. Those of three bytes would be as long as what they replace,
-    and an export could not see that they are not the record's own.
+    Java uses one replacement per truncated character. For a three-byte sequence that preserves the length, so an export
+    could not detect that the original bytes are lost.
     """
     try:
         return encoded.cast(pa.string())
@@ -104,7 +104,7 @@ codecs.register_error(REPLACE_EACH_BYTE, _replaced)
 
 
 def hosts(fields: Fields, positions: npt.NDArray[np.int64], ipv6_bit: int) -> pa.Array:
-    """The hosts at `positions` as `ip:port`, `[ip]:port` for IPv6. Each distinct host is formatted once, not once a row."""
+    """Decode the hosts at `positions` as `ip:port` or `[ipv6]:port`, formatting each distinct host once."""
     is_ipv6 = (fields.sys_flag & ipv6_bit) != 0
     if not is_ipv6.any():
         longs = np.ndarray((len(fields.piece) - 7,), ">u8", buffer=fields.piece, strides=(1,))
@@ -121,7 +121,7 @@ def hosts(fields: Fields, positions: npt.NDArray[np.int64], ipv6_bit: int) -> pa
 
 
 def host(raw: bytes) -> str:
-    """A host and its port as text.
+    """Format a binary address and port as text.
 
     >>> host(bytes([10, 0, 0, 1, 0, 0, 0xC3, 0x50]))
     '10.0.0.1:50000'

@@ -1,8 +1,8 @@
-"""When an imported parked row is due (docs/rocketmq/delay-retry-transaction.md 2.3).
+"""Compute the due times of imported delayed, timed and half messages (docs/rocketmq/delay-retry-transaction.md 2.3).
 
-A row of the schedule topic is due at the delivery time in its consume queue entry; without one, at the store time plus its
-level's delay. A timed row is due at the slot after TIMER_OUT_MS, never early. A half message is due at its born time plus
-its immunity, else plus transactionTimeOut.
+A delayed message uses the delivery time in its consume queue entry, or else its store time plus its level's delay. A timed
+message is due at the end of the slot TIMER_OUT_MS, so never early. A half message is due at its born time plus its check
+immunity, which defaults to transactionTimeOut.
 """
 
 from dataclasses import dataclass
@@ -21,13 +21,13 @@ from commitlake.pipelines.rocketmq.queue_slots import whole_numbers
 from commitlake.pipelines.rocketmq.times import LAST_MS
 
 Longs = npt.NDArray[np.int64]
-# (due times, epoch milliseconds; whether the row has one)
+# Due times in epoch milliseconds, and a mask of the rows that have one.
 Due = tuple[Longs, npt.NDArray[np.bool_]]
 
 
 @dataclass(frozen=True)
 class Waits:
-    """The settings that decide when a parked row is due, milliseconds."""
+    """The settings that determine due times."""
 
     delay_levels_ms: tuple[int, ...]
     timer_precision_ms: int
@@ -35,14 +35,14 @@ class Waits:
 
 
 class DueTimes:
-    """Due times of the rows of one task; the lists of the schedule topic's queue files are kept between its pieces."""
+    """Computes due times for one task, caching the listing of the schedule topic's queue files."""
 
     def __init__(self, directory: BrokerDirectory, waits: Waits) -> None:
         self._entries = QueueEntries(directory, SCHEDULE_TOPIC)
         self._waits = waits
 
     def of(self, fields: Fields, physical_offset: Longs, topic: pa.Array, properties: pa.Array) -> pa.Array:
-        """due_ms of each row, null for one that is not parked."""
+        """Return each row's `due_ms`, which is null for ordinary messages."""
         due = np.zeros(len(physical_offset), np.int64)
         is_parked = np.zeros(len(physical_offset), bool)
         for name, due_of in (
@@ -71,7 +71,7 @@ class DueTimes:
 
     def _timed(self, fields: Fields, physical: Longs, rows: Longs, properties: pa.Array) -> Due:
         slot = _number(properties, "TIMER_OUT_MS", -1)
-        # A broker's timer stops for ever at a row without its slot (TIMER_OUT_MS); here such a row is never due.
+        # A row without TIMER_OUT_MS blocks a broker's timer forever. Here it just never becomes due.
         return _later(slot, self._waits.timer_precision_ms), slot >= 0
 
     def _half(self, fields: Fields, physical: Longs, rows: Longs, properties: pa.Array) -> Due:
@@ -82,12 +82,12 @@ class DueTimes:
 
 
 def _later(times: Longs, wait_ms: Longs | int) -> Longs:
-    """Times plus waits, epoch milliseconds, clipped to [0, LAST_MS]: a damaged record may have any time."""
+    """Add delays to times, clamping to [0, LAST_MS] because a corrupt record may hold any value."""
     furthest = 2 * LAST_MS
     return np.clip(np.clip(times, -furthest, furthest) + np.clip(wait_ms, -furthest, furthest), 0, LAST_MS)
 
 
 def _number(properties: pa.Array, name: str, otherwise: int) -> Longs:
-    """A property as a whole number, else `otherwise`; of several of this name the last counts, as RocketMQ decodes them."""
+    """Parse an integer property, defaulting to `otherwise`. As in RocketMQ, the last occurrence wins."""
     pattern = f"(?s)^(?:.*\x02)?{name}\x01(?P<value>[^\x02]+)"
     return whole_numbers(pc.struct_field(pc.extract_regex(properties, pattern), "value"), otherwise)

@@ -1,7 +1,6 @@
-"""The log of a DLedger broker: records that are the bodies of entries (docs/rocketmq/store.md 1.16).
+"""Read a DLedger broker's log, in which each record is the body of a Raft entry (docs/rocketmq/store.md 1.16).
 
-Each record has a header of 48 bytes before it. Physical offsets point at the record, so between two records of such a log
-there are 48 bytes that no row takes.
+Physical offsets point at the record, after the entry's 48-byte header, so consecutive rows are 48 bytes apart.
 """
 
 import struct
@@ -16,8 +15,7 @@ DIRECTORY_PREFIX = "dledger-"
 CHECKPOINT = "checkpoint"
 COMMITTED_INDEX = "committedIndex"
 
-# magic, size, index, term, position, channel, two CRCs that DLedger leaves 0, bytes of the body; then the record's own
-# length and magic code.
+# Magic, size, index, term, position, channel, two unused CRCs and the body size, then the record's length and magic.
 _HEADER_AND_RECORD = struct.Struct(">iiqqqiiiiiI")
 _MAGIC_AND_SIZE = struct.Struct(">ii")
 _MAGIC = 1
@@ -27,10 +25,11 @@ _BLANK = -1
 def walk_entries(
     piece: memoryview, offset: int, left_in_file: int, committed_index: int, index_before: int | None
 ) -> Walked:
-    """Walk from entry to entry as DLedger's own recovery does; the result's `starts` are those of the records in them.
+    """Scan entries as DLedger's recovery does, and return the start positions of the records inside them.
 
-    offset        physical offset of the piece's first byte, where an entry starts
-    index_before  index of the entry before; None where it is not known
+    Args:
+        offset: Physical offset of the buffer's first byte, which must be an entry boundary.
+        index_before: Index of the preceding entry, if known.
     """
     at, length = 0, len(piece)
     starts: list[int] = []
@@ -55,7 +54,7 @@ def walk_entries(
             reason = f"entry {index} comes after entry {index_before}"
             return Walked(starts, at, "broken", reason, index_before)
         if index > committed_index:
-            reason = f"entry {index} is not committed: the group has agreed on those up to {committed_index}"
+            reason = f"entry {index} is not committed: the DLedger commit index is {committed_index}"
             return Walked(starts, at, "uncommitted", reason, index_before)
         is_record = record_magic in MESSAGE_MAGICS and LEAST_RECORD_BYTES <= record_bytes == body_bytes
         if not is_record:
@@ -70,14 +69,15 @@ def walk_entries(
 
 
 def entry_bytes(piece: memoryview, at: int = 0) -> int:
-    """Bytes of the entry that starts at a position: header and record."""
+    """Return the size of the entry at a position, including its header."""
     return int(_MAGIC_AND_SIZE.unpack_from(piece, at)[1])
 
 
 def group_directory(directory: BrokerDirectory, conf: Mapping[str, str]) -> str | None:
-    """The directory `dledger-ID` of a broker; None where it has none, or its settings say that it uses none.
+    """Return the broker's `dledger-ID` directory, or None if there is none or DLedger is disabled.
 
-    Raises BadInput where the one that the settings name is missing, or several are there and none is named.
+    Raises:
+        BadInput: If the configured directory is missing, or several exist and none is configured.
     """
     is_enabled = conf.get("enableDLegerCommitLog", "").strip().lower()
     if not directory.exists() or is_enabled == "false":
@@ -92,22 +92,22 @@ def group_directory(directory: BrokerDirectory, conf: Mapping[str, str]) -> str 
         return DIRECTORY_PREFIX + given
     if (given and found) or (is_enabled == "true" and not found):
         raise BadInput(
-            f"the broker's settings say that its log is in {DIRECTORY_PREFIX}{given or 'ID'} (enableDLegerCommitLog, "
-            f"dLegerSelfId), and {directory.uri} has {' and '.join(found) or 'no such directory'}: copy it too, or correct "
-            "the settings"
+            f"enableDLegerCommitLog and dLegerSelfId indicate that the log is in {DIRECTORY_PREFIX}{given or 'ID'}, but "
+            f"{directory.uri} has {' and '.join(found) or 'no such directory'}. Copy that directory too, or correct the "
+            "settings.", code="BROKER_LOG_NOT_FOUND"
         )
     if len(found) > 1:
         raise BadInput(
-            f"{directory.uri} has {' and '.join(found)}; expected the log of one member of a DLedger group: name it with "
-            "dLegerSelfId in broker.conf, or move the others away"
+            f"{directory.uri} has {' and '.join(found)}; expected the log of one member of a DLedger group. Select it with "
+            "dLegerSelfId in broker.conf, or move the others away.", code="DLEDGER_MEMBER_AMBIGUOUS"
         )
     return found[0] if found else None
 
 
 def read_committed_index(directory: BrokerDirectory, group: str) -> int:
-    """Index of the last entry that the DLedger group has agreed on, as this member last wrote it down; -1 for none.
+    """Return the commit index from this DLedger member's checkpoint; -1 if nothing is committed.
 
-    Entries after it may yet be taken back, and a broker shows them to nobody. Raises BadInput where it is not known.
+    Later entries may still be truncated, and a broker does not expose them. Raises BadInput if the index is unreadable.
     """
     path = f"{group}/{CHECKPOINT}"
     content = directory.read(path)
@@ -118,7 +118,6 @@ def read_committed_index(directory: BrokerDirectory, group: str) -> int:
     except (IndexError, ValueError):
         found = "the file is missing" if content is None else f"found {lines[:3]}"
         raise BadInput(
-            f"{path} does not say {COMMITTED_INDEX}, the last entry that the DLedger group has agreed on ({found}). DLedger "
-            "writes it every three seconds and when it is shut down: copy the file too, or write the line "
-            f"{COMMITTED_INDEX}=N into it"
+            f"{path} has no valid {COMMITTED_INDEX} ({found}). DLedger writes this file every three seconds and on "
+            f"shutdown. Copy it too, or add the line {COMMITTED_INDEX}=N with the last committed entry.", code="DLEDGER_CHECKPOINT_INVALID"
         ) from None

@@ -1,6 +1,6 @@
-"""The note that an export leaves in its directory, as an import reads it: what a broker's files have no place for.
+"""Read an export's manifest, which holds the state that a broker's file formats cannot represent.
 
-A broker that runs on the directory leaves the note as it is: what it says is compared with the broker's own files.
+A broker that runs on the directory does not update the manifest, so readers compare it with the broker's own files.
 """
 
 import json
@@ -13,22 +13,23 @@ from commitlake.pipelines.errors import BadInput, describe_failure
 from commitlake.pipelines.rocketmq.settings import LONG_MAX
 
 NOTE = "commitlake-export.json"
-# Files under way, until an export is complete: a broker does not start with a file among its own whose name it cannot read.
+# Staging directory of a running export. A broker refuses to start if its own directories contain temporary files.
 UNDER_WAY = "_export"
-# The store's settings, as a broker reads them too.
+# The store's settings, in the format that a broker reads.
 SETTINGS_FILE = "broker.conf"
 
 
 def read_export_note(directory: BrokerDirectory) -> dict[str, Any]:
-    """The note of the export that a directory is; empty where it is none. Raises BadInput as `parsed_note` does."""
+    """Return the directory's export manifest, or an empty dict if it is not an export. See `parsed_note`."""
     content = directory.read(NOTE)
     return {} if content is None else parsed_note(content, directory.uri)
 
 
 def parsed_note(content: bytes, directory_uri: str, required: Collection[str] = ()) -> dict[str, Any]:
-    """A note by names, those of other versions as they are; one of an earlier version may lack what is not required.
+    """Parse a manifest. For compatibility, unknown keys are kept and only the `required` keys must be present.
 
-    Raises BadInput where it is not as export_store writes it.
+    Raises:
+        BadInput: If the manifest is malformed.
     """
     try:
         found = json.loads(content)
@@ -47,8 +48,8 @@ def parsed_note(content: bytes, directory_uri: str, required: Collection[str] = 
 
 def _unreadable(directory_uri: str, complaint: str) -> BadInput:
     return BadInput(
-        f"{directory_uri.rstrip('/')}/{NOTE} {complaint}. Restore the file as export_store has written it, or export the "
-        "store again into an empty directory"
+        f"{directory_uri.rstrip('/')}/{NOTE} {complaint}. Restore the file, or export the store again into an empty "
+        "directory.", code="EXPORT_MANIFEST_INVALID"
     )
 
 
@@ -92,9 +93,9 @@ def _is_index_file(value: Any) -> bool:
 
 
 _NUMBER = ("a whole number", _is_number)
-_COUNT = ("a whole number from 0 on", _is_count)
-_TEXT = ("a text", _is_text)
-# Name -> (what is expected, whether a value is that).
+_COUNT = ("a whole number of at least 0", _is_count)
+_TEXT = ("a string", _is_text)
+# Maps each key to a description of its type and a validator.
 _VALUES: dict[str, tuple[str, Callable[[Any], bool]]] = {
     "log_id": _TEXT,
     "append_seq": _NUMBER,

@@ -1,4 +1,4 @@
-"""What an import does not take along from a broker's directory, in words."""
+"""Warn about the parts of a broker's directory that an import cannot read."""
 
 import json
 from collections.abc import Iterator, Mapping
@@ -18,95 +18,99 @@ from commitlake.pipelines.broker_files.segments import (
 
 CONFIG = "config"
 GROUPS = "subscriptionGroup.json"
-# File → what is in it, and what follows from its not being here.
-BESIDE = {
-    "topicQueueMapping.json": "static topics, whose queues lie on several brokers: a queue has the messages of this one",
-    "messageRequestMode.json": "which groups receive by POP: here every group reads queues",
-    "consumerOrderInfo.json": "which orderly messages POP consumers had not acknowledged: they may be read again",
+# Unsupported config files, with their contents and the consequence of skipping them.
+UNSUPPORTED_FILES = {
+    "topicQueueMapping.json": "It maps static topics across brokers; each queue has only this broker's messages.",
+    "messageRequestMode.json": "It selects POP mode for groups; here every group reads by queue offset.",
+    "consumerOrderInfo.json": "It lists unacknowledged orderly POP messages, which may be consumed again.",
 }
-# Where a broker keeps the newest message of each key of a topic with cleanup.policy=COMPACTION.
+# Keys that a broker writes even to an otherwise empty file.
+METADATA_KEYS = ("dataVersion", "orderedConsumptionLevel")
+# Holds the latest message per key for topics with cleanup.policy=COMPACTION.
 COMPACTION = "compaction/compactionLog"
-# A directory of RocksDB → the file that the same broker writes without it.
+# Maps each RocksDB config directory to the equivalent JSON file.
 ROCKSDB = {
     "topics": "topics.json",
     "subscriptionGroups": GROUPS,
     "consumerOffsets": "consumerOffset.json",
 }
-# The directory of the one database with all three (configManagerVersion=v2).
+# The single database that replaces all three with configManagerVersion=v2.
 ROCKSDB_OF_ALL = "rdb"
-# RocksDB's own name of the file that says which of its files are the newest.
+# Replaces the revive topic with popConsumerKVServiceEnable=true.
+POP_ROCKSDB = "kvStore"
+# Every RocksDB database has a file of this name.
 _CURRENT = "CURRENT"
 
 
 def left_behind(directory: BrokerDirectory, conf: Mapping[str, str]) -> Iterator[str]:
-    """A sentence for each part of a broker's directory that has something and is not imported.
-
-    conf  the broker's settings
-    """
+    """Yield a warning for each non-empty part of the directory that is not imported, given the broker's settings."""
     if directory.exists(UNDER_WAY):
         yield (
-            f"{directory.uri} is an export that was cut short: it may lack messages, and what waits and is overdue counts "
-            "as delivered. Run `commitlake export_store` again, then import into an empty store"
+            f"{directory.uri} is an interrupted export. It may lack messages, and overdue timers count as delivered. Run "
+            "`commitlake export_store` again, then import into an empty store."
         )
     for path in read_only_left_out(directory, conf):
         yield (
-            f"{path} is left out, as the broker leaves it out: {READ_ONLY_PATHS} has effect where {LOG_PATHS} names several "
-            "directories"
+            f"{path} is not imported. The broker ignores it too: {READ_ONLY_PATHS} applies only if {LOG_PATHS} lists "
+            "several directories."
         )
     for path in counted_as_copied(directory, conf):
         yield (
-            f"{path}, where the broker has files of its log, is not there: they count as copied to {COMMITLOG}. Where some "
-            "were not, copy them there and import again into an empty store"
+            f"The log directory {path} does not exist, so its files are assumed to be in {COMMITLOG}. If they are not, "
+            "copy them there and import into an empty store."
         )
     if directory.exists(f"{CONSUME_QUEUE}/{_CURRENT}") and not names_of_kind(directory, CONSUME_QUEUE):
         yield (
-            f"{CONSUME_QUEUE} is a RocksDB database (storeType), which is not read here: queues are as the log has them, "
-            "and one of which the log has no message any more begins at offset 0"
+            f"{CONSUME_QUEUE} is a RocksDB database (storeType) and is not imported. Queues are rebuilt from the log, so a "
+            "queue whose messages have all expired restarts at offset 0."
         )
-    for name, content in BESIDE.items():
+    if directory.exists(f"{POP_ROCKSDB}/{_CURRENT}"):
+        yield (
+            f"{POP_ROCKSDB} is a RocksDB database of POP state (popConsumerKVServiceEnable) and is not imported. "
+            "Unacknowledged messages in it count as consumed. Drain POP consumers before the cutover, or rewind their "
+            "groups with `commitlake reset_offsets`."
+        )
+    for name, consequence in UNSUPPORTED_FILES.items():
         if _is_filled(_parsed(directory.read(f"{CONFIG}/{name}"))):
-            yield f"{CONFIG}/{name} is left out: it has {content}"
-    yield from _of_groups(_parsed(directory.read(f"{CONFIG}/{GROUPS}")))
+            yield f"{CONFIG}/{name} is not imported. {consequence}"
+    yield from _unsupported_group_fields(_parsed(directory.read(f"{CONFIG}/{GROUPS}")))
     compacted = [topic.name for topic in directory.entries(COMPACTION) if _has_files(directory, topic.name)]
     if compacted:
         yield (
-            f"{COMPACTION} is left out: it has the newest message of each key of {', '.join(compacted)} "
-            "(cleanup.policy=COMPACTION), also of those that have expired from the log"
+            f"{COMPACTION} is not imported. It holds the newest message of each key of {', '.join(compacted)} "
+            "(cleanup.policy=COMPACTION), including messages that have expired from the log."
         )
     if directory.exists(f"{CONFIG}/{ROCKSDB_OF_ALL}/{_CURRENT}"):
-        beside = [file for file in ROCKSDB.values() if directory.exists(f"{CONFIG}/{file}")]
-        instead = (
-            f"{', '.join(beside)} beside it are read, which may be older" if beside else "it is left out"
-        )
         yield (
-            f"{CONFIG}/{ROCKSDB_OF_ALL} is a RocksDB database with topics, groups and their offsets "
-            f"(configManagerVersion=v2), which is not read here: {instead}. Put them there as "
-            f"{', '.join(ROCKSDB.values())}, then import again into an empty store"
+            f"{CONFIG}/{ROCKSDB_OF_ALL} is a RocksDB database of topics, groups and offsets (configManagerVersion=v2) and "
+            f"is not imported. {_fallback(directory, *ROCKSDB.values())} Convert it to {', '.join(ROCKSDB.values())}, then "
+            "import into an empty store."
         )
     for name, file in ROCKSDB.items():
         if directory.exists(f"{CONFIG}/{name}/{_CURRENT}"):
-            is_beside = directory.exists(f"{CONFIG}/{file}")
-            instead = (
-                f"{CONFIG}/{file} beside it is read, which may be older" if is_beside else "it is left out"
-            )
             yield (
-                f"{CONFIG}/{name} is a RocksDB database, which is not read here: {instead}. `mqadmin rocksDBConfigToJson` "
-                f"makes {file} of it; then import again into an empty store"
+                f"{CONFIG}/{name} is a RocksDB database and is not imported. {_fallback(directory, file)} Convert it to "
+                f"{file} with `mqadmin rocksDBConfigToJson`, then import into an empty store."
             )
 
 
-def _of_groups(content: Any) -> Iterator[str]:
-    """What subscriptionGroup.json has that no table has a place for."""
+def _fallback(directory: BrokerDirectory, *files: str) -> str:
+    present = ", ".join(file for file in files if directory.exists(f"{CONFIG}/{file}"))
+    return f"Using {present} instead, which may be stale." if present else "There is no JSON fallback."
+
+
+def _unsupported_group_fields(content: Any) -> Iterator[str]:
+    """Yield a warning for each field of subscriptionGroup.json that no table can represent."""
     if not isinstance(content, dict):
-        return  # the import itself says what is wrong
+        return  # BrokerConfig reports a malformed file
     if _is_filled(content.get("forbiddenTable")):
-        yield f"forbiddenTable of {CONFIG}/{GROUPS} is left out: it says which topics a group must not read"
+        yield f"forbiddenTable in {CONFIG}/{GROUPS} is not imported, so groups can read topics that the broker denied them."
     groups = content.get("subscriptionGroupTable") or {}
     subscribed = [name for name, group in groups.items() if (group or {}).get("subscriptionDataSet")]
     if subscribed:
         yield (
-            f"subscriptionDataSet of {CONFIG}/{GROUPS} is left out, of groups {', '.join(subscribed)}: "
-            "`commitlake subscribe` records what a group subscribes to"
+            f"The subscriptionDataSet of groups {', '.join(subscribed)} in {CONFIG}/{GROUPS} is not imported. Record "
+            "their subscriptions with `commitlake subscribe`."
         )
 
 
@@ -116,7 +120,7 @@ def _has_files(directory: BrokerDirectory, topic: str) -> bool:
 
 
 def _parsed(content: bytes | None) -> Any:
-    """The value of a JSON file; None without the file, and its bytes where they are no JSON."""
+    """Parse a JSON file. Returns None for a missing file, and the raw bytes for invalid JSON."""
     if content is None:
         return None
     try:
@@ -126,7 +130,7 @@ def _parsed(content: bytes | None) -> Any:
 
 
 def _is_filled(value: Any) -> bool:
-    """Whether a JSON value has more than empty objects and lists, and the version that every file of a broker has."""
+    """Return whether a JSON value contains anything but empty values and METADATA_KEYS."""
     if isinstance(value, dict):
-        return any(_is_filled(each) for name, each in value.items() if name != "dataVersion")
+        return any(_is_filled(each) for name, each in value.items() if name not in METADATA_KEYS)
     return bool(value)

@@ -1,4 +1,4 @@
-"""Bounds of the queues from a broker's consume queue files (docs/rocketmq/store.md 3.5 and 4.3)."""
+"""Read queue offset ranges from a broker's consume queue files (docs/rocketmq/store.md 3.5 and 4.3)."""
 
 import re
 from collections.abc import Iterable, Iterator
@@ -21,19 +21,20 @@ from commitlake.pipelines.broker_files.queue_files import (
 from commitlake.pipelines.rocketmq.settings import INT_MAX, LONG_MAX
 
 _QUEUE = re.compile(r"[0-9]{1,10}")
-# A broker that starts reads at most this many of a queue's last files.
+# A broker's recovery checks only this many trailing files per queue.
 RECOVERED_FILES = 3
 UNITS_AT_ONCE = 64 * 1024
-# At most this many queues are read on the driver: a Spark job would cost more.
+# Up to this many queues, reading on the driver is cheaper than a Spark job.
 QUEUES_ON_THE_DRIVER = 64
 
 
 @dataclass(frozen=True)
 class QueueBounds:
-    """The bounds of a queue's entries as a restarted broker has them.
+    """A queue's offset range [min_offset, next_offset), as a restarted broker would recover it.
 
-    min_offset, next_offset  queue offsets: [min_offset, next_offset)
-    last_end                 physical offset at which the row of its last entry ends; -1 without entries
+    Attributes:
+        last_end: Physical offset at which the last entry's record ends; -1 if there are no entries.
+        created_at: Physical offset of the record with queue offset 0; -1 if that entry is gone.
     """
 
     topic: str
@@ -41,6 +42,7 @@ class QueueBounds:
     min_offset: int
     next_offset: int
     last_end: int
+    created_at: int = -1
 
     @property
     def is_empty(self) -> bool:
@@ -48,12 +50,12 @@ class QueueBounds:
 
 
 def queue_names(directory: BrokerDirectory) -> list[tuple[str, int]]:
-    """(topic, queue_id) of every queue that has a directory, of either kind, each once."""
+    """List the distinct (topic, queue id) of all simple and batch queue directories."""
     return sorted({*names_of_kind(directory, CONSUME_QUEUE), *names_of_kind(directory, BATCH_CONSUME_QUEUE)})
 
 
 def names_of_kind(directory: BrokerDirectory, kind: str) -> list[tuple[str, int]]:
-    """(topic, queue_id) of every queue that has a directory below CONSUME_QUEUE or BATCH_CONSUME_QUEUE."""
+    """List the (topic, queue id) of the directories below `kind`, CONSUME_QUEUE or BATCH_CONSUME_QUEUE."""
     return [
         (topic.name, int(queue.name))
         for topic in directory.entries(kind)
@@ -70,7 +72,7 @@ def read_queue_bounds(
     log_start: int,
     log_end: int | None,
 ) -> list[QueueBounds]:
-    """Bounds of queues, a few numbers each; entries of rows at or after `log_end` do not count."""
+    """Read the bounds of the queues, ignoring entries that point at or beyond `log_end`."""
     if len(queues) <= QUEUES_ON_THE_DRIVER:
         return [_bounds(directory, topic, queue_id, log_start, log_end) for topic, queue_id in queues]
 
@@ -84,14 +86,14 @@ def read_queue_bounds(
                 [vars(one) for one in found],
                 schema=pa.schema(
                     [("topic", pa.string()), ("queue_id", pa.int32())]
-                    + [(name, pa.int64()) for name in ("min_offset", "next_offset", "last_end")]
+                    + [(name, pa.int64()) for name in ("min_offset", "next_offset", "last_end", "created_at")]
                 ),
             )
 
     rows = spark.range(len(queues)).mapInArrow(
-        read_bounds, "topic string, queue_id int, min_offset long, next_offset long, last_end long"
+        read_bounds, "topic string, queue_id int, min_offset long, next_offset long, last_end long, created_at long"
     )
-    # Collects one row a queue.
+    # One row per queue.
     return [QueueBounds(*row) for row in rows.collect()]
 
 
@@ -123,13 +125,17 @@ def _bounds(
     in_first = units if last_file == 0 else files[0].size_bytes // UNIT_BYTES
     with directory.open(f"{path}/{files[0].name}") as file:
         skipped = _first_at_or_after(file, in_first, log_start)
-    return QueueBounds(topic, queue_id, first_unit + skipped, next_offset, last_end)
+        first = file_units(file, 0, 1)
+    # Filler entries stand for expired messages and point at offset 0.
+    is_from_zero = first_unit == 0 and len(first) > 0 and 0 < first["size_bytes"][0] < INT_MAX
+    created_at = int(first["physical_offset"][0]) if is_from_zero else -1
+    return QueueBounds(topic, queue_id, first_unit + skipped, next_offset, last_end, created_at)
 
 
 def _batch_bounds(
     directory: BrokerDirectory, topic: str, queue_id: int, log_start: int, log_end: int | None
 ) -> QueueBounds:
-    """Bounds by the files of a queue of batches; a file, of at most some 300,000 batches, is read whole (4.6)."""
+    """Read the bounds of a batch queue. Each file has at most about 300,000 entries and is read whole (4.6)."""
     path = f"{BATCH_CONSUME_QUEUE}/{topic}/{queue_id}"
     min_offset, last = None, None
     for file in queue_files(directory, path):
@@ -151,7 +157,7 @@ def _batch_bounds(
 
 
 def _last_written(directory: BrokerDirectory, path: str, files: list[FileEntry]) -> tuple[int, int]:
-    """(index of the last file with entries, number of its entries): those before the first unit that is not a valid one."""
+    """Return the index of the last written file and the number of entries before its first invalid one."""
     for index in range(max(len(files) - RECOVERED_FILES, 0), len(files)):
         units = files[index].size_bytes // UNIT_BYTES
         with directory.open(f"{path}/{files[index].name}") as file:
@@ -172,7 +178,7 @@ def _is_entry(units: npt.NDArray) -> npt.NDArray[np.bool_]:
 
 
 def _before(directory: BrokerDirectory, path: str, units: int, log_end: int) -> int:
-    """The number of a file's entries before the first whose row starts at or after the log's end."""
+    """Count a file's leading entries that point before `log_end`."""
     with directory.open(path) as file:
         for from_unit in range(0, units, UNITS_AT_ONCE):
             found = file_units(file, from_unit, min(UNITS_AT_ONCE, units - from_unit))
@@ -183,7 +189,7 @@ def _before(directory: BrokerDirectory, path: str, units: int, log_end: int) -> 
 
 
 def _first_at_or_after(file: pa.NativeFile, units: int, log_start: int) -> int:
-    """The number of a first file's entries that point before the log's start, by bisection: entries are in log order."""
+    """Count the entries that point before `log_start`, by binary search. Entries are in log order."""
     least, most = 0, units - 1
     while least < most:
         middle = (least + most) // 2

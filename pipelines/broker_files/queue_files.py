@@ -1,4 +1,4 @@
-"""Consume queue files of a broker: entries are units of 20 bytes (docs/rocketmq/store.md 4.1)."""
+"""Read a broker's consume queue files, which consist of 20-byte entries (docs/rocketmq/store.md 4.1)."""
 
 import re
 
@@ -11,7 +11,7 @@ from commitlake.pipelines.rocketmq.settings import LONG_MAX
 CONSUME_QUEUE = "consumequeue"
 UNIT = np.dtype([("physical_offset", ">i8"), ("size_bytes", ">i4"), ("tags_code", ">i8")])
 UNIT_BYTES = UNIT.itemsize
-# Queues of topics with queue.type=BatchCQ: a unit an inner batch, found by the first of its queue offsets (4.6).
+# Topics with queue.type=BatchCQ have one entry per inner batch, keyed by its first queue offset (4.6).
 BATCH_CONSUME_QUEUE = "batchconsumequeue"
 BATCH_UNIT = np.dtype(
     [*UNIT.descr, ("store_time", ">i8"), ("queue_offset", ">i8"), ("batch_size", ">i2"), ("unused", ">i8")]
@@ -24,7 +24,7 @@ Longs = npt.NDArray[np.int64]
 
 
 def read_units(directory: BrokerDirectory, path: str, from_unit: int, count: int) -> npt.NDArray:
-    """At most `count` units of one queue file from its `from_unit`-th on; fewer where the file ends."""
+    """Read up to `count` entries of a queue file, starting at entry `from_unit`."""
     with directory.open(path) as file:
         return file_units(file, from_unit, count)
 
@@ -37,7 +37,7 @@ def file_units(file: object, from_unit: int, count: int) -> npt.NDArray:
 
 
 def queue_files(directory: BrokerDirectory, path: str) -> list[FileEntry]:
-    """The files of a queue, each named by the byte at which it starts; files with other names are left out."""
+    """List a queue's files, which are named by their start position in bytes. Ignores other files."""
     return [
         file
         for file in directory.entries(path)
@@ -58,7 +58,7 @@ class QueueEntries:
     def tags_codes(
         self, queue_id: Longs, queue_offset: Longs, physical_offset: Longs, size_bytes: Longs
     ) -> tuple[Longs, npt.NDArray[np.bool_]]:
-        """(the tags code of each row's entry, whether the entry exists and points at the row)."""
+        """Return each row's tags code, and a mask of the rows whose queue entry exists and points at the row."""
         tags_code = np.zeros(len(queue_id), np.int64)
         is_there = np.zeros(len(queue_id), bool)
         for queue in np.unique(queue_id):
@@ -82,7 +82,7 @@ class QueueEntries:
         return tags_code, is_there
 
     def _files_of(self, queue_id: int) -> list[tuple[int, str, int]]:
-        """(first unit, path, units) of each file of a queue."""
+        """Return the first queue offset, path and capacity in entries of each file of a queue."""
         if queue_id not in self._files:
             path = f"{self._path}/{queue_id}"
             self._files[queue_id] = [

@@ -1,7 +1,7 @@
-"""Records of a commit log segment: where each one starts, whether it is whole, and its fields as columns.
+"""Locate, validate and decode commit log records in a buffer (docs/rocketmq/store.md 1.2).
 
-The layout is docs/rocketmq/store.md 1.2. A piece is the bytes of a segment that are in memory at once. Only the walk from
-record to record is a loop; each field is gathered from all records of a piece at once.
+A piece is the part of a segment that is in memory. Only finding the record boundaries needs a Python loop; the fields are
+decoded with vectorized reads.
 """
 
 import struct
@@ -20,7 +20,7 @@ MESSAGE_V2 = 0xDAA320AB
 MESSAGE_MAGICS = (MESSAGE_V1, MESSAGE_V2)
 BLANK = 0xCBD43194
 
-# Bytes of the fixed fields, and of the lengths of body, topic and properties, in a V1 record with IPv4 hosts.
+# The size of a V1 record with IPv4 hosts and an empty body, topic and properties.
 LEAST_RECORD_BYTES = FIXED_BYTES
 PHYSICAL_OFFSET_AT = 28
 BODY_LENGTH_AT = 84
@@ -37,14 +37,15 @@ Ints = npt.NDArray[np.int64]
 
 @dataclass(frozen=True)
 class Walked:
-    """The result of a walk along the chain of records in a piece.
+    """The record boundaries found in a buffer.
 
-    starts     positions in the piece where its whole records start
-    next_at    position where the walk ended: the first after the last whole record
-    stopped    `more`: a record goes on after the piece; `blank`: the segment's end; `broken`: not a record. Of entries
-               (entries.py) also `uncommitted`, and `no record`: a whole entry with something else in it
-    reason     what was found where the walk ended
-    index      of entries: the index of the last before `next_at`, None where it is not known
+    Attributes:
+        starts: Start positions of the complete records.
+        next_at: The position after the last complete record.
+        stopped: `more` if a record continues beyond the buffer, `blank` at the segment's end, or `broken` at invalid data.
+            DLedger logs add `uncommitted`, and `no record` for a valid entry with other contents.
+        reason: Description of the data at `next_at`.
+        index: Index of the DLedger entry before `next_at`, if known.
     """
 
     starts: list[int]
@@ -55,7 +56,7 @@ class Walked:
 
 
 def walk(piece: memoryview, first_at: int, left_in_file: int) -> Walked:
-    """Walk from record to record by their lengths; `left_in_file` is the file's bytes from the start of `piece` on."""
+    """Find record boundaries by following length fields. `left_in_file` counts bytes from the start of `piece`."""
     at, length = first_at, len(piece)
     starts: list[int] = []
     size_and_magic = _SIZE_AND_MAGIC.unpack_from
@@ -69,7 +70,7 @@ def walk(piece: memoryview, first_at: int, left_in_file: int) -> Walked:
                 return Walked(starts, at, "more")
             starts.append(at)
             at = following
-        elif magic == BLANK:  # whatever length it says (docs/rocketmq/store.md 1.5)
+        elif magic == BLANK:  # its length field is ignored (docs/rocketmq/store.md 1.5)
             return Walked(starts, at, "blank")
         else:
             return Walked(starts, at, "broken", f"not a record (length {size}, magic {magic:08X})")
@@ -86,9 +87,10 @@ def _wrong_length(size: int, left: int) -> str:
 
 @dataclass(frozen=True)
 class Fields:
-    """The fields of the records in one piece, one array a field; positions are in the piece.
+    """The decoded records of one buffer, as one array per field. Positions are relative to the buffer.
 
-    is_whole  whether the record's parts add up to its length: of a record that is not, only `starts` and `sizes` are valid
+    Attributes:
+        is_whole: Whether a record's parts add up to its size. If not, only `starts` and `sizes` are valid.
     """
 
     piece: memoryview
@@ -115,7 +117,7 @@ class Fields:
 
 
 def read_fields(piece: memoryview, starts: Ints) -> Fields:
-    """The fields of the records that start at `starts`; each is wholly inside the piece by its own length."""
+    """Decode the records at `starts`, each of which must fit in the buffer according to its length field."""
     ints, longs, bytes_, shorts = (_anywhere(piece, kind) for kind in (">i4", ">i8", "i1", ">i2"))
     sizes = ints(starts)
     ends = starts + sizes
@@ -124,7 +126,7 @@ def read_fields(piece: memoryview, starts: Ints) -> Fields:
     born_extra = np.where(sys_flag & BORN_HOST_IPV6, IPV6_EXTRA_BYTES, 0)
     both_extra = born_extra + np.where(sys_flag & STORE_HOST_IPV6, IPV6_EXTRA_BYTES, 0)
 
-    # A length below zero counts as 0, as in RocketMQ; with one that leads out of the record the record is broken.
+    # As in RocketMQ, a negative length counts as 0. A length that overruns the record makes the record invalid.
     body_at = starts + both_extra + BODY_LENGTH_AT + 4
     body_end = body_at + np.maximum(ints(body_at - 4), 0)
     is_whole = body_end < ends
@@ -160,7 +162,7 @@ def read_fields(piece: memoryview, starts: Ints) -> Fields:
 
 
 class _anywhere:
-    """Reads numbers of one dtype at any positions of a piece, aligned or not; those after its end read its last bytes."""
+    """Reads numbers of one dtype at unaligned positions of a buffer. Positions beyond its end are clamped."""
 
     def __init__(self, piece: memoryview, kind: str) -> None:
         dtype = np.dtype(kind)
@@ -172,9 +174,10 @@ class _anywhere:
 
 
 def wrong_crc(fields: Fields, by_property: bool) -> int:
-    """Index of the first record whose CRC does not match; the number of records when all do.
+    """Return the index of the first record with a CRC mismatch, or the record count if all match.
 
-    by_property  compare the CRC in the properties, of the whole record (forceVerifyPropCRC); False: the body's
+    Args:
+        by_property: Verify the whole-record CRC in the properties (forceVerifyPropCRC) instead of the body CRC.
     """
     if by_property:
         wrong = (index for index in range(len(fields.starts)) if not _property_crc_matches(fields, index))
@@ -201,9 +204,10 @@ def _property_crc_matches(fields: Fields, index: int) -> bool:
 
 
 def located_records(piece: memoryview, piece_offset: int) -> Ints:
-    """Positions in `piece`, ascending, where whole records start whose own physical offset is where they lie.
+    """Return the ascending positions of valid records whose stored physical offset matches their position.
 
-    piece_offset  physical offset of the piece's first byte
+    Args:
+        piece_offset: Physical offset of the buffer's first byte.
     """
     length = len(piece)
     if length < LEAST_RECORD_BYTES:
@@ -217,10 +221,10 @@ def located_records(piece: memoryview, piece_offset: int) -> Ints:
 
 
 def ends_in_zero(fields: Fields) -> npt.NDArray[np.bool_]:
-    """Whether each whole record ends in a byte 0 of its properties, or of its topic where it has none.
+    """Detect torn writes: records whose properties, or topic if there are no properties, end in a zero byte.
 
-    A broker never writes that: the record's end had not reached the disk when the broker went down. Its own recovery
-    keeps such a record, since its lengths add up and the CRC is of the body alone.
+    The end of such a record had not been flushed when the broker crashed. The broker's recovery keeps it, because its
+    lengths add up and the CRC covers only the body.
     """
     has_properties = fields.properties_end > fields.properties_at
     ends = np.where(has_properties, fields.properties_end, fields.topic_end)
@@ -229,7 +233,7 @@ def ends_in_zero(fields: Fields) -> npt.NDArray[np.bool_]:
 
 
 def bodies(fields: Fields) -> pa.Array:
-    """The bodies of whole records, binary."""
+    """Return the bodies of valid records as a binary array."""
     return _parts(fields, 0)
 
 
@@ -242,10 +246,10 @@ def properties(fields: Fields) -> pa.Array:
 
 
 def _parts(fields: Fields, first: int) -> pa.Array:
-    """One part of each record, binary: 0 the body, 2 the topic, 4 the properties.
+    """Extract one part of each record as a binary array: 0 for the body, 2 for the topic, 4 for the properties.
 
-    The piece itself is the data of one long binary array whose elements are body, gap, topic, gap, properties, gap, …;
-    Arrow's take of every sixth, from `first` on, copies their bytes without a loop over records here.
+    Views the buffer as an Arrow array of body, gap, topic, gap, properties, gap and so on. Taking every sixth element
+    copies the bytes without a Python loop.
     """
     count = len(fields.starts)
     borders = np.empty((count, 6), np.int32)

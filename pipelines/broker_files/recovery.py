@@ -1,7 +1,7 @@
-"""Where a broker's log ends, as its own recovery would decide at the next start (docs/rocketmq/store.md 3.5).
+"""Find the log end offset that a broker's recovery would choose (docs/rocketmq/store.md 3.5).
 
-Recovery starts at a segment up to whose first record the log is known to be sound, and follows the records and their CRCs
-to the first that is not whole. The log before that segment is kept as it is, damage included.
+Recovery starts at the last segment whose beginning is known to be durable, and verifies records and CRCs up to the first
+invalid one. Earlier segments are kept without verification, even if they are corrupt.
 """
 
 import struct
@@ -15,7 +15,7 @@ from commitlake.pipelines.broker_files.survey import Survey
 
 ABORT = "abort"
 CHECKPOINT = "checkpoint"
-# The checkpoint may be this many milliseconds ahead of what reached the disk.
+# The checkpoint may be this far ahead of the flushed data.
 CHECKPOINT_SLACK_MS = 3_000
 # DLedger checks the entries of its last three files when it starts.
 DLEDGER_RECOVERS_FILES = 3
@@ -23,7 +23,7 @@ DLEDGER_RECOVERS_FILES = 3
 
 @dataclass(frozen=True)
 class RecoveryRules:
-    """Settings of the broker that decide how it recovers."""
+    """The broker settings that control recovery."""
 
     checks: Checks
     index_is_safe: bool
@@ -37,13 +37,13 @@ class RecoveryRules:
         return cls(checks, is_on("messageIndexEnable", True) and is_on("messageIndexSafe", False))
 
     def checks_of(self, segment: Segment) -> Checks:
-        """DLedger's own recovery checks its entries, not the CRCs of the records in them."""
+        """Return the checks for a segment. DLedger's recovery verifies entries, but not record CRCs."""
         return self.checks if segment.committed_index is None else Checks()
 
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """Store times, epoch milliseconds, up to which log, queues and index had reached the disk; 0 without a checkpoint."""
+    """The store times up to which the log, queues and index were flushed; 0 if there is no checkpoint."""
 
     log_ms: int = 0
     queues_ms: int = 0
@@ -62,9 +62,10 @@ class Checkpoint:
 def first_recovered(
     directory: BrokerDirectory, segments: Sequence[Segment], rules: RecoveryRules, queues_end: int
 ) -> int:
-    """Index of the segment at which recovery starts.
+    """Return the index of the segment at which recovery starts.
 
-    queues_end  physical offset up to which the consume queues cover the log; -1 without queues
+    Args:
+        queues_end: Physical offset up to which the consume queues cover the log; -1 without queues.
     """
     if segments[-1].committed_index is not None:
         return _first_with_entries(directory, segments)
@@ -84,7 +85,7 @@ def first_recovered(
 
 
 def _first_with_entries(directory: BrokerDirectory, segments: Sequence[Segment]) -> int:
-    """DLedger starts at the last file but two, or before it where that one begins with something else than an entry."""
+    """Return DLedger's recovery start: the third-last file, or an earlier one if that has no valid first entry."""
     first, *others = [index for index, one in enumerate(segments) if one.committed_index is not None]
     candidates = [first, *others][: max(len(others) + 2 - DLEDGER_RECOVERS_FILES, 1)]
     sound = (
@@ -103,7 +104,7 @@ class _FirstRecord:
 
 def _first_record(directory: BrokerDirectory, segment: Segment, checks: Checks) -> _FirstRecord | None:
     with directory.open(segment.path) as file:
-        # One byte as the limit: the chain ends after its first record.
+        # A one-byte range makes the scan stop after the first record.
         chain = RecordChain(file, segment, 0, 1, checks=checks, piece_bytes=64 * 1024)
         for _, fields in chain.pieces():
             return _FirstRecord(int(fields.physical_offset[0]), int(fields.store_timestamp[0]))
@@ -112,9 +113,12 @@ def _first_record(directory: BrokerDirectory, segment: Segment, checks: Checks) 
 
 @dataclass(frozen=True)
 class LogEnd:
-    """The end of a recovered log, a physical offset; `cut_reason` is None where only zeros follow.
+    """The end of a recovered log.
 
-    left_out  why what follows is not read yet, in words: entries that a DLedger group has not agreed on
+    Attributes:
+        offset: The log end offset.
+        cut_reason: Why recovery truncated the log here; None if only zeros follow.
+        left_out: Why later data cannot be imported yet, such as uncommitted DLedger entries or a write in progress.
     """
 
     offset: int
@@ -127,7 +131,7 @@ class LogEnd:
 
 
 def log_end(surveys: Sequence[Survey]) -> LogEnd:
-    """The end of the log from the surveys of the recovered segments, in order."""
+    """Determine the log's end from the ordered surveys of the recovered segments."""
     for index, survey in enumerate(surveys):
         later_surveys = surveys[index + 1 :]
         if survey.stopped == "uncommitted":
@@ -139,10 +143,25 @@ def log_end(surveys: Sequence[Survey]) -> LogEnd:
         if is_unwritten and all(
             later.stopped == "broken" and later.rest_is_zero and not later.records for later in later_surveys
         ):
-            # A blank that closes the last file is not part of the log: a broker that starts writes over it.
+            # A blank record in the last file is not part of the log, because a restarted broker overwrites it.
             return LogEnd(survey.end_offset)
         reason = survey.reason or "the segment is full and is not closed by a blank"
         if lost:
             reason += f"; {lost} whole records in later segments follow it"
         return LogEnd(survey.end_offset, reason)
     raise ValueError("a log without segments has no end")
+
+
+def live_log_end(surveys: Sequence[Survey], queues_end: int) -> LogEnd:
+    """Determine the end of a log that a broker is still writing.
+
+    Beyond `queues_end`, up to which the broker has dispatched, a torn or invalid record is a write in progress rather
+    than corruption. It is left for the next import.
+    """
+    end = log_end(surveys)
+    incomplete = [
+        offset
+        for offset in (end.truncated_at, *(survey.first_torn for survey in surveys))
+        if offset is not None and queues_end <= offset <= end.offset
+    ]
+    return LogEnd(min(incomplete), left_out="the broker is still writing a record") if incomplete else end

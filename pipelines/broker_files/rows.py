@@ -1,4 +1,4 @@
-"""Rows of the commit log from splits of segment files, parsed on the executors."""
+"""Parse splits of segment files into commit log rows on the executors."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -15,10 +15,12 @@ from commitlake.pipelines.errors import StoreError
 
 @dataclass(frozen=True)
 class Piece(InputPartition):
-    """A split: records of one segment that start in [from_offset, to_offset), the first at `from_offset`; one task reads it.
+    """One task's input: the records of a segment that start in [from_offset, to_offset).
 
-    skip_damage  skip what is not a record; False: the split was found sound, and must still be
-    is_surveyed  records were found up to `to_offset`, and must still be there; False: the split ends where they end
+    Attributes:
+        from_offset: Must be a record boundary.
+        skip_damage: Whether to skip invalid data. If not, the split was valid when surveyed and must still be.
+        is_surveyed: Whether records must reach `to_offset`. If not, the split ends at its last record.
     """
 
     segment: Segment
@@ -29,7 +31,7 @@ class Piece(InputPartition):
 
 
 def piece_rows(directory: BrokerDirectory, piece: Piece, columns: LogColumns) -> Iterator[pa.RecordBatch]:
-    """One row per record, a batch for a few megabytes. Raises StoreError where the split is not as it was surveyed."""
+    """Yield a split's rows in batches of a few megabytes. Raises StoreError if the file changed since its survey."""
     segment = piece.segment
     with directory.open(segment.path) as file:
         chain = RecordChain(
@@ -45,5 +47,5 @@ def piece_rows(directory: BrokerDirectory, piece: Piece, columns: LogColumns) ->
     if piece.is_surveyed and (chain.stopped == "broken" or found_at != piece.to_offset):
         raise StoreError(
             f"{segment.path} changed while it was read: {chain.reason or 'a blank'} at {found_at}, "
-            f"expected records up to {piece.to_offset}; nothing of this append was written, import again"
+            f"expected records up to {piece.to_offset}. This append was not written; it is safe to retry.", code="BROKER_FILE_CHANGED"
         )

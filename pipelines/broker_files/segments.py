@@ -1,4 +1,4 @@
-"""Segment files of a commit log, checked as a broker checks them when it starts (docs/rocketmq/store.md 1.1)."""
+"""List and validate commit log segment files, as a broker does on startup (docs/rocketmq/store.md 1.1)."""
 
 import re
 from collections.abc import Mapping, Sequence
@@ -18,9 +18,11 @@ _NAME = re.compile(r"[0-9]{20}")
 
 @dataclass(frozen=True)
 class Segment:
-    """One file of the log: the physical offset it starts at and its path, in the broker's directory unless absolute.
+    """One commit log file.
 
-    committed_index  of a file of DLedger's entries: the last entry to be read; None where records lie one after the other
+    Attributes:
+        path: Absolute, or relative to the broker's directory.
+        committed_index: For a DLedger file, the last entry to read; otherwise None.
     """
 
     start_offset: int
@@ -34,20 +36,22 @@ class Segment:
 
     @property
     def header_bytes(self) -> int:
-        """Bytes before each record."""
+        """The size of the DLedger header before each record, or 0."""
         return 0 if self.committed_index is None else ENTRY_HEADER_BYTES
 
 
 def read_segments(directory: BrokerDirectory, conf: Mapping[str, str]) -> tuple[list[Segment], int]:
-    """(the log's files in order, the size in bytes that each has).
+    """Return the log's segments in order, and the segment size in bytes.
 
-    conf  the broker's settings; without mappedFileSizeCommitLog the size is that of the files
+    Args:
+        conf: The broker's settings. Without mappedFileSizeCommitLog, the size comes from the files.
 
-    Raises BadInput where a broker would not start: a file of another length, a missing one, a name that is not an offset.
+    Raises:
+        BadInput: If a segment is missing, or has the wrong size or an invalid name. A broker would not start either.
     """
     group = group_directory(directory, conf)
     of_entries = [] if group is None else _entry_directories(directory, conf, group)
-    # A broker that has always had DLedger has no other files.
+    # A broker that has always used DLedger has no plain commit log.
     others = [COMMITLOG, *_named_directories(conf, LOG_PATHS)]
     has_others = not of_entries or any(directory.exists(path) for path in others)
     paths = log_directories(directory, conf) if has_others else []
@@ -63,24 +67,24 @@ def read_segments(directory: BrokerDirectory, conf: Mapping[str, str]) -> tuple[
         if file.size_bytes != segment_bytes:
             raise BadInput(
                 f"{file.path} has {file.size_bytes} bytes; expected {segment_bytes}, the size of a log "
-                "segment (mappedFileSizeCommitLog). A broker would not start with it: restore the file or set the size"
+                "segment (mappedFileSizeCommitLog). Restore the file or correct the setting.", code="SEGMENT_SIZE_MISMATCH"
             )
         if int(file.name) + segment_bytes > LONG_MAX:
             raise BadInput(
-                f"{file.path} is not a log segment: no offset is above {LONG_MAX}. Move the file away"
+                f"{file.path} is not a log segment: offsets cannot exceed {LONG_MAX}. Move the file away.", code="UNEXPECTED_SEGMENT_FILE"
             )
         if int(file.name) % segment_bytes:
             raise BadInput(
-                f"{file.path} is not a multiple of {segment_bytes}, the size of a log segment; set "
-                "mappedFileSizeCommitLog as the broker has it"
+                f"The start offset of {file.path} is not a multiple of {segment_bytes}, the size of a log segment. Set "
+                "mappedFileSizeCommitLog to the broker's value.", code="SEGMENT_SIZE_MISMATCH"
             )
     for before, file in pairwise(files):
         expected = int(before.name) + segment_bytes
         if int(file.name) != expected:
             missing = before.path.removesuffix(before.name) + f"{expected:020d}"
             raise BadInput(
-                f"{missing} is missing: {before.name} is followed by {file.name}. Restore the file, or move those before "
-                "the gap away to import what follows it"
+                f"{missing} is missing: {before.name} is followed by {file.name}. Restore the file, or move the earlier "
+                "segments away to import only the later ones.", code="SEGMENT_MISSING"
             )
     has_entries = any(file.directory in of_entries for file in files)
     committed = read_committed_index(directory, group) if group is not None and has_entries else None
@@ -97,11 +101,11 @@ def read_segments(directory: BrokerDirectory, conf: Mapping[str, str]) -> tuple[
 
 
 def log_directories(directory: BrokerDirectory, conf: Mapping[str, str]) -> list[str]:
-    """Where the log's files are: `commitlog`, or what storePathCommitLog names, several directories with , or : between.
+    """Return the log's directories: `commitlog`, or the comma- or colon-separated list in storePathCommitLog.
 
-    Where it names several, those of readOnlyCommitLogStorePaths too: a broker whose storePathCommitLog is one directory does
-    not look there. A path below the broker's storePathRootDir is one below this directory, which may be a copy; another is
-    used as it is. Where none but `commitlog` is there, the log was copied to it. Raises BadInput where one is missing.
+    Like a broker, adds readOnlyCommitLogStorePaths only if that list has several entries. Paths below storePathRootDir are
+    resolved against `directory`, which may be a copy. If only `commitlog` exists, the log is assumed to have been copied
+    there. Otherwise a missing directory raises BadInput.
     """
     is_split = len(_named_directories(conf, LOG_PATHS)) > 1
     return _directories(
@@ -110,24 +114,21 @@ def log_directories(directory: BrokerDirectory, conf: Mapping[str, str]) -> list
 
 
 def read_only_left_out(directory: BrokerDirectory, conf: Mapping[str, str]) -> list[str]:
-    """The directories of readOnlyCommitLogStorePaths that have files, and that a broker does not look into."""
+    """Return the non-empty directories of readOnlyCommitLogStorePaths that the broker ignores."""
     is_read = group_directory(directory, conf) is not None or len(_named_directories(conf, LOG_PATHS)) > 1
     found = [] if is_read else _named_directories(conf, READ_ONLY_PATHS)
     return [path for path in found if directory.entries(path)]
 
 
 def counted_as_copied(directory: BrokerDirectory, conf: Mapping[str, str]) -> list[str]:
-    """The log's directories that are not there, where the broker has `commitlog` too: it is read as the whole log."""
+    """Return the missing log directories whose files are assumed to have been copied to `commitlog`."""
     several = _named_directories(conf, LOG_PATHS)
     named = [*several, *_named_directories(conf, READ_ONLY_PATHS)] if len(several) > 1 else several
     return [path for path in named if COMMITLOG in named and not directory.exists(path)]
 
 
 def _entry_directories(directory: BrokerDirectory, conf: Mapping[str, str], group: str) -> list[str]:
-    """Where the files of a DLedger broker's log are: `dledger-ID/data`, or what storePathDLedgerCommitLog names.
-
-    Those of readOnlyCommitLogStorePaths too.
-    """
+    """Return a DLedger log's directories: `dledger-ID/data` or storePathDLedgerCommitLog, plus the read-only paths."""
     found = _directories(directory, conf, ("storePathDLedgerCommitLog", READ_ONLY_PATHS), f"{group}/data")
     return [path for path in found if directory.exists(path)]
 
@@ -135,7 +136,7 @@ def _entry_directories(directory: BrokerDirectory, conf: Mapping[str, str], grou
 def _directories(
     directory: BrokerDirectory, conf: Mapping[str, str], settings: Sequence[str], default: str
 ) -> list[str]:
-    """The directories that settings name; the default one for the first of them where that names none."""
+    """Return the directories listed in `settings`, using `default` if the first setting is empty."""
     named = {setting: _named_directories(conf, setting) for setting in settings}
     named[settings[0]] = named[settings[0]] or [default]
     setting_of = {path: setting for setting, paths in reversed(named.items()) for path in paths}
@@ -148,13 +149,13 @@ def _directories(
         return [default]
     setting = setting_of[missing[0]]
     raise BadInput(
-        f"{setting} is {conf[setting].strip()}, and {missing[0]} is not there; expected the directories of its log: "
-        f"copy them to where the setting says, or all their files to {directory.uri}/{default}"
+        f"{setting} is {conf[setting].strip()}, but {missing[0]} does not exist. Copy the log directories to those "
+        f"paths, or all their files to {directory.uri}/{default}.", code="BROKER_LOG_NOT_FOUND"
     )
 
 
 def _named_directories(conf: Mapping[str, str], setting: str) -> list[str]:
-    """The directories that a setting names: those below storePathRootDir relative to it."""
+    """Return the directories listed in a setting, making those below storePathRootDir relative to it."""
     root = conf.get("storePathRootDir", "").strip().rstrip("/")
     found = []
     for path in _split_paths(conf.get(setting, "").strip()):
@@ -164,7 +165,7 @@ def _named_directories(conf: Mapping[str, str], setting: str) -> list[str]:
 
 
 def _split_paths(given: str) -> list[str]:
-    """The paths of storePathCommitLog; versions before 5 split them at colons.
+    """Split a list of paths at commas, or at colons as RocketMQ 4 does.
 
     >>> _split_paths("/a/log, /b/log"), _split_paths("/a/log:/b/log"), _split_paths("hdfs://n:8020/log")
     (['/a/log', '/b/log'], ['/a/log', '/b/log'], ['hdfs://n:8020/log'])
@@ -176,7 +177,7 @@ def _split_paths(given: str) -> list[str]:
 
 @dataclass(frozen=True)
 class _LogFile(FileEntry):
-    """A file of the log: its path in the broker's directory, or the absolute one, and that of the directory it is in."""
+    """A segment file with its path and parent directory, both absolute or relative to the broker's directory."""
 
     path: str
     directory: str
@@ -187,22 +188,22 @@ def _expect_each_once(files: list[_LogFile], paths: list[str]) -> None:
         if before.name == file.name:
             raise BadInput(
                 f"the log segment {file.name} is in two directories, {before.path} and {file.path}; expected it in one of "
-                f"{', '.join(paths)}: move one of them away"
+                f"{', '.join(paths)}. Move one of the files away.", code="UNEXPECTED_SEGMENT_FILE"
             )
 
 
 def _log_files(directory: BrokerDirectory, path: str) -> list[_LogFile]:
     if not directory.exists():
-        raise BadInput(f"there is no directory {directory.uri}; expected a broker's storePathRootDir")
+        raise BadInput(f"there is no directory {directory.uri}; expected a broker's storePathRootDir", code="BROKER_LOG_NOT_FOUND")
     if not directory.exists(path):
         inside = [entry.name for entry in directory.entries("")]
         if inside and all(_NAME.fullmatch(name) for name in inside):
             raise BadInput(
-                f"{directory.uri} looks like a broker's {COMMITLOG} itself; expected storePathRootDir, the one above"
+                f"{directory.uri} looks like a broker's {COMMITLOG} itself; expected storePathRootDir, its parent directory", code="BROKER_LOG_NOT_FOUND"
             )
         found = ", ".join(inside[:5]) or "nothing"
         raise BadInput(
-            f"{directory.uri} has no {COMMITLOG}/; expected a broker's storePathRootDir, found {found}"
+            f"{directory.uri} has no {COMMITLOG}/; expected a broker's storePathRootDir, found {found}", code="BROKER_LOG_NOT_FOUND"
         )
     files = [
         _LogFile(entry.name, entry.size_bytes, False, f"{path}/{entry.name}", path)
@@ -212,20 +213,20 @@ def _log_files(directory: BrokerDirectory, path: str) -> list[_LogFile]:
     for file in files:
         if not _NAME.fullmatch(file.name):
             raise BadInput(
-                f"{file.path} is not a log segment; expected names of 20 digits. Move the file away"
+                f"{file.path} is not a log segment; expected names of 20 digits. Move the file away.", code="UNEXPECTED_SEGMENT_FILE"
             )
     return files
 
 
 def _segment_bytes(files: Sequence[FileEntry], conf: Mapping[str, str]) -> int:
-    given = conf.get("mappedFileSizeCommitLog") or conf.get("mapedFileSizeCommitLog")
+    given = conf.get("mappedFileSizeCommitLog") or None
     if given is not None:
         try:
             return int(SETTINGS["mappedFileSizeCommitLog"].parse(given))
         except ValueError as expected:
-            raise BadInput(f'setting mappedFileSizeCommitLog is "{given}"; expected {expected}') from None
+            raise BadInput(f'setting mappedFileSizeCommitLog is "{given}"; expected {expected}', code="INVALID_SETTING") from None
     if not files:
         return int(SETTINGS["mappedFileSizeCommitLog"].default)
-    # The most frequent size, so that the error names a single wrong file, whichever it is.
+    # Use the most common size, so that a single file of the wrong size is the one reported.
     sizes = [file.size_bytes for file in files]
     return max(sorted(set(sizes)), key=sizes.count)

@@ -1,6 +1,6 @@
-"""Level lists: a wait made of several delay levels, one after the other.
+"""Level lists: delays composed of several consecutive delay levels.
 
-docs/rocketmq/delay-retry-transaction.md 3, with the corrections of 3.5.
+Implements docs/rocketmq/delay-retry-transaction.md 3, with the corrections in 3.5.
 """
 
 from collections.abc import Sequence
@@ -10,15 +10,16 @@ from pyspark.sql import Column
 from pyspark.sql import functions as F
 
 DAY_SECONDS = 86_400
-# A day on which clocks go back is longer than others; one that a zone has twice, twice as long.
+# A local day is longer when clocks go back, and lasts 48 hours if a zone repeats a date.
 LONGEST_DAY_HOURS = 48
 
 
 @cache
 def decomposition(seconds: int, levels_ms: tuple[int, ...]) -> tuple[int, ...] | None:
-    """Levels that together wait `seconds`: its seconds first, then minutes, then hours; None if none do.
+    """Return delay levels that add up to `seconds`, or None if the levels cannot express it.
 
-    Largest levels first within each part: with the table of 3.1 these are the lists of 3.2.
+    Covers the seconds, then the minutes, then the hours, each greedily from the largest level. The level table in
+    section 3.1 gives the lists in 3.2.
 
     >>> decomposition(62, (1_000, 60_000))
     (1, 1, 2)
@@ -39,7 +40,7 @@ def decomposition(seconds: int, levels_ms: tuple[int, ...]) -> tuple[int, ...] |
 
 
 def lists_of_parts(levels_ms: tuple[int, ...]) -> tuple[list[str | None], list[str | None], list[str | None]]:
-    """Level lists of each second, minute and hour of the longest day, a comma after each level; None where there is none."""
+    """Return lookup tables of level lists for each number of seconds, minutes and hours; None if inexpressible."""
 
     def text(seconds: int) -> str | None:
         levels = decomposition(seconds, levels_ms)
@@ -53,17 +54,16 @@ def lists_of_parts(levels_ms: tuple[int, ...]) -> tuple[list[str | None], list[s
 
 
 def seconds_until(time_of_day: Column, now_ms: int, zone: str = "UTC") -> Column:
-    """Whole seconds from now until the next time it is `HH:mm:ss` in a zone, whatever the session's; null if not a time.
+    """Return the seconds until the next `HH:mm:ss` in `zone`, or null for invalid text. Ignores the session's zone.
 
-    A time that is now is zero seconds away, one a second ago comes again tomorrow (3.3). Where clocks go forward or back,
-    java.time's rules hold, which are Spark's: a time that a day does not have is later by what the clocks skip, and of one
-    that comes twice the first counts.
+    The current second gives 0, and an earlier time means tomorrow (3.3). Daylight saving follows java.time, as Spark does:
+    a skipped time moves later by the length of the gap, and an ambiguous time uses its first occurrence.
     """
     # Computed from hours, minutes and seconds: to_timestamp of the time alone would depend on today's date.
     parts = [F.regexp_extract(time_of_day, TIME_OF_DAY_PATTERN, group).try_cast("int") for group in (1, 2, 3)]
     second_of_day = parts[0] * 3600 + parts[1] * 60 + parts[2]
     now = now_ms // 1000
-    # Local times as if they were UTC's, seconds since 1970.
+    # Local wall-clock time, expressed as epoch seconds in UTC.
     local_now = F.unix_seconds(F.from_utc_timestamp(F.timestamp_seconds(F.lit(now)), zone))
     midnight = local_now - F.pmod(local_now, F.lit(DAY_SECONDS))
 
@@ -79,7 +79,7 @@ TIME_OF_DAY_PATTERN = r"\A([01][0-9]|2[0-3]):([0-5][0-9]):([0-5][0-9])\z"
 
 
 def list_until(seconds: Column, levels_ms: Sequence[int]) -> Column:
-    """The level list, each level followed by a comma, that waits `seconds`; null where the table has none."""
+    """Return the level list for a delay of `seconds`, with a comma after each level; null if inexpressible."""
     parts = lists_of_parts(tuple(levels_ms))
     indexes = (seconds % 60, F.floor(seconds / 60) % 60, F.floor(seconds / 3600))
     return F.concat(
@@ -91,8 +91,8 @@ def list_until(seconds: Column, levels_ms: Sequence[int]) -> Column:
 
 
 def levels_of(text: Column) -> Column:
-    """The levels of a list as array<int>: a comma at the end adds no level; null for anything but whole numbers over 0."""
-    # White space within a number stays: "1 2" must not become level 12.
+    """Parse a level list into array<int>, allowing a trailing comma. Null unless all levels are positive integers."""
+    # Keep whitespace inside a number, so that "1 2" does not become level 12.
     joined = F.regexp_replace(text, r"\A\s+|\s+\z|\s*(,)\s*", "$1")
     trimmed = F.regexp_replace(joined, r",\z", "")
     levels = F.transform(F.split(trimmed, ","), lambda level: level.try_cast("int"))
@@ -104,6 +104,6 @@ LIST_PATTERN = r"\A0*[1-9][0-9]{0,8}(,0*[1-9][0-9]{0,8})*\z"
 
 
 def rest_of(levels: Column, taken: Column) -> Column:
-    """What is left of a list after its first levels, as it is stored: each followed by a comma; empty when consumed."""
+    """Encode the levels after the first `taken` for storage, each followed by a comma; empty if none remain."""
     left = F.slice(levels, taken + 1, F.size(levels))
     return F.array_join(F.transform(left, lambda level: F.concat(level.cast("string"), F.lit(","))), "")

@@ -1,1 +1,1 @@
-"""A store as a broker's directory, or a part of it as rows."""
+"""Export a store as a RocketMQ store directory, or selected messages as rows."""

@@ -1,4 +1,4 @@
-"""A broker's `config/` files and its checkpoint, from the store's tables (docs/rocketmq/store.md 0, 3.6)."""
+"""Generate a broker's `config/` files and checkpoint from the store's tables (docs/rocketmq/store.md 0, 3.6)."""
 
 import hashlib
 import json
@@ -26,13 +26,13 @@ OFFSET_FILES = (f"{CONFIG}/consumerOffset.json", f"{CONFIG}/lmqConsumerOffset.js
 def config_files(
     snapshot: Snapshot, head: LogHead, settled: Settled, now_ms: int
 ) -> Iterator[tuple[str, bytes]]:
-    """Path and content of each of a broker's JSON files."""
+    """Yield the path and content of each JSON config file."""
     version = {"counter": 1, "stateVersion": 0, "timestamp": now_ms}
     topics = {topic.topic: topic for topic in first_topics(snapshot.store.settings)} | dict(
         read_topics(snapshot)
     )
     offsets = _consumer_offsets(snapshot, head, settled)
-    # A broker with light queues looks for all offsets in a file of its own, and there for those of their groups apart.
+    # With light queues enabled, a broker reads all offsets from a separate file that has an extra table for them.
     light_groups = [name for name in offsets if f"@{LIGHT_PREFIX}" in name and [*offsets[name]] == ["0"]]
     light = {name: offsets.pop(name)["0"] for name in light_groups}
     has_light = bool(light) or settings_now(snapshot).given.get("enableLmq", "").lower() == "true"
@@ -62,9 +62,12 @@ def config_files(
 
 
 def offsets_digest(files: Mapping[str, bytes | None]) -> str:
-    """What tells whether groups have read on: of the offsets in a broker's files alone, which it writes again as it runs.
+    """Hash the consumer offsets in OFFSET_FILES, to detect consumption through a broker.
 
-    files  content by path; of OFFSET_FILES those that are there count
+    Only the offsets are hashed, because a running broker rewrites these files even if they do not change.
+
+    Args:
+        files: File contents by path.
     """
     try:
         found = {
@@ -77,16 +80,17 @@ def offsets_digest(files: Mapping[str, bytes | None]) -> str:
 
 
 def checkpoint(head: LogHead, index_timestamp: int) -> bytes:
-    """The checkpoint of a broker that has stopped in order, all of whose files are on the disk.
+    """Return the checkpoint file of a cleanly stopped, fully flushed broker.
 
-    index_timestamp  store time of the last message of the last full index file; 0 without one
+    Args:
+        index_timestamp: Store time of the last message in the last full index file; 0 if none is full.
     """
     stored = head.last_store_timestamp
     return struct.pack(">qqq", stored, stored, index_timestamp).ljust(CHECKPOINT_BYTES, b"\0")
 
 
 def broker_conf(snapshot: Snapshot) -> bytes:
-    """The settings of the store, but for its role and for which files an imported broker had where, as Java's Properties."""
+    """Return the store's settings as Java Properties, without its role and an imported broker's storage layout."""
     left_out = {*OF_AN_IMPORT, *OF_ANOTHER_STORE} - {"messageIndexEnable"}
     given = {
         name: value
@@ -97,7 +101,7 @@ def broker_conf(snapshot: Snapshot) -> bytes:
 
 
 def _escaped(value: str) -> str:
-    """A value in the text of a Java Properties file.
+    """Escape a value for a Java Properties file.
 
     >>> print(_escaped(" a\\\\b é"))
     \\ a\\\\b \\u00e9
@@ -110,14 +114,14 @@ def _escaped(value: str) -> str:
 
 
 def subscriptions_by_tag(snapshot: Snapshot) -> list[list[str]]:
-    """The subscriptions that a broker's own files have no place for: (group, topic, expression)."""
+    """Return the tag subscriptions as (group, topic, expression). A broker's files cannot represent them."""
     rows = sorted(snapshot.rows(SUBSCRIPTIONS), key=lambda row: (row.group, row.topic))
     return [[row.group, row.topic, row.expression] for row in rows if row.expression_type == "TAG"]
 
 
 def _topic(topic: TopicConfig) -> dict[str, Any]:
     return {
-        # RocketMQ writes a change of an attribute with a sign before its name, and its value without.
+        # Stored attribute names have no +/- prefix; RocketMQ uses that only in update requests.
         "attributes": dict(topic.attributes or {}),
         "order": topic.order,
         "perm": topic.perm,
@@ -149,12 +153,12 @@ def _group(group: SubscriptionGroupConfig) -> dict[str, Any]:
 
 
 def _consumer_offsets(snapshot: Snapshot, head: LogHead, settled: Settled) -> dict[str, dict[str, int]]:
-    """`{"TOPIC@GROUP": {queue: offset}}`, with those of the transaction check; none after its queue's end.
+    """Return `{"TOPIC@GROUP": {queue: offset}}`, including the transaction check's offsets.
 
-    A group may have read meanwhile what came after the exported log.
+    Offsets are capped at the exported queue ends, because a group may have read further concurrently.
     """
     offsets: dict[str, dict[str, int]] = {}
-    # A row a group and queue, as in the broker's own file.
+    # One row per group and queue, as in the broker's file.
     rows = snapshot.read(CONSUMER_OFFSETS).where(F.col("client_id") == "")
     for row in (
         rows.select("group", "topic", "queue_id", "next_offset")
@@ -171,7 +175,7 @@ def _consumer_offsets(snapshot: Snapshot, head: LogHead, settled: Settled) -> di
 
 
 def _filters(snapshot: Snapshot, now_ms: int) -> Mapping[str, Any]:
-    """Subscriptions by SQL92; a broker keeps none by tag, and a consumer brings its own when it comes."""
+    """Return the SQL92 subscriptions. A broker does not persist tag subscriptions; consumers send them on connecting."""
     by_topic: dict[str, Any] = {}
     for row in sorted(snapshot.rows(SUBSCRIPTIONS), key=lambda row: (row.topic, row.group)):
         if row.expression_type != "SQL92":

@@ -1,4 +1,4 @@
-"""Where an export's files go: a directory on this machine, HDFS or an object store. Each is written whole or not at all."""
+"""Write export files atomically to a local directory, HDFS or an object store."""
 
 import contextlib
 import os
@@ -20,19 +20,16 @@ from commitlake.pipelines.spark_internals.files import locked_by_jvm
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.store.store import absolute
 
-# A broker that runs holds a lock on this file of its directory.
+# A running broker holds a lock on this file.
 LOCK = "lock"
-# An export that was killed leaves its JVM, which holds the lock, for a second or two.
+# After an export is killed, its JVM keeps the lock for a second or two.
 SECONDS_OF_A_KILLED_JVM = 10
 _ZEROS = bytes(1024 * 1024)
 
 
 @dataclass(frozen=True)
 class ExportDirectory:
-    """A directory in the making; small enough to be sent to executors, which write its files themselves.
-
-    uri  as of BrokerDirectory
-    """
+    """The target of an export. Serializable, so that executors write files directly. See BrokerDirectory."""
 
     uri: str
 
@@ -41,12 +38,12 @@ class ExportDirectory:
 
     @property
     def found(self) -> BrokerDirectory:
-        """What is there already."""
+        """A reader for the directory's current contents."""
         return BrokerDirectory(self.uri)
 
     @property
     def for_spark(self) -> str:
-        """The place as Spark takes it: it does not decode a URI's %20, and a path without a scheme may be HDFS's.
+        """The URI for Spark, which does not decode `%20` and may resolve a path without a scheme against HDFS.
 
         >>> ExportDirectory("hdfs://name:8020/a%20b").for_spark, ExportDirectory("/a%20b").for_spark
         ('hdfs://name:8020/a b', 'file:///a%20b')
@@ -57,10 +54,11 @@ class ExportDirectory:
         return f"{parsed.scheme}://{parsed.netloc}{unquote(parsed.path)}"
 
     def write(self, path: str, parts: Iterable[bytes | memoryview], size_bytes: int | None = None) -> int:
-        """Write a file in the place of one that may be there; bytes written.
+        """Create or replace a file atomically, and return the total size of `parts`.
 
-        path        relative to the directory
-        size_bytes  what the file has in the end: zeros follow the parts, and take no room on a local disk
+        Args:
+            path: Relative to the directory.
+            size_bytes: Pad the file with zeros to this size. Local files are sparse.
         """
         files, base = resolved(self.uri)
         target, part_file = f"{base}/{path}", f"{base}/{UNDER_WAY}/{uuid.uuid4().hex}"
@@ -80,7 +78,7 @@ class ExportDirectory:
         return written
 
     def delete(self, path: str) -> None:
-        """Delete a file or a directory and what is in it; nothing where there is none."""
+        """Delete a file or directory tree, if it exists."""
         files, base = resolved(self.uri)
         kind = files.get_file_info(f"{base}/{path}").type
         if kind == fs.FileType.Directory:
@@ -91,9 +89,10 @@ class ExportDirectory:
 
 @contextmanager
 def held(spark: SparkSession, uri: str, lock: str = LOCK) -> Iterator[None]:
-    """While inside, no other export writes to the directory and no broker starts in it; it is made where it is missing.
+    """Create and lock a local directory, to exclude other exports and brokers. Remote directories are not locked.
 
-    Raises StoreError where one does already. Only a directory on this machine is held.
+    Raises:
+        StoreError: If the directory is already locked.
     """
     files, path = resolved(uri)
     if not isinstance(files, fs.LocalFileSystem):
@@ -102,8 +101,8 @@ def held(spark: SparkSession, uri: str, lock: str = LOCK) -> Iterator[None]:
 
     def refuse() -> NoReturn:
         raise StoreError(
-            f"another export is writing to {uri}, or a broker runs in it (its file {lock} is locked). Nothing was written; "
-            "run this again once that has ended"
+            f"another export is writing to {uri}, or a broker is running on it (the file {lock} is locked). Nothing was "
+            "written; retry when it has finished.", code="EXPORT_IN_USE"
         )
 
     Path(path).mkdir(parents=True, exist_ok=True)
@@ -112,11 +111,11 @@ def held(spark: SparkSession, uri: str, lock: str = LOCK) -> Iterator[None]:
 
 
 def expect_apart(snapshot: Snapshot, uri: str) -> None:
-    """Raises BadInput for a directory inside the store: its tables are there."""
+    """Raise BadInput if the export directory is inside the store."""
     if f"{absolute(snapshot.store.spark, ExportDirectory(uri).for_spark)}/".startswith(
         f"{snapshot.store.uri}/"
     ):
-        raise BadInput(f"{uri} lies in the store itself; name a directory elsewhere")
+        raise BadInput(f"{uri} is inside the store. Export to a directory outside it.", code="EXPORT_INSIDE_STORE")
 
 
 def _write_local(path: str, parts: Iterable[bytes | memoryview], size_bytes: int | None) -> int:

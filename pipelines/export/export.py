@@ -1,8 +1,7 @@
-"""Export: a store becomes a directory that a broker opens; again, what is new is added.
+"""Export a store, incrementally, as a directory that a RocketMQ broker can open.
 
-The files are written first, then the note about them, then a broker's checkpoint. Meanwhile the directory has the file by
-which a broker knows that it did not stop in order, so a broker that is started on a half-made export checks all that it
-finds.
+Data files are written first, then the manifest, then the broker's checkpoint. Until then the directory contains RocketMQ's
+`abort` marker, so a broker started on an incomplete export runs full crash recovery.
 """
 
 import json
@@ -42,18 +41,19 @@ ABORT = "abort"
 
 @dataclass(frozen=True)
 class Note:
-    """What an export holds.
+    """Describes the contents of an export. Fields that an earlier version did not record are 0 or empty.
 
-    log_id           Delta's id of the commit log it was made from
-    append_seq       the last append in it
-    end_offset       where its log ends
-    index            its index files
-    under_way_to     how far a run that has begun writes; 0 once it is complete
-    last_record      its last record, also of a run that has begun, by the columns of log/one_row.SAME; empty: not known
-    queue_file_bytes size of its queue files; 0: not known
-    timer            where its timer reads next, and the slot of the first message that waits there or before, ms; or empty
-    subscriptions    those by tag: (group, topic, expression)
-    offsets_digest   of the file with the groups' offsets, as it was written; empty: not known
+    Attributes:
+        log_id: Delta table id of the source commit log.
+        append_seq: The last exported append.
+        end_offset: The export's log end offset.
+        index: The exported index files.
+        under_way_to: The target end offset of an unfinished run; 0 once it completes.
+        last_record: The identifying columns (`log.one_row.SAME`) of the last record, also during an unfinished run.
+        queue_file_bytes: The size of each queue file.
+        timer: The timer's read time and the earliest overdue slot, in epoch milliseconds.
+        subscriptions: Tag subscriptions as (group, topic, expression).
+        offsets_digest: Digest of the exported consumer offsets.
     """
 
     log_id: str
@@ -69,22 +69,22 @@ class Note:
 
     @classmethod
     def of(cls, content: bytes, directory_uri: str) -> "Note":
-        """The note of a directory. Raises BadInput where it is not one of this version or an earlier one."""
+        """Parse a manifest. Raises BadInput if it is malformed or was written by a newer version."""
         found = parsed_note(content, directory_uri, _ALWAYS_NOTED)
         unknown = sorted(found.keys() - {*_ALWAYS_NOTED, *_NOTED_BY_NOW})
         if unknown:
             raise BadInput(
-                f"{directory_uri.rstrip('/')}/{NOTE} has {', '.join(unknown)}, which this version does not know: a newer "
-                "one has written it. Export with that version, or into an empty directory"
+                f"{directory_uri.rstrip('/')}/{NOTE} has {', '.join(unknown)}, which this version does not know. Export "
+                "with the newer version that wrote it, or into an empty directory.", code="EXPORT_MANIFEST_TOO_NEW"
             )
         files = {int(number): (name, items) for number, (name, items) in found.pop("index_files").items()}
-        # A note of an earlier version says nothing of segments.
+        # Earlier versions did not record index_segments.
         segments = {int(segment): items for segment, items in found.pop("index_segments", {}).items()}
         index = KnownIndex(files, segments, found.pop("index_timestamp"), found.pop("index_slots", 0))
         return cls(**found, index=index)
 
     def content(self) -> bytes:
-        """The note as a file."""
+        """Serialize the manifest as JSON."""
         found = asdict(self)
         index = found.pop("index")
         return json.dumps(
@@ -98,14 +98,14 @@ class Note:
         ).encode()
 
 
-# What a note of any version has, and what later versions have added.
+# The keys that every version writes, and the keys added later.
 _ALWAYS_NOTED = ("log_id", "append_seq", "end_offset", "index_files", "index_timestamp")
 _NOTED_BY_NOW = {each.name for each in fields(Note)} - {"index"} | {"index_segments", "index_slots"}
 
 
 @dataclass(frozen=True)
 class Exported:
-    """Messages, segments and files that a run has written, and what a broker will make of it."""
+    """The counts written by an export, and the offsets from which a broker will resume."""
 
     messages: int
     segments: int
@@ -115,15 +115,16 @@ class Exported:
 
 
 class Export:
-    """An export of a store, as of one snapshot, into a directory that is empty or holds an earlier export of it.
+    """Exports one snapshot of a store to an empty directory, or updates an earlier export of the same store.
 
-    Raises BadInput for a directory that holds anything else.
+    Raises:
+        BadInput: If the directory contains anything else.
     """
 
     def __init__(self, store: Store, to: str, now_ms: int) -> None:
         self.to = ExportDirectory(to)
         self._at = store.snapshot()
-        for table in SPEAK_OF_THE_LOG:  # pinned before it: they may be older, never newer
+        for table in SPEAK_OF_THE_LOG:  # pin these first, so that they are never newer than the log
             self._at.version(table)
         self._now_ms = now_ms
         self.head = read_head(self._at)
@@ -135,19 +136,19 @@ class Export:
 
     @cached_property
     def from_offset(self) -> int:
-        """From where on the log is written: the end of the earlier export; the log's start without one."""
+        """The first physical offset to write: the end of the earlier export, or the log's start."""
         return (
             self.head.min_offset if self._note is None else max(self.head.min_offset, self._note.end_offset)
         )
 
     @property
     def topics_without_files(self) -> list[str]:
-        """Topics of the log that get no queue files."""
+        """The topics for which no queue files can be written."""
         return topics_without_files(self._at, self.head)
 
     @property
     def size(self) -> int:
-        """Bytes of the log that are to be written: whole segments from the first that is new or has grown."""
+        """The log bytes to write, counted from the start of the first new or extended segment."""
         return self.head.next_offset - self._first_segment if self.head.next_offset > self.from_offset else 0
 
     @property
@@ -159,15 +160,15 @@ class Export:
         return self._at.store.settings.queue_file_bytes
 
     def write(self, advance: Callable[[int], None]) -> Exported:
-        """Write what the directory lacks. Run again after it was interrupted, it goes on.
+        """Write the files that are missing or outdated, resuming an interrupted export.
 
-        Raises StoreError where another export or a broker uses the directory, or has written to it since it was read.
+        Raises:
+            StoreError: If another export or a broker is using the directory, or has changed it concurrently.
         """
         with held(self._at.store.spark, self.to.uri):
             if self.to.found.read(NOTE) != self._note_found:
                 raise StoreError(
-                    f"another export has written to {self.to.uri} meanwhile. Nothing was written; run this again, and it "
-                    "adds what is new"
+                    f"another export has written to {self.to.uri} concurrently. Nothing was written; it is safe to retry.", code="EXPORT_IN_USE"
                 )
             return self._write(advance)
 
@@ -177,19 +178,19 @@ class Export:
         messages, segments, files = 0, 0, 0
         last_record = self._last_record(self.head.next_offset)
         to.write(ABORT, [])
-        to.delete(CHECKPOINT)  # a broker that is started on what is half-made writes one
+        to.delete(CHECKPOINT)  # if it reappears, a broker was started on the incomplete export
         index = KnownIndex() if self._note is None else self._note.index
         if self._note is not None:
             begun = replace(self._note, under_way_to=self.head.next_offset, last_record=last_record)
             self._write_note(replace(begun, offsets_digest=""))
         else:
-            # Of an export that was cut short, or that has rows which were cut off the log since. The note goes first: what
-            # it says holds no longer.
+            # Start over after an interrupted first export or a log truncation. Delete the manifest first, because it is
+            # about to become invalid.
             to.delete(NOTE)
             for directory in ("commitlog", QUEUES, "index"):
                 to.delete(directory)
         if self.head.next_offset > self.from_offset:
-            # A row a segment.
+            # One summary row per segment.
             missing = {*range(self._first_segment, self.head.next_offset, at.store.settings.segment_bytes)}
             for row in write_segments(at, to, self.head, self._first_segment).toLocalIterator():
                 messages, segments, files = messages + row.messages, segments + 1, files + 1
@@ -198,7 +199,7 @@ class Export:
             if missing:
                 raise gap(min(missing), min(missing) + at.store.settings.segment_bytes)
             files += write_queues(at, to, self.head, self.from_offset, self._now_ms)
-        # Also without new messages: broker.conf, which is written each time, says what its files must be like.
+        # Even without new messages, the index files must match the settings in the rewritten broker.conf.
         if self.head.next_offset > self.from_offset or not index.holds(to, at.store.settings):
             written, index = write_index(at, to, index, self.from_offset)
             files += written.count()
@@ -230,13 +231,13 @@ class Export:
         return Exported(messages, segments, files + timer.files + 3, self.head.next_offset, settled)
 
     def _expect_no_hole(self) -> None:
-        """Raises BadInput where a part of the log that is to be written is lost: a broker's log has no gap."""
+        """Raise BadInput if the range to export has a hole, because a broker's log must be contiguous."""
         lost = [row for row in holes_of_log(self._at) if self.size and row.to_offset > self._first_segment]
         if lost:
             raise BadInput(
                 f"the log has lost bytes {lost[0].from_offset} to {lost[0].to_offset} ({lost[0].reason}), and a broker "
-                f"stops reading at such a gap. Nothing was written; export what lies around it: `commitlake export_store "
-                f"--store {self._at.store.uri} --to DIR --format jsonl`"
+                f"stops reading at a gap. Nothing was written. Export the remaining messages with `commitlake export_store "
+                f"--store {self._at.store.uri} --to DIR --format jsonl`.", code="EXPORT_LOG_GAP"
             )
 
     def _read_note(self) -> Note | None:
@@ -244,26 +245,26 @@ class Export:
         content = self._note_found
         if content is None:
             names = [entry.name for entry in found.entries("") if entry.name != LOCK]
-            # A first export that was cut short has the broker's sign and this store's folder for files under way.
+            # An interrupted first export has no manifest yet, but has the staging directory.
             if names and UNDER_WAY not in names:
                 raise BadInput(
-                    f"{self.to.uri} is not empty and holds no export of this store (found {', '.join(names[:5])}); name an "
-                    "empty directory, or one that export_store has made"
+                    f"{self.to.uri} is not empty and holds no export of this store (found {', '.join(names[:5])}). Use an "
+                    "empty directory or an earlier export.", code="EXPORT_TARGET_NOT_EMPTY"
                 )
             self._expect_no_broker_has_begun()
             return None
         note = Note.of(content, self.to.uri)
         if note.log_id != self._log_id:
-            raise BadInput(f"{self.to.uri} holds an export of another store; name an empty directory")
+            raise BadInput(f"{self.to.uri} holds an export of another store. Use an empty directory.", code="EXPORT_TARGET_NOT_EMPTY")
         if note.append_seq > self.head.append_seq:
             raise BadInput(
-                f"{self.to.uri} holds append {note.append_seq} of the log, and the log's last is {self.head.append_seq}: "
-                "the store was put back as it was earlier. Export into an empty directory"
+                f"{self.to.uri} holds append {note.append_seq} of the log, but the store ends at append "
+                f"{self.head.append_seq}, so it was restored to an earlier state. Export into an empty directory.", code="EXPORT_DIVERGED"
             )
         self._expect_untouched(note)
         if note.under_way_to:
             self._expect_no_broker_has_begun()
-        # A row a cut. Queues and keys of what was cut off are in many files: all are written again.
+        # Truncated rows have entries in many queue and index files, so a truncation forces a full export.
         is_cut = any(
             row.append_seq > note.append_seq and row.physical_offset < max(note.end_offset, note.under_way_to)
             for row in self._at.rows(CUTS)
@@ -274,9 +275,9 @@ class Export:
         return note if self._holds_what_is_left(note) else None
 
     def _holds_what_is_left(self, note: Note) -> bool:
-        """Whether the directory has the segments of the note that the log still has, and none before; else all is written.
+        """Return whether the directory can be updated incrementally: it has exactly the segments that the log retains.
 
-        Where segments have expired since, queue files begin elsewhere too; with another size they have other names.
+        Retention changes where queue files start, and a different queue file size changes their names.
         """
         if note.queue_file_bytes not in (0, self._queue_file_bytes):
             return False
@@ -296,48 +297,46 @@ class Export:
         return [] if row is None else list(row)
 
     def _expect_same_log(self, note: Note) -> None:
-        """Raises BadInput where the last record of the note is not the log's, as of a store put back that has gone on."""
+        """Raise BadInput if the last exported record differs from the log's, as after a restore and new appends."""
         if not note.last_record:
             return
         end = max(note.end_offset, note.under_way_to)
         found = self._last_record(end)
         if found and found != note.last_record and lost_at(self._at, note.last_record[0]) is None:
             raise BadInput(
-                f"{self.to.uri} holds records up to byte {end} of the log, and the last of them is not what the log has "
-                "there: the store was put back as it was earlier, and has gone on since. Export into an empty directory"
+                f"The last record in {self.to.uri}, before byte {end}, differs from the store's, so the store was restored "
+                "to an earlier state and appended to. Export into an empty directory.", code="EXPORT_DIVERGED"
             )
 
     def _expect_no_broker_has_begun(self) -> None:
-        """Raises BadInput where a broker was started on an export that was cut short: what it has appended would be lost.
+        """Raise BadInput if a broker ran on an interrupted export, because overwriting it would lose that broker's appends.
 
-        A broker makes a checkpoint. One of 5.x also writes its process id into the file `abort`; each takes that file away
-        when it ends in order.
+        A broker creates a checkpoint and removes `abort` on a clean shutdown. Version 5 also writes its process id there.
         """
         found = self.to.found
         if found.exists("commitlog") and (found.read(ABORT) != b"" or found.exists(CHECKPOINT)):
             raise BadInput(
-                f"{self.to.uri} holds an export that was cut short, and a broker has been started on it since (its files "
-                f"{ABORT} and {CHECKPOINT} say so): what it has appended would be lost. Import that, or export into an "
-                "empty directory"
+                f"{self.to.uri} holds an interrupted export, and its files {ABORT} and {CHECKPOINT} show that a broker has "
+                "been started on it. Continuing would lose that broker's messages. Import the directory, or export into an "
+                "empty one.", code="EXPORT_USED_BY_BROKER"
             )
 
     def _expect_untouched(self, note: Note) -> None:
-        """Raises BadInput where a broker has gone on with the export: its rows, or what its groups read, would be lost."""
+        """Raise BadInput if a broker has added messages or changed consumer offsets, which an update would overwrite."""
         segment_bytes = self._at.store.settings.segment_bytes
         found = self.to.found
         offsets = {path: found.read(path) for path in OFFSET_FILES}
         if note.offsets_digest and any(offsets.values()) and offsets_digest(offsets) != note.offsets_digest:
             raise BadInput(
-                f"{' or '.join(OFFSET_FILES)} in {self.to.uri} has other offsets than were exported: groups have read on "
-                "with a broker, and "
-                "would be put back. Import the directory into a store of its own, or export into an empty directory"
+                f"A broker has changed the consumer offsets in {' or '.join(OFFSET_FILES)} of {self.to.uri}, and an export "
+                "would overwrite them. Import the directory into a new store, or export into an empty directory.", code="EXPORT_USED_BY_BROKER"
             )
         end = max(note.end_offset, note.under_way_to)
         later = [segment for segment in self._segments_found() if segment >= end]
         if later:
             raise BadInput(
                 f"{segment_path(min(later))} in {self.to.uri} begins after byte {end}, where the export ends: a broker has "
-                "appended to it. Import what it has appended, or export into an empty directory"
+                "appended to it. Import the directory to keep those messages, or export into an empty one.", code="EXPORT_USED_BY_BROKER"
             )
         position = end % segment_bytes
         path = segment_path(end - position)
@@ -348,6 +347,6 @@ class Export:
             following = bytes(file.read(8))
         if any(following):
             raise BadInput(
-                f"{path} in {self.to.uri} goes on after byte {end}, where the export ends: a broker has "
-                "appended to it. Import what it has appended, or export into an empty directory"
+                f"{path} in {self.to.uri} continues after byte {end}, where the export ends: a broker has "
+                "appended to it. Import the directory to keep those messages, or export into an empty one.", code="EXPORT_USED_BY_BROKER"
             )

@@ -1,4 +1,4 @@
-"""Index files: hash slots and chains of items, in files of a fixed number of items (docs/rocketmq/store.md 5.1 to 5.3)."""
+"""Write RocketMQ's key index files: fixed-size hash tables with chained items (docs/rocketmq/store.md 5.1 to 5.3)."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -34,13 +34,13 @@ HEADER = np.dtype(
     ]
 )
 ITEM = np.dtype([("key_hash", ">i4"), ("physical_offset", ">i8"), ("seconds", ">i4"), ("previous", ">i4")])
-# An item before it has its place in a file.
+# A staged item, before it is assigned to an index file.
 SORTED_ITEM = np.dtype([("key_hash", "<i4"), ("physical_offset", "<i8"), ("store_timestamp", "<i8")])
 SLOT_BYTES = 4
-# A damaged record may say any store time, and a name has a year of four digits.
+# A corrupt record may have any store time, but file names need a four-digit year.
 LATEST_NAME_MS = LAST_MS - 10**9
 
-# A file's name and its items.
+# A file's name and item count.
 KnownFile = tuple[str, int]
 
 
@@ -51,12 +51,13 @@ _COUNTED = pa.schema([("segment", pa.int64()), ("items", pa.int64())])
 
 @dataclass(frozen=True)
 class KnownIndex:
-    """What an export holds of the index.
+    """The index files that an export contains.
 
-    files     name and items of each file, by its number
-    segments  items of each segment of the log that has some; empty where that is not known
-    last_full_timestamp  store time of the last message of the last full file; 0 without one
-    slots     hash slots of each file; 0 where that is not known
+    Attributes:
+        files: Name and item count per file number.
+        segments: Item count per log segment; empty if unknown.
+        last_full_timestamp: Store time of the last message in the last full file; 0 if none is full.
+        slots: Hash slots per file; 0 if unknown.
     """
 
     files: Mapping[int, KnownFile] = field(default_factory=dict)
@@ -65,13 +66,13 @@ class KnownIndex:
     slots: int = 0
 
     def is_of(self, size: int, slots: int) -> bool:
-        """Whether each of its files but the last has `size` items, and all have `slots`, as with these settings."""
+        """Return whether the files were written with `size` items per full file and `slots` hash slots."""
         items = [self.files[file][1] for file in sorted(self.files)]
         is_of_size = all(count == size for count in items[:-1]) and max(items, default=0) <= size
         return is_of_size and self.slots in (0, slots)
 
     def holds(self, to: ExportDirectory, settings: Settings) -> bool:
-        """Whether its files are in a directory and as with these settings (maxIndexNum, maxHashSlotNum)."""
+        """Return whether the files exist and match the settings maxIndexNum and maxHashSlotNum."""
         return self._is_in(to) and self.is_of(
             int(settings["maxIndexNum"]) - 1, int(settings["maxHashSlotNum"])
         )
@@ -82,13 +83,13 @@ class KnownIndex:
         }
 
     def before(self, segment: int) -> list[tuple[int, int]]:
-        """The segments before one, and their items, in order."""
+        """Return the ordered (segment, item count) pairs before `segment`."""
         return sorted(found for found in self.segments.items() if found[0] < segment)
 
 
 @dataclass(frozen=True)
 class IndexedMessage:
-    """A message of the index: where the file after it begins to count, if it is the last of its file."""
+    """An indexed message. The last one of a file is the time base for the next file's first item."""
 
     store_timestamp: int
     physical_offset: int
@@ -96,9 +97,10 @@ class IndexedMessage:
 
 @dataclass(frozen=True)
 class SortedItems:
-    """Items of the index in a broker's order, in a file a segment: small enough to be sent to executors.
+    """A serializable reader of index items, staged in the broker's order with one file per segment.
 
-    counts  (segment, how many items) of each segment with items, in order; those of the first ones may have no file
+    Attributes:
+        counts: Ordered (segment, item count) pairs. Leading segments that are already exported may have no staged file.
     """
 
     to: ExportDirectory
@@ -109,7 +111,7 @@ class SortedItems:
         return sum(count for _, count in self.counts)
 
     def read(self, first: int, last: int) -> npt.NDArray[Any]:
-        """Items [first, last), counted over all segments: SORTED_ITEM."""
+        """Read items [first, last), numbered across all segments, as SORTED_ITEM."""
         parts, start = [], 0
         for segment, count in self.counts:
             begin, end = max(first - start, 0), min(last - start, count)
@@ -121,19 +123,20 @@ class SortedItems:
         return np.concatenate([np.zeros(0, SORTED_ITEM), *parts])
 
     def message(self, number: int) -> "IndexedMessage":
-        """The message of an item."""
+        """Return the message that an item points at."""
         item = self.read(number, number + 1)[0]
         return IndexedMessage(int(item["store_timestamp"]), int(item["physical_offset"]))
 
 
 @dataclass(frozen=True)
 class IndexFiles:
-    """What a task needs to write any of the index files.
+    """A serializable writer of index files.
 
-    slots   hash slots of a file (maxHashSlotNum)
-    size    items of a full file; it has room for one more, which is never used (maxIndexNum)
-    names   a file's name by its number
-    ends    its last message by its number
+    Attributes:
+        slots: Hash slots per file (maxHashSlotNum).
+        size: Items per full file: maxIndexNum - 1, because item 0 is unused.
+        names: File name per file number.
+        ends: Last message per file number.
     """
 
     to: ExportDirectory
@@ -144,7 +147,7 @@ class IndexFiles:
     items: SortedItems
 
     def write(self, file: int) -> int:
-        """Write one file; how many items it has."""
+        """Write one file and return its item count."""
         found = self.items.read(file * self.size, (file + 1) * self.size)
         header, slots, items = file_content(
             found["key_hash"],
@@ -169,13 +172,13 @@ def file_content(
     slots: int,
     before: IndexedMessage | None,
 ) -> tuple[bytes, bytes, bytes]:
-    """Header, slots and items of a file, as a broker writes them item by item (5.3).
+    """Encode a file's header, slots and items exactly as a broker would write them (5.3).
 
-    key_hash, …  of its items in order
-    before       the last message of the file before; None for the first file
+    Each slot points at its newest item, and each item at the previous item of that slot. Times are seconds since the file's
+    first message, except that the first item's time is relative to `before`.
 
-    A slot holds the number of its newest item, and each item the number of the one before it in the same slot. Times are
-    seconds after the file's first message, but the first item's are after the last message of the file before.
+    Args:
+        before: The last message of the previous file, or None for the first file.
     """
     count = len(key_hash)
     slot = key_hash.astype(np.int64) % slots
@@ -185,7 +188,7 @@ def file_content(
     previous = np.zeros(count, np.int64)
     previous[order] = np.where(is_first, 0, np.r_[0, number[:-1]]) if count else 0
     slot_values = np.zeros(slots, ">i4")
-    slot_values[slot[order]] = number  # of several the last one stays, which is the newest
+    slot_values[slot[order]] = number  # the last assignment wins, which is the newest item
 
     since = np.full(count, int(store_timestamp[0]) if count else 0, np.int64)
     if count:
@@ -214,12 +217,12 @@ def file_content(
 
 
 def _whole_seconds(milliseconds: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
-    """As Java divides: towards zero."""
+    """Convert to seconds, truncating towards zero as Java does."""
     return np.sign(milliseconds) * (np.abs(milliseconds) // 1_000)
 
 
 def _sorted_items(snapshot: Snapshot, to: ExportDirectory, segment: int) -> list[tuple[int, int]]:
-    """Write every item of the segments from one on, a file a segment; (segment, how many items) of each that has some."""
+    """Stage the items from `segment` on, one file per segment, and return the (segment, item count) pairs."""
     keys = numbered_index_entries(snapshot.read(COMMITLOG).where(F.col("segment") >= segment)).select(
         "segment", "physical_offset", "key_number", "key_hash", "store_timestamp"
     )
@@ -234,14 +237,14 @@ def _sorted_items(snapshot: Snapshot, to: ExportDirectory, segment: int) -> list
             )
 
     written = in_order.drop("key_number").mapInArrow(write, "segment long, items long")
-    # A row a segment.
+    # One row per segment.
     return sorted((row.segment, row["items"]) for row in written.collect())
 
 
 def _last_whole(before: Sequence[tuple[int, int]], size: int) -> tuple[int, int]:
-    """(how many files are full of the items of some segments, the first segment that another file needs items of).
+    """Return how many files the given segments fill, and the first segment needed to write the next file.
 
-    A file needs the last item of the file before it too.
+    The next file also needs the last item of the file before it.
 
     >>> _last_whole([(0, 3), (100, 4), (200, 4)], 5), _last_whole([(0, 3), (100, 4)], 8), _last_whole([], 5)
     ((2, 200), (0, 0), (0, 0))
@@ -256,7 +259,7 @@ def _last_whole(before: Sequence[tuple[int, int]], size: int) -> tuple[int, int]
 
 
 def _by_segment(batch: pa.RecordBatch) -> Iterator[tuple[int, bytes]]:
-    """Items of each segment in a batch that is in their order."""
+    """Split a batch that is sorted by segment into each segment's encoded items."""
     segments = batch.column("segment").to_numpy()
     items = np.empty(len(segments), SORTED_ITEM)
     for name in SORTED_ITEM.names or ():
@@ -273,12 +276,14 @@ def _items_path(segment: int) -> str:
 def write_index(
     snapshot: Snapshot, to: ExportDirectory, known: KnownIndex, from_offset: int
 ) -> tuple[DataFrame, KnownIndex]:
-    """Write the index files that are not known yet: a row a file (SUMMARY), and what the export holds after it.
+    """Prepare the index files that are new or have grown, reading only the keys that they need.
 
-    known        what it holds: files that have as many items as before stay
-    from_offset  where the rows begin that are not in it, bytes
+    Args:
+        known: The files already exported.
+        from_offset: Physical offset of the first row that `known` does not cover.
 
-    Only keys are read of which a file is written. The frame writes when it is read.
+    Returns:
+        A DataFrame that writes the files when evaluated, with one SUMMARY row each, and the resulting index state.
     """
     settings = snapshot.store.settings
     size = int(settings["maxIndexNum"]) - 1
@@ -293,7 +298,7 @@ def write_index(
         begin // size: (begin, min(begin + size, items.count))
         for begin in range(kept * size, items.count, size)
     }
-    # Two items a file.
+    # Reads two items per file on the driver.
     begins = [items.message(begin).store_timestamp for begin, _ in spans.values()]
     ends = {file: items.message(end - 1) for file, (_, end) in spans.items()}
     if kept:
@@ -321,12 +326,13 @@ def write_index(
 
 
 def file_names(begins: Sequence[int], known: Sequence[str], before: str = "") -> list[str]:
-    """Names of index files, in the order of the files: the time of the first message, as `yyyyMMddHHmmssSSS`.
+    """Name index files after the time of their first message, as `yyyyMMddHHmmssSSS`.
 
-    known   the name a file has already; '' for a new one
-    before  the name of the file before them; '' where there is none
+    Names increase strictly, because a broker loads the files in name order.
 
-    A broker reads its files in the order of their names, so each is later than the one before.
+    Args:
+        known: Each file's existing name, or '' for a new file.
+        before: The name of the preceding file, or ''.
 
     >>> file_names([0, 0, 1_000], ["", "", ""])
     ['19700101000000000', '19700101000000001', '19700101000001000']
@@ -340,6 +346,6 @@ def file_names(begins: Sequence[int], known: Sequence[str], before: str = "") ->
 
 
 def _named_moment(name: str) -> int:
-    """The epoch milliseconds that a file's name says."""
+    """Parse an index file name into epoch milliseconds."""
     seconds = datetime.strptime(name[:14], "%Y%m%d%H%M%S").replace(tzinfo=UTC).timestamp()
     return int(seconds) * 1_000 + int(name[14:])

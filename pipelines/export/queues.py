@@ -1,4 +1,4 @@
-"""Consume queue files: 20 bytes a message, in files of a fixed number of entries (docs/rocketmq/store.md 4.1, 4.2)."""
+"""Write fixed-size consume queue files with one 20-byte entry per message (docs/rocketmq/store.md 4.1, 4.2)."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -29,10 +29,10 @@ from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE
 from commitlake.schemas.queue_bounds import LOG_TOPIC
 
-# What a broker puts where a queue has no entry: before the first of a queue that does not begin at 0 (4.2).
+# A broker pads a queue that does not start at offset 0 with this entry (4.2).
 FILLER = np.array([(0, INT_MAX, 0)], UNIT)
-# The last unit of a queue whose messages have all expired. A broker leaves out messages that lie before the end of a
-# queue's last unit, as already in it; a filler's end would be that of the first 2 GiB of the log.
+# The last entry of a fully expired queue. A broker treats records before the end of a queue's last entry as already
+# dispatched, and for a normal filler that would be the first 2 GiB of the log.
 LAST_FILLER = np.array([(0, 1, 0)], UNIT)
 
 FILE_KEY = ["topic", "queue_id", "file"]
@@ -44,10 +44,11 @@ _SUMMARY = pa.schema(
 
 @dataclass(frozen=True)
 class QueueFileWriter:
-    """What a task needs to write one file of any queue.
+    """A serializable writer of consume queue files.
 
-    file_bytes   what each file has, a multiple of an entry's 20
-    from_offset  entries of records from this physical offset on are given, a file has those before; None: all are given
+    Attributes:
+        file_bytes: The file size, a multiple of 20.
+        from_offset: For an incremental export, the physical offset before which entries come from the existing file.
     """
 
     to: ExportDirectory
@@ -55,16 +56,17 @@ class QueueFileWriter:
     from_offset: int | None = None
 
     def write(self, rows: pa.Table) -> pa.Table:
-        """Write one file of a queue, unless the directory lacks what came before: a row of SUMMARY.
+        """Write one queue file and return a SUMMARY row. Skips the file if its existing entries are incomplete.
 
-        rows  `topic`, `queue_id`, `file` (its number), `next_offset` of the queue, and of each entry in the
-              file `queue_offset`, `physical_offset`, `size_bytes`, `tags_code`; one row has nulls instead
+        Args:
+            rows: `topic`, `queue_id`, `file` (the file number) and the queue's `next_offset`, plus each entry's
+                `queue_offset`, `physical_offset`, `size_bytes` and `tags_code`. One placeholder row has null entry columns.
         """
         topic, queue_id, file, next_offset = (
             rows.column(name)[0].as_py() for name in ("topic", "queue_id", "file", "next_offset")
         )
         first = file * (self.file_bytes // UNIT_BYTES)
-        # Of two entries at one offset, which only damage makes, a broker keeps the first.
+        # If corruption gave two records the same queue offset, a broker keeps the first.
         entries = rows.filter(rows.column("queue_offset").is_valid()).sort_by(
             [("physical_offset", "descending")]
         )
@@ -83,12 +85,12 @@ class QueueFileWriter:
         return pa.Table.from_pylist([done], _SUMMARY)
 
     def _add_earlier(self, units: npt.NDArray[Any], path: str, first_new: int) -> bool:
-        """Take over the earlier units of a file; whether it has them all, up to the first new one."""
+        """Copy the existing file's entries into `units`, and return whether all before `first_new` were present."""
         found = self.to.found.read(path, units.nbytes) or b""
         earlier = np.frombuffer(found[: len(found) - len(found) % UNIT_BYTES], UNIT)
         if len(earlier) < first_new or (earlier["size_bytes"][:first_new] == 0).any():
             return False
-        # A run that was killed has left later ones too, perhaps of a log that was put back since.
+        # Ignore later entries left by a killed run, because the log may have been restored since.
         is_entry = (earlier["size_bytes"] != 0) & (earlier["physical_offset"] < self.from_offset)
         is_entry &= ~np.isin(earlier, (FILLER, LAST_FILLER))
         units[: len(earlier)][is_entry] = earlier[is_entry]
@@ -98,10 +100,9 @@ class QueueFileWriter:
 def write_queues(
     snapshot: Snapshot, to: ExportDirectory, head: LogHead, from_offset: int, now_ms: int
 ) -> int:
-    """Write the files of all queues that have entries from a physical offset on; how many.
+    """Write the queue files that have entries at or after `from_offset`, and return how many were written.
 
-    What a file has already is taken from itself; a file without that is written from all entries. These come from the log
-    where dispatch has not followed it.
+    Existing files are extended. A missing or incomplete file is rebuilt from all its entries.
     """
     file_bytes = snapshot.store.settings.queue_file_bytes
     units = file_bytes // UNIT_BYTES
@@ -124,14 +125,14 @@ def write_queues(
 def _write_files(
     files: QueueFileWriter, entries: DataFrame, bounds: DataFrame
 ) -> tuple[int, list[tuple[str, int, int]]]:
-    """Write files; how many, and those that were not."""
+    """Write queue files, and return the number written and the keys of those skipped."""
     names = (*FILE_KEY, "next_offset")
     values = ("queue_offset", "physical_offset", "size_bytes", "tags_code")
-    # A row a file besides its entries: a queue may have files without any.
+    # Add a placeholder row per file, because a file may have no entries.
     rows = entries.join(F.broadcast(bounds), FILE_KEY).select(*names, *values)
     whole = rows.unionByName(bounds.select(*names), allowMissingColumns=True)
     summary = whole.groupBy(*FILE_KEY).applyInArrow(lambda rows: files.write(rows), SUMMARY)
-    # A row a file. Only files that lack what they had come to the driver.
+    # Only the skipped files are collected to the driver.
     found = summary.agg(
         F.count_if("is_there").alias("files"),
         F.collect_list(F.when(~F.col("is_there"), F.struct(*FILE_KEY))).alias("left"),
@@ -140,10 +141,10 @@ def _write_files(
 
 
 def queue_entries(snapshot: Snapshot, now_ms: int) -> DataFrame:
-    """Every entry of the consume queues up to the log's end, with the columns of `consume_queue`.
+    """Return all consume queue entries up to the log's end, including those that are not dispatched yet.
 
-    What is due at once because its time is too far away is due there when it was stored: a reader of the export
-    cannot know which of its rows were a broker's.
+    Rows that match `is_too_far` get their store time as due time, because a later import of the export could not tell which
+    rows that rule applies to.
     """
     followed, entries = covered(snapshot, CONSUME_QUEUE), followed_rows(snapshot, CONSUME_QUEUE)
     if followed < snapshot.number(COMMITLOG):
@@ -161,7 +162,7 @@ def queue_entries(snapshot: Snapshot, now_ms: int) -> DataFrame:
 
 
 def topics_without_files(snapshot: Snapshot, head: LogHead) -> list[str]:
-    """Topics that get no queue files: no directory can have the name, or queues are of RocketMQ's other kinds (3.3, 4.6)."""
+    """Return the topics that get no queue files: light queues, batch queues (3.3, 4.6) and invalid directory names."""
     batched = {
         name
         for name, topic in read_topics(snapshot).items()
@@ -176,7 +177,7 @@ def topics_without_files(snapshot: Snapshot, head: LogHead) -> list[str]:
 
 
 def is_directory_name(topic: str) -> bool:
-    """Whether a topic's name is a directory's own, and not a path that leads elsewhere.
+    """Return whether a topic name is a single path component.
 
     >>> is_directory_name("%RETRY%g"), is_directory_name("../x"), is_directory_name("..")
     (True, False, False)
@@ -185,12 +186,11 @@ def is_directory_name(topic: str) -> bool:
 
 
 def _bounds(snapshot: Snapshot, head: LogHead, units: int) -> DataFrame:
-    """A row a queue file: `topic`, `queue_id`, `file`, and the queue's `min_offset` and `next_offset`.
+    """Return one row per queue file: `topic`, `queue_id`, `file`, and the queue's `min_offset` and `next_offset`.
 
-    A queue whose messages have all expired keeps its last file: its name and fillers tell a broker where to go on.
+    A fully expired queue keeps its last file, from whose name and fillers a broker recovers the next offset.
     """
-
-    # Each entry is a record of the log; a damaged one may say any offset, and its queue would get files without end.
+    # A corrupt record may have any queue offset, which would otherwise produce an unbounded number of files.
     most_entries = (head.next_offset - head.min_offset) // FIXED_BYTES + units
 
     without_files = set(topics_without_files(snapshot, head))
@@ -202,13 +202,13 @@ def _bounds(snapshot: Snapshot, head: LogHead, units: int) -> DataFrame:
             min_offset = min(head.min_queue_offsets.get((topic, queue_id), 0), next_offset)
             if next_offset - min_offset > most_entries or next_offset > LONG_MAX // UNIT_BYTES:
                 raise BadInput(
-                    f"queue {queue_id} of topic {topic} goes from offset {min_offset} to {next_offset}, which is more "
-                    "messages than the log has room for: a damaged record was imported. A broker cannot have such a queue; "
-                    "export rows with --format jsonl or parquet"
+                    f"queue {queue_id} of topic {topic} spans offsets {min_offset} to {next_offset}, more "
+                    "messages than the log has room for, so an imported record is corrupt. Export with --format jsonl or "
+                    "parquet instead.", code="EXPORT_RECORD_INVALID"
                 )
             yield topic, queue_id, min_offset, next_offset
 
-    # A few bytes a queue.
+    # A few bytes per queue.
     queues = frame_of(
         snapshot.store.spark, list(rows()), "topic string, queue_id int, min_offset long, next_offset long"
     )

@@ -1,4 +1,4 @@
-"""Records as RocketMQ stores them, made from rows of the commit log (docs/rocketmq/store.md 1.2 to 1.5)."""
+"""Encode commit log rows in RocketMQ's binary record format (docs/rocketmq/store.md 1.2 to 1.5)."""
 
 import ipaddress
 import struct
@@ -14,7 +14,7 @@ from commitlake.pipelines.rocketmq.record import BLANK_BYTES
 
 V1_MAGIC, V2_MAGIC, BLANK_MAGIC = 0xDAA320A7, 0xDAA320AB, 0xCBD43194
 
-# The log's columns that a record is made of.
+# The log columns that a record contains.
 COLUMNS = (
     "physical_offset",
     "size_bytes",
@@ -33,7 +33,7 @@ COLUMNS = (
     "body",
     "properties",
 )
-# A record's fields between its variable parts: before the born host, and between the store host and the body.
+# The fixed-width fields before the born host, and those between the store host and the body.
 _BEFORE_HOSTS = np.dtype(
     [
         ("size_bytes", ">i4"),
@@ -53,14 +53,13 @@ _AFTER_HOSTS = np.dtype(
 
 
 def record_bytes(rows: pa.RecordBatch) -> pa.BinaryArray:
-    """The record of each row, binary; their bytes lie beside each other in the array's buffer.
+    """Encode rows with COLUMNS as records, which are contiguous in the returned array's buffer.
 
-    rows  COLUMNS, as the commit log has them
+    A row whose size is one byte more than a V1 record's is a V2 record (1.4).
 
-    A record whose length is a byte more than a V1 record's is a V2 record (1.4). Raises StoreError for a row whose parts do
-    not have the length that the row says: text that was not UTF-8 in an imported record was decoded with replacement
-    characters, and its own bytes are gone. And for properties that are longer than a broker reads: a copy has more than its
-    source.
+    Raises:
+        StoreError: If a row's properties exceed a broker's limit, or its parts do not add up to its size. The latter
+            happens if an import replaced invalid UTF-8, which loses the original bytes.
     """
     topic, properties, body = (
         rows.column(name).cast(pa.binary()) for name in ("topic", "properties", "body")
@@ -72,8 +71,8 @@ def record_bytes(rows: pa.RecordBatch) -> pa.BinaryArray:
     for row in np.flatnonzero(properties_bytes > LONGEST)[:1]:
         raise StoreError(
             f"the row at byte {rows.column('physical_offset')[row]} of the log has {properties_bytes[row]} bytes of "
-            f"properties, and a broker reads at most {LONGEST}: it would cut its log there. A message that comes back "
-            "to its group gets some more of them. Export what lies around it with --format jsonl or parquet"
+            f"properties, but a broker reads at most {LONGEST} and would truncate its log there. Export with --format "
+            "jsonl or parquet instead.", code="EXPORT_RECORD_INVALID"
         )
     born_host, store_host = _hosts(rows.column("born_host")), _hosts(rows.column("store_host"))
     host_bytes = _longs(pc.binary_length(born_host)) + _longs(pc.binary_length(store_host))
@@ -112,24 +111,24 @@ def record_bytes(rows: pa.RecordBatch) -> pa.BinaryArray:
             )
         )
         raise StoreError(
-            f"the row at byte {offset} of the log says that its record has {size} bytes, and what is kept of it makes {made}"
-            ": a record with text that is not UTF-8 was imported. A broker cannot get it back from here; export what lies "
-            "around it with --format jsonl or parquet"
+            f"the row at byte {offset} of the log has a size of {size} bytes but encodes to {made}, because the imported "
+            "record had text that is not UTF-8. It cannot be reconstructed; export with --format jsonl or parquet instead.", code="EXPORT_RECORD_INVALID"
         )
     return records
 
 
 def blank_record(free_bytes: int) -> bytes:
-    """The record that closes a segment with `free_bytes` left, of which it fills 8: its length and magic (1.5)."""
+    """Return the 8-byte blank record that closes a segment with `free_bytes` remaining (1.5)."""
     if free_bytes < BLANK_BYTES:
         raise StoreError(
-            f"{free_bytes} bytes are left of a segment; expected {BLANK_BYTES} or more, for the blank record"
+            f"A segment has only {free_bytes} bytes left, but its closing blank record needs {BLANK_BYTES}. Export with "
+            "--format jsonl or parquet instead.", code="EXPORT_RECORD_INVALID"
         )
     return struct.pack(">iI", free_bytes, BLANK_MAGIC)
 
 
 def host_bytes(host: str) -> bytes:
-    """The address and port of `ip:port` or `[ipv6]:port`, 8 or 20 bytes. A damaged record may have any 32 bits as port.
+    """Encode `ip:port` as 8 bytes or `[ipv6]:port` as 20. A corrupt record's port may be any 32-bit value.
 
     >>> host_bytes("10.0.0.1:50000").hex()
     '0a0000010000c350'
@@ -139,7 +138,7 @@ def host_bytes(host: str) -> bytes:
 
 
 def _hosts(hosts: pa.Array) -> pa.BinaryArray:
-    """Each host's bytes; a host is encoded once, not once a row."""
+    """Encode hosts, processing each distinct value once."""
     encoded = hosts.dictionary_encode()
     distinct = pa.array([host_bytes(host) for host in encoded.dictionary.to_pylist()], pa.binary())
     return distinct.take(encoded.indices)
@@ -156,7 +155,7 @@ def _longs(column: pa.Array) -> npt.NDArray[np.int64]:
 
 
 def _binary(values: npt.NDArray) -> pa.BinaryArray:
-    """Values of a fixed width as binary of that width."""
+    """Convert fixed-width values to a binary array of their raw bytes."""
     width = values.dtype.itemsize
     offsets = np.arange(len(values) + 1, dtype=np.int32) * width
     buffers = [None, pa.py_buffer(offsets), pa.py_buffer(np.ascontiguousarray(values).tobytes())]

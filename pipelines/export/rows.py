@@ -1,4 +1,4 @@
-"""A part of a store as rows that `put_messages` takes back: JSON lines or Parquet (docs/messages.md)."""
+"""Export selected messages as JSON Lines or Parquet in the input format of `put_messages`."""
 
 import re
 from dataclasses import dataclass
@@ -20,12 +20,11 @@ from commitlake.pipelines.uris import literal_path
 from commitlake.pipelines.views.text import base64_text
 from commitlake.schemas import COMMITLOG
 
-# There while rows are written: a directory without it is somebody else's.
+# Marks an unfinished export. Files are deleted only from a directory that has this marker.
 BEGUN = "_commitlake-rows"
-# Locked while rows are written; what reads them leaves out names with _.
+# Locked during the export. Readers ignore names that start with an underscore.
 ROWS_LOCK = "_lock"
-# What a run writes besides, and may have left: Spark's files, the checksum files that Hadoop puts beside them, and
-# directories of files under way.
+# Possible leftovers of an interrupted run: Spark's output, Hadoop's checksum files and staging directories.
 FILES_OF_A_RUN = re.compile(r"part-[0-9]{5,}-.+|\.part-[0-9]{5,}-.+\.crc|_SUCCESS|\._SUCCESS\.crc")
 DIRECTORIES_OF_A_RUN = (UNDER_WAY, "_temporary")
 FORMATS = {"jsonl": "json", "parquet": "parquet"}
@@ -33,11 +32,14 @@ FORMATS = {"jsonl": "json", "parquet": "parquet"}
 
 @dataclass(frozen=True)
 class MessageSelection:
-    """Which messages of a store: all that meet everything that is given.
+    """The filters of a row export. A message must match all that are set.
 
-    topics                  names; empty for all
-    from_offset, to_offset  physical offsets, half-open
-    begin, end              store times, epoch milliseconds, both included
+    Attributes:
+        topics: Topic names; empty for all.
+        from_offset: First physical offset.
+        to_offset: Physical offset to stop at, exclusive.
+        begin: Earliest store time in epoch milliseconds, inclusive.
+        end: Latest store time in epoch milliseconds, inclusive.
     """
 
     topics: tuple[str, ...] = ()
@@ -48,10 +50,7 @@ class MessageSelection:
 
     @property
     def condition(self) -> Column:
-        """Whether a row of the log is of the part and in a topic that messages can be put to.
-
-        Rows that wait for their topic and marks of transactions are the store's own, and no put takes them.
-        """
+        """The predicate on log rows. Excludes the internal scheduling and transaction topics, which a put rejects."""
         chosen = ~F.col("topic").isin(*SEND_FORBIDDEN)
         if self.topics:
             chosen = chosen & F.col("topic").isin(*self.topics)
@@ -68,36 +67,37 @@ class MessageSelection:
 
 
 def _long(bound: int | None) -> int:
-    """A bound as a long: those beyond are as good as the last one."""
+    """Clamp a bound to the range of a long."""
     return max(-LONG_MAX - 1, min(bound or 0, LONG_MAX))
 
 
 def write_rows(snapshot: Snapshot, part: MessageSelection, to: str, format: str) -> tuple[int, int]:
-    """Write a part's messages in the order of the log; (messages, files).
+    """Write the selected messages in log order, and return the numbers of messages and files.
 
-    Raises BadInput for a directory that holds anything but what a run that was cut short has left, and StoreError for one
-    that another run is writing to.
+    Raises:
+        BadInput: If the directory contains anything but leftovers of an interrupted export.
+        StoreError: If another export is writing to it.
     """
     expect_apart(snapshot, to)
     directory = ExportDirectory(to)
-    _names_of_a_run(directory)  # before anything is made there
+    _names_of_a_run(directory)  # validate before creating the lock file
     with held(snapshot.store.spark, directory.uri, ROWS_LOCK):
         return _write_rows(snapshot, part, directory, format)
 
 
 def _names_of_a_run(directory: ExportDirectory) -> list[str]:
-    """What a run that was cut short has left. Raises BadInput for a directory that holds anything else."""
+    """List the leftovers of an interrupted export. Raises BadInput if the directory contains anything else."""
     entries = [entry for entry in directory.found.entries("") if entry.name != ROWS_LOCK]
     names = [entry.name for entry in entries]
     if names and BEGUN not in names:
         raise BadInput(
-            f"{directory.uri} is not empty (found {', '.join(names[:5])}); name an empty directory"
+            f"{directory.uri} is not empty (found {', '.join(names[:5])}). Use an empty directory.", code="EXPORT_TARGET_NOT_EMPTY"
         )
     for entry in entries:
         if not _is_of_a_run(entry):
             raise BadInput(
-                f"{directory.uri} has {entry.name} beside what an export that was cut short has left, and only that is "
-                f"deleted. Move {entry.name} elsewhere and run this again, or name an empty directory"
+                f"{directory.uri} has {entry.name} in addition to the files of an interrupted export. Move {entry.name} "
+                "elsewhere and retry, or use an empty directory.", code="EXPORT_TARGET_NOT_EMPTY"
             )
     return names
 
@@ -131,7 +131,7 @@ def part_files(to: str) -> list[str]:
 
 
 def as_input(rows: DataFrame, format: str) -> DataFrame:
-    """Rows of the log as rows of an input: what a store adds at a put, or keeps about a wait that is over, is left out."""
+    """Convert log rows to put input, dropping store-assigned fields and the properties of completed delays."""
     body = F.col("body") if format == "parquet" else base64_text(F.col("body"))
     return rows.select(
         "topic",

@@ -1,6 +1,7 @@
-"""Segment files of the log, written by executors: a task reads the Parquet files of a segment and writes its file.
+"""Write commit log segment files on the executors, directly from each segment's Parquet files.
 
-No body goes through the JVM or a shuffle. What is counted is written: each record must begin where the one before it ends.
+Bodies never pass through the JVM or a shuffle. Each record must start where the previous one ends, so a missing row fails
+the export.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -24,7 +25,7 @@ from commitlake.pipelines.store.head import LogHead
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
-# Decoded at once in a task.
+# Limits for the rows that a task decodes at once.
 BATCH_BYTES = 16 * 1024 * 1024
 MOST_ROWS_OF_A_BATCH = 64 * 1024
 
@@ -33,11 +34,11 @@ SUMMARY = "segment long, messages long, bytes long"
 
 @dataclass(frozen=True)
 class SegmentFiles:
-    """What a task needs to write the file of any segment of a log: small enough to be sent to executors.
+    """A serializable writer of segment files.
 
-    log_uri        the commit log's directory
-    segment_bytes  what each file has
-    log_end        where the log ends: a segment that ends before it is closed by a blank record
+    Attributes:
+        log_uri: The commit log table's directory.
+        log_end: The log end offset. Segments that end before it are closed with a blank record.
     """
 
     to: ExportDirectory
@@ -46,7 +47,7 @@ class SegmentFiles:
     log_end: int
 
     def write(self, segment: int, paths: Sequence[str]) -> tuple[int, int]:
-        """Write one segment's file from the Parquet files that hold its rows; (messages, bytes of records)."""
+        """Write one segment from its Parquet files, and return the numbers of messages and bytes written."""
         records = _Records(self, segment, paths)
         written = self.to.write(segment_path(segment), records.parts(), self.segment_bytes)
         return records.messages, written
@@ -57,10 +58,7 @@ def segment_path(segment: int) -> str:
 
 
 def write_segments(snapshot: Snapshot, to: ExportDirectory, head: LogHead, from_segment: int) -> DataFrame:
-    """Write the log's segments from one on, a task each; a row a segment: SUMMARY.
-
-    The frame writes when it is read.
-    """
+    """Return a DataFrame that writes the segments from `from_segment` on when evaluated, with one SUMMARY row each."""
     files = SegmentFiles(
         to, snapshot.store.path(COMMITLOG), snapshot.store.settings.segment_bytes, head.next_offset
     )
@@ -82,17 +80,17 @@ def write_segments(snapshot: Snapshot, to: ExportDirectory, head: LogHead, from_
                     pa.schema([(name, pa.int64()) for name in ("segment", "messages", "bytes")]),
                 )
 
-    # As many tasks as segments, so that no core waits for another's.
+    # Use several tasks per core to balance the load.
     return by_segment.repartitionByRange(task_count(snapshot), "segment").mapInArrow(write, SUMMARY)
 
 
 def task_count(snapshot: Snapshot) -> int:
-    """How many tasks write files side by side."""
+    """Return the number of tasks to use for writing files."""
     return 4 * snapshot.store.spark.sparkContext.defaultParallelism
 
 
 class RowGroup(NamedTuple):
-    """A row group of a Parquet file, by the offsets of the first and last record in it."""
+    """A Parquet row group and the physical offsets of its first and last record."""
 
     first_offset: int
     last_offset: int
@@ -101,7 +99,7 @@ class RowGroup(NamedTuple):
 
 
 class _Records:
-    """The records of one segment in the order of the log, as pieces of bytes; counts the messages in them."""
+    """Streams one segment's encoded records in log order and counts them."""
 
     def __init__(self, files: SegmentFiles, segment: int, paths: Sequence[str]) -> None:
         self._segment_end = segment + files.segment_bytes
@@ -114,7 +112,7 @@ class _Records:
         self.messages = 0
 
     def parts(self) -> Iterator[memoryview | bytes]:
-        """Records, and the blank that closes the segment. Raises StoreError where a record is missing between two others."""
+        """Yield the records and the closing blank record. Raises StoreError if there is a gap."""
         for group in _overlapping(self._row_groups()):
             for batch in self._batches(group):
                 yield from self._encoded(batch)
@@ -137,7 +135,7 @@ class _Records:
         yield memoryview(records.buffers()[2])[begin:end]
 
     def _jump_in(self, batch: pa.RecordBatch) -> tuple[int, int] | None:
-        """The first record of a batch that does not begin where the one before it ends: (that end, its offset)."""
+        """Return the expected and actual offset at the batch's first discontinuity, if any."""
         offsets = batch.column("physical_offset").to_numpy()
         ends = offsets + batch.column("size_bytes").to_numpy()
         expected = np.r_[self._next_offset, ends[:-1]]
@@ -153,7 +151,7 @@ class _Records:
         ]
 
     def _batches(self, groups: Sequence[RowGroup]) -> Iterator[pa.RecordBatch]:
-        """Rows of row groups that lie among each other, in order; of a single one a few megabytes at a time."""
+        """Yield the rows of overlapping row groups in log order. A single sorted row group is streamed."""
         if len(groups) == 1:
             file = self._file(groups[0].path)
             for batch in file.iter_batches(
@@ -164,15 +162,15 @@ class _Records:
                 yield batch
             else:
                 return
-            # Delta's OPTIMIZE puts files together by size, not in the log's order: a batch of such a file may ascend and
-            # still begin later than the log goes on. Only what is missing from the sorted rows is missing from the log.
+            # Delta's OPTIMIZE merges files by size, not in log order, so a discontinuity may just mean that the row
+            # group is unsorted. Only a gap in the sorted rows is a gap in the log.
         rows = pa.concat_tables(
             self._file(group.path).read_row_group(group.number, columns=list(COLUMNS)) for group in groups
         ).combine_chunks()
         offsets = rows.column("physical_offset").to_numpy()
         order = np.argsort(offsets, kind="stable")
         order = order[np.searchsorted(offsets, self._next_offset, sorter=order) :]
-        # In order a few megabytes at a time: a copy of all of them would need the memory twice.
+        # Reorder a few megabytes at a time, because a full sorted copy would double the memory.
         at_once = _rows_of_a_batch(rows.num_rows, pc.sum(rows.column("size_bytes")).as_py())
         for first in range(0, len(order), at_once):
             yield from rows.take(order[first : first + at_once]).combine_chunks().to_batches()
@@ -189,13 +187,14 @@ def _row_groups_of(path: str, metadata: Any) -> Iterator[RowGroup]:
         statistics = metadata.row_group(number).column(column).statistics
         if statistics is None or not statistics.has_min_max:
             raise StoreError(
-                f"{path} of the log has no statistics of physical_offset: it was not written by commitlake. Restore the file"
+                f"The log file {path} has no statistics for physical_offset, so another tool wrote it. Restore the original "
+                "file, or export with --format jsonl or parquet.", code="EXPORT_STATISTICS_MISSING"
             )
         yield RowGroup(statistics.min, statistics.max, path, number)
 
 
 def _overlapping(groups: Iterable[RowGroup]) -> Iterator[list[RowGroup]]:
-    """Row groups in the log's order, those together whose rows lie among each other."""
+    """Yield row groups in log order, grouping those whose offset ranges overlap."""
     together: list[RowGroup] = []
     last_offset = -1
     for group in sorted(groups):
@@ -210,7 +209,7 @@ def _overlapping(groups: Iterable[RowGroup]) -> Iterator[list[RowGroup]]:
 
 def _rows_at_once(file: pq.ParquetFile, group: RowGroup) -> int:
     known = file.metadata.row_group(group.number)
-    # Bodies that are the same are once in the file, and as often in a batch as in the log.
+    # Dictionary encoding stores repeated bodies once, so the Parquet size can understate the decoded size.
     group_bytes = max(known.total_byte_size, group.last_offset - group.first_offset)
     return _rows_of_a_batch(known.num_rows, group_bytes)
 
@@ -227,14 +226,14 @@ def _ends_of(records: pa.BinaryArray) -> tuple[pa.Scalar, pa.Scalar]:
 
 
 def gap(expected: int, found: int) -> StoreError:
-    """The error for a log without a record between two physical offsets."""
+    """Return the error for a gap in the log between two physical offsets."""
     if found - expected == ENTRY_HEADER_BYTES:
         return StoreError(
-            f"the record at byte {found} has the header of a DLedger entry before it: the log was imported from a broker "
-            "with DLedger, and one without it does not read past such a header. Export it with --format jsonl or parquet, "
-            "and put that into a store of its own: its records get other physical offsets there"
+            f"the record at byte {found} has the header of a DLedger entry before it, which a broker without DLedger cannot "
+            "read. Export with --format jsonl or parquet and put the rows into a new store, which assigns new physical "
+            "offsets.", code="EXPORT_DLEDGER_LOG"
         )
     return StoreError(
-        f"the log has no record from byte {expected} to {found}: a broker stops reading there. Damage of an imported log is "
-        "stepped over and leaves such a gap; export what lies around it with --format jsonl or parquet"
+        f"the log has no record from byte {expected} to {found}, and a broker stops reading at a gap. An import leaves such "
+        "a gap when it skips corrupt data. Export with --format jsonl or parquet instead.", code="EXPORT_LOG_GAP"
     )

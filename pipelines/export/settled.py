@@ -1,8 +1,8 @@
-"""How far a broker that opens an export must believe to have come: what this store has settled must not happen again.
+"""Compute the delay and transaction offsets to export, so that the broker skips completed messages.
 
-A broker keeps one position a delay level, one of the half queue and one of the op queue: everything before it is settled,
-everything after it is still to be done (docs/rocketmq/delay-retry-transaction.md 1.7, 5.7). This store settles messages one
-by one, so some after the first open one may be settled too. A broker does these once more; they are counted.
+A broker tracks one offset per delay level, one for the half queue and one for the op queue
+(docs/rocketmq/delay-retry-transaction.md 1.7, 5.7). This store settles messages individually, so settled messages can
+follow the first pending one. The broker will process those again, and the export reports their number.
 """
 
 from collections.abc import Iterator, Mapping
@@ -23,13 +23,14 @@ from commitlake.schemas import COMMITLOG
 
 @dataclass(frozen=True)
 class Settled:
-    """Positions for a broker, queue offsets.
+    """The queue offsets from which a broker resumes, and the messages that it will treat differently.
 
-    levels  next offset by delay level, from 1
-    half    of the half queue; op of the op queue: None where the store has no messages in it
-    again   messages after these positions that this store has settled and a broker would do once more
-    sooner  waiting messages that a broker would deliver at another time: on their way through a list of levels, or retries
-            that wait by another ladder
+    Attributes:
+        levels: Next offset per 1-based delay level.
+        half: Next offset of the half queue; None if it has no messages.
+        op: Next offset of the op queue; None if it has no messages.
+        again: Settled messages beyond these offsets, which a broker will process again.
+        sooner: Pending messages that a broker will deliver at a different time, due to a level list or retryDelayLevel.
     """
 
     levels: Mapping[int, int]
@@ -40,14 +41,14 @@ class Settled:
 
 
 def read_settled(snapshot: Snapshot, head: LogHead) -> Settled:
-    """What is settled as of a snapshot."""
+    """Compute a broker's resume offsets from a snapshot."""
     levels, delayed_again, sooner = _delayed(snapshot, head)
     half, op, ended_again = _halves(snapshot, head)
     return Settled(levels, half, op, delayed_again + ended_again, sooner)
 
 
 def _delayed(snapshot: Snapshot, head: LogHead) -> tuple[dict[int, int], int, int]:
-    """`levels`, and the parts of `again` and `sooner` of messages delayed by level."""
+    """Return `levels`, `again` and `sooner` for level-delayed messages."""
     if not _has_messages(head, SCHEDULE_TOPIC):
         return {}, 0, 0
     scheduled = ViewReader(snapshot).frame("scheduled_messages").where(F.col("kind") == "schedule")
@@ -60,7 +61,7 @@ def _delayed(snapshot: Snapshot, head: LogHead) -> tuple[dict[int, int], int, in
 
 
 def _halves(snapshot: Snapshot, head: LogHead) -> tuple[int | None, int | None, int]:
-    """`half`, `op`, and the part of `again` of half messages."""
+    """Return `half`, `op` and `again` for half messages."""
     if not _has_messages(head, HALF_TOPIC):
         return None, None, 0
     with _kept(ViewReader(snapshot).frame("half_messages").select("queue_id", "queue_offset")) as halves:
@@ -76,13 +77,13 @@ def _halves(snapshot: Snapshot, head: LogHead) -> tuple[int | None, int | None, 
 
 
 def _has_messages(head: LogHead, topic: str) -> bool:
-    """Whether a topic has ever had a message: else nothing of the log is read for it."""
+    """Return whether a topic has ever had a message, so that unused topics need no log scan."""
     return any(name == topic for name, _ in head.next_queue_offsets)
 
 
 @contextmanager
 def _kept(rows: DataFrame) -> Iterator[DataFrame]:
-    """Rows that are worked out once, though they are read several times inside."""
+    """Persist a DataFrame for the duration of the context."""
     kept = rows.persist()
     try:
         yield kept
@@ -91,14 +92,14 @@ def _kept(rows: DataFrame) -> Iterator[DataFrame]:
 
 
 def _is_of_another_time(snapshot: Snapshot) -> Column:
-    """Whether a message delayed by level is due at another time than its level says; a broker knows only the level."""
+    """Return whether a delayed message's due time differs from its level's, which is all that a broker uses."""
     delay = level_delay_ms(F.col("queue_id") + 1, snapshot.store.settings.delay_levels_ms)
     is_other = F.col("due_ms") != within_reach(F.col("store_timestamp")) + delay
     return is_other | F.map_contains_key("properties", F.lit(LEVEL_LIST))
 
 
 def _positions(head: LogHead, topic: str, open_rows: DataFrame) -> dict[int, int]:
-    """The first open message of each queue of a topic, or the queue's end; a row a queue."""
+    """Return each queue's first pending offset, or its end if nothing is pending."""
     first = open_rows.groupBy("queue_id").agg(F.min("queue_offset").alias("queue_offset")).collect()
     ends = {
         queue_id: end for (name, queue_id), end in head.next_queue_offsets.items() if name == topic and end
@@ -107,7 +108,7 @@ def _positions(head: LogHead, topic: str, open_rows: DataFrame) -> dict[int, int
 
 
 def _op_marks(snapshot: Snapshot) -> DataFrame:
-    """`op_offset` of each op mark and a half's queue offset that it lists, `marked` (5.5)."""
+    """Return each op mark's queue offset, `op_offset`, with every half queue offset that it lists, `marked` (5.5)."""
     listed = F.explode(F.split(F.col("body").cast("string"), ",")).alias("mark")
     marks = (
         snapshot.read(COMMITLOG)
@@ -126,7 +127,7 @@ def _settled_after(
     open_rows: DataFrame,
     marked: DataFrame | None = None,
 ) -> int:
-    """How many messages of a topic lie after its positions and are not open, but for those that marks name."""
+    """Count a topic's settled messages at or after `positions`, except those in `marked`."""
     if not positions:
         return 0
     after = (

@@ -1,8 +1,7 @@
-"""The files of a broker's timer: the log of waiting messages, the wheel of time slots over it, and where the timer reads
-(docs/rocketmq/delay-retry-transaction.md 2.5).
+"""Write a broker's timer log, timing wheel and timer checkpoint (docs/rocketmq/delay-retry-transaction.md 2.5).
 
-Only messages that still wait are in them. The timer goes on after the last unit of its log that names a row of its queue, so
-where that row is settled a unit without effect names it: one of a slot that the timer has passed.
+The files contain only pending messages. A broker resumes reading the timer queue after the row that the last timer log
+entry points at, so the log ends with a sentinel entry for the queue's last row, in a slot that has already passed.
 """
 
 import struct
@@ -42,14 +41,14 @@ UNIT = np.dtype(
 SLOT = np.dtype([("time", ">i8"), ("first", ">i8"), ("last", ">i8"), ("count", ">i4"), ("magic", ">i4")])
 WAITS, ROLLS = 1, 2
 LOG_FILE_BYTES = 100 * 1024 * 1024
-# What is left of a log file is closed by its length, eight zeros and the magic of a blank record.
+# A full timer log file ends with its remaining length, eight zero bytes and the blank record magic.
 _BLANK_BYTES = 16
 WHEEL_SLOTS = 2 * 7 * 24 * 3600
-# Who waits longer is put back into the timer on the way.
+# A message with a longer delay is rolled: the broker re-appends it to the timer before it is due.
 ROLL_WINDOW_SLOTS = 2 * 24 * 3600
 CHECKPOINT_BYTES = 4_096
 TIMER_CHECK = f"{CONFIG}/timercheck"
-# Of the unit without effect, which comes last; `write` gives it a slot that is past.
+# Sorts the sentinel entry last. `write` replaces it with a past slot.
 LAST_SLOT = LONG_MAX
 
 _SUMMARY = "units long, first_slot long"
@@ -57,10 +56,11 @@ _SUMMARY = "units long, first_slot long"
 
 @dataclass(frozen=True)
 class Timer:
-    """What was written of a timer.
+    """The outcome of writing the timer files.
 
-    files  how many
-    times  the slot that it reads next, and that of the first message that waits there or before, ms; empty without any
+    Attributes:
+        files: The number of files written.
+        times: The timer's read time and the earliest overdue slot, in epoch milliseconds; empty without timed messages.
     """
 
     files: int = 0
@@ -69,10 +69,11 @@ class Timer:
 
 @dataclass(frozen=True)
 class TimerFiles:
-    """What the task that writes the timer's log and wheel needs.
+    """A serializable writer of the timer log and timing wheel.
 
-    precision_ms  milliseconds of a slot
-    read_time_ms  the slot that the timer reads next
+    Attributes:
+        precision_ms: The length of a slot.
+        read_time_ms: The next slot that the timer reads.
     """
 
     to: ExportDirectory
@@ -80,10 +81,10 @@ class TimerFiles:
     read_time_ms: int
 
     def write(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        """Write the log's files and the wheel; a row with the number of units, and the first slot that they had themselves.
+        """Write the timer log and wheel, and yield one row with the entry count and the earliest original slot.
 
-        batches  rows in the order of their slots: `slot` (ms), `magic`, `physical_offset`, `size_bytes`, `topic_hash`,
-                 `own_slot` (ms; that of a message that is overdue has passed)
+        Args:
+            batches: The rows of `timer_units`, sorted by slot.
         """
         wheel = np.zeros(WHEEL_SLOTS, SLOT)
         log = _TimerLog(self.to)
@@ -128,14 +129,14 @@ class TimerFiles:
 
 @dataclass(frozen=True)
 class _Chain:
-    """The last unit: its slot, and where it lies in the timer's log."""
+    """The slot and timer log position of the last entry written."""
 
     slot: int
     position: int
 
 
 class _TimerLog:
-    """The timer's log in the making, a file at a time in memory."""
+    """Writes the timer log, buffering one file at a time."""
 
     def __init__(self, to: ExportDirectory) -> None:
         self._to = to
@@ -144,7 +145,7 @@ class _TimerLog:
         self.units = 0
 
     def positions(self, count: int) -> npt.NDArray[np.int64]:
-        """Where the next units go."""
+        """Return the log positions of the next `count` entries."""
         numbers = np.arange(self.units, self.units + count)
         return (numbers // UNITS_OF_A_FILE) * LOG_FILE_BYTES + (numbers % UNITS_OF_A_FILE) * UNIT.itemsize
 
@@ -170,7 +171,7 @@ UNITS_OF_A_FILE = (LOG_FILE_BYTES - _BLANK_BYTES) // UNIT.itemsize
 
 
 def log_bytes(units: int) -> int:
-    """The length of the timer's log with this number of units, bytes.
+    """Return the size in bytes of a timer log with this many entries.
 
     >>> log_bytes(3)
     156
@@ -180,7 +181,7 @@ def log_bytes(units: int) -> int:
 
 
 def write_timer(snapshot: Snapshot, to: ExportDirectory, head: LogHead, now_ms: int) -> Timer:
-    """Write the timer's files where the store has timed messages, in place of those of an earlier export."""
+    """Replace the export's timer files. Writes none if the store has never had a timed message."""
     for path in ("timerlog", "timerwheel", TIMER_CHECK):
         to.delete(path)
     queue_offset = head.next_queue_offsets.get((TIMER_TOPIC, 0), 0)
@@ -199,10 +200,10 @@ def write_timer(snapshot: Snapshot, to: ExportDirectory, head: LogHead, now_ms: 
 
 
 def timer_units(snapshot: Snapshot, precision_ms: int, read_time_ms: int, queue_offset: int) -> DataFrame:
-    """A row a waiting timed message, and one without effect for the queue's last row: `slot`, `magic`, `physical_offset`,
-    `size_bytes`, `topic_hash`, `own_slot`.
+    """Return one row per pending timed message, plus the sentinel for the timer queue's last row.
 
-    What is overdue is put into the slot that the timer reads next, what waits longer than the wheel's window on its way.
+    The columns are `slot`, `magic`, `physical_offset`, `size_bytes`, `topic_hash` and `own_slot` (the original slot). An
+    overdue message moves to the timer's next slot, and one beyond the roll window to an intermediate slot.
     """
     window = ROLL_WINDOW_SLOTS * precision_ms
     own_slot = F.col("due_ms") - precision_ms

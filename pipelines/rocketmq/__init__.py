@@ -1,0 +1,1 @@
+"""RocketMQ's record format, names and settings, independent of how a store is kept."""

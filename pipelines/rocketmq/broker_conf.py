@@ -1,4 +1,4 @@
-"""broker.conf, the file of a broker's settings."""
+"""Parse broker.conf, a broker's settings file."""
 
 from pyspark.sql import SparkSession
 
@@ -7,14 +7,18 @@ from commitlake.pipelines.spark_internals.java_properties import java_properties
 
 
 def read_broker_conf(spark: SparkSession, text: str, file: str) -> dict[str, str]:
-    """The settings in the text of a broker.conf, read as a broker reads them: by Java's Properties.
+    """Parse a broker.conf with Java's Properties, as a broker does.
 
-    Without haMasterAddress, which is an address there and the URI of a store here.
+    Drops haMasterAddress, which is a network address for a broker but a store URI here.
 
-    file  its name, for the error. Raises BadInput where Java refuses the text.
+    Args:
+        file: The file name, for error messages.
+
+    Raises:
+        BadInput: If Java rejects the text.
     """
     try:
-        named = java_properties(spark, text)
+        named = java_properties(spark, text.removeprefix("\ufeff"))
     except ValueError as failure:
-        raise BadInput(f"{file} is not a broker.conf that Java can read: {failure}") from None
+        raise BadInput(f"{file} is not a broker.conf that Java can read: {failure}", code="INVALID_BROKER_CONF") from None
     return {name: value for name, value in named.items() if name not in ("", "haMasterAddress")}

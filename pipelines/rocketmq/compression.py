@@ -1,4 +1,4 @@
-"""Bodies compressed as a RocketMQ producer does it, at level 5, and unpacked (docs/rocketmq/consume-filter-ha.md 1.6)."""
+"""Compress and decompress bodies as RocketMQ clients do (docs/rocketmq/consume-filter-ha.md 1.6)."""
 
 import zlib
 from collections.abc import Callable
@@ -8,26 +8,26 @@ import lz4.frame
 import pyarrow as pa
 from pyspark.sql import Column
 
-from commitlake.pipelines.rocketmq.flags import COMPRESSED, LZ4, ZLIB, ZSTD
+from commitlake.pipelines.rocketmq.flags import COMPRESSED, COMPRESSION_BITS, LZ4, ZLIB, ZSTD
 from commitlake.pipelines.spark_internals.arrow import over_columns
 
 LEVEL = 5
 
 
 class Codec(StrEnum):
-    """How bodies are compressed."""
+    """A body compression codec."""
 
     zlib = "zlib"
     lz4 = "lz4"
     zstd = "zstd"
 
 
-# Each codec has its value of bits 8 to 10 of sys_flag.
+# Bits 8 to 10 of sys_flag identify the codec.
 SYS_FLAG_BITS = {Codec.lz4: LZ4, Codec.zstd: ZSTD, Codec.zlib: ZLIB}
 
 
 def _lz4(body: bytes) -> bytes:
-    # The Java library of a RocketMQ consumer refuses frames whose blocks build on each other.
+    # The LZ4 library of RocketMQ's Java consumer rejects frames with linked blocks.
     return bytes(lz4.frame.compress(body, compression_level=LEVEL, block_linked=False))
 
 
@@ -43,7 +43,7 @@ _COMPRESS: dict[Codec, Callable[[bytes], bytes]] = {
 
 
 def compressed(body: Column, codec: Codec) -> Column:
-    """The body, compressed, binary; null for null. Spark has no function for it, so the bytes cross to Python."""
+    """Compress a binary column, preserving nulls. Uses a UDF because Spark has no such function."""
 
     def compress(bodies: pa.Array) -> pa.Array:
         pack = _COMPRESS[codec]
@@ -53,32 +53,33 @@ def compressed(body: Column, codec: Codec) -> Column:
 
 
 class BodyTooLarge(ValueError):
-    """A compressed body unpacks to more bytes than a store allows."""
+    """A decompressed body exceeds the store's maxUnpackedBytes."""
 
 
 def unpacked(body: bytes, sys_flag: int, max_bytes: int) -> bytes:
-    """The body a producer sent: unpacked if the flag says it was compressed.
+    """Return the body as the producer sent it, decompressing it if sys_flag marks it as compressed.
 
-    Raises BodyTooLarge as soon as more than `max_bytes` are unpacked: four megabytes may hold 127 gigabytes of zeros.
+    Raises:
+        BodyTooLarge: As soon as the output exceeds `max_bytes`. A 4 MB body can expand to 127 GB of zeros.
     """
     if not sys_flag & COMPRESSED:
         return body
-    codec = {1: "lz4", 2: "zstd"}.get(sys_flag >> 8 & 7)
+    codec = {LZ4: "lz4", ZSTD: "zstd"}.get(sys_flag & COMPRESSION_BITS)
     if codec is None:
         found = _inflated(body, max_bytes + 1)
     else:
         found = bytes(pa.input_stream(pa.py_buffer(body), compression=codec).read(max_bytes + 1))
     if len(found) > max_bytes:
         raise BodyTooLarge(
-            f"a compressed body of {len(body)} bytes unpacks to more than {max_bytes} (setting maxUnpackedBytes)"
+            f"a compressed body of {len(body)} bytes expands to more than {max_bytes} (setting maxUnpackedBytes)"
         )
     return found
 
 
 def _inflated(body: bytes, at_most: int) -> bytes:
-    """The bytes that zlib packed, at most `at_most` of them. Raises zlib.error for a body that is not whole."""
+    """Decompress up to `at_most` bytes of a zlib stream. Raises zlib.error if the stream is truncated."""
     unpacking = zlib.decompressobj()
     found = unpacking.decompress(body, at_most)
     if len(found) < at_most and not unpacking.eof:
-        raise zlib.error("the compressed body is not whole")
+        raise zlib.error("the compressed body is truncated")
     return found

@@ -1,7 +1,7 @@
-"""sys_flag: the bits of a record and what they mean (docs/rocketmq/store.md 1.6)."""
+"""The bits of a record's sys_flag (docs/rocketmq/store.md 1.6)."""
 
 COMPRESSED = 0x1
-# Of a message put to a topic whose filter type is MULTI_TAG.
+# Set on messages of a topic whose filter type is MULTI_TAG.
 MULTI_TAGS = 0x2
 
 # The transaction type; a plain message has neither of the two bits.

@@ -1,8 +1,7 @@
-"""Java's String.hashCode of string columns, computed where the rows are.
+"""Java's String.hashCode as a Spark expression.
 
-Spark computes the same sum for Hive's buckets: h = 31 * h + unit, over the bytes of a string. The bytes of an ASCII string
-are its UTF-16 units; for any other string Java's own method is called. Nothing crosses to Python, and Spark compiles both
-into the code that reads the rows, which it does not do with a lambda of SQL.
+Spark's Hive bucket hash uses the same formula, h = 31 * h + unit, but over bytes. That is equivalent for ASCII strings;
+other strings call Java's own method. Both run in generated code, unlike a SQL lambda or a Python UDF.
 """
 
 from pyspark.sql import Column
@@ -12,12 +11,12 @@ from commitlake.pipelines.spark_internals.catalyst import hive_hash, is_ascii, s
 
 
 def java_hash(text: Column) -> Column:
-    """String.hashCode of `text`, int; null for null (docs/rocketmq/store.md, conventions)."""
+    """Return String.hashCode of `text` as an int column, preserving nulls (docs/rocketmq/store.md, conventions)."""
     return F.when(is_ascii(text), hive_hash(text)).otherwise(string_hash(text))
 
 
 def java_hash_of(text: str) -> int:
-    """String.hashCode: over UTF-16 units, as a signed 32-bit number (docs/rocketmq/store.md, conventions).
+    """Return String.hashCode: a signed 32-bit hash of the UTF-16 code units (docs/rocketmq/store.md, conventions).
 
     >>> java_hash_of("Aa"), java_hash_of("BB"), java_hash_of("polygenelubricants")
     (2112, 2112, -2147483648)

@@ -1,6 +1,6 @@
-"""Message ids: the store's host and the offset of the record, as upper-case hex digits (docs/rocketmq/store.md 2).
+"""Encode and decode message ids (docs/rocketmq/store.md 2).
 
-They have 4 or 16 bytes of address, 4 of port, 8 of offset.
+An id is the upper-case hex of the store host's address (4 or 16 bytes), its port (4) and the physical offset (8).
 """
 
 import ipaddress
@@ -17,17 +17,17 @@ _GROUP = "lpad(upper(part), 4, '0')"
 
 
 def message_id_sql(host: str, physical_offset: str) -> str:
-    """SQL for the id of the record at an offset of a store; both are SQL expressions, a string and a long."""
+    """Return SQL for a message id, given SQL expressions for the store host and the physical offset."""
     return f"concat({host_hex(host)}, lpad(hex({physical_offset}), {OFFSET_DIGITS}, '0'))"
 
 
 def message_id() -> Column:
-    """The id of a row of the log; needs `store_host` and `physical_offset`."""
+    """Return the message id of a log row, from its `store_host` and `physical_offset`."""
     return F.expr(message_id_sql("store_host", "physical_offset"))
 
 
 def message_id_of(host: str, physical_offset: int) -> str:
-    """The id of the record at an offset of a store.
+    """Return the message id for a store host and a physical offset.
 
     >>> message_id_of("127.0.0.1:10911", 256)
     '7F00000100002A9F0000000000000100'
@@ -38,17 +38,17 @@ def message_id_of(host: str, physical_offset: int) -> str:
 
 
 def is_message_id(text: str) -> bool:
-    """Whether the text has the form of a message id; unique keys of RocketMQ's clients have it too."""
+    """Return whether the text looks like a message id. Client-generated unique keys have the same format."""
     return MESSAGE_ID.fullmatch(text.strip().upper()) is not None
 
 
 def offset_in_id(id_text: Column) -> Column:
-    """The physical offset that a message id holds, long; null where its end is not a number in hex."""
+    """Extract the physical offset from a message id; null if the id does not end in a hex number."""
     return F.conv(F.right(id_text, F.lit(OFFSET_DIGITS)), 16, 10).try_cast("long")
 
 
 def offset_of_id(message_id: str) -> int:
-    """The physical offset that one id holds. The last eight bytes of a unique key may be no valid offset.
+    """Extract the physical offset from a message id. For a unique key, the result may not be a valid offset.
 
     >>> offset_of_id("7F00000100002A9F0000000000000100")
     256
@@ -57,9 +57,10 @@ def offset_of_id(message_id: str) -> int:
 
 
 def host_hex(host: str) -> str:
-    """SQL for the upper-case hex of an `ip:port` or `[ipv6]:port`: 4 or 16 bytes of address and 4 of port.
+    """Return SQL that encodes a host as upper-case hex: 4 or 16 bytes of address and 4 of port.
 
-    host  an SQL expression of type string; IPv6 may be written in any way RFC 4291 allows
+    Args:
+        host: A SQL expression for `ip:port` or `[ipv6]:port`, in any notation that RFC 4291 allows.
     """
     address = f"substring_index({host}, ':', -1)"
     port = f"lpad(hex(try_cast({address} AS BIGINT)), 8, '0')"
@@ -75,13 +76,10 @@ def _v4_groups_hex(address: str) -> str:
 
 
 def _v6_hex(host: str) -> str:
-    """SQL for the hex of an IPv6 host: the groups before `::`, the missing zeros, the groups after it.
-
-    A last group may be a dotted quad.
-    """
+    """Return SQL that encodes an IPv6 address as hex, expanding `::`. The last group may be a dotted quad."""
     address = f"substring({host}, 2, instr({host}, ']') - 2)"
     before = _groups_hex(f"substring_index({address}, '::', 1)")
-    # Without :: nothing comes after it; the part before is then all 32 digits.
+    # Without `::`, the first part already has all 32 digits.
     after = _groups_hex(f"IF(instr({address}, '::') > 0, substring_index({address}, '::', -1), '')")
     return f"concat(rpad({before}, 32 - length({after}), '0'), {after})"
 

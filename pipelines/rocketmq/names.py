@@ -1,4 +1,4 @@
-"""Names of topics and groups: prefixes, the broker's own topics and groups, limits (docs/rocketmq/store.md 7.2 to 7.5)."""
+"""Reserved names, prefixes and naming rules for topics and groups (docs/rocketmq/store.md 7.2 to 7.5)."""
 
 import re
 
@@ -6,11 +6,11 @@ from commitlake.pipelines.rocketmq.settings import Settings
 
 RETRY_PREFIX = "%RETRY%"
 DEAD_LETTER_PREFIX = "%DLQ%"
-# Topics and groups of light queues begin with it; any name is valid for them.
+# Prefix of the topics and groups of light message queues, which are exempt from the naming rules.
 LIGHT_PREFIX = "%LMQ%"
 SYSTEM_PREFIX = "rmq_sys_"
 
-DEFAULT_TOPIC = "TBW102"  # topics made on the fly are copied from it
+DEFAULT_TOPIC = "TBW102"  # the template for automatically created topics
 SCHEDULE_TOPIC = "SCHEDULE_TOPIC_XXXX"
 HALF_TOPIC = "RMQ_SYS_TRANS_HALF_TOPIC"
 OP_TOPIC = "RMQ_SYS_TRANS_OP_HALF_TOPIC"
@@ -36,8 +36,8 @@ FIXED_SYSTEM_TOPICS = frozenset(
     }
 )
 
-# The timer topic is not on RocketMQ's list, but a row sent there without TIMER_OUT_MS blocks its timer for
-# ever (docs/rocketmq/delay-retry-transaction.md 0.2).
+# RocketMQ allows sends to the timer topic, but a message without TIMER_OUT_MS there blocks its timer forever
+# (docs/rocketmq/delay-retry-transaction.md 0.2).
 SEND_FORBIDDEN = frozenset(
     {SCHEDULE_TOPIC, HALF_TOPIC, OP_TOPIC, DISCARD_TOPIC, SELF_TEST_TOPIC, OFFSET_MOVED_TOPIC, TIMER_TOPIC}
 )
@@ -45,13 +45,13 @@ SEND_FORBIDDEN = frozenset(
 RESERVED_GROUP_PREFIX = "CID_RMQ_SYS_"
 # This group reads the half and op topics when a broker checks transactions.
 TRANSACTION_GROUP = "CID_RMQ_SYS_TRANS"
-# Where a broker keeps which messages POP consumers hold, a topic a cluster, and the group that works through it.
+# The per-cluster topic that logs POP checkpoints and acknowledgements, and the group that processes it.
 REVIVE_PREFIX = "rmq_sys_REVIVE_LOG_"
 REVIVE_GROUP = "CID_RMQ_SYS_REVIVE_GROUP"
-# Names that a client has by default: a user of one has forgotten to choose.
+# The clients' default group names, which indicate that the user forgot to choose one.
 DEFAULT_PRODUCER = "DEFAULT_PRODUCER"
 DEFAULT_GROUPS = ("DEFAULT_CONSUMER", DEFAULT_PRODUCER)
-# The groups a broker makes when it first starts.
+# Groups that a broker creates on its first start.
 FIRST_GROUPS = (
     "TOOLS_CONSUMER",
     "FILTERSRV_CONSUMER",
@@ -63,16 +63,16 @@ FIRST_GROUPS = (
     TRANSACTION_GROUP,
 )
 
-# The longest names, characters: a group's leaves room for the prefix of its retry topic.
+# Maximum name lengths. The group limit leaves room for the retry topic prefix.
 TOPIC_CHARS, GROUP_CHARS, RETRY_TOPIC_CHARS = 127, 120, 255
-# The characters of a name, as a character class of a regular expression takes them.
+# The allowed characters, as the body of a regular expression character class.
 NAME_CHARS = "%|a-zA-Z0-9_-"
-# How Spark and Delta write a missing value in the name of a partition's directory.
+# Spark's and Delta's directory name for a null partition value.
 MISSING_PARTITION_VALUE = "__HIVE_DEFAULT_PARTITION__"
 
 
 def retry_topic(group: str) -> str:
-    """The topic that holds the messages a group failed on and will see again.
+    """Return the name of a group's retry topic.
 
     >>> retry_topic("billing")
     '%RETRY%billing'
@@ -80,8 +80,17 @@ def retry_topic(group: str) -> str:
     return f"{RETRY_PREFIX}{group}"
 
 
+def pop_retry_topic(group: str, topic: str, *, v2: bool = False) -> str:
+    """Return the retry topic for a group that consumes a topic with POP. `v2` corresponds to enableRetryTopicV2.
+
+    >>> pop_retry_topic("workers", "Jobs"), pop_retry_topic("workers", "Jobs", v2=True)
+    ('%RETRY%workers_Jobs', '%RETRY%workers+Jobs')
+    """
+    return f"{retry_topic(group)}{'+' if v2 else '_'}{topic}"
+
+
 def group_of_retry_topic(topic: str) -> str | None:
-    """The group whose retries a topic holds; None for any other topic.
+    """Return the group that owns a retry topic, or None for any other topic.
 
     >>> group_of_retry_topic("%RETRY%billing"), group_of_retry_topic("billing")
     ('billing', None)
@@ -90,7 +99,7 @@ def group_of_retry_topic(topic: str) -> str | None:
 
 
 def dead_letter_topic(group: str) -> str:
-    """The topic that holds the messages a group failed on for the last time.
+    """Return the name of a group's dead-letter topic.
 
     >>> dead_letter_topic("billing")
     '%DLQ%billing'
@@ -99,12 +108,12 @@ def dead_letter_topic(group: str) -> str:
 
 
 def belongs_to_group(topic: str) -> bool:
-    """Whether a topic holds retries or dead letters of a group: it has one queue at first, and its name may be longer."""
+    """Return whether this is a retry or dead-letter topic. These start with one queue and may have longer names."""
     return topic.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX))
 
 
 def is_system_topic(name: str, settings: Settings) -> bool:
-    """Whether the store itself uses this topic: no user may create, update or delete it."""
+    """Return whether the topic is reserved for the store, so that users cannot create, update or delete it."""
     return name.startswith(SYSTEM_PREFIX) or name in FIXED_SYSTEM_TOPICS | {
         settings["brokerName"],
         settings["brokerClusterName"],
@@ -113,21 +122,23 @@ def is_system_topic(name: str, settings: Settings) -> bool:
 
 
 def reply_topic(settings: Settings) -> str:
-    """The topic of replies to requests, one for each cluster."""
+    """Return the cluster's topic for request-reply responses."""
     return f"{settings['brokerClusterName']}_REPLY_TOPIC"
 
 
 def topic_name_violation(name: str | None) -> str | None:
-    """Why a topic cannot have this name; None when it can.
+    """Return why a topic name is invalid, or None if it is valid.
 
     >>> topic_name_violation("a.b")
     'topic "a.b" has the character "."; allowed are letters, digits, and the characters % | - _'
     """
+    if name and re.fullmatch(rf"{RETRY_PREFIX}[{NAME_CHARS}]+\+[{NAME_CHARS}]+", name):
+        name = name.replace("+", "_")  # the separator of a V2 POP retry topic
     return _name_violation("topic", name, RETRY_TOPIC_CHARS if belongs_to_group(name or "") else TOPIC_CHARS)
 
 
 def group_name_violation(name: str | None) -> str | None:
-    """Why a group cannot have this name; None when it can."""
+    """Return why a group name is invalid, or None if it is valid."""
     return _name_violation("group", name, GROUP_CHARS)
 
 

@@ -1,7 +1,7 @@
-"""Decoding the properties string: `name 0x01 value 0x02`, repeated (docs/rocketmq/store.md 1.8).
+"""Decode RocketMQ's properties string, a sequence of `name 0x01 value 0x02` (docs/rocketmq/store.md 1.8).
 
-A piece between two 0x02 counts when its first 0x01 has a name before it and a value after it; a value may hold further
-0x01. Of pieces with the same name the last one counts.
+An entry is valid if its name and value are both non-empty. The value may contain further 0x01 bytes. If a name is
+repeated, the last entry wins.
 """
 
 from pyspark.sql import Column
@@ -10,25 +10,25 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.spark_internals.catalyst import after_last, occurrences, parts_between
 
 NAME_END, PROPERTY_END = "\x01", "\x02"
-# The most bytes of a properties string: its length is stored in two of them.
+# Maximum size of a properties string in bytes, because its length is stored as a signed short.
 LONGEST = 32_767
 
 
 def property_value(properties: Column, name: str) -> Column:
-    """The value of one property, string; null where there is none.
+    """Return the value of one property, or null if it is absent.
 
-    This takes much less time than the whole map: two searches for bytes, no list, lambda or regular expression.
+    Much faster than building the map: usually two byte searches, without an array, lambda or regular expression.
     """
     begins = PROPERTY_END + name + NAME_END
     pieces = F.concat(F.lit(PROPERTY_END), properties)
     last = after_last(pieces, begins, PROPERTY_END)
-    # A name without a value is not a property: an earlier piece with that name may count.
+    # If the last entry has an empty value it is invalid, and an earlier entry with that name may apply.
     with_value = F.nullif(F.regexp_extract(pieces, rf"(?s)^.*\Q{begins}\E([^{PROPERTY_END}]+)", 1), F.lit(""))
     return F.coalesce(last, F.when(occurrences(pieces, begins) > 0, with_value))
 
 
 def properties_map(properties: Column) -> Column:
-    """All properties, map<string,string>; empty for an empty string, null for null."""
+    """Parse a properties string into a map<string,string>, preserving nulls."""
     pieces = F.filter(F.split(properties, PROPERTY_END), _is_whole)
     names = F.transform(pieces, _name)
     has_each_name_once = F.size(F.array_distinct(names)) == F.size(names)
@@ -37,23 +37,23 @@ def properties_map(properties: Column) -> Column:
         later = F.slice(names, index + 2, F.size(names))
         return ~F.array_contains(later, _name(piece))
 
-    # Almost no message has a name twice; only then is every piece compared with those after it.
+    # Duplicate names are rare, so the quadratic deduplication runs only if there are any.
     kept = F.when(has_each_name_once, pieces).otherwise(F.filter(pieces, is_last))
     return F.map_from_entries(F.transform(kept, lambda piece: F.struct(_name(piece), _value(piece))))
 
 
 def without(properties: Column, *names: str) -> Column:
-    """The properties string without these names, each pair closed by its 0x02; pieces that are not a pair are dropped."""
+    """Remove the named properties and any invalid entries. Every remaining entry ends with 0x02."""
     kept = F.filter(
         F.split(properties, PROPERTY_END), lambda piece: _is_whole(piece) & ~_name(piece).isin(*names)
     )
     rewritten = F.array_join(F.transform(kept, lambda piece: F.concat(piece, F.lit(PROPERTY_END))), "")
-    # Nearly all strings are closed pairs only, from which one search removes the names; lists of pieces cost more.
+    # For a well-formed string, the common case, one regular expression is cheaper than splitting.
     named = "|".join(rf"\Q{name}\E" for name in names)
     cut = F.regexp_replace(
         properties, f"(?<![^{PROPERTY_END}])(?:{named}){NAME_END}[^{PROPERTY_END}]++{PROPERTY_END}", ""
     )
-    # Most strings have none of the names, and one search a name shows it.
+    # Most strings contain none of the names, which one byte search per name detects.
     has_one = F.lit(False)
     for name in names:
         has_one = has_one | (occurrences(properties, name + NAME_END) > 0)
@@ -61,10 +61,10 @@ def without(properties: Column, *names: str) -> Column:
 
 
 def _is_closed_pairs(properties: Column) -> Column:
-    """Whether a string is closed pairs only; it may be false for such a string, but is never true for another.
+    """Return whether a string consists of valid, terminated entries. May give false negatives, never false positives.
 
-    As many 0x02 as values between a 0x01 and the next 0x02 means that no name has a 0x02 in it. A regular expression
-    takes four times as long to find that out.
+    If there are as many 0x02 bytes as values between a 0x01 and the next 0x02, no name contains a 0x02. A regular
+    expression takes four times as long to check this.
     """
     values = parts_between(properties, NAME_END, PROPERTY_END)
     has_names = ~properties.startswith(NAME_END) & (occurrences(properties, PROPERTY_END + NAME_END) == 0)

@@ -1,10 +1,10 @@
-"""How many offsets of its queue a record takes, defined once for records in files and for rows of the log.
+"""Compute how many queue offsets a record occupies, both for broker files and for log rows.
 
-A record takes one offset. An inner batch is one record that holds many messages and takes an offset for each
-(docs/rocketmq/store.md 1.13, 1.14): the property INNER_NUM says how many, where sys_flag has the bit 0x80. RocketMQ reads it
-as a Java short and takes what is below 1 as 1. An import also meets what RocketMQ never writes: a flagged record without the
-number, with words instead of it or with more than a short can hold takes one offset; a record without a topic, or whose
-offset no queue file can address, lies in no queue.
+A record normally occupies one offset. An inner batch (sys_flag bit 0x80) occupies one per message, as given by its
+INNER_NUM property (docs/rocketmq/store.md 1.13, 1.14). RocketMQ reads that as a Java short, with a minimum of 1.
+
+Imported records may be corrupt. If INNER_NUM is missing, not numeric or too large, the record occupies one offset. A record
+without a topic, or with an offset that no queue file can address, belongs to no queue.
 """
 
 import numpy as np
@@ -20,24 +20,24 @@ from commitlake.schemas.queue_bounds import LOG_TOPIC
 
 MOST_IN_A_BATCH = 2**15 - 1
 HAVE_A_SLOT = (PLAIN, COMMITTED)
-# The last valid queue offset: a queue's files are named by the byte at which they start, and an entry has 20 bytes. The last
-# offset leaves room for a batch.
+# The highest valid queue offset. Queue files are named by byte position, at 20 bytes per entry, and a whole batch must
+# still fit.
 LAST_OFFSET = LONG_MAX // CONSUME_QUEUE_UNIT_BYTES - MOST_IN_A_BATCH
 
-# It matches the last value: that one counts where a property comes twice (1.8).
+# Matches the last occurrence, which wins if the property is repeated (1.8).
 _INNER_NUM = "(?s)^(?:.*\x02)?INNER_NUM\x01(?<value>[^\x02]+)"
 _WHOLE_NUMBER = r"\A[+-]?[0-9]{1,18}\z"
 
 
 def has_queue_slot() -> Column:
-    """Whether a row of the log has a slot in its queue: plain or committed, at an offset that a queue can have."""
+    """Return whether a log row belongs to a queue: it is plain or committed, and its queue offset is valid."""
     is_in_queue = F.col("sys_flag").bitwiseAND(TRANSACTION_BITS).isin(*HAVE_A_SLOT)
-    # In queue_bounds the empty topic is the log itself.
+    # queue_bounds reserves the empty topic for the log itself.
     return is_in_queue & F.col("queue_offset").between(0, LAST_OFFSET) & (F.col("topic") != LOG_TOPIC)
 
 
 def slots_taken() -> Column:
-    """How many offsets a row of the log takes, int; needs `sys_flag` and `properties`."""
+    """Return the number of queue offsets that a log row occupies, from its `sys_flag` and `properties`."""
     value = F.regexp_extract("properties", _INNER_NUM, 1)
     number = F.when(value.rlike(_WHOLE_NUMBER), value).try_cast("long")
     held = F.when(number.between(1, MOST_IN_A_BATCH), number.cast("int")).otherwise(1)
@@ -45,7 +45,7 @@ def slots_taken() -> Column:
 
 
 def next_in_queue() -> Column:
-    """The queue offset after a row of the log, long; null for a row whose offset no queue can have."""
+    """Return the queue offset that follows a log row, or null if the row's own offset is invalid."""
     offset = F.col("queue_offset")
     return F.when(offset.between(0, LAST_OFFSET), offset + slots_taken())
 
@@ -53,19 +53,19 @@ def next_in_queue() -> Column:
 def records_with_queue_slot(
     sys_flag: npt.NDArray[np.int64], queue_offset: npt.NDArray[np.int64], topic_bytes: npt.NDArray[np.int64]
 ) -> npt.NDArray[np.bool_]:
-    """The same as has_queue_slot, for records in a broker's file: `topic_bytes` is the length of each topic."""
+    """NumPy version of `has_queue_slot` for records in a broker's file. `topic_bytes` holds the topic lengths."""
     is_in_queue = np.isin(sys_flag & TRANSACTION_BITS, HAVE_A_SLOT)
     return is_in_queue & (queue_offset >= 0) & (queue_offset <= LAST_OFFSET) & (topic_bytes > 0)
 
 
 def slots_of_batches(properties: pa.Array) -> npt.NDArray[np.int64]:
-    """The same as slots_taken, for inner batches in a broker's file; `properties` is as stored, binary."""
+    """NumPy version of `slots_taken` for inner batches in a broker's file, given their raw properties."""
     number = whole_numbers(pc.struct_field(pc.extract_regex(properties, _INNER_NUM), "value"), 1)
     return np.where((number >= 1) & (number <= MOST_IN_A_BATCH), number, 1)
 
 
 def whole_numbers(text: pa.Array, otherwise: int) -> npt.NDArray[np.int64]:
-    """The whole numbers, of at most 18 digits, in the texts; `otherwise` for any other text and for null.
+    """Parse integers of up to 18 digits, substituting `otherwise` for null or invalid text.
 
     >>> whole_numbers(pa.array(["12", "+3", "-4", "x", "", None, "1" * 30]), 0).tolist()
     [12, 3, -4, 0, 0, 0, 0]

@@ -1,15 +1,15 @@
-"""Names RocketMQ reads from broker.conf, 4.1 to 5.3: broker, store, tiered store, network, access.
+"""Setting names of RocketMQ 4.1 to 5.3, covering the broker, store, tiered store, network and access control.
 
-They serve only to tell a name that has no effect here from one that is misspelt; names that act are in settings.py.
+They distinguish a setting without effect from a misspelt one. Supported settings are defined in settings.py.
 """
 
-# Spelling before 4.5.2, still found in old files → spelling now.
+# Maps spellings from before RocketMQ 4.5.2, still common in old files, to the current ones.
 OLD_SPELLINGS = {
     "mapedFileSizeCommitLog": "mappedFileSizeCommitLog",
     "mapedFileSizeConsumeQueue": "mappedFileSizeConsumeQueue",
 }
 
-# Passwords and keys: the name is kept, the value is not, because many people read a store.
+# Passwords and keys. Their values are never stored, because many users can read a store.
 SECRET_NAMES = frozenset(
     {
         "initAuthenticationUser",
