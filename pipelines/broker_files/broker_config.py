@@ -105,12 +105,12 @@ class BrokerConfig:
             return None if name.startswith(LIGHT_PREFIX) else group_name_violation(name)
 
         def kept(
-            found: Mapping[str, Named] | None, complaint: Callable[[str], str | None]
+            found: Mapping[str, Named] | None, violation: Callable[[str], str | None]
         ) -> dict[str, Named] | None:
             return (
                 None
                 if found is None
-                else {name: one for name, one in found.items() if complaint(name) is None}
+                else {name: one for name, one in found.items() if violation(name) is None}
             )
 
         pairs = {(group, topic) for group, topic, _ in self.consumer_offsets}
@@ -137,7 +137,7 @@ class BrokerConfig:
             ],
         )
         return valid, [
-            complaint for complaint in (*refused_topics.values(), *refused_groups.values()) if complaint
+            violation for violation in (*refused_topics.values(), *refused_groups.values()) if violation
         ]
 
     def expect_few_queues(self, settings: Settings) -> None:
@@ -150,11 +150,12 @@ class BrokerConfig:
             for one in (self.groups or {}).values()
         }
         for what, count in queues.items():
-            complaint = queue_count_violation(what, count, settings)
-            if complaint is not None:
+            violation = queue_count_violation(what, count, settings)
+            if violation is not None:
                 raise BadInput(
-                    f"{complaint}. Nothing was imported. Correct the broker's file, or raise the limit with "
-                    "--set maxTopicQueueNums=N.", code="TOO_MANY_QUEUES"
+                    f"{violation}. Nothing was imported. Correct the broker's file, or raise the limit with "
+                    "--set maxTopicQueueNums=N.",
+                    code="TOO_MANY_QUEUES",
                 )
 
     def refused_subscriptions(self) -> list[str]:
@@ -221,7 +222,8 @@ def _load(directory: BrokerDirectory, name: str, parse: Callable[[Any], Parsed])
     if failures:
         raise BadInput(
             f"cannot read {' nor '.join(failures)}; expected RocketMQ's JSON. Restore the file, or move it and its .bak "
-            "away to import without it.", code="BROKER_CONFIG_CORRUPT"
+            "away to import without it.",
+            code="BROKER_CONFIG_CORRUPT",
         )
     return None
 
@@ -357,7 +359,8 @@ def _timer_floors(directory: BrokerDirectory, exported: Sequence[int]) -> dict[s
         return {}
     if len(content) < 24:
         raise BadInput(
-            f"{CONFIG}/timercheck has {len(content)} bytes; expected 24 or more. Restore the file, or move it away.", code="BROKER_CONFIG_CORRUPT"
+            f"{CONFIG}/timercheck has {len(content)} bytes; expected 24 or more. Restore the file, or move it away.",
+            code="BROKER_CONFIG_CORRUPT",
         )
     names = ("timer:read_time_ms", "timer:log_position", "timer:queue_offset")
     floors = dict(zip(names, struct.unpack_from(">qqq", content), strict=True))

@@ -7,13 +7,13 @@ from itertools import pairwise
 
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.broker_files.chain import Checks, RecordChain, Skipped
+from commitlake.pipelines.broker_files.chain import CorruptRange, RecordChain, RecordChecks
 from commitlake.pipelines.broker_files.directory import BrokerDirectory
 from commitlake.pipelines.broker_files.queue_bounds import QueueBounds, queue_names, read_queue_bounds
 from commitlake.pipelines.broker_files.recovery import ABORT, LogEnd, RecoveryRules, first_recovered, log_end
-from commitlake.pipelines.broker_files.rows import Piece
+from commitlake.pipelines.broker_files.rows import SegmentSplit
 from commitlake.pipelines.broker_files.segments import Segment, read_segments
-from commitlake.pipelines.broker_files.survey import Survey, SurveyTask, survey_segments
+from commitlake.pipelines.broker_files.survey import SegmentSurvey, SurveyTask, survey_segments
 from commitlake.pipelines.store.plan import PlannedContents
 
 # Bytes of a split: some seconds of work for a task, and a file of a few dozen megabytes in the table.
@@ -21,7 +21,7 @@ PIECE_BYTES = 64 * 1024 * 1024
 
 
 @dataclass(frozen=True)
-class NextRows:
+class ImportBatch:
     """The rows of one append: the log's records in [from_offset, to_offset).
 
     pieces        the splits that they are read in
@@ -29,7 +29,7 @@ class NextRows:
     first_offset  physical offset of the first; None where it is not known
     """
 
-    pieces: list[Piece]
+    pieces: list[SegmentSplit]
     from_offset: int
     to_offset: int
     records: int | None = None
@@ -61,7 +61,7 @@ class BrokerLog:
     recovered_from: int
     end: LogEnd
     queues: list[QueueBounds]
-    surveys: dict[int, Survey] = field(default_factory=dict)
+    surveys: dict[int, SegmentSurvey] = field(default_factory=dict)
 
     @classmethod
     def read(
@@ -142,12 +142,12 @@ class BrokerLog:
         found |= {queue for queue, count in taken.items() if count > following[queue] - first[queue]}
         return sorted(found)
 
-    def next_rows(self, from_offset: int, append_bytes: int) -> NextRows:
+    def next_rows(self, from_offset: int, append_bytes: int) -> ImportBatch:
         """The records from `from_offset` on: whole segments until `append_bytes` are reached or the log ends.
 
         from_offset  where a record starts, or the blank or the end after the last one
         """
-        pieces: list[Piece] = []
+        pieces: list[SegmentSplit] = []
         records: int | None = 0
         first_offset = None
         to_offset = from_offset
@@ -167,16 +167,16 @@ class BrokerLog:
             is_whole = begin == survey.from_offset and survey.end_offset <= self.end.offset
             records = records + survey.records if is_whole and records is not None else None
             to_offset = min(segment.end_offset, self.end.offset)
-        return NextRows(pieces, from_offset, to_offset, records, first_offset)
+        return ImportBatch(pieces, from_offset, to_offset, records, first_offset)
 
-    def _first_record(self, piece: Piece, survey: Survey) -> int | None:
+    def _first_record(self, piece: SegmentSplit, survey: SegmentSurvey) -> int | None:
         """Physical offset of the first record of a split; None where damage may come before it."""
         first = survey.borders[0]
         if piece.from_offset <= first:
             return first + piece.segment.header_bytes
         return None if piece.skip_damage else piece.from_offset
 
-    def _survey_from(self, index: int, begin: int) -> Survey:
+    def _survey_from(self, index: int, begin: int) -> SegmentSurvey:
         """A survey of a segment that says which record is the first from `begin` on, and whether there is one."""
         segment = self.segments[index]
         survey = self.surveys[segment.start_offset]
@@ -185,16 +185,16 @@ class BrokerLog:
             return survey
         # A whole entry of DLedger may hold no record, also where the log is sound by its recovery: the first record may
         # come later than the entry at `begin`, or not at all.
-        task = SurveyTask(segment, begin, end, Checks(), index < self.recovered_from, PIECE_BYTES)
+        task = SurveyTask(segment, begin, end, RecordChecks(), index < self.recovered_from, PIECE_BYTES)
         (following,) = survey_segments(self.spark, self.directory, [task])
         return following
 
-    def surveyed(self, from_offset: int, to_offset: int) -> list[Survey]:
+    def surveyed(self, from_offset: int, to_offset: int) -> list[SegmentSurvey]:
         """Surveys of the segments of an append, as far as they exist."""
         starts = [segment.start_offset for segment in self.segments if segment.end_offset > from_offset]
         return [self.surveys[start] for start in starts if start < to_offset and start in self.surveys]
 
-    def damage(self) -> list[Skipped]:
+    def damage(self) -> list[CorruptRange]:
         """Damage that was skipped in the segments surveyed so far, in order."""
         return [skipped for start in sorted(self.surveys) for skipped in self.surveys[start].skipped]
 
@@ -212,9 +212,9 @@ class BrokerLog:
         segment = next((one for one in self.segments if one.start_offset <= offset < one.end_offset), None)
         if segment is None:
             return None
-        at = offset - segment.header_bytes - segment.start_offset
+        cursor = offset - segment.header_bytes - segment.start_offset
         with self.directory.open(segment.path) as file:
-            chain = RecordChain(file, segment, at, at + 1, piece_bytes=64 * 1024)
+            chain = RecordChain(file, segment, cursor, cursor + 1, piece_bytes=64 * 1024)
             for _, found in chain.pieces():
                 columns = (
                     found.sizes,
@@ -237,14 +237,16 @@ class BrokerLog:
         count = max(-(-append_bytes // self.segment_bytes), 1)
         ahead = self.segments[first : self.recovered_from][:count]
         tasks = [
-            SurveyTask(one, max(one.start_offset, from_offset), one.end_offset, Checks(), True, PIECE_BYTES)
+            SurveyTask(
+                one, max(one.start_offset, from_offset), one.end_offset, RecordChecks(), True, PIECE_BYTES
+            )
             for one in ahead
             if one.start_offset not in self.surveys
         ]
         for found in survey_segments(self.spark, self.directory, tasks):
             self.surveys[found.start_offset] = found
 
-    def _pieces(self, index: int, begin: int, survey: Survey) -> list[Piece]:
+    def _pieces(self, index: int, begin: int, survey: SegmentSurvey) -> list[SegmentSplit]:
         segment = self.segments[index]
         end = min(survey.end_offset, self.end.offset)
         if not survey.records or begin >= end:
@@ -252,6 +254,6 @@ class BrokerLog:
         borders = [begin, *(border for border in survey.borders if begin < border < end), end]
         skip_damage = index < self.recovered_from
         return [
-            Piece(segment, at, following, skip_damage, is_surveyed=True)
-            for at, following in pairwise(borders)
+            SegmentSplit(segment, cursor, following, skip_damage, is_surveyed=True)
+            for cursor, following in pairwise(borders)
         ]

@@ -9,8 +9,8 @@ import pyarrow as pa
 
 from commitlake.pipelines.broker_files.entries import entry_bytes, walk_entries
 from commitlake.pipelines.broker_files.records import (
-    Fields,
-    Walked,
+    RecordFields,
+    ScanResult,
     located_records,
     read_fields,
     walk,
@@ -26,7 +26,7 @@ SKIPPED_LISTED = 1_000
 
 
 @dataclass(frozen=True)
-class Checks:
+class RecordChecks:
     """The integrity checks to apply in addition to the length check (docs/rocketmq/store.md 1.7 and 3.5).
 
     Attributes:
@@ -39,7 +39,7 @@ class Checks:
 
 
 @dataclass(frozen=True)
-class Skipped:
+class CorruptRange:
     """A corrupt byte range [from_at, to_at) of a segment.
 
     Attributes:
@@ -72,27 +72,27 @@ class RecordChain:
         from_at: int,
         to_at: int,
         skip_damage: bool = False,
-        checks: Checks | None = None,
+        checks: RecordChecks | None = None,
         piece_bytes: int = PIECE_BYTES,
     ) -> None:
         self._file = file
         self._file_offset, self._file_bytes = segment.start_offset, segment.size_bytes
         self._to_at = to_at
         self._skip_damage = skip_damage
-        self._checks = checks or Checks()
+        self._checks = checks or RecordChecks()
         self._piece_bytes = piece_bytes
         self._committed_index, self._header_bytes = segment.committed_index, segment.header_bytes
         self._index: int | None = None  # index of the DLedger entry before `ended_at`
         self.ended_at = from_at
         self.stopped = "end"
         self.reason = ""
-        self.skipped: list[Skipped] = []
+        self.skipped: list[CorruptRange] = []
         # The last buffer and its position, cached because resynchronizing after corruption rereads it.
         self._window_at, self._window = 0, memoryview(b"")
         # Positions of valid records found by resynchronization, which has searched up to `_located_to`.
         self._located, self._located_to = np.zeros(0, np.int64), 0
 
-    def pieces(self) -> Iterator[tuple[int, Fields]]:
+    def pieces(self) -> Iterator[tuple[int, RecordFields]]:
         """Yield each buffer's file position and the fields of its valid records, in log order."""
         while self.ended_at < self._to_at:
             piece_at, going_on = self.ended_at, True
@@ -128,7 +128,7 @@ class RecordChain:
             if not going_on:
                 return
 
-    def _walk(self, piece: memoryview, piece_at: int) -> Walked:
+    def _walk(self, piece: memoryview, piece_at: int) -> ScanResult:
         left = self._file_bytes - piece_at
         if self._committed_index is None:
             return walk(piece, 0, left)
@@ -139,10 +139,10 @@ class RecordChain:
 
     def _pass_by(self, length: int, reason: str) -> None:
         """Skip a valid DLedger entry that holds no valid record. DLedger's recovery ignores entry contents."""
-        self._skip(Skipped(self.ended_at, self.ended_at + length, reason))
+        self._skip(CorruptRange(self.ended_at, self.ended_at + length, reason))
         self.ended_at, self._index = self.ended_at + length, None
 
-    def _first_bad(self, fields: Fields) -> tuple[int, str]:
+    def _first_bad(self, fields: RecordFields) -> tuple[int, str]:
         """Return the index of the first invalid record and the reason, or the record count if all are valid."""
         count = len(fields.starts)
         broken = np.flatnonzero(~fields.is_whole)
@@ -162,11 +162,11 @@ class RecordChain:
             return False
         found = self._next_record(self.ended_at + 1 + self._header_bytes)
         going_on_at = self._to_at if found is None else min(found - self._header_bytes, self._to_at)
-        self._skip(Skipped(self.ended_at, going_on_at, reason))
+        self._skip(CorruptRange(self.ended_at, going_on_at, reason))
         self.ended_at, self._index = going_on_at, None
         return True
 
-    def _skip(self, part: Skipped) -> None:
+    def _skip(self, part: CorruptRange) -> None:
         if len(self.skipped) < SKIPPED_LISTED:
             self.skipped.append(part)
         else:
@@ -177,43 +177,46 @@ class RecordChain:
         """Find the next record whose stored offset matches its position. Searches each byte only once."""
         following = int(np.searchsorted(self._located, from_at))
         while following == len(self._located):
-            at = max(from_at, self._located_to)
-            if at >= self._file_bytes:
+            cursor = max(from_at, self._located_to)
+            if cursor >= self._file_bytes:
                 return None
             # Read two buffers, so that a record starting in the first one is complete.
-            found = located_records(self._read(at, self._piece_bytes * 2), self._file_offset + at)
-            self._located_to = at + self._piece_bytes
-            self._located, following = at + found[found < self._piece_bytes], 0
+            found = located_records(self._read(cursor, self._piece_bytes * 2), self._file_offset + cursor)
+            self._located_to = cursor + self._piece_bytes
+            self._located, following = cursor + found[found < self._piece_bytes], 0
         return int(self._located[following])
 
-    def _piece(self, at: int) -> memoryview:
+    def _piece(self, cursor: int) -> memoryview:
         """Return the bytes from a position on, reusing the cached buffer if at least half a buffer remains."""
-        left = self._window_at + len(self._window) - at
-        is_enough = at >= self._window_at and left >= min(self._piece_bytes // 2, self._file_bytes - at)
-        return self._read(at, left if is_enough else self._piece_bytes)
+        left = self._window_at + len(self._window) - cursor
+        is_enough = cursor >= self._window_at and left >= min(
+            self._piece_bytes // 2, self._file_bytes - cursor
+        )
+        return self._read(cursor, left if is_enough else self._piece_bytes)
 
-    def _read(self, at: int, length: int) -> memoryview:
-        expected = min(length, self._file_bytes - at)
-        from_window = at - self._window_at
+    def _read(self, cursor: int, length: int) -> memoryview:
+        expected = min(length, self._file_bytes - cursor)
+        from_window = cursor - self._window_at
         if from_window >= 0 and from_window + expected <= len(self._window):
             return self._window[from_window : from_window + expected]
-        self._file.seek(at)
+        self._file.seek(cursor)
         found = memoryview(self._file.read_buffer(expected))
         if len(found) < expected:
             raise StoreError(
-                f"segment {self._file_offset:020d} ends at byte {at + len(found)} of {self._file_bytes}: it became shorter "
-                "while it was read. This append was not written; import again from a complete directory.", code="BROKER_FILE_CHANGED"
+                f"segment {self._file_offset:020d} ends at byte {cursor + len(found)} of {self._file_bytes}: "
+                "it became shorter while it was read. This append was not written; import a complete directory.",
+                code="BROKER_FILE_CHANGED",
             )
-        self._window_at, self._window = at, found
+        self._window_at, self._window = cursor, found
         return found
 
 
-def is_zero_from(file: pa.NativeFile, at: int, file_bytes: int) -> bool:
+def is_zero_from(file: pa.NativeFile, cursor: int, file_bytes: int) -> bool:
     """Return whether the rest of the file is all zeros, meaning that it was never written."""
-    while at < file_bytes:
-        file.seek(at)
-        piece = file.read(min(PIECE_BYTES, file_bytes - at))
+    while cursor < file_bytes:
+        file.seek(cursor)
+        piece = file.read(min(PIECE_BYTES, file_bytes - cursor))
         if piece.count(0) != len(piece):
             return False
-        at += len(piece)
+        cursor += len(piece)
     return True

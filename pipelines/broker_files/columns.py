@@ -9,7 +9,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from commitlake.pipelines.broker_files.due import DueTimes
-from commitlake.pipelines.broker_files.records import BORN_HOST_AT, Fields, bodies, properties, topics
+from commitlake.pipelines.broker_files.records import BORN_HOST_AT, RecordFields, bodies, properties, topics
 from commitlake.pipelines.rocketmq.flags import BORN_HOST_IPV6, STORE_HOST_IPV6
 
 # The `commitlog` columns that come from a record or its position. The others are constant within an append.
@@ -48,7 +48,7 @@ class LogColumns:
     def schema(self) -> pa.Schema:
         return SCHEMA if self.due_times is None else SCHEMA_WITH_DUE_TIMES
 
-    def of(self, fields: Fields, segment_offset: int, piece_at: int) -> pa.RecordBatch:
+    def of(self, fields: RecordFields, segment_offset: int, piece_at: int) -> pa.RecordBatch:
         """Return one row per record of the buffer that starts `piece_at` bytes into the segment.
 
         `physical_offset` is the record's actual position, even if a corrupt record stores a different one.
@@ -103,7 +103,7 @@ def _replaced(failure: UnicodeError) -> tuple[str, int]:
 codecs.register_error(REPLACE_EACH_BYTE, _replaced)
 
 
-def hosts(fields: Fields, positions: npt.NDArray[np.int64], ipv6_bit: int) -> pa.Array:
+def hosts(fields: RecordFields, positions: npt.NDArray[np.int64], ipv6_bit: int) -> pa.Array:
     """Decode the hosts at `positions` as `ip:port` or `[ipv6]:port`, formatting each distinct host once."""
     is_ipv6 = (fields.sys_flag & ipv6_bit) != 0
     if not is_ipv6.any():
@@ -114,8 +114,8 @@ def hosts(fields: Fields, positions: npt.NDArray[np.int64], ipv6_bit: int) -> pa
         )
     formatted: dict[bytes, str] = {}
     texts = []
-    for at, length in zip(positions.tolist(), np.where(is_ipv6, 20, 8).tolist(), strict=True):
-        raw = bytes(fields.piece[at : at + length])
+    for cursor, length in zip(positions.tolist(), np.where(is_ipv6, 20, 8).tolist(), strict=True):
+        raw = bytes(fields.piece[cursor : cursor + length])
         texts.append(formatted.get(raw) or formatted.setdefault(raw, host(raw)))
     return pa.array(texts, pa.string())
 

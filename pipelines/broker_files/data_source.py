@@ -1,37 +1,27 @@
-"""A broker's directory as a Spark data source: its log, read where it lies, without a store.
+"""A Spark data source that reads a broker's commit log in place, without importing it.
 
     spark.dataSource.register(RocketmqStore)
     spark.read.format("rocketmq_store").load("broker/store").where("physical_offset >= 65536")
 
-A partition is a segment file. A condition on physical_offset skips whole segments, where Spark may push it down
-(`spark.sql.python.filterPushdown.enabled`, on in spark-conf/). The log is read as it is: damage is skipped, and the reading
-of a segment ends after its last record.
+Each segment file is one partition. On Spark 4.1 with `spark.sql.python.filterPushdown.enabled`, a predicate on
+`physical_offset` prunes segments; otherwise Spark filters the rows after reading them. Corrupt ranges are skipped.
 
-Only an import (import_store) knows where the log ends after the broker's own recovery, what is parked and until when, and
-what became of it. It reads splits of its own (import_log.py).
+Unlike `import_store`, the data source does not apply the broker's crash recovery or compute due times.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from typing import Any
 
 import pyarrow as pa
-from pyspark.sql.datasource import (
-    DataSource,
-    DataSourceReader,
-    EqualTo,
-    Filter,
-    GreaterThan,
-    GreaterThanOrEqual,
-    InputPartition,
-    LessThan,
-    LessThanOrEqual,
-)
+from pyspark.sql import datasource  # Spark 4.0 has no filter classes, so they are not imported by name
+from pyspark.sql.datasource import DataSource, DataSourceReader, InputPartition
 from pyspark.sql.pandas.types import from_arrow_schema
 from pyspark.sql.types import StructType
 
 from commitlake.pipelines.broker_files.columns import SCHEMA, LogColumns
 from commitlake.pipelines.broker_files.directory import BrokerDirectory
-from commitlake.pipelines.broker_files.rows import Piece, piece_rows
+from commitlake.pipelines.broker_files.rows import SegmentSplit, piece_rows
 from commitlake.pipelines.broker_files.segments import read_segments
 from commitlake.pipelines.errors import BadInput
 
@@ -40,9 +30,9 @@ SEGMENT_SIZE = "mappedFileSizeCommitLog"
 
 
 class RocketmqStore(DataSource):
-    """The commit log below storePathRootDir, the path in load(): one row per record, with the log's columns.
+    """Reads the commit log below the path given to `load()`, a broker's storePathRootDir, as one row per record.
 
-    Its option `mappedFileSizeCommitLog` is the size of a segment in bytes, where it is not that of the files.
+    The option `mappedFileSizeCommitLog` sets the segment size in bytes, which defaults to the size of the files.
     """
 
     @classmethod
@@ -54,52 +44,67 @@ class RocketmqStore(DataSource):
 
     def reader(self, schema: StructType) -> "RocketmqStoreReader":
         if not self.options.get("path"):
-            raise BadInput('no path; expected .load("DIR"), a broker\'s storePathRootDir')
+            raise BadInput(
+                'No path was given. Call .load("DIR") with a broker\'s storePathRootDir.',
+                code="BROKER_LOG_NOT_FOUND",
+            )
         return RocketmqStoreReader(self.options)
 
 
 @dataclass(frozen=True)
-class Range:
+class PhysicalRange:
     """Physical offsets [from_offset, to_offset) that a query needs."""
 
     from_offset: int = 0
     to_offset: int = LAST_OFFSET
 
-    def narrowed(self, condition: Filter) -> "Range":
-        """The part of the range that meets a condition on physical_offset; all of it for any other condition."""
+    def narrowed(self, condition: "datasource.Filter") -> "PhysicalRange":
+        """Intersect the range with a predicate on `physical_offset`. Other predicates leave it unchanged."""
         if getattr(condition, "attribute", None) != ("physical_offset",):
             return self
         match condition:
-            case EqualTo(value=value):
+            case datasource.EqualTo(value=value):
                 return replace(
                     self, from_offset=max(self.from_offset, value), to_offset=min(self.to_offset, value + 1)
                 )
-            case GreaterThan(value=value):
+            case datasource.GreaterThan(value=value):
                 return replace(self, from_offset=max(self.from_offset, value + 1))
-            case GreaterThanOrEqual(value=value):
+            case datasource.GreaterThanOrEqual(value=value):
                 return replace(self, from_offset=max(self.from_offset, value))
-            case LessThan(value=value):
+            case datasource.LessThan(value=value):
                 return replace(self, to_offset=min(self.to_offset, value))
-            case LessThanOrEqual(value=value):
+            case datasource.LessThanOrEqual(value=value):
                 return replace(self, to_offset=min(self.to_offset, value + 1))
         return self
 
-    def meets(self, piece: Piece) -> bool:
+    def meets(self, piece: SegmentSplit) -> bool:
         return self.from_offset < piece.to_offset and piece.from_offset < self.to_offset
 
 
 class RocketmqStoreReader(DataSourceReader):
-    """Plans a task for each split, which parses it a few megabytes at a time."""
+    """Plans one task per segment. Each task parses a few megabytes at a time."""
 
     def __init__(self, options: Mapping[str, str]) -> None:
         self._directory = BrokerDirectory(options["path"])
         self._options = options
-        self._range = Range()
+        self._range = PhysicalRange()
 
-    def pushFilters(self, filters: list[Filter]) -> Iterable[Filter]:
-        for condition in filters:
-            self._range = self._range.narrowed(condition)
-            yield condition  # only whole splits are skipped; Spark filters the rows of the others
+    @property
+    def pushFilters(self) -> Callable[..., Iterable["datasource.Filter"]]:
+        """Spark's pushdown hook, made optional.
+
+        If pushdown is disabled, Spark rejects a reader whose `pushFilters.__func__` is not the default method, and a
+        reader cannot see that setting. Pruning is only an optimization here, so the hook identifies itself as the default.
+        """
+
+        def prune(filters: list["datasource.Filter"]) -> Iterable["datasource.Filter"]:
+            for condition in filters:
+                self._range = self._range.narrowed(condition)
+            return filters  # only whole segments are pruned, so Spark must still apply every filter
+
+        hook: Any = prune
+        hook.__func__ = getattr(DataSourceReader, "pushFilters", None)
+        return prune
 
     def partitions(self) -> list[InputPartition]:
         return [
@@ -108,14 +113,14 @@ class RocketmqStoreReader(DataSourceReader):
             if self._range.meets(piece)
         ]
 
-    def _pieces(self) -> list[Piece]:
+    def _pieces(self) -> list[SegmentSplit]:
         conf = {SEGMENT_SIZE: self._options[SEGMENT_SIZE]} if SEGMENT_SIZE in self._options else {}
         segments, _ = read_segments(self._directory, conf)
         return [
-            Piece(one, one.start_offset, one.end_offset, skip_damage=True, is_surveyed=False)
+            SegmentSplit(one, one.start_offset, one.end_offset, skip_damage=True, is_surveyed=False)
             for one in segments
         ]
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        if isinstance(partition, Piece):  # without partitions Spark reads None
+        if isinstance(partition, SegmentSplit):  # Spark passes None if there are no partitions
             yield from piece_rows(self._directory, partition, LogColumns())

@@ -14,7 +14,7 @@ import pyarrow.compute as pc
 
 from commitlake.pipelines.broker_files.directory import BrokerDirectory
 from commitlake.pipelines.broker_files.queue_files import EXT_ADDRESS_BELOW, QueueEntries
-from commitlake.pipelines.broker_files.records import Fields
+from commitlake.pipelines.broker_files.records import RecordFields
 from commitlake.pipelines.log.park import UNKNOWN_LEVEL_MS
 from commitlake.pipelines.rocketmq.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.rocketmq.queue_slots import whole_numbers
@@ -22,11 +22,11 @@ from commitlake.pipelines.rocketmq.times import LAST_MS
 
 Longs = npt.NDArray[np.int64]
 # Due times in epoch milliseconds, and a mask of the rows that have one.
-Due = tuple[Longs, npt.NDArray[np.bool_]]
+MaskedTimes = tuple[Longs, npt.NDArray[np.bool_]]
 
 
 @dataclass(frozen=True)
-class Waits:
+class DelaySettings:
     """The settings that determine due times."""
 
     delay_levels_ms: tuple[int, ...]
@@ -37,11 +37,13 @@ class Waits:
 class DueTimes:
     """Computes due times for one task, caching the listing of the schedule topic's queue files."""
 
-    def __init__(self, directory: BrokerDirectory, waits: Waits) -> None:
+    def __init__(self, directory: BrokerDirectory, waits: DelaySettings) -> None:
         self._entries = QueueEntries(directory, SCHEDULE_TOPIC)
         self._waits = waits
 
-    def of(self, fields: Fields, physical_offset: Longs, topic: pa.Array, properties: pa.Array) -> pa.Array:
+    def of(
+        self, fields: RecordFields, physical_offset: Longs, topic: pa.Array, properties: pa.Array
+    ) -> pa.Array:
         """Return each row's `due_ms`, which is null for ordinary messages."""
         due = np.zeros(len(physical_offset), np.int64)
         is_parked = np.zeros(len(physical_offset), bool)
@@ -57,7 +59,9 @@ class DueTimes:
                 )
         return pa.array(due, mask=~is_parked)
 
-    def _scheduled(self, fields: Fields, physical: Longs, rows: Longs, properties: pa.Array) -> Due:
+    def _scheduled(
+        self, fields: RecordFields, physical: Longs, rows: Longs, properties: pa.Array
+    ) -> MaskedTimes:
         levels = self._waits.delay_levels_ms
         level = np.minimum(_number(properties, "DELAY", 0), len(levels))
         delays = np.array([0, *levels], np.int64)
@@ -69,12 +73,12 @@ class DueTimes:
         is_there &= tags_code >= EXT_ADDRESS_BELOW
         return np.where(is_there, _later(tags_code, 0), _later(stored, delay)), np.ones(len(rows), bool)
 
-    def _timed(self, fields: Fields, physical: Longs, rows: Longs, properties: pa.Array) -> Due:
+    def _timed(self, fields: RecordFields, physical: Longs, rows: Longs, properties: pa.Array) -> MaskedTimes:
         slot = _number(properties, "TIMER_OUT_MS", -1)
         # A row without TIMER_OUT_MS blocks a broker's timer forever. Here it just never becomes due.
         return _later(slot, self._waits.timer_precision_ms), slot >= 0
 
-    def _half(self, fields: Fields, physical: Longs, rows: Longs, properties: pa.Array) -> Due:
+    def _half(self, fields: RecordFields, physical: Longs, rows: Longs, properties: pa.Array) -> MaskedTimes:
         immunity = _number(properties, "CHECK_IMMUNITY_TIME_IN_SECONDS", -1)
         seconds = np.clip(immunity, -LAST_MS, LAST_MS)
         wait = np.where(immunity == -1, self._waits.transaction_timeout_ms, seconds * 1_000)

@@ -7,7 +7,7 @@ import struct
 from collections.abc import Mapping
 
 from commitlake.pipelines.broker_files.directory import BrokerDirectory
-from commitlake.pipelines.broker_files.records import LEAST_RECORD_BYTES, MESSAGE_MAGICS, Walked
+from commitlake.pipelines.broker_files.records import LEAST_RECORD_BYTES, MESSAGE_MAGICS, ScanResult
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.rocketmq.record import BLANK_BYTES, ENTRY_HEADER_BYTES
 
@@ -24,53 +24,53 @@ _BLANK = -1
 
 def walk_entries(
     piece: memoryview, offset: int, left_in_file: int, committed_index: int, index_before: int | None
-) -> Walked:
+) -> ScanResult:
     """Scan entries as DLedger's recovery does, and return the start positions of the records inside them.
 
     Args:
         offset: Physical offset of the buffer's first byte, which must be an entry boundary.
         index_before: Index of the preceding entry, if known.
     """
-    at, length = 0, len(piece)
+    cursor, length = 0, len(piece)
     starts: list[int] = []
     header_and_record, least = _HEADER_AND_RECORD.unpack_from, _HEADER_AND_RECORD.size
-    while at + BLANK_BYTES <= length:
-        magic, size = _MAGIC_AND_SIZE.unpack_from(piece, at)
+    while cursor + BLANK_BYTES <= length:
+        magic, size = _MAGIC_AND_SIZE.unpack_from(piece, cursor)
         if magic == _BLANK:
-            return Walked(starts, at, "blank", index=index_before)
-        following = at + size
+            return ScanResult(starts, cursor, "blank", index=index_before)
+        following = cursor + size
         if magic != _MAGIC or size < least or following > left_in_file:
             reason = f"not an entry (magic {magic}, size {size})"
-            return Walked(starts, at, "broken", reason, index_before)
+            return ScanResult(starts, cursor, "broken", reason, index_before)
         if following > length:
-            return Walked(starts, at, "more", index=index_before)
+            return ScanResult(starts, cursor, "more", index=index_before)
         _, _, index, _, position, _, _, _, body_bytes, record_bytes, record_magic = header_and_record(
-            piece, at
+            piece, cursor
         )
-        if position != offset + at or body_bytes + ENTRY_HEADER_BYTES != size:
+        if position != offset + cursor or body_bytes + ENTRY_HEADER_BYTES != size:
             reason = f"an entry of position {position} and a body of {body_bytes} bytes, its size is {size}"
-            return Walked(starts, at, "broken", reason, index_before)
+            return ScanResult(starts, cursor, "broken", reason, index_before)
         if index_before is not None and index != index_before + 1:
             reason = f"entry {index} comes after entry {index_before}"
-            return Walked(starts, at, "broken", reason, index_before)
+            return ScanResult(starts, cursor, "broken", reason, index_before)
         if index > committed_index:
             reason = f"entry {index} is not committed: the DLedger commit index is {committed_index}"
-            return Walked(starts, at, "uncommitted", reason, index_before)
+            return ScanResult(starts, cursor, "uncommitted", reason, index_before)
         is_record = record_magic in MESSAGE_MAGICS and LEAST_RECORD_BYTES <= record_bytes == body_bytes
         if not is_record:
             reason = f"entry {index} holds no record (length {record_bytes}, magic {record_magic:08X})"
-            return Walked(starts, at, "no record", reason, index_before)
-        starts.append(at + ENTRY_HEADER_BYTES)
-        index_before, at = index, following
-    if left_in_file - at < BLANK_BYTES:
-        reason = f"only {left_in_file - at} bytes are left in the file"
-        return Walked(starts, at, "broken", reason, index_before)
-    return Walked(starts, at, "more", index=index_before)
+            return ScanResult(starts, cursor, "no record", reason, index_before)
+        starts.append(cursor + ENTRY_HEADER_BYTES)
+        index_before, cursor = index, following
+    if left_in_file - cursor < BLANK_BYTES:
+        reason = f"only {left_in_file - cursor} bytes are left in the file"
+        return ScanResult(starts, cursor, "broken", reason, index_before)
+    return ScanResult(starts, cursor, "more", index=index_before)
 
 
-def entry_bytes(piece: memoryview, at: int = 0) -> int:
+def entry_bytes(piece: memoryview, cursor: int = 0) -> int:
     """Return the size of the entry at a position, including its header."""
-    return int(_MAGIC_AND_SIZE.unpack_from(piece, at)[1])
+    return int(_MAGIC_AND_SIZE.unpack_from(piece, cursor)[1])
 
 
 def group_directory(directory: BrokerDirectory, conf: Mapping[str, str]) -> str | None:
@@ -94,12 +94,14 @@ def group_directory(directory: BrokerDirectory, conf: Mapping[str, str]) -> str 
         raise BadInput(
             f"enableDLegerCommitLog and dLegerSelfId indicate that the log is in {DIRECTORY_PREFIX}{given or 'ID'}, but "
             f"{directory.uri} has {' and '.join(found) or 'no such directory'}. Copy that directory too, or correct the "
-            "settings.", code="BROKER_LOG_NOT_FOUND"
+            "settings.",
+            code="BROKER_LOG_NOT_FOUND",
         )
     if len(found) > 1:
         raise BadInput(
             f"{directory.uri} has {' and '.join(found)}; expected the log of one member of a DLedger group. Select it with "
-            "dLegerSelfId in broker.conf, or move the others away.", code="DLEDGER_MEMBER_AMBIGUOUS"
+            "dLegerSelfId in broker.conf, or move the others away.",
+            code="DLEDGER_MEMBER_AMBIGUOUS",
         )
     return found[0] if found else None
 
@@ -119,5 +121,6 @@ def read_committed_index(directory: BrokerDirectory, group: str) -> int:
         found = "the file is missing" if content is None else f"found {lines[:3]}"
         raise BadInput(
             f"{path} has no valid {COMMITTED_INDEX} ({found}). DLedger writes this file every three seconds and on "
-            f"shutdown. Copy it too, or add the line {COMMITTED_INDEX}=N with the last committed entry.", code="DLEDGER_CHECKPOINT_INVALID"
+            f"shutdown. Copy it too, or add the line {COMMITTED_INDEX}=N with the last committed entry.",
+            code="DLEDGER_CHECKPOINT_INVALID",
         ) from None

@@ -46,10 +46,11 @@ def parsed_note(content: bytes, directory_uri: str, required: Collection[str] = 
     return found
 
 
-def _unreadable(directory_uri: str, complaint: str) -> BadInput:
+def _unreadable(directory_uri: str, violation: str) -> BadInput:
     return BadInput(
-        f"{directory_uri.rstrip('/')}/{NOTE} {complaint}. Restore the file, or export the store again into an empty "
-        "directory.", code="EXPORT_MANIFEST_INVALID"
+        f"{directory_uri.rstrip('/')}/{NOTE} {violation}. Restore the file, or export the store again into an empty "
+        "directory.",
+        code="EXPORT_MANIFEST_INVALID",
     )
 
 

@@ -14,8 +14,8 @@ from commitlake.pipelines.broker_files.broker_config import BrokerConfig, QueueO
 from commitlake.pipelines.broker_files.broker_log import BrokerLog
 from commitlake.pipelines.broker_files.columns import SCHEMA_WITH_DUE_TIMES, LogColumns
 from commitlake.pipelines.broker_files.directory import BrokerDirectory
-from commitlake.pipelines.broker_files.due import DueTimes, Waits
-from commitlake.pipelines.broker_files.rows import Piece, piece_rows
+from commitlake.pipelines.broker_files.due import DelaySettings, DueTimes
+from commitlake.pipelines.broker_files.rows import SegmentSplit, piece_rows
 from commitlake.pipelines.broker_files.survey import are_short
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.log.append import append_columns, head_after
@@ -84,8 +84,10 @@ class BrokerStore:
         return offset if queue is None else min(offset, self._queue_ends.get(queue, offset))
 
 
-def waits(settings: Settings) -> Waits:
-    return Waits(settings.delay_levels_ms, settings["timerPrecisionMs"], settings["transactionTimeOut"])
+def waits(settings: Settings) -> DelaySettings:
+    return DelaySettings(
+        settings.delay_levels_ms, settings["timerPrecisionMs"], settings["transactionTimeOut"]
+    )
 
 
 def plan_broker_state(snapshot: Snapshot, broker: BrokerStore) -> Plan:
@@ -144,7 +146,7 @@ def plan_import(snapshot: Snapshot, broker: BrokerStore, append_bytes: int) -> P
 
 
 def read_rows(
-    spark: SparkSession, directory: BrokerDirectory, pieces: Sequence[Piece], waits: Waits
+    spark: SparkSession, directory: BrokerDirectory, pieces: Sequence[SegmentSplit], waits: DelaySettings
 ) -> DataFrame:
     """One row per record, with the columns of `commitlog` that the record decides; a task for each split of a long log.
 
@@ -160,7 +162,7 @@ def read_rows(
 
 
 def _records(
-    spark: SparkSession, directory: BrokerDirectory, pieces: Sequence[Piece], waits: Waits
+    spark: SparkSession, directory: BrokerDirectory, pieces: Sequence[SegmentSplit], waits: DelaySettings
 ) -> DataFrame:
     schema = from_arrow_schema(SCHEMA_WITH_DUE_TIMES)
 

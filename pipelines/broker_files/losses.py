@@ -103,16 +103,16 @@ def _listed(queues: Sequence[tuple[str, int]]) -> str:
     return f"queues {names}" + (f" and {len(queues) - LISTED} more" if len(queues) > LISTED else "")
 
 
-def names_refused(complaints: Sequence[str], consequence: str) -> Iterator[str]:
+def names_refused(violations: Sequence[str], consequence: str) -> Iterator[str]:
     """Each complaint about a name with its consequence; those after the first LISTED as a number."""
-    for complaint in complaints[:LISTED]:
-        yield f"{complaint}; {consequence}"
-    if len(complaints) > LISTED:
-        yield f"{len(complaints) - LISTED} more names are refused like these"
+    for violation in violations[:LISTED]:
+        yield f"{violation}; {consequence}"
+    if len(violations) > LISTED:
+        yield f"{len(violations) - LISTED} more names are refused like these"
 
 
 def topic_violations(log: BrokerLog, settings: Settings, known: Sequence[str]) -> list[str]:
     """Complaints about topic names in records, without those that are `known` from the config."""
     names = {topic for topic, _ in log.queue_ends() if not is_system_topic(topic, settings)}
-    complaints = [topic_name_violation(name) for name in sorted(names) if not name.startswith(LIGHT_PREFIX)]
-    return [complaint for complaint in complaints if complaint is not None and complaint not in known]
+    violations = [topic_name_violation(name) for name in sorted(names) if not name.startswith(LIGHT_PREFIX)]
+    return [violation for violation in violations if violation is not None and violation not in known]

@@ -91,7 +91,8 @@ def read_queue_bounds(
             )
 
     rows = spark.range(len(queues)).mapInArrow(
-        read_bounds, "topic string, queue_id int, min_offset long, next_offset long, last_end long, created_at long"
+        read_bounds,
+        "topic string, queue_id int, min_offset long, next_offset long, last_end long, created_at long",
     )
     # One row per queue.
     return [QueueBounds(*row) for row in rows.collect()]

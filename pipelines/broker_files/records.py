@@ -36,7 +36,7 @@ Ints = npt.NDArray[np.int64]
 
 
 @dataclass(frozen=True)
-class Walked:
+class ScanResult:
     """The record boundaries found in a buffer.
 
     Attributes:
@@ -55,28 +55,30 @@ class Walked:
     index: int | None = None
 
 
-def walk(piece: memoryview, first_at: int, left_in_file: int) -> Walked:
+def walk(piece: memoryview, first_at: int, left_in_file: int) -> ScanResult:
     """Find record boundaries by following length fields. `left_in_file` counts bytes from the start of `piece`."""
-    at, length = first_at, len(piece)
+    cursor, length = first_at, len(piece)
     starts: list[int] = []
     size_and_magic = _SIZE_AND_MAGIC.unpack_from
-    while at + BLANK_BYTES <= length:
-        size, magic = size_and_magic(piece, at)
+    while cursor + BLANK_BYTES <= length:
+        size, magic = size_and_magic(piece, cursor)
         if magic in MESSAGE_MAGICS:
-            following = at + size
+            following = cursor + size
             if size < LEAST_RECORD_BYTES or following > left_in_file:
-                return Walked(starts, at, "broken", _wrong_length(size, left_in_file - at))
+                return ScanResult(starts, cursor, "broken", _wrong_length(size, left_in_file - cursor))
             if following > length:
-                return Walked(starts, at, "more")
-            starts.append(at)
-            at = following
+                return ScanResult(starts, cursor, "more")
+            starts.append(cursor)
+            cursor = following
         elif magic == BLANK:  # its length field is ignored (docs/rocketmq/store.md 1.5)
-            return Walked(starts, at, "blank")
+            return ScanResult(starts, cursor, "blank")
         else:
-            return Walked(starts, at, "broken", f"not a record (length {size}, magic {magic:08X})")
-    if left_in_file - at < BLANK_BYTES:
-        return Walked(starts, at, "broken", f"only {left_in_file - at} bytes are left in the file")
-    return Walked(starts, at, "more")
+            return ScanResult(starts, cursor, "broken", f"not a record (length {size}, magic {magic:08X})")
+    if left_in_file - cursor < BLANK_BYTES:
+        return ScanResult(
+            starts, cursor, "broken", f"only {left_in_file - cursor} bytes are left in the file"
+        )
+    return ScanResult(starts, cursor, "more")
 
 
 def _wrong_length(size: int, left: int) -> str:
@@ -86,7 +88,7 @@ def _wrong_length(size: int, left: int) -> str:
 
 
 @dataclass(frozen=True)
-class Fields:
+class RecordFields:
     """The decoded records of one buffer, as one array per field. Positions are relative to the buffer.
 
     Attributes:
@@ -116,9 +118,9 @@ class Fields:
     is_whole: npt.NDArray[np.bool_]
 
 
-def read_fields(piece: memoryview, starts: Ints) -> Fields:
+def read_fields(piece: memoryview, starts: Ints) -> RecordFields:
     """Decode the records at `starts`, each of which must fit in the buffer according to its length field."""
-    ints, longs, bytes_, shorts = (_anywhere(piece, kind) for kind in (">i4", ">i8", "i1", ">i2"))
+    ints, longs, bytes_, shorts = (_UnalignedReader(piece, kind) for kind in (">i4", ">i8", "i1", ">i2"))
     sizes = ints(starts)
     ends = starts + sizes
     is_v2 = ints(starts + 4) == np.int32(MESSAGE_V2 - 2**32)
@@ -136,7 +138,7 @@ def read_fields(piece: memoryview, starts: Ints) -> Fields:
     properties_at = topic_end + 2
     properties_end = properties_at + np.maximum(shorts(topic_end), 0)
     is_whole &= (topic_length >= 0) & (properties_end == ends)
-    return Fields(
+    return RecordFields(
         piece=piece,
         starts=starts,
         sizes=sizes,
@@ -161,7 +163,7 @@ def read_fields(piece: memoryview, starts: Ints) -> Fields:
     )
 
 
-class _anywhere:
+class _UnalignedReader:
     """Reads numbers of one dtype at unaligned positions of a buffer. Positions beyond its end are clamped."""
 
     def __init__(self, piece: memoryview, kind: str) -> None:
@@ -173,7 +175,7 @@ class _anywhere:
         return self._numbers[np.minimum(positions, self._last)].astype(np.int64)
 
 
-def wrong_crc(fields: Fields, by_property: bool) -> int:
+def wrong_crc(fields: RecordFields, by_property: bool) -> int:
     """Return the index of the first record with a CRC mismatch, or the record count if all match.
 
     Args:
@@ -184,13 +186,13 @@ def wrong_crc(fields: Fields, by_property: bool) -> int:
         return next(wrong, len(fields.starts))
     piece, crc32 = fields.piece, zlib.crc32
     bodies = zip(fields.body_at.tolist(), fields.body_end.tolist(), fields.body_crc.tolist(), strict=True)
-    for index, (at, end, stored) in enumerate(bodies):
-        if end > at and crc32(piece[at:end]) & CRC_BITS != stored:
+    for index, (cursor, end, stored) in enumerate(bodies):
+        if end > cursor and crc32(piece[cursor:end]) & CRC_BITS != stored:
             return index
     return len(fields.starts)
 
 
-def _property_crc_matches(fields: Fields, index: int) -> bool:
+def _property_crc_matches(fields: RecordFields, index: int) -> bool:
     start, size = int(fields.starts[index]), int(fields.sizes[index])
     properties = bytes(fields.piece[fields.properties_at[index] : fields.properties_end[index]])
     found = properties.rfind(PROPERTY_CRC_NAME)
@@ -214,13 +216,13 @@ def located_records(piece: memoryview, piece_offset: int) -> Ints:
         return np.zeros(0, np.int64)
     magics: npt.NDArray = np.ndarray((length - LEAST_RECORD_BYTES + 1,), ">u4", piece, offset=4, strides=(1,))
     starts = np.flatnonzero((magics == MESSAGE_V1) | (magics == MESSAGE_V2)).astype(np.int64)
-    starts = starts[_anywhere(piece, ">i8")(starts + PHYSICAL_OFFSET_AT) == piece_offset + starts]
-    sizes = _anywhere(piece, ">i4")(starts).astype(np.int64)
+    starts = starts[_UnalignedReader(piece, ">i8")(starts + PHYSICAL_OFFSET_AT) == piece_offset + starts]
+    sizes = _UnalignedReader(piece, ">i4")(starts).astype(np.int64)
     starts = starts[(sizes >= LEAST_RECORD_BYTES) & (starts + sizes <= length)]
     return starts[read_fields(piece, starts).is_whole]
 
 
-def ends_in_zero(fields: Fields) -> npt.NDArray[np.bool_]:
+def ends_in_zero(fields: RecordFields) -> npt.NDArray[np.bool_]:
     """Detect torn writes: records whose properties, or topic if there are no properties, end in a zero byte.
 
     The end of such a record had not been flushed when the broker crashed. The broker's recovery keeps it, because its
@@ -232,20 +234,20 @@ def ends_in_zero(fields: Fields) -> npt.NDArray[np.bool_]:
     return (last == 0) & (has_properties | (fields.topic_end > fields.topic_at))
 
 
-def bodies(fields: Fields) -> pa.Array:
+def bodies(fields: RecordFields) -> pa.Array:
     """Return the bodies of valid records as a binary array."""
     return _parts(fields, 0)
 
 
-def topics(fields: Fields) -> pa.Array:
+def topics(fields: RecordFields) -> pa.Array:
     return _parts(fields, 2)
 
 
-def properties(fields: Fields) -> pa.Array:
+def properties(fields: RecordFields) -> pa.Array:
     return _parts(fields, 4)
 
 
-def _parts(fields: Fields, first: int) -> pa.Array:
+def _parts(fields: RecordFields, first: int) -> pa.Array:
     """Extract one part of each record as a binary array: 0 for the body, 2 for the topic, 4 for the properties.
 
     Views the buffer as an Arrow array of body, gap, topic, gap, properties, gap and so on. Taking every sixth element

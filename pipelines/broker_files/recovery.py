@@ -8,10 +8,10 @@ import struct
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from commitlake.pipelines.broker_files.chain import Checks, RecordChain
+from commitlake.pipelines.broker_files.chain import RecordChain, RecordChecks
 from commitlake.pipelines.broker_files.directory import BrokerDirectory
 from commitlake.pipelines.broker_files.segments import Segment
-from commitlake.pipelines.broker_files.survey import Survey
+from commitlake.pipelines.broker_files.survey import SegmentSurvey
 
 ABORT = "abort"
 CHECKPOINT = "checkpoint"
@@ -25,7 +25,7 @@ DLEDGER_RECOVERS_FILES = 3
 class RecoveryRules:
     """The broker settings that control recovery."""
 
-    checks: Checks
+    checks: RecordChecks
     index_is_safe: bool
 
     @classmethod
@@ -33,16 +33,18 @@ class RecoveryRules:
         def is_on(name: str, default: bool) -> bool:
             return conf.get(name, str(default)).strip().lower() == "true"
 
-        checks = Checks(crc=is_on("checkCRCOnRecover", True), by_property=is_on("forceVerifyPropCRC", False))
+        checks = RecordChecks(
+            crc=is_on("checkCRCOnRecover", True), by_property=is_on("forceVerifyPropCRC", False)
+        )
         return cls(checks, is_on("messageIndexEnable", True) and is_on("messageIndexSafe", False))
 
-    def checks_of(self, segment: Segment) -> Checks:
+    def checks_of(self, segment: Segment) -> RecordChecks:
         """Return the checks for a segment. DLedger's recovery verifies entries, but not record CRCs."""
-        return self.checks if segment.committed_index is None else Checks()
+        return self.checks if segment.committed_index is None else RecordChecks()
 
 
 @dataclass(frozen=True)
-class Checkpoint:
+class FlushCheckpoint:
     """The store times up to which the log, queues and index were flushed; 0 if there is no checkpoint."""
 
     log_ms: int = 0
@@ -50,7 +52,7 @@ class Checkpoint:
     index_ms: int = 0
 
     @classmethod
-    def read(cls, directory: BrokerDirectory) -> "Checkpoint":
+    def read(cls, directory: BrokerDirectory) -> "FlushCheckpoint":
         content = directory.read(CHECKPOINT) or b""
         return cls(*struct.unpack_from(">qqq", content.ljust(24, b"\0")))
 
@@ -70,7 +72,7 @@ def first_recovered(
     if segments[-1].committed_index is not None:
         return _first_with_entries(directory, segments)
     was_aborted = directory.exists(ABORT)
-    checkpoint = Checkpoint.read(directory)
+    checkpoint = FlushCheckpoint.read(directory)
     for index in range(len(segments) - 1, 0, -1):
         first = _first_record(directory, segments[index], rules.checks)
         if first is None or first.store_timestamp == 0:
@@ -91,7 +93,7 @@ def _first_with_entries(directory: BrokerDirectory, segments: Sequence[Segment])
     sound = (
         index
         for index in reversed(candidates)
-        if _first_record(directory, segments[index], Checks()) is not None
+        if _first_record(directory, segments[index], RecordChecks()) is not None
     )
     return next(sound, first)
 
@@ -102,7 +104,7 @@ class _FirstRecord:
     store_timestamp: int
 
 
-def _first_record(directory: BrokerDirectory, segment: Segment, checks: Checks) -> _FirstRecord | None:
+def _first_record(directory: BrokerDirectory, segment: Segment, checks: RecordChecks) -> _FirstRecord | None:
     with directory.open(segment.path) as file:
         # A one-byte range makes the scan stop after the first record.
         chain = RecordChain(file, segment, 0, 1, checks=checks, piece_bytes=64 * 1024)
@@ -130,7 +132,7 @@ class LogEnd:
         return None if self.cut_reason is None else self.offset
 
 
-def log_end(surveys: Sequence[Survey]) -> LogEnd:
+def log_end(surveys: Sequence[SegmentSurvey]) -> LogEnd:
     """Determine the log's end from the ordered surveys of the recovered segments."""
     for index, survey in enumerate(surveys):
         later_surveys = surveys[index + 1 :]
@@ -152,7 +154,7 @@ def log_end(surveys: Sequence[Survey]) -> LogEnd:
     raise ValueError("a log without segments has no end")
 
 
-def live_log_end(surveys: Sequence[Survey], queues_end: int) -> LogEnd:
+def live_log_end(surveys: Sequence[SegmentSurvey], queues_end: int) -> LogEnd:
     """Determine the end of a log that a broker is still writing.
 
     Beyond `queues_end`, up to which the broker has dispatched, a torn or invalid record is a write in progress rather

@@ -14,7 +14,7 @@ from commitlake.pipelines.errors import StoreError
 
 
 @dataclass(frozen=True)
-class Piece(InputPartition):
+class SegmentSplit(InputPartition):
     """One task's input: the records of a segment that start in [from_offset, to_offset).
 
     Attributes:
@@ -30,7 +30,9 @@ class Piece(InputPartition):
     is_surveyed: bool
 
 
-def piece_rows(directory: BrokerDirectory, piece: Piece, columns: LogColumns) -> Iterator[pa.RecordBatch]:
+def piece_rows(
+    directory: BrokerDirectory, piece: SegmentSplit, columns: LogColumns
+) -> Iterator[pa.RecordBatch]:
     """Yield a split's rows in batches of a few megabytes. Raises StoreError if the file changed since its survey."""
     segment = piece.segment
     with directory.open(segment.path) as file:
@@ -47,5 +49,6 @@ def piece_rows(directory: BrokerDirectory, piece: Piece, columns: LogColumns) ->
     if piece.is_surveyed and (chain.stopped == "broken" or found_at != piece.to_offset):
         raise StoreError(
             f"{segment.path} changed while it was read: {chain.reason or 'a blank'} at {found_at}, "
-            f"expected records up to {piece.to_offset}. This append was not written; it is safe to retry.", code="BROKER_FILE_CHANGED"
+            f"expected records up to {piece.to_offset}. This append was not written; it is safe to retry.",
+            code="BROKER_FILE_CHANGED",
         )

@@ -67,16 +67,19 @@ def read_segments(directory: BrokerDirectory, conf: Mapping[str, str]) -> tuple[
         if file.size_bytes != segment_bytes:
             raise BadInput(
                 f"{file.path} has {file.size_bytes} bytes; expected {segment_bytes}, the size of a log "
-                "segment (mappedFileSizeCommitLog). Restore the file or correct the setting.", code="SEGMENT_SIZE_MISMATCH"
+                "segment (mappedFileSizeCommitLog). Restore the file or correct the setting.",
+                code="SEGMENT_SIZE_MISMATCH",
             )
         if int(file.name) + segment_bytes > LONG_MAX:
             raise BadInput(
-                f"{file.path} is not a log segment: offsets cannot exceed {LONG_MAX}. Move the file away.", code="UNEXPECTED_SEGMENT_FILE"
+                f"{file.path} is not a log segment: offsets cannot exceed {LONG_MAX}. Move the file away.",
+                code="UNEXPECTED_SEGMENT_FILE",
             )
         if int(file.name) % segment_bytes:
             raise BadInput(
                 f"The start offset of {file.path} is not a multiple of {segment_bytes}, the size of a log segment. Set "
-                "mappedFileSizeCommitLog to the broker's value.", code="SEGMENT_SIZE_MISMATCH"
+                "mappedFileSizeCommitLog to the broker's value.",
+                code="SEGMENT_SIZE_MISMATCH",
             )
     for before, file in pairwise(files):
         expected = int(before.name) + segment_bytes
@@ -84,7 +87,8 @@ def read_segments(directory: BrokerDirectory, conf: Mapping[str, str]) -> tuple[
             missing = before.path.removesuffix(before.name) + f"{expected:020d}"
             raise BadInput(
                 f"{missing} is missing: {before.name} is followed by {file.name}. Restore the file, or move the earlier "
-                "segments away to import only the later ones.", code="SEGMENT_MISSING"
+                "segments away to import only the later ones.",
+                code="SEGMENT_MISSING",
             )
     has_entries = any(file.directory in of_entries for file in files)
     committed = read_committed_index(directory, group) if group is not None and has_entries else None
@@ -150,7 +154,8 @@ def _directories(
     setting = setting_of[missing[0]]
     raise BadInput(
         f"{setting} is {conf[setting].strip()}, but {missing[0]} does not exist. Copy the log directories to those "
-        f"paths, or all their files to {directory.uri}/{default}.", code="BROKER_LOG_NOT_FOUND"
+        f"paths, or all their files to {directory.uri}/{default}.",
+        code="BROKER_LOG_NOT_FOUND",
     )
 
 
@@ -188,22 +193,28 @@ def _expect_each_once(files: list[_LogFile], paths: list[str]) -> None:
         if before.name == file.name:
             raise BadInput(
                 f"the log segment {file.name} is in two directories, {before.path} and {file.path}; expected it in one of "
-                f"{', '.join(paths)}. Move one of the files away.", code="UNEXPECTED_SEGMENT_FILE"
+                f"{', '.join(paths)}. Move one of the files away.",
+                code="UNEXPECTED_SEGMENT_FILE",
             )
 
 
 def _log_files(directory: BrokerDirectory, path: str) -> list[_LogFile]:
     if not directory.exists():
-        raise BadInput(f"there is no directory {directory.uri}; expected a broker's storePathRootDir", code="BROKER_LOG_NOT_FOUND")
+        raise BadInput(
+            f"there is no directory {directory.uri}; expected a broker's storePathRootDir",
+            code="BROKER_LOG_NOT_FOUND",
+        )
     if not directory.exists(path):
         inside = [entry.name for entry in directory.entries("")]
         if inside and all(_NAME.fullmatch(name) for name in inside):
             raise BadInput(
-                f"{directory.uri} looks like a broker's {COMMITLOG} itself; expected storePathRootDir, its parent directory", code="BROKER_LOG_NOT_FOUND"
+                f"{directory.uri} looks like a broker's {COMMITLOG} itself; expected storePathRootDir, its parent directory",
+                code="BROKER_LOG_NOT_FOUND",
             )
         found = ", ".join(inside[:5]) or "nothing"
         raise BadInput(
-            f"{directory.uri} has no {COMMITLOG}/; expected a broker's storePathRootDir, found {found}", code="BROKER_LOG_NOT_FOUND"
+            f"{directory.uri} has no {COMMITLOG}/; expected a broker's storePathRootDir, found {found}",
+            code="BROKER_LOG_NOT_FOUND",
         )
     files = [
         _LogFile(entry.name, entry.size_bytes, False, f"{path}/{entry.name}", path)
@@ -213,7 +224,8 @@ def _log_files(directory: BrokerDirectory, path: str) -> list[_LogFile]:
     for file in files:
         if not _NAME.fullmatch(file.name):
             raise BadInput(
-                f"{file.path} is not a log segment; expected names of 20 digits. Move the file away.", code="UNEXPECTED_SEGMENT_FILE"
+                f"{file.path} is not a log segment; expected names of 20 digits. Move the file away.",
+                code="UNEXPECTED_SEGMENT_FILE",
             )
     return files
 
@@ -224,7 +236,9 @@ def _segment_bytes(files: Sequence[FileEntry], conf: Mapping[str, str]) -> int:
         try:
             return int(SETTINGS["mappedFileSizeCommitLog"].parse(given))
         except ValueError as expected:
-            raise BadInput(f'setting mappedFileSizeCommitLog is "{given}"; expected {expected}', code="INVALID_SETTING") from None
+            raise BadInput(
+                f'setting mappedFileSizeCommitLog is "{given}"; expected {expected}', code="INVALID_SETTING"
+            ) from None
     if not files:
         return int(SETTINGS["mappedFileSizeCommitLog"].default)
     # Use the most common size, so that a single file of the wrong size is the one reported.

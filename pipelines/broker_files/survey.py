@@ -8,11 +8,11 @@ import numpy as np
 import pyarrow as pa
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.broker_files.chain import Checks, RecordChain, Skipped, is_zero_from
+from commitlake.pipelines.broker_files.chain import CorruptRange, RecordChain, RecordChecks, is_zero_from
 from commitlake.pipelines.broker_files.columns import text
 from commitlake.pipelines.broker_files.directory import BrokerDirectory
-from commitlake.pipelines.broker_files.records import Fields, ends_in_zero, properties, topics
-from commitlake.pipelines.broker_files.rows import Piece
+from commitlake.pipelines.broker_files.records import RecordFields, ends_in_zero, properties, topics
+from commitlake.pipelines.broker_files.rows import SegmentSplit
 from commitlake.pipelines.broker_files.segments import Segment
 from commitlake.pipelines.rocketmq.flags import INNER_BATCH
 from commitlake.pipelines.rocketmq.queue_slots import records_with_queue_slot, slots_of_batches
@@ -23,7 +23,7 @@ BYTES_ON_THE_DRIVER = 4 * 1024 * 1024
 
 
 @dataclass(frozen=True)
-class Survey:
+class SegmentSurvey:
     """What a segment holds, found by a walk that copies nothing. Offsets are physical.
 
     from_offset    where the walk began
@@ -51,14 +51,14 @@ class Survey:
     torn: int = 0
     first_torn: int | None = None
     borders: list[int] = field(default_factory=list)
-    skipped: list[Skipped] = field(default_factory=list)
+    skipped: list[CorruptRange] = field(default_factory=list)
     queues: list[tuple[str, int, int, int, int]] = field(default_factory=list)
     last_store_timestamp: int = 0
 
     @classmethod
-    def of_json(cls, text: str) -> "Survey":
+    def of_json(cls, text: str) -> "SegmentSurvey":
         found = json.loads(text)
-        found["skipped"] = [Skipped(**one) for one in found["skipped"]]
+        found["skipped"] = [CorruptRange(**one) for one in found["skipped"]]
         found["queues"] = [tuple(one) for one in found["queues"]]
         return cls(**found)
 
@@ -70,19 +70,19 @@ class SurveyTask:
     segment: Segment
     from_offset: int
     to_offset: int
-    checks: Checks
+    checks: RecordChecks
     skip_damage: bool
     border_bytes: int
 
 
-def are_short(parts: Iterable[SurveyTask | Piece]) -> bool:
+def are_short(parts: Iterable[SurveyTask | SegmentSplit]) -> bool:
     """Whether parts of a log are read on the driver."""
     return sum(part.to_offset - part.from_offset for part in parts) <= BYTES_ON_THE_DRIVER
 
 
 def survey_segments(
     spark: SparkSession, directory: BrokerDirectory, tasks: Sequence[SurveyTask]
-) -> list[Survey]:
+) -> list[SegmentSurvey]:
     """Surveys of segments, made in parallel, a task each; they come to the driver as a few numbers a segment."""
     if are_short(tasks):
         return [survey(directory, task) for task in tasks]
@@ -96,10 +96,10 @@ def survey_segments(
     numbers = spark.range(0, len(tasks), 1, len(tasks))
     # Collects one row a segment.
     found = numbers.mapInArrow(survey_tasks, "number long, survey string").collect()
-    return [Survey.of_json(row.survey) for row in sorted(found, key=lambda row: row.number)]
+    return [SegmentSurvey.of_json(row.survey) for row in sorted(found, key=lambda row: row.number)]
 
 
-def survey(directory: BrokerDirectory, task: SurveyTask) -> Survey:
+def survey(directory: BrokerDirectory, task: SurveyTask) -> SegmentSurvey:
     start_offset, size_bytes = task.segment.start_offset, task.segment.size_bytes
     records = displaced = torn = last_store_timestamp = 0
     first_torn: int | None = None
@@ -132,7 +132,7 @@ def survey(directory: BrokerDirectory, task: SurveyTask) -> Survey:
         replace(part, from_at=start_offset + part.from_at, to_at=start_offset + part.to_at)
         for part in chain.skipped
     ]
-    return Survey(
+    return SegmentSurvey(
         start_offset,
         task.from_offset,
         start_offset + chain.ended_at,
@@ -150,7 +150,7 @@ def survey(directory: BrokerDirectory, task: SurveyTask) -> Survey:
     )
 
 
-def queue_places(fields: Fields) -> pa.Table:
+def queue_places(fields: RecordFields) -> pa.Table:
     """Queue offsets of each queue in which records of a piece lie: `topic`, `queue_id`, `first`, `next`, `taken`.
 
     The log head has the same of rows of the log (rocketmq/queue_slots.py).

@@ -5,7 +5,7 @@ settled if a later row claims it, or if an imported broker had settled it. See d
 1.3 to 1.5, 2.3, 2.4 and 3.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -14,13 +14,11 @@ import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.delay.imported import settled_by_import
+from commitlake.pipelines.delay.imported import roll_times, settled_by_import  # noqa: F401
 from commitlake.pipelines.delay.level_lists import levels_of, rest_of
-from commitlake.pipelines.dispatch.entries import message_index_entries
 from commitlake.pipelines.log.claims import (
     SETTLE,
     lies_in,
-    spans_of,
     spans_of_offsets,
     unclaimed,
     unclaimed_of_many,
@@ -42,10 +40,9 @@ from commitlake.pipelines.rocketmq.times import FARTHEST_MS, within_reach
 from commitlake.pipelines.store.floors import IMPORT_PREFIX, OF_AN_EXPORT, read_floors
 from commitlake.pipelines.store.head import read_head
 from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.progress import ClockProgress, covered, followed_rows, seen_by, seen_write
+from commitlake.pipelines.store.progress import ClockProgress, seen_by, seen_write
 from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.views.waiting import RETURNED_BY_BROKER, RETURNED_COLUMNS, is_returned_sql
-from commitlake.schemas import COMMITLOG, MESSAGE_INDEX, PROGRESS
+from commitlake.schemas import COMMITLOG, PROGRESS
 
 # The job's row in `progress`: up to `append_seq`, every message due by `clock_ms` is settled.
 FOLLOWER = "deliver"

@@ -1,45 +1,26 @@
 """Find the delayed and timed messages that a broker had already settled before it was imported."""
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from functools import partial
+from collections.abc import Mapping
 
 import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.delay.level_lists import levels_of, rest_of
 from commitlake.pipelines.dispatch.entries import message_index_entries
 from commitlake.pipelines.log.claims import (
-    SETTLE,
     lies_in,
     spans_of,
     spans_of_offsets,
-    unclaimed,
-    unclaimed_of_many,
 )
-from commitlake.pipelines.log.copies import COPIES_OF_AN_APPEND, copies_of, plan_copies
-from commitlake.pipelines.log.park import (
-    LEVEL_LIST,
-    clamped_level,
-    delayed_properties,
-    level_delay_ms,
-    parked_messages,
-    parked_rows,
-    real_place,
-)
-from commitlake.pipelines.rocketmq.names import HALF_TOPIC, REVIVE_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
-from commitlake.pipelines.rocketmq.properties import NAME_END, property_value, without
-from commitlake.pipelines.rocketmq.record import property_pair
-from commitlake.pipelines.rocketmq.times import FARTHEST_MS, within_reach
-from commitlake.pipelines.store.floors import IMPORT_PREFIX, OF_AN_EXPORT, read_floors
-from commitlake.pipelines.store.head import read_head
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.progress import ClockProgress, covered, followed_rows, seen_by, seen_write
+from commitlake.pipelines.rocketmq.names import TIMER_TOPIC
+from commitlake.pipelines.rocketmq.properties import property_value
+from commitlake.pipelines.rocketmq.times import within_reach
+from commitlake.pipelines.store.floors import IMPORT_PREFIX
+from commitlake.pipelines.store.progress import covered, followed_rows
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.views.waiting import RETURNED_BY_BROKER, RETURNED_COLUMNS, is_returned_sql
-from commitlake.schemas import COMMITLOG, MESSAGE_INDEX, PROGRESS
+from commitlake.schemas import COMMITLOG, MESSAGE_INDEX
 
 
 def settled_by_import(
@@ -151,5 +132,3 @@ def _back_in_topic(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
     )
     is_back = F.expr(is_returned_sql("real_topic", "unique_key", "source_offset", "due_ms"))
     return rows.join(returned, is_back, "left_semi").select("source_offset")
-
-

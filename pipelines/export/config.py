@@ -9,7 +9,7 @@ from typing import Any
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.broker_files.broker_config import CONFIG, parse_fastjson
-from commitlake.pipelines.export.settled import Settled
+from commitlake.pipelines.export.settled import ResumeOffsets
 from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig, read_groups
 from commitlake.pipelines.metadata.topics import TopicConfig, first_topics, read_topics
 from commitlake.pipelines.rocketmq.names import HALF_TOPIC, LIGHT_PREFIX, OP_TOPIC, TRANSACTION_GROUP
@@ -24,7 +24,7 @@ OFFSET_FILES = (f"{CONFIG}/consumerOffset.json", f"{CONFIG}/lmqConsumerOffset.js
 
 
 def config_files(
-    snapshot: Snapshot, head: LogHead, settled: Settled, now_ms: int
+    snapshot: Snapshot, head: LogHead, settled: ResumeOffsets, now_ms: int
 ) -> Iterator[tuple[str, bytes]]:
     """Yield the path and content of each JSON config file."""
     version = {"counter": 1, "stateVersion": 0, "timestamp": now_ms}
@@ -152,7 +152,7 @@ def _group(group: SubscriptionGroupConfig) -> dict[str, Any]:
     }
 
 
-def _consumer_offsets(snapshot: Snapshot, head: LogHead, settled: Settled) -> dict[str, dict[str, int]]:
+def _consumer_offsets(snapshot: Snapshot, head: LogHead, settled: ResumeOffsets) -> dict[str, dict[str, int]]:
     """Return `{"TOPIC@GROUP": {queue: offset}}`, including the transaction check's offsets.
 
     Offsets are capped at the exported queue ends, because a group may have read further concurrently.

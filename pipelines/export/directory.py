@@ -102,7 +102,8 @@ def held(spark: SparkSession, uri: str, lock: str = LOCK) -> Iterator[None]:
     def refuse() -> NoReturn:
         raise StoreError(
             f"another export is writing to {uri}, or a broker is running on it (the file {lock} is locked). Nothing was "
-            "written; retry when it has finished.", code="EXPORT_IN_USE"
+            "written; retry when it has finished.",
+            code="EXPORT_IN_USE",
         )
 
     Path(path).mkdir(parents=True, exist_ok=True)
@@ -110,12 +111,14 @@ def held(spark: SparkSession, uri: str, lock: str = LOCK) -> Iterator[None]:
         yield
 
 
-def expect_apart(snapshot: Snapshot, uri: str) -> None:
+def expect_outside_store(snapshot: Snapshot, uri: str) -> None:
     """Raise BadInput if the export directory is inside the store."""
     if f"{absolute(snapshot.store.spark, ExportDirectory(uri).for_spark)}/".startswith(
         f"{snapshot.store.uri}/"
     ):
-        raise BadInput(f"{uri} is inside the store. Export to a directory outside it.", code="EXPORT_INSIDE_STORE")
+        raise BadInput(
+            f"{uri} is inside the store. Export to a directory outside it.", code="EXPORT_INSIDE_STORE"
+        )
 
 
 def _write_local(path: str, parts: Iterable[bytes | memoryview], size_bytes: int | None) -> int:

@@ -23,11 +23,11 @@ from commitlake.pipelines.export.config import (
     offsets_digest,
     subscriptions_by_tag,
 )
-from commitlake.pipelines.export.directory import LOCK, ExportDirectory, expect_apart, held
+from commitlake.pipelines.export.directory import LOCK, ExportDirectory, expect_outside_store, held
 from commitlake.pipelines.export.index import KnownIndex, write_index
 from commitlake.pipelines.export.queues import topics_without_files, write_queues
 from commitlake.pipelines.export.segments import gap, segment_path, write_segments
-from commitlake.pipelines.export.settled import Settled, read_settled
+from commitlake.pipelines.export.settled import ResumeOffsets, read_settled
 from commitlake.pipelines.export.timer import write_timer
 from commitlake.pipelines.log.one_row import last_row
 from commitlake.pipelines.log.whole_import import expect_exportable
@@ -40,7 +40,7 @@ ABORT = "abort"
 
 
 @dataclass(frozen=True)
-class Note:
+class ExportManifest:
     """Describes the contents of an export. Fields that an earlier version did not record are 0 or empty.
 
     Attributes:
@@ -68,14 +68,15 @@ class Note:
     offsets_digest: str = ""
 
     @classmethod
-    def of(cls, content: bytes, directory_uri: str) -> "Note":
+    def of(cls, content: bytes, directory_uri: str) -> "ExportManifest":
         """Parse a manifest. Raises BadInput if it is malformed or was written by a newer version."""
         found = parsed_note(content, directory_uri, _ALWAYS_NOTED)
         unknown = sorted(found.keys() - {*_ALWAYS_NOTED, *_NOTED_BY_NOW})
         if unknown:
             raise BadInput(
                 f"{directory_uri.rstrip('/')}/{NOTE} has {', '.join(unknown)}, which this version does not know. Export "
-                "with the newer version that wrote it, or into an empty directory.", code="EXPORT_MANIFEST_TOO_NEW"
+                "with the newer version that wrote it, or into an empty directory.",
+                code="EXPORT_MANIFEST_TOO_NEW",
             )
         files = {int(number): (name, items) for number, (name, items) in found.pop("index_files").items()}
         # Earlier versions did not record index_segments.
@@ -100,18 +101,18 @@ class Note:
 
 # The keys that every version writes, and the keys added later.
 _ALWAYS_NOTED = ("log_id", "append_seq", "end_offset", "index_files", "index_timestamp")
-_NOTED_BY_NOW = {each.name for each in fields(Note)} - {"index"} | {"index_segments", "index_slots"}
+_NOTED_BY_NOW = {each.name for each in fields(ExportManifest)} - {"index"} | {"index_segments", "index_slots"}
 
 
 @dataclass(frozen=True)
-class Exported:
+class ExportSummary:
     """The counts written by an export, and the offsets from which a broker will resume."""
 
     messages: int
     segments: int
     files: int
     next_offset: int
-    settled: Settled
+    settled: ResumeOffsets
 
 
 class Export:
@@ -123,14 +124,14 @@ class Export:
 
     def __init__(self, store: Store, to: str, now_ms: int) -> None:
         self.to = ExportDirectory(to)
-        self._at = store.snapshot()
+        self._snapshot = store.snapshot()
         for table in SPEAK_OF_THE_LOG:  # pin these first, so that they are never newer than the log
-            self._at.version(table)
+            self._snapshot.version(table)
         self._now_ms = now_ms
-        self.head = read_head(self._at)
-        self._log_id = self._at.table_id(COMMITLOG)
-        expect_apart(self._at, to)
-        expect_exportable(self._at, self.head.next_offset)
+        self.head = read_head(self._snapshot)
+        self._log_id = self._snapshot.table_id(COMMITLOG)
+        expect_outside_store(self._snapshot, to)
+        expect_exportable(self._snapshot, self.head.next_offset)
         self._note_found = self.to.found.read(NOTE)
         self._note = self._read_note()
 
@@ -144,7 +145,7 @@ class Export:
     @property
     def topics_without_files(self) -> list[str]:
         """The topics for which no queue files can be written."""
-        return topics_without_files(self._at, self.head)
+        return topics_without_files(self._snapshot, self.head)
 
     @property
     def size(self) -> int:
@@ -153,27 +154,28 @@ class Export:
 
     @property
     def _first_segment(self) -> int:
-        return self.from_offset - self.from_offset % self._at.store.settings.segment_bytes
+        return self.from_offset - self.from_offset % self._snapshot.store.settings.segment_bytes
 
     @property
     def _queue_file_bytes(self) -> int:
-        return self._at.store.settings.queue_file_bytes
+        return self._snapshot.store.settings.queue_file_bytes
 
-    def write(self, advance: Callable[[int], None]) -> Exported:
+    def write(self, advance: Callable[[int], None]) -> ExportSummary:
         """Write the files that are missing or outdated, resuming an interrupted export.
 
         Raises:
             StoreError: If another export or a broker is using the directory, or has changed it concurrently.
         """
-        with held(self._at.store.spark, self.to.uri):
+        with held(self._snapshot.store.spark, self.to.uri):
             if self.to.found.read(NOTE) != self._note_found:
                 raise StoreError(
-                    f"another export has written to {self.to.uri} concurrently. Nothing was written; it is safe to retry.", code="EXPORT_IN_USE"
+                    f"another export has written to {self.to.uri} concurrently. Nothing was written; it is safe to retry.",
+                    code="EXPORT_IN_USE",
                 )
             return self._write(advance)
 
-    def _write(self, advance: Callable[[int], None]) -> Exported:
-        at, to = self._at, self.to
+    def _write(self, advance: Callable[[int], None]) -> ExportSummary:
+        snapshot, to = self._snapshot, self.to
         self._expect_no_hole()
         messages, segments, files = 0, 0, 0
         last_record = self._last_record(self.head.next_offset)
@@ -191,28 +193,30 @@ class Export:
                 to.delete(directory)
         if self.head.next_offset > self.from_offset:
             # One summary row per segment.
-            missing = {*range(self._first_segment, self.head.next_offset, at.store.settings.segment_bytes)}
-            for row in write_segments(at, to, self.head, self._first_segment).toLocalIterator():
+            missing = {
+                *range(self._first_segment, self.head.next_offset, snapshot.store.settings.segment_bytes)
+            }
+            for row in write_segments(snapshot, to, self.head, self._first_segment).toLocalIterator():
                 messages, segments, files = messages + row.messages, segments + 1, files + 1
                 missing.discard(row.segment)
                 advance(row.bytes)
             if missing:
-                raise gap(min(missing), min(missing) + at.store.settings.segment_bytes)
-            files += write_queues(at, to, self.head, self.from_offset, self._now_ms)
+                raise gap(min(missing), min(missing) + snapshot.store.settings.segment_bytes)
+            files += write_queues(snapshot, to, self.head, self.from_offset, self._now_ms)
         # Even without new messages, the index files must match the settings in the rewritten broker.conf.
-        if self.head.next_offset > self.from_offset or not index.holds(to, at.store.settings):
-            written, index = write_index(at, to, index, self.from_offset)
+        if self.head.next_offset > self.from_offset or not index.holds(to, snapshot.store.settings):
+            written, index = write_index(snapshot, to, index, self.from_offset)
             files += written.count()
-        settled = read_settled(at, self.head)
-        config = dict(config_files(at, self.head, settled, self._now_ms))
+        settled = read_settled(snapshot, self.head)
+        config = dict(config_files(snapshot, self.head, settled, self._now_ms))
         for path, content in config.items():
             to.write(path, [content])
             files += 1
-        timer = write_timer(at, to, self.head, self._now_ms)
-        to.write(SETTINGS_FILE, [broker_conf(at)])
+        timer = write_timer(snapshot, to, self.head, self._now_ms)
+        to.write(SETTINGS_FILE, [broker_conf(snapshot)])
         head = self.head
         self._write_note(
-            Note(
+            ExportManifest(
                 self._log_id,
                 head.append_seq,
                 head.next_offset,
@@ -221,26 +225,29 @@ class Export:
                 last_record,
                 self._queue_file_bytes,
                 timer.times,
-                subscriptions_by_tag(at),
+                subscriptions_by_tag(snapshot),
                 offsets_digest(config),
             )
         )
         to.write(CHECKPOINT, [checkpoint(self.head, index.last_full_timestamp)])
         to.delete(ABORT)
         to.delete(UNDER_WAY)
-        return Exported(messages, segments, files + timer.files + 3, self.head.next_offset, settled)
+        return ExportSummary(messages, segments, files + timer.files + 3, self.head.next_offset, settled)
 
     def _expect_no_hole(self) -> None:
         """Raise BadInput if the range to export has a hole, because a broker's log must be contiguous."""
-        lost = [row for row in holes_of_log(self._at) if self.size and row.to_offset > self._first_segment]
+        lost = [
+            row for row in holes_of_log(self._snapshot) if self.size and row.to_offset > self._first_segment
+        ]
         if lost:
             raise BadInput(
                 f"the log has lost bytes {lost[0].from_offset} to {lost[0].to_offset} ({lost[0].reason}), and a broker "
                 f"stops reading at a gap. Nothing was written. Export the remaining messages with `commitlake export_store "
-                f"--store {self._at.store.uri} --to DIR --format jsonl`.", code="EXPORT_LOG_GAP"
+                f"--store {self._snapshot.store.uri} --to DIR --format jsonl`.",
+                code="EXPORT_LOG_GAP",
             )
 
-    def _read_note(self) -> Note | None:
+    def _read_note(self) -> ExportManifest | None:
         found = self.to.found
         content = self._note_found
         if content is None:
@@ -249,17 +256,22 @@ class Export:
             if names and UNDER_WAY not in names:
                 raise BadInput(
                     f"{self.to.uri} is not empty and holds no export of this store (found {', '.join(names[:5])}). Use an "
-                    "empty directory or an earlier export.", code="EXPORT_TARGET_NOT_EMPTY"
+                    "empty directory or an earlier export.",
+                    code="EXPORT_TARGET_NOT_EMPTY",
                 )
             self._expect_no_broker_has_begun()
             return None
-        note = Note.of(content, self.to.uri)
+        note = ExportManifest.of(content, self.to.uri)
         if note.log_id != self._log_id:
-            raise BadInput(f"{self.to.uri} holds an export of another store. Use an empty directory.", code="EXPORT_TARGET_NOT_EMPTY")
+            raise BadInput(
+                f"{self.to.uri} holds an export of another store. Use an empty directory.",
+                code="EXPORT_TARGET_NOT_EMPTY",
+            )
         if note.append_seq > self.head.append_seq:
             raise BadInput(
                 f"{self.to.uri} holds append {note.append_seq} of the log, but the store ends at append "
-                f"{self.head.append_seq}, so it was restored to an earlier state. Export into an empty directory.", code="EXPORT_DIVERGED"
+                f"{self.head.append_seq}, so it was restored to an earlier state. Export into an empty directory.",
+                code="EXPORT_DIVERGED",
             )
         self._expect_untouched(note)
         if note.under_way_to:
@@ -267,21 +279,21 @@ class Export:
         # Truncated rows have entries in many queue and index files, so a truncation forces a full export.
         is_cut = any(
             row.append_seq > note.append_seq and row.physical_offset < max(note.end_offset, note.under_way_to)
-            for row in self._at.rows(CUTS)
+            for row in self._snapshot.rows(CUTS)
         )
         if is_cut:
             return None
         self._expect_same_log(note)
-        return note if self._holds_what_is_left(note) else None
+        return note if self._can_update(note) else None
 
-    def _holds_what_is_left(self, note: Note) -> bool:
+    def _can_update(self, note: ExportManifest) -> bool:
         """Return whether the directory can be updated incrementally: it has exactly the segments that the log retains.
 
         Retention changes where queue files start, and a different queue file size changes their names.
         """
         if note.queue_file_bytes not in (0, self._queue_file_bytes):
             return False
-        segment_bytes = self._at.store.settings.segment_bytes
+        segment_bytes = self._snapshot.store.settings.segment_bytes
         found = self._segments_found()
         first = self.head.min_offset - self.head.min_offset % segment_bytes
         return min(found, default=first) >= first and found >= {*range(first, note.end_offset, segment_bytes)}
@@ -289,23 +301,24 @@ class Export:
     def _segments_found(self) -> set[int]:
         return {int(entry.name) for entry in self.to.found.entries("commitlog") if entry.name.isdigit()}
 
-    def _write_note(self, note: Note) -> None:
+    def _write_note(self, note: ExportManifest) -> None:
         self.to.write(NOTE, [note.content()])
 
     def _last_record(self, before: int) -> list[Any]:
-        row = last_row(self._at, before)
+        row = last_row(self._snapshot, before)
         return [] if row is None else list(row)
 
-    def _expect_same_log(self, note: Note) -> None:
+    def _expect_same_log(self, note: ExportManifest) -> None:
         """Raise BadInput if the last exported record differs from the log's, as after a restore and new appends."""
         if not note.last_record:
             return
         end = max(note.end_offset, note.under_way_to)
         found = self._last_record(end)
-        if found and found != note.last_record and lost_at(self._at, note.last_record[0]) is None:
+        if found and found != note.last_record and lost_at(self._snapshot, note.last_record[0]) is None:
             raise BadInput(
                 f"The last record in {self.to.uri}, before byte {end}, differs from the store's, so the store was restored "
-                "to an earlier state and appended to. Export into an empty directory.", code="EXPORT_DIVERGED"
+                "to an earlier state and appended to. Export into an empty directory.",
+                code="EXPORT_DIVERGED",
             )
 
     def _expect_no_broker_has_begun(self) -> None:
@@ -318,25 +331,28 @@ class Export:
             raise BadInput(
                 f"{self.to.uri} holds an interrupted export, and its files {ABORT} and {CHECKPOINT} show that a broker has "
                 "been started on it. Continuing would lose that broker's messages. Import the directory, or export into an "
-                "empty one.", code="EXPORT_USED_BY_BROKER"
+                "empty one.",
+                code="EXPORT_USED_BY_BROKER",
             )
 
-    def _expect_untouched(self, note: Note) -> None:
+    def _expect_untouched(self, note: ExportManifest) -> None:
         """Raise BadInput if a broker has added messages or changed consumer offsets, which an update would overwrite."""
-        segment_bytes = self._at.store.settings.segment_bytes
+        segment_bytes = self._snapshot.store.settings.segment_bytes
         found = self.to.found
         offsets = {path: found.read(path) for path in OFFSET_FILES}
         if note.offsets_digest and any(offsets.values()) and offsets_digest(offsets) != note.offsets_digest:
             raise BadInput(
                 f"A broker has changed the consumer offsets in {' or '.join(OFFSET_FILES)} of {self.to.uri}, and an export "
-                "would overwrite them. Import the directory into a new store, or export into an empty directory.", code="EXPORT_USED_BY_BROKER"
+                "would overwrite them. Import the directory into a new store, or export into an empty directory.",
+                code="EXPORT_USED_BY_BROKER",
             )
         end = max(note.end_offset, note.under_way_to)
         later = [segment for segment in self._segments_found() if segment >= end]
         if later:
             raise BadInput(
                 f"{segment_path(min(later))} in {self.to.uri} begins after byte {end}, where the export ends: a broker has "
-                "appended to it. Import the directory to keep those messages, or export into an empty one.", code="EXPORT_USED_BY_BROKER"
+                "appended to it. Import the directory to keep those messages, or export into an empty one.",
+                code="EXPORT_USED_BY_BROKER",
             )
         position = end % segment_bytes
         path = segment_path(end - position)
@@ -348,5 +364,6 @@ class Export:
         if any(following):
             raise BadInput(
                 f"{path} in {self.to.uri} continues after byte {end}, where the export ends: a broker has "
-                "appended to it. Import the directory to keep those messages, or export into an empty one.", code="EXPORT_USED_BY_BROKER"
+                "appended to it. Import the directory to keep those messages, or export into an empty one.",
+                code="EXPORT_USED_BY_BROKER",
             )

@@ -339,9 +339,9 @@ def file_names(begins: Sequence[int], known: Sequence[str], before: str = "") ->
     """
     names, last = [], _named_moment(before) if before else -1
     for begin, name in zip(begins, known, strict=True):
-        at = last = max(min(begin, LATEST_NAME_MS), last + 1)
-        moment = datetime.fromtimestamp(at // 1_000, UTC)
-        names.append(name or f"{moment:%Y%m%d%H%M%S}{at % 1_000:03d}")
+        name_ms = last = max(min(begin, LATEST_NAME_MS), last + 1)
+        moment = datetime.fromtimestamp(name_ms // 1_000, UTC)
+        names.append(name or f"{moment:%Y%m%d%H%M%S}{name_ms % 1_000:03d}")
     return names
 
 

@@ -204,7 +204,8 @@ def _bounds(snapshot: Snapshot, head: LogHead, units: int) -> DataFrame:
                 raise BadInput(
                     f"queue {queue_id} of topic {topic} spans offsets {min_offset} to {next_offset}, more "
                     "messages than the log has room for, so an imported record is corrupt. Export with --format jsonl or "
-                    "parquet instead.", code="EXPORT_RECORD_INVALID"
+                    "parquet instead.",
+                    code="EXPORT_RECORD_INVALID",
                 )
             yield topic, queue_id, min_offset, next_offset
 

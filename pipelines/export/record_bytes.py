@@ -72,7 +72,8 @@ def record_bytes(rows: pa.RecordBatch) -> pa.BinaryArray:
         raise StoreError(
             f"the row at byte {rows.column('physical_offset')[row]} of the log has {properties_bytes[row]} bytes of "
             f"properties, but a broker reads at most {LONGEST} and would truncate its log there. Export with --format "
-            "jsonl or parquet instead.", code="EXPORT_RECORD_INVALID"
+            "jsonl or parquet instead.",
+            code="EXPORT_RECORD_INVALID",
         )
     born_host, store_host = _hosts(rows.column("born_host")), _hosts(rows.column("store_host"))
     host_bytes = _longs(pc.binary_length(born_host)) + _longs(pc.binary_length(store_host))
@@ -112,7 +113,8 @@ def record_bytes(rows: pa.RecordBatch) -> pa.BinaryArray:
         )
         raise StoreError(
             f"the row at byte {offset} of the log has a size of {size} bytes but encodes to {made}, because the imported "
-            "record had text that is not UTF-8. It cannot be reconstructed; export with --format jsonl or parquet instead.", code="EXPORT_RECORD_INVALID"
+            "record had text that is not UTF-8. It cannot be reconstructed; export with --format jsonl or parquet instead.",
+            code="EXPORT_RECORD_INVALID",
         )
     return records
 
@@ -122,7 +124,8 @@ def blank_record(free_bytes: int) -> bytes:
     if free_bytes < BLANK_BYTES:
         raise StoreError(
             f"A segment has only {free_bytes} bytes left, but its closing blank record needs {BLANK_BYTES}. Export with "
-            "--format jsonl or parquet instead.", code="EXPORT_RECORD_INVALID"
+            "--format jsonl or parquet instead.",
+            code="EXPORT_RECORD_INVALID",
         )
     return struct.pack(">iI", free_bytes, BLANK_MAGIC)
 

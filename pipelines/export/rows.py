@@ -9,7 +9,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.broker_files.directory import FileEntry
 from commitlake.pipelines.broker_files.export_note import UNDER_WAY
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.export.directory import ExportDirectory, expect_apart, held
+from commitlake.pipelines.export.directory import ExportDirectory, expect_outside_store, held
 from commitlake.pipelines.retry.redrive import DROPPED
 from commitlake.pipelines.rocketmq.flags import TRANSACTION_BITS
 from commitlake.pipelines.rocketmq.names import SEND_FORBIDDEN
@@ -78,31 +78,33 @@ def write_rows(snapshot: Snapshot, part: MessageSelection, to: str, format: str)
         BadInput: If the directory contains anything but leftovers of an interrupted export.
         StoreError: If another export is writing to it.
     """
-    expect_apart(snapshot, to)
+    expect_outside_store(snapshot, to)
     directory = ExportDirectory(to)
-    _names_of_a_run(directory)  # validate before creating the lock file
+    _leftovers(directory)  # validate before creating the lock file
     with held(snapshot.store.spark, directory.uri, ROWS_LOCK):
         return _write_rows(snapshot, part, directory, format)
 
 
-def _names_of_a_run(directory: ExportDirectory) -> list[str]:
+def _leftovers(directory: ExportDirectory) -> list[str]:
     """List the leftovers of an interrupted export. Raises BadInput if the directory contains anything else."""
     entries = [entry for entry in directory.found.entries("") if entry.name != ROWS_LOCK]
     names = [entry.name for entry in entries]
     if names and BEGUN not in names:
         raise BadInput(
-            f"{directory.uri} is not empty (found {', '.join(names[:5])}). Use an empty directory.", code="EXPORT_TARGET_NOT_EMPTY"
+            f"{directory.uri} is not empty (found {', '.join(names[:5])}). Use an empty directory.",
+            code="EXPORT_TARGET_NOT_EMPTY",
         )
     for entry in entries:
-        if not _is_of_a_run(entry):
+        if not _is_leftover(entry):
             raise BadInput(
                 f"{directory.uri} has {entry.name} in addition to the files of an interrupted export. Move {entry.name} "
-                "elsewhere and retry, or use an empty directory.", code="EXPORT_TARGET_NOT_EMPTY"
+                "elsewhere and retry, or use an empty directory.",
+                code="EXPORT_TARGET_NOT_EMPTY",
             )
     return names
 
 
-def _is_of_a_run(entry: FileEntry) -> bool:
+def _is_leftover(entry: FileEntry) -> bool:
     if entry.is_directory:
         return entry.name in DIRECTORIES_OF_A_RUN
     return entry.name == BEGUN or FILES_OF_A_RUN.fullmatch(entry.name) is not None
@@ -111,7 +113,7 @@ def _is_of_a_run(entry: FileEntry) -> bool:
 def _write_rows(
     snapshot: Snapshot, part: MessageSelection, directory: ExportDirectory, format: str
 ) -> tuple[int, int]:
-    names = _names_of_a_run(directory)
+    names = _leftovers(directory)
     directory.write(BEGUN, [])
     for name in names:
         if name != BEGUN:

@@ -188,7 +188,8 @@ def _row_groups_of(path: str, metadata: Any) -> Iterator[RowGroup]:
         if statistics is None or not statistics.has_min_max:
             raise StoreError(
                 f"The log file {path} has no statistics for physical_offset, so another tool wrote it. Restore the original "
-                "file, or export with --format jsonl or parquet.", code="EXPORT_STATISTICS_MISSING"
+                "file, or export with --format jsonl or parquet.",
+                code="EXPORT_STATISTICS_MISSING",
             )
         yield RowGroup(statistics.min, statistics.max, path, number)
 
@@ -231,9 +232,11 @@ def gap(expected: int, found: int) -> StoreError:
         return StoreError(
             f"the record at byte {found} has the header of a DLedger entry before it, which a broker without DLedger cannot "
             "read. Export with --format jsonl or parquet and put the rows into a new store, which assigns new physical "
-            "offsets.", code="EXPORT_DLEDGER_LOG"
+            "offsets.",
+            code="EXPORT_DLEDGER_LOG",
         )
     return StoreError(
         f"the log has no record from byte {expected} to {found}, and a broker stops reading at a gap. An import leaves such "
-        "a gap when it skips corrupt data. Export with --format jsonl or parquet instead.", code="EXPORT_LOG_GAP"
+        "a gap when it skips corrupt data. Export with --format jsonl or parquet instead.",
+        code="EXPORT_LOG_GAP",
     )

@@ -22,7 +22,7 @@ from commitlake.schemas import COMMITLOG
 
 
 @dataclass(frozen=True)
-class Settled:
+class ResumeOffsets:
     """The queue offsets from which a broker resumes, and the messages that it will treat differently.
 
     Attributes:
@@ -40,11 +40,11 @@ class Settled:
     sooner: int
 
 
-def read_settled(snapshot: Snapshot, head: LogHead) -> Settled:
+def read_settled(snapshot: Snapshot, head: LogHead) -> ResumeOffsets:
     """Compute a broker's resume offsets from a snapshot."""
     levels, delayed_again, sooner = _delayed(snapshot, head)
     half, op, ended_again = _halves(snapshot, head)
-    return Settled(levels, half, op, delayed_again + ended_again, sooner)
+    return ResumeOffsets(levels, half, op, delayed_again + ended_again, sooner)
 
 
 def _delayed(snapshot: Snapshot, head: LogHead) -> tuple[dict[int, int], int, int]:
@@ -53,7 +53,7 @@ def _delayed(snapshot: Snapshot, head: LogHead) -> tuple[dict[int, int], int, in
         return {}, 0, 0
     scheduled = ViewReader(snapshot).frame("scheduled_messages").where(F.col("kind") == "schedule")
     open_rows = scheduled.select("queue_id", "queue_offset", _is_of_another_time(snapshot).alias("is_sooner"))
-    with _kept(open_rows) as waiting:
+    with _persisted(open_rows) as waiting:
         positions = _positions(head, SCHEDULE_TOPIC, waiting)
         again = _settled_after(snapshot, SCHEDULE_TOPIC, positions, waiting)
         sooner = waiting.where("is_sooner").count()
@@ -64,7 +64,7 @@ def _halves(snapshot: Snapshot, head: LogHead) -> tuple[int | None, int | None, 
     """Return `half`, `op` and `again` for half messages."""
     if not _has_messages(head, HALF_TOPIC):
         return None, None, 0
-    with _kept(ViewReader(snapshot).frame("half_messages").select("queue_id", "queue_offset")) as halves:
+    with _persisted(ViewReader(snapshot).frame("half_messages").select("queue_id", "queue_offset")) as halves:
         half = _positions(head, HALF_TOPIC, halves).get(0)
         if half is None:
             return None, None, 0
@@ -82,7 +82,7 @@ def _has_messages(head: LogHead, topic: str) -> bool:
 
 
 @contextmanager
-def _kept(rows: DataFrame) -> Iterator[DataFrame]:
+def _persisted(rows: DataFrame) -> Iterator[DataFrame]:
     """Persist a DataFrame for the duration of the context."""
     kept = rows.persist()
     try:

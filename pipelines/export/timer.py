@@ -55,7 +55,7 @@ _SUMMARY = "units long, first_slot long"
 
 
 @dataclass(frozen=True)
-class Timer:
+class TimerSummary:
     """The outcome of writing the timer files.
 
     Attributes:
@@ -115,14 +115,14 @@ class TimerFiles:
         units["physical_offset"], units["size_bytes"] = physical_offset, size_bytes
         log.append(units, positions)
 
-        numbers, at, counts = np.unique(
+        numbers, first_rows, counts = np.unique(
             slot[waits] // self.precision_ms, return_index=True, return_counts=True
         )
         index = numbers % WHEEL_SLOTS
         is_new = wheel["time"][index] != numbers
-        wheel["first"][index[is_new]] = positions[at[is_new]]
+        wheel["first"][index[is_new]] = positions[first_rows[is_new]]
         wheel["count"][index[is_new]] = 0
-        wheel["time"][index], wheel["last"][index] = numbers, positions[at + counts - 1]
+        wheel["time"][index], wheel["last"][index] = numbers, positions[first_rows + counts - 1]
         wheel["count"][index] += counts
         return _Chain(int(slot[-1]), int(positions[-1]))
 
@@ -180,13 +180,13 @@ def log_bytes(units: int) -> int:
     return whole * LOG_FILE_BYTES + rest * UNIT.itemsize
 
 
-def write_timer(snapshot: Snapshot, to: ExportDirectory, head: LogHead, now_ms: int) -> Timer:
+def write_timer(snapshot: Snapshot, to: ExportDirectory, head: LogHead, now_ms: int) -> TimerSummary:
     """Replace the export's timer files. Writes none if the store has never had a timed message."""
     for path in ("timerlog", "timerwheel", TIMER_CHECK):
         to.delete(path)
     queue_offset = head.next_queue_offsets.get((TIMER_TOPIC, 0), 0)
     if not queue_offset:
-        return Timer()
+        return TimerSummary()
     precision_ms = int(snapshot.store.settings["timerPrecisionMs"])
     read_time_ms = now_ms - now_ms % precision_ms
     units = timer_units(snapshot, precision_ms, read_time_ms, queue_offset)
@@ -196,7 +196,9 @@ def write_timer(snapshot: Snapshot, to: ExportDirectory, head: LogHead, now_ms: 
     count, first_slot = (written[0].units, written[0].first_slot) if written else (0, LAST_SLOT)
     check = struct.pack(">qqqqqqq", read_time_ms, log_bytes(count), queue_offset, queue_offset, 0, now_ms, 1)
     to.write(TIMER_CHECK, [check.ljust(CHECKPOINT_BYTES, b"\0")])
-    return Timer(2 + -(-max(count, 1) // UNITS_OF_A_FILE), [read_time_ms, min(first_slot, read_time_ms)])
+    return TimerSummary(
+        2 + -(-max(count, 1) // UNITS_OF_A_FILE), [read_time_ms, min(first_slot, read_time_ms)]
+    )
 
 
 def timer_units(snapshot: Snapshot, precision_ms: int, read_time_ms: int, queue_offset: int) -> DataFrame:

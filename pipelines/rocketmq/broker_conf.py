@@ -20,5 +20,7 @@ def read_broker_conf(spark: SparkSession, text: str, file: str) -> dict[str, str
     try:
         named = java_properties(spark, text.removeprefix("\ufeff"))
     except ValueError as failure:
-        raise BadInput(f"{file} is not a broker.conf that Java can read: {failure}", code="INVALID_BROKER_CONF") from None
+        raise BadInput(
+            f"{file} is not a broker.conf that Java can read: {failure}", code="INVALID_BROKER_CONF"
+        ) from None
     return {name: value for name, value in named.items() if name not in ("", "haMasterAddress")}

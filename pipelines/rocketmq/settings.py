@@ -180,59 +180,167 @@ def _zone_names() -> frozenset[str]:
 
 SETTINGS: Mapping[str, Setting] = {
     # The minimum fits the shortest record (91 bytes and a one-byte topic) and the 8-byte blank record after it.
-    "mappedFileSizeCommitLog": Setting(1_073_741_824, "Size of a commit log segment in bytes. Retention deletes whole segments. Fixed once the log has messages.", whole_number(100)),
-    "mappedFileSizeConsumeQueue": Setting(6_000_000, "Size of an exported consume queue file in bytes, rounded up to whole 20-byte entries.", whole_number(1)),
+    "mappedFileSizeCommitLog": Setting(
+        1_073_741_824,
+        "Size of a commit log segment in bytes. Retention deletes whole segments. Fixed once the log has messages.",
+        whole_number(100),
+    ),
+    "mappedFileSizeConsumeQueue": Setting(
+        6_000_000,
+        "Size of an exported consume queue file in bytes, rounded up to whole 20-byte entries.",
+        whole_number(1),
+    ),
     "maxHashSlotNum": Setting(5_000_000, "Number of hash slots in an exported index file.", whole_number(1)),
-    "maxIndexNum": Setting(20_000_000, "Number of entries in an exported index file, one of which is unused.", whole_number(2)),
-    "maxMessageSize": Setting(4_194_304, "Maximum size of a message body or batch in bytes.", whole_number(1)),
-    "messageDelayLevel": Setting(DEFAULT_DELAY_LEVELS, "Delay of each level, starting at level 1: space-separated integers with the unit s, m, h or d.", delay_level_list),
+    "maxIndexNum": Setting(
+        20_000_000, "Number of entries in an exported index file, one of which is unused.", whole_number(2)
+    ),
+    "maxMessageSize": Setting(
+        4_194_304, "Maximum size of a message body or batch in bytes.", whole_number(1)
+    ),
+    "messageDelayLevel": Setting(
+        DEFAULT_DELAY_LEVELS,
+        "Delay of each level, starting at level 1: space-separated integers with the unit s, m, h or d.",
+        delay_level_list,
+    ),
     # RocketMQ uses messageDelayLevel for retries too, so custom delay levels also change its backoff
     # (docs/rocketmq/delay-retry-transaction.md 3.5, defect 7).
-    "retryDelayLevel": Setting(DEFAULT_DELAY_LEVELS, "Backoff schedule for consumer retries, in the format of messageDelayLevel. The first retry uses level 3.", delay_level_list),
-    "timerMaxDelaySec": Setting(0, "Maximum delay of a timed message in seconds. 0 means no limit.", whole_number(0)),
-    "timerPrecisionMs": Setting(1_000, "Length of a timer slot in milliseconds: 100, 200, 500 or 1000.", timer_precision_ms),
-    "transactionTimeOut": Setting(6_000, "Milliseconds before an unresolved half message is first checked.", whole_number(0, LONG_MAX)),
-    "transactionCheckMax": Setting(15, "Number of checks after which an unresolved half message is discarded.", whole_number(0)),
-    "transactionCheckInterval": Setting(30_000, "Milliseconds between checks of an unresolved half message.", whole_number(1, LONG_MAX)),
-    "fileReservedTime": Setting(72, "Retention in hours. `maintain` deletes older segments only if this is set explicitly. Also the age at which "
-        "an unresolved half message is discarded.", whole_number(0)),
+    "retryDelayLevel": Setting(
+        DEFAULT_DELAY_LEVELS,
+        "Backoff schedule for consumer retries, in the format of messageDelayLevel. The first retry uses level 3.",
+        delay_level_list,
+    ),
+    "timerMaxDelaySec": Setting(
+        0, "Maximum delay of a timed message in seconds. 0 means no limit.", whole_number(0)
+    ),
+    "timerPrecisionMs": Setting(
+        1_000, "Length of a timer slot in milliseconds: 100, 200, 500 or 1000.", timer_precision_ms
+    ),
+    "transactionTimeOut": Setting(
+        6_000, "Milliseconds before an unresolved half message is first checked.", whole_number(0, LONG_MAX)
+    ),
+    "transactionCheckMax": Setting(
+        15, "Number of checks after which an unresolved half message is discarded.", whole_number(0)
+    ),
+    "transactionCheckInterval": Setting(
+        30_000, "Milliseconds between checks of an unresolved half message.", whole_number(1, LONG_MAX)
+    ),
+    "fileReservedTime": Setting(
+        72,
+        "Retention in hours. `maintain` deletes older segments only if this is set explicitly. Also the age at which "
+        "an unresolved half message is discarded.",
+        whole_number(0),
+    ),
     # Not a RocketMQ setting: a broker has one retention for all topics.
-    "topicReservedTime": Setting("", "Minimum retention in hours per topic, such as `orders:8760;audit:720`.", topic_hours_list),
-    "deleteWhen": Setting("04", "Hours of the day, in timeZone, during which `maintain` deletes expired segments, such as `04;16`.", hours_of_day),
-    "autoCreateTopicEnable": Setting(True, "Whether a put creates a topic that does not exist.", true_or_false),
-    "defaultTopicQueueNums": Setting(8, "Number of queues of TBW102, the template for automatically created topics. Those get at most 4 queues.", whole_number(1, 65_535)),
+    "topicReservedTime": Setting(
+        "", "Minimum retention in hours per topic, such as `orders:8760;audit:720`.", topic_hours_list
+    ),
+    "deleteWhen": Setting(
+        "04",
+        "Hours of the day, in timeZone, during which `maintain` deletes expired segments, such as `04;16`.",
+        hours_of_day,
+    ),
+    "autoCreateTopicEnable": Setting(
+        True, "Whether a put creates a topic that does not exist.", true_or_false
+    ),
+    "defaultTopicQueueNums": Setting(
+        8,
+        "Number of queues of TBW102, the template for automatically created topics. Those get at most 4 queues.",
+        whole_number(1, 65_535),
+    ),
     "maxTopicQueueNums": Setting(1_024, "Maximum number of queues per topic.", whole_number(1, 65_535)),
-    "autoCreateSubscriptionGroup": Setting(True, "Whether a consumer creates its group if the group does not exist.", true_or_false),
-    "enableRetryTopicV2": Setting(False, "Whether unacknowledged POP messages are revived to `%RETRY%group+topic` instead of `%RETRY%group_topic`.", true_or_false),
+    "autoCreateSubscriptionGroup": Setting(
+        True, "Whether a consumer creates its group if the group does not exist.", true_or_false
+    ),
+    "enableRetryTopicV2": Setting(
+        False,
+        "Whether unacknowledged POP messages are revived to `%RETRY%group+topic` instead of `%RETRY%group_topic`.",
+        true_or_false,
+    ),
     "brokerName": Setting("broker-a", "Broker name of this store. Also reserved as a system topic.", words),
-    "brokerClusterName": Setting("DefaultCluster", "Name of the broker's cluster. Also reserved as a system topic.", words),
-    "brokerId": Setting(0, "0 for a master. On a slave, the default for `replicate --replica-id`.", whole_number(0, LONG_MAX)),
+    "brokerClusterName": Setting(
+        "DefaultCluster", "Name of the broker's cluster. Also reserved as a system topic.", words
+    ),
+    "brokerId": Setting(
+        0, "0 for a master. On a slave, the default for `replicate --replica-id`.", whole_number(0, LONG_MAX)
+    ),
     "brokerRole": Setting(
         "ASYNC_MASTER",
-        "ASYNC_MASTER, SYNC_MASTER (puts wait for replicas) or SLAVE (messages, topics and groups come only from the master).",
+        "ASYNC_MASTER, SYNC_MASTER (puts wait for replicas) or SLAVE (accepts data only from its master).",
         one_of("ASYNC_MASTER", "SYNC_MASTER", "SLAVE"),
     ),
     # In a broker.conf this is a network address.
-    "haMasterAddress": Setting("", "URI of a slave's master store. Maintained by `replicate` and `promote`.", str.strip),
-    "mirrorOf": Setting("", "Broker directory that this store mirrors. Set by `import_store --follow` and cleared by `promote`. A mirror "
-        "accepts no local appends.", str.strip),
-    "haMaxGapNotInSync": Setting(268_435_456, "Maximum replication lag in bytes at which a slave still counts as in sync.", whole_number(0, LONG_MAX)),
-    "brokerPermission": Setting(6, "Store-wide client permission: 4 to read, 2 to write, 6 for both.", whole_number(0, 7)),
+    "haMasterAddress": Setting(
+        "", "URI of a slave's master store. Maintained by `replicate` and `promote`.", str.strip
+    ),
+    "mirrorOf": Setting(
+        "",
+        "Broker directory that this store mirrors. Set by `import_store --follow` and cleared by `promote`. A mirror "
+        "accepts no local appends.",
+        str.strip,
+    ),
+    "haMaxGapNotInSync": Setting(
+        268_435_456,
+        "Maximum replication lag in bytes at which a slave still counts as in sync.",
+        whole_number(0, LONG_MAX),
+    ),
+    "brokerPermission": Setting(
+        6, "Store-wide client permission: 4 to read, 2 to write, 6 for both.", whole_number(0, 7)
+    ),
     "brokerIP1": Setting("127.0.0.1", "IP address in the default storeHost.", words),
-    "listenPort": Setting(10_911, "Port in the default storeHost. Nothing listens on it.", whole_number(0, 65_535)),
-    "storeHost": Setting("127.0.0.1:10911", "The `ip:port` written to each record and its message id. Defaults to brokerIP1:listenPort.", host),
+    "listenPort": Setting(
+        10_911, "Port in the default storeHost. Nothing listens on it.", whole_number(0, 65_535)
+    ),
+    "storeHost": Setting(
+        "127.0.0.1:10911",
+        "The `ip:port` written to each record and its message id. Defaults to brokerIP1:listenPort.",
+        host,
+    ),
     "enablePropertyFilter": Setting(True, "Whether subscriptions may use SQL92 filters.", true_or_false),
     "slaveReadEnable": Setting(False, "Whether consumers may read from a slave.", true_or_false),
-    "accessMessageInMemoryMaxRatio": Setting(40, "Consumer lag, as a percentage of the machine's memory, above which `consume --replica auto` reads from a slave.", whole_number(0, 100)),
-    "inSyncReplicas": Setting(1, "Number of replicas, including the master, that a put on a SYNC_MASTER waits for.", whole_number(1)),
-    "minInSyncReplicas": Setting(1, "Minimum number of in-sync replicas, including the master, for a SYNC_MASTER to accept puts.", whole_number(1)),
-    "allAckInSyncStateSet": Setting(False, "Whether consumers see only messages that every in-sync replica has acknowledged.", true_or_false),
-    "enableElectUncleanMaster": Setting(False, "Whether an out-of-sync slave may be elected master, which can lose messages.", true_or_false),
-    "brokerElectionPriority": Setting(INT_MAX, "Tie-breaker between equally up-to-date slaves in an election. The lowest value wins.", whole_number(0)),
-    "clockAheadMaxSec": Setting(86_400, "Maximum number of seconds that a put's `--now` may be ahead of the last stored message. 0 means no limit.", whole_number(0)),
-    "maxUnpackedBytes": Setting(MAX_UNPACKED_BYTES, "Maximum decompressed size of a compressed body in bytes.", whole_number(1)),
-    "timeZone": Setting("UTC", "Time zone for deliver_at_time, delivery windows, deleteWhen and times in mqadmin's format.", time_zone),
-    "filterSupportUpload": Setting(False, "Whether the Python source of class filters may be stored and executed. Enable only if all writers are trusted.", true_or_false),
+    "accessMessageInMemoryMaxRatio": Setting(
+        40,
+        "Consumer lag, as a percentage of the machine's memory, above which `consume --replica auto` reads from a slave.",
+        whole_number(0, 100),
+    ),
+    "inSyncReplicas": Setting(
+        1, "Number of replicas, including the master, that a put on a SYNC_MASTER waits for.", whole_number(1)
+    ),
+    "minInSyncReplicas": Setting(
+        1,
+        "Minimum number of in-sync replicas, including the master, for a SYNC_MASTER to accept puts.",
+        whole_number(1),
+    ),
+    "allAckInSyncStateSet": Setting(
+        False,
+        "Whether consumers see only messages that every in-sync replica has acknowledged.",
+        true_or_false,
+    ),
+    "enableElectUncleanMaster": Setting(
+        False, "Whether an out-of-sync slave may be elected master, which can lose messages.", true_or_false
+    ),
+    "brokerElectionPriority": Setting(
+        INT_MAX,
+        "Tie-breaker between equally up-to-date slaves in an election. The lowest value wins.",
+        whole_number(0),
+    ),
+    "clockAheadMaxSec": Setting(
+        86_400,
+        "Maximum number of seconds that a put's `--now` may be ahead of the last stored message. 0 means no limit.",
+        whole_number(0),
+    ),
+    "maxUnpackedBytes": Setting(
+        MAX_UNPACKED_BYTES, "Maximum decompressed size of a compressed body in bytes.", whole_number(1)
+    ),
+    "timeZone": Setting(
+        "UTC",
+        "Time zone for deliver_at_time, delivery windows, deleteWhen and times in mqadmin's format.",
+        time_zone,
+    ),
+    "filterSupportUpload": Setting(
+        False,
+        "Whether the Python source of class filters may be stored and executed. Enable only if all writers are trusted.",
+        true_or_false,
+    ),
 }
 
 # Settings that control a broker's log recovery. Only an import reads them, to recover the log as that broker would.
@@ -268,28 +376,28 @@ class Settings:
     @classmethod
     def of(cls, given: Mapping[str, str]) -> "Settings":
         """Parse and validate settings. Raises one BadInput that lists every invalid name and value."""
-        complaints = []
+        violations = []
         values = {}
         for name, text in given.items():
             if name not in KNOWN_NAMES:
                 nearest = nearest_name(name)
-                complaints.append(f'setting "{name}" is not known; the nearest known name is {nearest}')
+                violations.append(f'setting "{name}" is not known; the nearest known name is {nearest}')
             if not _is_text(text):
-                complaints.append(f"setting {name} is {text!r}; expected text in UTF-8")
+                violations.append(f"setting {name} is {text!r}; expected text in UTF-8")
                 continue
             acting = OLD_SPELLINGS.get(name, name)
             if acting in SETTINGS and not (acting != name and acting in given):
                 try:
                     values[acting] = SETTINGS[acting].parse(text)
                 except ValueError as expected:
-                    complaints.append(f'setting {name} is "{text}"; expected {expected}')
-        if not complaints and "storeHost" not in values:
+                    violations.append(f'setting {name} is "{text}"; expected {expected}')
+        if not violations and "storeHost" not in values:
             try:
                 values["storeHost"] = _default_store_host(values)
             except ValueError as expected:
-                complaints.append(str(expected))
-        if complaints:
-            raise BadInput("; ".join(complaints), code="INVALID_SETTING")
+                violations.append(str(expected))
+        if violations:
+            raise BadInput("; ".join(violations), code="INVALID_SETTING")
         kept = {name: "(not kept)" if name in SECRET_NAMES else text for name, text in given.items()}
         return cls(kept, values)
 

@@ -10,7 +10,7 @@ from pyspark.sql import functions as F
 from pyspark.sql.datasource import EqualTo, GreaterThan, LessThanOrEqual
 
 from commitlake.pipelines.broker_files.columns import SCHEMA
-from commitlake.pipelines.broker_files.data_source import Range, RocketmqStoreReader
+from commitlake.pipelines.broker_files.data_source import PhysicalRange, RocketmqStore, RocketmqStoreReader
 from commitlake.pipelines.rocketmq.properties import properties_map
 from commitlake.pipelines.store.store import Store
 
@@ -53,12 +53,23 @@ def test_a_condition_beyond_the_log_finds_nothing(
 @pytest.mark.quick
 def test_conditions_narrow_the_range() -> None:
     place = ("physical_offset",)
-    narrowed = Range().narrowed(GreaterThan(place, 9)).narrowed(LessThanOrEqual(place, 20))
-    assert narrowed == Range(10, 21)
-    assert narrowed.narrowed(EqualTo(place, 15)) == Range(15, 16)
+    narrowed = PhysicalRange().narrowed(GreaterThan(place, 9)).narrowed(LessThanOrEqual(place, 20))
+    assert narrowed == PhysicalRange(10, 21)
+    assert narrowed.narrowed(EqualTo(place, 15)) == PhysicalRange(15, 16)
     assert narrowed.narrowed(EqualTo(("queue_offset",), 15)) == narrowed
 
 
 def test_a_directory_that_is_no_brokers_is_named(spark: SparkSession, tmp_path: Path) -> None:
     with pytest.raises(PySparkException, match="expected a broker's storePathRootDir"):
         spark.read.format(FORMAT).load(str(tmp_path)).count()
+
+
+def test_reads_without_filter_pushdown(spark: SparkSession, golden_broker: Callable[[str], Path]) -> None:
+    pushdown, session = "spark.sql.python.filterPushdown.enabled", spark.newSession()
+    session.conf.set(pushdown, "false")
+    session.dataSource.register(RocketmqStore)
+    rows = session.read.format(FORMAT).load(str(golden_broker("a")))
+    found = rows.where("physical_offset >= 131072 AND physical_offset < 150000")
+    assert {row.segment for row in found.collect()} == {131072}
+    assert found.rdd.getNumPartitions() == 7
+    assert session.conf.get(pushdown) == "false"

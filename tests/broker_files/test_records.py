@@ -7,15 +7,15 @@ from typing import Any, cast
 import pyarrow as pa
 import pytest
 
-from commitlake.pipelines.broker_files.chain import SKIPPED_LISTED, Checks, RecordChain
+from commitlake.pipelines.broker_files.chain import SKIPPED_LISTED, RecordChain, RecordChecks
 from commitlake.pipelines.broker_files.columns import LogColumns, text
 from commitlake.pipelines.broker_files.directory import BrokerDirectory
-from commitlake.pipelines.broker_files.due import DueTimes, Waits
+from commitlake.pipelines.broker_files.due import DelaySettings, DueTimes
 from commitlake.pipelines.broker_files.segments import Segment
 from tests.model.records import Record, crc, encode, encode_blank, encode_properties, place
 
 SEGMENT_BYTES = 4_096
-WAITS = Waits((1_000, 5_000), 1_000, 6_000)
+WAITS = DelaySettings((1_000, 5_000), 1_000, 6_000)
 
 
 def chain_over(content: bytes, **options: Any) -> RecordChain:
@@ -176,14 +176,14 @@ def damaged(at: int, value: int) -> bytes:
 def test_damage_ends_the_chain_or_is_stepped_over(content: bytes, reason: str):
     assert encode(SECOND)[88:90] == b"22"
     whole, at = broken_second(content)
-    chain = chain_over(whole, checks=Checks(crc=True))
+    chain = chain_over(whole, checks=RecordChecks(crc=True))
     assert [row["body"] for row in rows_of(chain)] == [b"1"]
     if reason.startswith("a record of 21"):
         reason = f"a record of 2130706531 bytes where the file has {SEGMENT_BYTES - at} left"
     assert (chain.stopped, chain.ended_at, chain.reason) == ("broken", at, reason)
 
     for piece_bytes in (128, SEGMENT_BYTES):
-        stepping = chain_over(whole, checks=Checks(crc=True), skip_damage=True, piece_bytes=piece_bytes)
+        stepping = chain_over(whole, checks=RecordChecks(crc=True), skip_damage=True, piece_bytes=piece_bytes)
         assert [row["body"] for row in rows_of(stepping)] == [b"1", b"3"]
         assert (stepping.skipped[0].from_at, stepping.skipped[0].to_at) == (at, at + len(content))
 
@@ -288,13 +288,13 @@ def test_the_crc_in_the_properties_of_the_specification():
     grown = bytearray(example + bytes.fromhex("5F5F435243333223013535333433363230323002"))
     grown[0:4] = (121).to_bytes(4, "big")
     grown[92:94] = (27).to_bytes(2, "big")
-    sound = chain_over(bytes(grown), checks=Checks(crc=True, by_property=True))
+    sound = chain_over(bytes(grown), checks=RecordChecks(crc=True, by_property=True))
     assert len(rows_of(sound)) == 1
     grown[50] ^= 1  # a byte of the born host, which the body's CRC does not cover
-    changed = chain_over(bytes(grown), checks=Checks(crc=True, by_property=True))
+    changed = chain_over(bytes(grown), checks=RecordChecks(crc=True, by_property=True))
     assert rows_of(changed) == []
     assert changed.reason == "its CRC does not match"
-    without = chain_over(example, checks=Checks(crc=True, by_property=True))
+    without = chain_over(example, checks=RecordChecks(crc=True, by_property=True))
     assert rows_of(without) == []
 
 

@@ -12,7 +12,7 @@ from commitlake.pipelines.broker_files.export_note import NOTE
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.export import index
 from commitlake.pipelines.export.directory import ExportDirectory
-from commitlake.pipelines.export.export import Export, Note
+from commitlake.pipelines.export.export import Export, ExportManifest
 from commitlake.pipelines.export.index import KnownIndex
 from commitlake.pipelines.spark_internals.delta_files import forget_logs
 from commitlake.pipelines.store.commit import commit
@@ -96,7 +96,7 @@ def test_exported_again_only_what_is_new_is_written(
     ],
 )
 def test_a_note_that_no_export_writes_is_refused(changed: dict[str, Any], complaint: str) -> None:
-    note = Note(
+    note = ExportManifest(
         "id",
         1,
         9,
@@ -108,12 +108,12 @@ def test_a_note_that_no_export_writes_is_refused(changed: dict[str, Any], compla
         [["g", "t", "*"]],
         "a",
     )
-    assert Note.of(note.content(), "/e") == note
+    assert ExportManifest.of(note.content(), "/e") == note
     content = {
         name: value for name, value in (json.loads(note.content()) | changed).items() if value is not ...
     }
     with pytest.raises(BadInput, match=f"^/e/{NOTE} {complaint}"):
-        Note.of(json.dumps(content).encode(), "/e")
+        ExportManifest.of(json.dumps(content).encode(), "/e")
 
 
 def test_an_export_that_has_changed_since_it_was_looked_at_is_refused(
