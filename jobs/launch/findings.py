@@ -1,4 +1,4 @@
-"""The findings of validate, for a person at a terminal and for a program that reads lines."""
+"""Print validation findings as a table or as JSON Lines."""
 
 import json
 from collections.abc import Sequence
@@ -12,12 +12,12 @@ from commitlake.jobs.launch.output import Output, terminal
 from commitlake.jobs.launch.printable import printable
 from commitlake.pipelines.quality.expectations import Finding
 
-# How many complaints of a broken promise the table shows; `validations` keeps more of them.
+# Violations printed per invariant. The `validations` table stores more.
 VIOLATIONS_SHOWN = 5
 
 
 def show_findings(findings: Sequence[Finding], output: Output, quiet: bool) -> None:
-    """Print a JSON object a promise on stdout; or a table on stderr, unless the run is quiet."""
+    """Print one JSON object per invariant to stdout, or (unless quiet) a table to stderr."""
     if output == Output.json:
         for finding in findings:
             print(json.dumps(_as_object(finding), ensure_ascii=False))
@@ -37,11 +37,11 @@ def _as_object(finding: Finding) -> dict[str, Any]:
 
 
 def _print(findings: Sequence[Finding]) -> None:
-    """Print a line a promise, and below a broken one what is wrong with the first rows."""
+    """Print one row per invariant, followed by its first violations."""
     console = terminal()
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_edge=False, header_style="bold")
-    for name in ("suite", "promise", "severity"):
-        table.add_column(name, no_wrap=name != "promise")
+    for name in ("suite", "invariant", "severity"):
+        table.add_column(name, no_wrap=name != "invariant")
     for name in ("checked", "broken"):
         table.add_column(name, justify="right", no_wrap=True)
     for finding in findings:

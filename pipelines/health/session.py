@@ -1,4 +1,4 @@
-"""The session: that it has Delta, and Python workers that can run this project's code."""
+"""Check that the Spark session can use Delta and run commitlake on its Python workers."""
 
 import tempfile
 from collections.abc import Iterable
@@ -15,37 +15,35 @@ from commitlake.pipelines.spark_internals.process import has_mapped
 ROWS = 100
 
 
-def session_looks(spark: SparkSession, archive: Path) -> list[tuple[str, Look]]:
-    """
-    archive  where `make setup` puts the JVM's archive of Spark's classes
-    """
-    return [
-        ("class archive", partial(class_archive, spark, archive)),
+def session_looks(spark: SparkSession, archive: Path | None) -> list[tuple[str, Look]]:
+    """Return the named session checks. The class data sharing archive is checked only if `archive` is given."""
+    looks: list[tuple[str, Look]] = [
         ("delta", partial(delta, spark)),
         ("python workers", partial(python_workers, spark)),
     ]
+    return looks if archive is None else [("class archive", partial(class_archive, spark, archive)), *looks]
 
 
 def class_archive(spark: SparkSession, archive: Path) -> Check:
-    """The session's JVM uses the archive of Spark's classes; without it commands start later, and that is all."""
+    """Check that the JVM uses the class data sharing archive, which only affects start-up time."""
     name = "class archive"
     if not archive.exists():
-        return warn(name, f"{archive} is missing, so commands start later", SET_UP)
+        return warn(name, f"{archive} is missing, so commands start more slowly", SET_UP)
     is_used = has_mapped(spark, archive)
     if is_used is None:
-        return ok(name, f"{archive}; whether Java uses it cannot be read on this system")
+        return ok(name, f"{archive} exists; this system does not report whether Java uses it")
     if is_used:
         return ok(name, f"Java uses {archive}")
-    found = f"Java does not use {archive}, so commands start later: another Java or other jars have made it"
-    return warn(name, found, f"{SET_UP} with this Java; with spark-submit, take .venv/bin/spark-submit")
+    found = f"Java does not use {archive}, so commands start more slowly; it was built for another JVM or other jars"
+    return warn(name, found, f"{SET_UP} with this Java, and submit jobs with .venv/bin/spark-submit")
 
 
 def delta(spark: SparkSession) -> Check:
-    """A table can be written, written again and read as it was."""
+    """Check that a temporary Delta table can be appended to and read with time travel."""
     master = spark.sparkContext.master or ""
     if not master.startswith("local"):
-        # A temporary directory of this machine is not one of the executors'.
-        return warn("delta", f"not tried on {master}", "put a message into a store of your own to try")
+        # Executors cannot reach the driver's temporary directory.
+        return warn("delta", f"not tested on {master}", "test it by putting a message into a scratch store")
     with tempfile.TemporaryDirectory(prefix="commitlake-doctor-") as directory:
         path = str(Path(directory) / "table")
         for mode in ("append", "append"):
@@ -54,16 +52,16 @@ def delta(spark: SparkSession) -> Check:
         first = spark.read.format("delta").option("versionAsOf", 0).load(path).count()
     if (first, newest) != (ROWS, 2 * ROWS):
         found = f"wrote {ROWS} rows twice, read {first} and {newest}"
-        return bad("delta", found, "run `make setup`; is another Delta on the session's class path?")
-    return ok("delta", "a table can be written and read, also as of a past version")
+        return bad("delta", found, "remove any other Delta version from the session's class path")
+    return ok("delta", "writes, reads and time travel work")
 
 
 def python_workers(spark: SparkSession) -> Check:
-    """This module is known to the workers: they have the project and its packages."""
+    """Check that Python workers can import commitlake and its dependencies."""
     found = spark.range(ROWS).mapInArrow(_unchanged, "id long").count()
     if found != ROWS:
-        return bad("python workers", f"sent {ROWS} rows, got {found}", "look into the workers' log")
-    return ok("python workers", "they start and run this project's code")
+        return bad("python workers", f"sent {ROWS} rows, got {found}", "check the executor logs")
+    return ok("python workers", "workers start and can import commitlake")
 
 
 def _unchanged(batches: Iterable[pa.RecordBatch]) -> Iterable[pa.RecordBatch]:

@@ -1,4 +1,4 @@
-"""A team's own expectations of its messages, and where messages go that do not meet them."""
+"""Check messages against user-defined expectations, and quarantine or send back those that fail."""
 
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -8,7 +8,7 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.plugins.loading import load_function, text_of
+from commitlake.pipelines.plugins.loading import describe_exception, load_driver_function
 from commitlake.pipelines.quality.expectations import Validator
 from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck, check, complaint, record
 from commitlake.pipelines.store.plan import Plan
@@ -18,37 +18,42 @@ from commitlake.pipelines.views.text import base64_text
 from commitlake.schemas import REJECTED_MESSAGES
 
 OPTION = "--expectations"
-# Delay levels of a send-back (docs/rocketmq/delay-retry-transaction.md 4.3): by the ladder of retries, or given up.
-LADDER, GIVE_UP = 0, -1
+# Special delay levels of a send-back (docs/rocketmq/delay-retry-transaction.md 4.3).
+BACKOFF_LEVEL, DEAD_LETTER_LEVEL = 0, -1
 
 
 def messages_of(snapshot: Snapshot, topic: str) -> DataFrame:
-    """The messages of a topic: rows of the view messages."""
+    """Return a topic's rows of the `messages` view."""
     return read_view(snapshot, "messages").where(F.col("topic") == topic)
 
 
-def expectations_named(name: str) -> Callable[[], Any]:
-    """The function MODULE:NAME that returns expectations. Raises BadInput where there is none; it, for what it raises."""
-    function = load_function(OPTION, name)
+def load_expectations(source: Callable[[], Any] | str) -> tuple[str, Any]:
+    """Call the user's function, and return its `MODULE:NAME` and its expectations.
 
-    def expected() -> Any:
-        try:
-            return function()
-        except Exception as failure:
-            raise BadInput(
-                f"{OPTION} {name} raised {type(failure).__name__}: {text_of(failure)}"
-            ) from failure
-
-    return expected
+    Raises:
+        BadInput: If the function cannot be loaded or raises an exception.
+    """
+    function = load_driver_function(OPTION, source)
+    named = function if hasattr(function, "__qualname__") else type(function)
+    name = source if isinstance(source, str) else f"{named.__module__}:{named.__qualname__}"
+    try:
+        return name, function()
+    except Exception as failure:
+        raise BadInput(
+            f"{OPTION} {name} raised {describe_exception(failure)}",
+            code="INVALID_EXPECTATIONS",
+        ) from failure
 
 
 def content_check(name: str, given: Any, messages: DataFrame, validator: Validator) -> InvariantCheck:
-    """What a team expects of `messages`, as a check.
+    """Build a check of `messages` from user-defined expectations.
 
-    given  a sentence -> what must hold of a message (Column, boolean; unknown counts as broken), or an ExpectationSuite of
-           expectations about single rows
+    Args:
+        given: A mapping from description to boolean Column (NULL counts as a violation), or an ExpectationSuite of
+            row-level expectations.
 
-    Raises BadInput for anything else, and for columns that messages do not have.
+    Raises:
+        BadInput: If `given` has another type or refers to an unknown column.
     """
     try:
         if isinstance(given, Mapping):
@@ -66,20 +71,23 @@ def content_check(name: str, given: Any, messages: DataFrame, validator: Validat
         return check(name, messages, F.col("physical_offset"), complaints)
     except AnalysisException as wrong:
         raise BadInput(
-            f"{OPTION} {name}: {str(wrong).splitlines()[0]} (columns: {', '.join(messages.columns)})"
+            f"{OPTION} {name}: {str(wrong).splitlines()[0]} (columns: {', '.join(messages.columns)})",
+            code="INVALID_EXPECTATIONS",
         ) from wrong
     except TypeError as wrong:
         raise BadInput(
-            f"{OPTION} {name} gives {type(given).__name__}; expected sentences with columns, or an ExpectationSuite: {wrong}"
+            f"{OPTION} {name} returned {type(given).__name__}; expected a mapping from description to Column, or an "
+            f"ExpectationSuite: {wrong}",
+            code="INVALID_EXPECTATIONS",
         ) from wrong
 
 
 def _told(sentence: str) -> Column:
-    return F.concat(record(), F.lit(f" does not keep: {sentence}"))
+    return F.concat(record(), F.lit(f" violates: {sentence}"))
 
 
 def failed_messages(content: InvariantCheck) -> DataFrame:
-    """The messages that break an expectation: `physical_offset` and `reason`, all that is wrong with each."""
+    """Return the `physical_offset` of each failed message, with all its violations joined as `reason`."""
     reasons = [F.col(promise.column) for promise in content.promises]
     return content.rows.where(F.coalesce(*reasons).isNotNull()).select(
         F.col("place").alias("physical_offset"), F.concat_ws("; ", *reasons).alias("reason")
@@ -87,7 +95,7 @@ def failed_messages(content: InvariantCheck) -> DataFrame:
 
 
 def plan_quarantine(snapshot: Snapshot, name: str, failed: DataFrame, messages: DataFrame) -> Plan:
-    """Keep failed messages in rejected_messages with their reasons, each once under the name of its expectations."""
+    """Plan copying failed messages to `rejected_messages`, at most once per message and suite name."""
     known = snapshot.read(REJECTED_MESSAGES).where(F.col("batch_id") == name).select("arrival")
     text = F.coalesce("body_text", base64_text(F.col("body")))
     new = (
@@ -99,12 +107,12 @@ def plan_quarantine(snapshot: Snapshot, name: str, failed: DataFrame, messages: 
     return Plan(() if new.isEmpty() else (snapshot.append(REJECTED_MESSAGES, new),))
 
 
-def send_back_requests(failed: DataFrame, is_given_up: bool) -> DataFrame:
-    """Failed messages as requests of send_back: they come again later, or become dead letters at once."""
+def send_back_requests(failed: DataFrame, dead_letter: bool) -> DataFrame:
+    """Convert failed messages to send-back requests, for a retry or for immediate dead-lettering."""
     return failed.select(
         F.col("physical_offset").alias("request"),
         "physical_offset",
         F.lit(None).cast("string").alias("message_id"),
-        F.lit(GIVE_UP if is_given_up else LADDER).alias("delay_level"),
+        F.lit(DEAD_LETTER_LEVEL if dead_letter else BACKOFF_LEVEL).alias("delay_level"),
         F.lit(None).cast("int").alias("max_reconsume_times"),
     )

@@ -1,13 +1,16 @@
-"""Promote a slave: from its log's end on it is the master (docs/rocketmq/consume-filter-ha.md 5.5).
+"""Promote a slave to master (docs/rocketmq/consume-filter-ha.md 5.5).
 
-Each step is a commit that may be made again: the old master is made a slave of this store and its log is fenced, so that
-an append planned before is refused; this store lets go of its master and fences its own log, so that nothing is copied to
-it any more; the new epoch begins where its log ends; then it takes messages.
+Each step is an idempotent commit:
 
-Who promotes two slaves of one master at once finds that the old master follows the other already, where both name it.
+1. Demote the old master and fence its log, so that appends already planned there are rejected.
+2. Detach this store from its master and fence its own log, so that replication into it stops.
+3. Start a new epoch at the log end offset.
+4. Take the master role.
+
+If two slaves are promoted concurrently and both name the old master, the second one fails at step 1.
 """
 
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, replace
 from functools import partial
 
 from commitlake.pipelines.admin.create import make_table
@@ -51,24 +54,19 @@ from commitlake.pipelines.store.store import Store
 from commitlake.schemas import CUT_ROWS, CUTS, EPOCHS, REPLICAS, STORE_SETTINGS
 
 
-@dataclass(frozen=True)
-class Promoted:
-    """The new master's epoch, and where its log ended when the epoch began, bytes."""
+def promote_slave(context: JobContext, epoch: int | None, old: Store | None) -> Epoch:
+    """Promote the context's store to master, and return its current epoch.
 
-    epoch: int
-    max_offset: int
+    A store that is already a master starts a new epoch if `epoch` is higher than its own. This resolves a split brain,
+    because the other master can then replicate from it.
 
+    Args:
+        epoch: Number of the new epoch; None for the next one.
+        old: The master to fence; None if it is unreachable.
 
-def promote_slave(context: JobContext, epoch: int | None, old: Store | None) -> Promoted:
-    """Make the run's store a master.
-
-    epoch  number of the new epoch, greater than any before; None: the next one
-    old    the master so far, which is fenced; None where it cannot be reached
-
-    A master begins a later epoch where that is given: another store that was promoted too can then follow it.
-
-    Raises BadInput for any other store that is a master, unless this very promotion has made it one, for another store's
-    master, and where another store was promoted first or this one has not followed the old master since that was promoted.
+    Raises:
+        BadInput: If the store is a master and this call does not repeat its promotion, `old` is not its master, another
+            slave was promoted first, or the store has not replicated from `old` since `old` was promoted.
     """
     store = context.store
     _expect_room_after(epoch)
@@ -78,7 +76,7 @@ def promote_slave(context: JobContext, epoch: int | None, old: Store | None) -> 
         if epoch is not None and old is None and epoch > max(read_epochs(snapshot)).epoch:
             context.commit(partial(_plan_later_epoch, number=epoch))
             context.warn(
-                f"the store at {store.uri} was a master already: epoch {epoch} begins, and nothing else has changed"
+                f"the store at {store.uri} was already a master; started epoch {epoch} and changed nothing else"
             )
             return _promoted(store.snapshot())
         return _promoted_before(snapshot, epoch, old)
@@ -87,7 +85,7 @@ def promote_slave(context: JobContext, epoch: int | None, old: Store | None) -> 
     for hole in holes_of_log(snapshot):
         context.warn(
             f"the store at {store.uri} has lost bytes {hole.from_offset} to {hole.to_offset} of the log ({hole.reason}): "
-            "its slaves and the old master may have them"
+            "other replicas or the old master may still have them"
         )
     number, role = epoch, _role_of_master(snapshot)
     if old is None:
@@ -100,7 +98,7 @@ def promote_slave(context: JobContext, epoch: int | None, old: Store | None) -> 
             role = str(settings_now(before)["brokerRole"])
         last = max(read_epochs(snapshot)).epoch, max(read_epochs(before)).epoch
         number = max(last) + 1 if epoch is None else epoch
-    # A number that is refused is refused before the first step.
+    # Validate the epoch number before the first write.
     epochs = _promotion(snapshot, number)
     if old is not None:
         _expect_one_log(context, Master(store, snapshot, read_head(snapshot), epochs), old)
@@ -120,15 +118,16 @@ def promote_slave(context: JobContext, epoch: int | None, old: Store | None) -> 
 def _expect_room_after(epoch: int | None) -> None:
     if epoch is not None and epoch > MOST_CHOSEN:
         raise BadInput(
-            f"--epoch is {epoch}; expected at most {MOST_CHOSEN}, as each later promotion needs a greater number. Give a "
-            "smaller one, or none"
+            f"--epoch is {epoch}; expected at most {MOST_CHOSEN}, to leave room for later promotions. Use a smaller "
+            "number or omit the option",
+            code="INVALID_EPOCH",
         )
 
 
 def _depose(context: JobContext, old: Store, broker_id: int) -> None:
-    """Make the old master a slave and fence its log; say what it has that this store lacks.
+    """Demote and fence the old master, and warn if it has unreplicated records.
 
-    Its last append is set aside first where it is damaged: with the fence after it that would never be seen again.
+    A damaged last append is truncated first: only the last commit is verified, so the fence would hide the damage.
     """
     new_uri = context.store.uri
     for table in (CUTS, CUT_ROWS):
@@ -143,55 +142,51 @@ def _depose(context: JobContext, old: Store, broker_id: int) -> None:
     begins, ends = (head_as_found(store.snapshot()).next_offset for store in (context.store, old))
     if begins < ends:
         context.warn(
-            f"the old master at {old.uri} has {ends - begins} bytes from byte {begins} on that were not copied here. Once "
-            "it follows this store they are cut off its log, and kept in cut_rows there: put their input again here"
+            f"the old master at {old.uri} has {ends - begins} bytes from byte {begins} on that were not replicated. They "
+            "will move to its cut_rows table when it replicates from this store; put those messages again here"
         )
 
 
 def _old_master(snapshot: Snapshot) -> str | None:
-    """The master that a slave follows, or had followed when a promotion that was killed let go of it."""
+    """Return the URI of the slave's master, even if an interrupted promotion has already detached the slave."""
     itself = read_replicas(snapshot).get(MASTERS_ID)
     return master_of(snapshot) or (itself.uri if itself is not None else None) or None
 
 
 def _warn_of_old_master(context: JobContext, before: Snapshot) -> None:
-    """Say that the old master takes messages still, unless it is known to follow this store.
-
-    before  a snapshot from before this store was made a master
-    """
+    """Warn unless the old master is known to be demoted. `before` is this store's snapshot from before the promotion."""
     uri = _old_master(before)
     known = None if uri is None else open_copy(context.spark, uri)
     if known is None or not follows(known.snapshot(), context.store.uri):
         context.warn(
-            f"the old master{f' at {uri}' if uri else ''} is not fenced: it takes messages until it is, and they will be "
-            f"cut off. Where it can be reached, run `commitlake replicate --store {uri or 'OLD'} "
+            f"the old master{f' at {uri}' if uri else ''} is not fenced: it still accepts messages, which will be "
+            f"truncated later. As soon as it is reachable, run `commitlake replicate --store {uri or 'OLD'} "
             f"--master {context.store.uri}`"
         )
 
 
 def _role_of_master(snapshot: Snapshot) -> str:
-    """The role that the slave's master had when the slave last followed it; without one that of a new store."""
+    """Return the master's `brokerRole` as of the last replication, or the default role if it is unknown."""
     known = read_replicas(snapshot).get(MASTERS_ID)
     return str(SETTINGS["brokerRole"].default) if known is None or known.role == SLAVE else known.role
 
 
 def _finish_truncation(context: JobContext) -> None:
-    """Make the cut that a run of `replicate` has recorded and not made, and say so: its rows are no longer in the log."""
+    """Complete a truncation that an interrupted `replicate` recorded, and warn about it."""
     cut_from = finish_truncation(context.store)
     if cut_from is not None:
         context.warn(
-            f"a run of replicate was to cut the log at byte {cut_from}, as the master it followed never had what came after "
-            "it: that has left the log and is kept in cut_rows"
+            f"completed an interrupted truncation of the log at byte {cut_from}: the previous master never had the "
+            "records after it. They are kept in cut_rows"
         )
 
 
-def _promoted(snapshot: Snapshot) -> Promoted:
-    last = max(read_epochs(snapshot))
-    return Promoted(last.epoch, last.start_offset)
+def _promoted(snapshot: Snapshot) -> Epoch:
+    return max(read_epochs(snapshot))
 
 
-def _promoted_before(snapshot: Snapshot, epoch: int | None, old: Store | None) -> Promoted:
-    """What a promotion that is made again reports."""
+def _promoted_before(snapshot: Snapshot, epoch: int | None, old: Store | None) -> Epoch:
+    """Return the current epoch if the arguments repeat a completed promotion; otherwise raise BadInput."""
     last = max(read_epochs(snapshot))
     is_fenced = old is not None and follows(old.snapshot(), snapshot.store.uri)
     is_of_this_number = epoch == last.epoch or (epoch is None and is_fenced)
@@ -200,12 +195,13 @@ def _promoted_before(snapshot: Snapshot, epoch: int | None, old: Store | None) -
     to_do = "promote one of its slaves"
     if old is not None and not is_fenced:
         to_do += (
-            f". The store at {old.uri} does not follow it and is not fenced: `commitlake replicate --store {old.uri} "
-            f"--master {snapshot.store.uri}` has it follow"
+            f". The store at {old.uri} is not fenced; demote it with `commitlake replicate --store {old.uri} "
+            f"--master {snapshot.store.uri}`"
         )
     raise BadInput(
-        f"the store at {snapshot.store.uri} is a master already (brokerRole {settings_now(snapshot)['brokerRole']}, epoch "
-        f"{last.epoch}); {to_do}"
+        f"the store at {snapshot.store.uri} is already a master (brokerRole {settings_now(snapshot)['brokerRole']}, epoch "
+        f"{last.epoch}); {to_do}",
+        code="ALREADY_MASTER",
     )
 
 
@@ -213,20 +209,25 @@ def _expect_its_master(snapshot: Snapshot, old: Store) -> None:
     known = master_of(snapshot)
     if is_same_directory(old.uri, snapshot.store.uri):
         raise BadInput(
-            f"--old-master is {old.uri}, which is the store to be promoted; name the master it follows"
+            f"--old-master is {old.uri}, which is the store to be promoted; give the URI of its master",
+            code="WRONG_OLD_MASTER",
         )
     if known is not None and not is_same_directory(known, old.uri):
-        raise BadInput(f"--old-master is {old.uri}, but the store at {snapshot.store.uri} follows {known}")
+        raise BadInput(
+            f"--old-master is {old.uri}, but the store at {snapshot.store.uri} follows {known}",
+            code="WRONG_OLD_MASTER",
+        )
     _expect_not_promoted_over(old.snapshot(), snapshot.store.uri)
 
 
 def _expect_one_log(context: JobContext, new: Master, old: Store) -> None:
-    """Raises BadInput where the old master could not follow this store, or this one has not followed the old master.
+    """Raise BadInput unless this store's log derives from the old master's, so that the two can swap roles.
 
-    new  this store, as a master with the epochs that it will have
+    Args:
+        new: This store, with the epochs it will have after the promotion.
     """
     before = old.snapshot()
-    if follows(before, new.uri):  # a promotion is made again
+    if follows(before, new.uri):  # resuming an interrupted promotion
         return
     if master_of(new.at) is None:
         _expect_would_follow(before, new)
@@ -237,57 +238,58 @@ def _expect_one_log(context: JobContext, new: Master, old: Store) -> None:
 
 
 def _expect_would_follow(old: Snapshot, new: Master) -> None:
-    """Raises BadInput for an old master that a store which follows nobody any more can never have followed."""
+    """Raise BadInput if the log of a detached slave is unrelated to that of the given old master."""
     try:
         expect_compared(old, joining_point(old, new), new)
     except BadInput as refusal:
         raise BadInput(
-            f"--old-master is {old.store.uri}. The store at {new.uri} follows nobody now, and the two logs are not one: it "
-            "never was its master. Nothing was changed; name the master that it followed, or leave --old-master out"
+            f"--old-master is {old.store.uri}, but its log is unrelated to that of {new.uri}, so it never was its master. "
+            "Nothing was changed; give the actual master, or omit --old-master",
+            code="WRONG_OLD_MASTER",
         ) from refusal
 
 
 def _expect_gone_no_other_way(context: JobContext, snapshot: Snapshot, old: Snapshot) -> None:
-    """Raises BadInput where an old master that was followed has other messages by now: it was put back, and went on.
+    """Raise BadInput if the old master was restored from a backup and has accepted different messages since.
 
-    One that was put back and no more is shorter, and can follow. One that cannot be read is fenced all the same.
+    A restored master without new messages is merely shorter and can catch up. An unreadable one is still fenced.
     """
     shared_end = min(head_as_found(each).next_offset for each in (snapshot, old))
-    last_row(snapshot, shared_end)  # raises what is wrong with the slave itself
+    last_row(snapshot, shared_end)  # outside the try, so that damage in the slave is not ignored
     try:
         apart = record_apart(snapshot, shared_end, old)
-    except Exception as failure:  # whatever is raised of a file that is gone
+    except Exception as failure:  # a missing file surfaces as several exception types
         context.warn(
             f"the log of the old master at {old.store.uri} cannot be compared with this one: {describe_failure(failure)}"
         )
         return
     if apart is not None:
         raise BadInput(
-            f"--old-master is {old.store.uri}, which has another record at byte {apart.physical_offset} than the store at "
-            f"{snapshot.store.uri}: it was put back as it was earlier, or its log was cut, and it has taken messages since. "
-            f"Nothing was changed. `commitlake replicate --store {snapshot.store.uri}` says how "
-            f"they differ. To go on with what "
-            "the slave has, leave --old-master out, and put here again what the old master alone has"
+            f"the old master at {old.store.uri} and the store at {snapshot.store.uri} have different records at byte "
+            f"{apart.physical_offset}: the master was restored or truncated and has accepted messages since. Nothing was "
+            f"changed. `commitlake replicate --store {snapshot.store.uri}` reports the difference. To continue from the "
+            "slave's log, omit --old-master and put the master's extra messages again",
+            code="LOG_DIVERGED",
         )
 
 
 def _expect_has_joined(snapshot: Snapshot, old: Master) -> None:
-    """Raises BadInput where a slave has rows that its master lacks: it was made its slave, and has not followed it yet."""
+    """Raise BadInput if a newly demoted slave still has records that its master lacks."""
     try:
         is_part = joining_point(snapshot, old) == head_as_found(snapshot).next_offset
     except BadInput:
         is_part = False
     if not is_part:
         raise BadInput(
-            f"the store at {snapshot.store.uri} has not followed {old.uri} since it became its "
-            f"slave, and has rows that are not "
-            f"there. Nothing was changed; run `commitlake replicate --store {snapshot.store.uri} --master {old.uri}` first, "
-            "which cuts them off its log, then this again"
+            f"the store at {snapshot.store.uri} has not replicated from {old.uri} since becoming its slave, and has records "
+            f"that the master lacks. Nothing was changed; run `commitlake replicate --store {snapshot.store.uri} "
+            f"--master {old.uri}` first to truncate them",
+            code="REPLICATION_REQUIRED",
         )
 
 
 def _expect_not_promoted_elsewhere(snapshot: Snapshot) -> None:
-    """Raises BadInput where the master that the store follows was deposed, and its new master can be reached."""
+    """Raise BadInput if this store's master was already demoted in favour of another reachable store."""
     uri = master_of(snapshot)
     known = None if uri is None else open_copy(snapshot.store.spark, uri)
     if known is None:
@@ -299,12 +301,13 @@ def _expect_not_promoted_elsewhere(snapshot: Snapshot) -> None:
 
 
 def _expect_not_promoted_over(snapshot: Snapshot, new_uri: str) -> None:
-    """Raises BadInput where the old master follows another store: that one was promoted first."""
+    """Raise BadInput if the old master is already a slave of another store."""
     if is_slave(snapshot) and not follows(snapshot, new_uri):
         raise BadInput(
-            f"the old master at {snapshot.store.uri} follows {master_of(snapshot) or 'nobody'} now: "
-            f"another store was promoted. Have "
-            f"this one follow it: `commitlake replicate --store {new_uri} --master {master_of(snapshot) or 'URI'}`"
+            f"another store was promoted first: the old master at {snapshot.store.uri} now follows "
+            f"{master_of(snapshot) or 'no master'}. Point this store at the new master with "
+            f"`commitlake replicate --store {new_uri} --master {master_of(snapshot) or 'URI'}`",
+            code="PROMOTED_ELSEWHERE",
         )
 
 
@@ -312,12 +315,13 @@ def _expect_later(epoch: int | None, old: Snapshot) -> None:
     last = max(read_epochs(old)).epoch
     if epoch is not None and epoch <= last:
         raise BadInput(
-            f"--epoch is {epoch}; the old master's last epoch is {last}: give a greater number, or none"
+            f"--epoch is {epoch}, but the old master's last epoch is {last}; use a greater number or omit the option",
+            code="INVALID_EPOCH",
         )
 
 
 def _plan_demotion(snapshot: Snapshot, new_uri: str, broker_id: int, now_ms: int) -> Plan:
-    """The plan that makes the old master a slave of the new one, with the id that this one had."""
+    """Plan demoting the old master to a slave, with the broker id that the new master had."""
     _expect_not_promoted_over(snapshot, new_uri)
     if is_slave(snapshot):
         return Plan()
@@ -332,7 +336,7 @@ def _plan_letting_go(snapshot: Snapshot) -> Plan:
 
 
 def _plan_epoch(snapshot: Snapshot, number: int | None, of: str | None) -> Plan:
-    """The plan that begins an epoch where the log ends; empty where it has begun there under this number."""
+    """Plan a new epoch at the log end offset. Empty if that epoch is already recorded."""
     epochs = _promotion(snapshot, number)
     if list(epochs) == list(read_epochs(snapshot)):
         return Plan()
@@ -341,32 +345,32 @@ def _plan_epoch(snapshot: Snapshot, number: int | None, of: str | None) -> Plan:
 
 
 def _promotion(snapshot: Snapshot, number: int | None) -> Epochs:
-    """The epochs once the store is promoted; as they are where that was recorded by a run that was killed."""
+    """Return the epoch history after the promotion, which an interrupted run may already have recorded."""
     epochs, log_end = read_epochs(snapshot), read_head(snapshot).next_offset
     is_recorded = max(epochs) == Epoch(number or 0, log_end) != FIRST_EPOCH
     return epochs if is_recorded else with_promotion(epochs, log_end, number)
 
 
 def _plan_later_epoch(snapshot: Snapshot, number: int) -> Plan:
-    """The plan by which a master begins a later epoch, so that another store that was promoted too can follow it."""
+    """Plan a higher epoch for an existing master, so that it wins over a concurrently promoted store."""
     expect_master(snapshot)
     return _plan_epoch(snapshot, number, of=None)
 
 
 def _plan_no_replicas(snapshot: Snapshot) -> Plan:
-    """The plan that forgets replicas of an earlier time as a master: those that follow now will report.
+    """Plan clearing the replica list. Slaves register again when they replicate from the new master.
 
-    What says which role the master had stays, without its URI, until this store has the role.
+    The old master's row stays, without its URI, until this store has taken over the role recorded in it.
     """
     known = read_replicas(snapshot)
     kept = {MASTERS_ID: replace(known[MASTERS_ID], uri=NO_MASTER)} if MASTERS_ID in known else {}
-    # Written in any case: a run of replicate that is still to write its master's replicas loses the race.
+    # Written even if unchanged, so that a concurrent replicate run that is about to write this table conflicts.
     rows = [asdict(each) for each in kept.values()]
     return Plan((whole_table_write(snapshot, REPLICAS, rows),), follows_master=NO_MASTER)
 
 
 def _plan_no_master(snapshot: Snapshot) -> Plan:
-    """The plan by which a master has no row of a master; also of one whose promotion was killed before this."""
+    """Plan removing the old master's row from a master's `replicas`, the last step of a promotion."""
     known = read_replicas(snapshot)
     kept = {name: each for name, each in known.items() if name != MASTERS_ID}
     return Plan() if is_slave(snapshot) else Plan(write_if_changed(snapshot, REPLICAS, known, kept))

@@ -10,12 +10,12 @@ import pytest
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.jobs.maintain import hours_kept
 from commitlake.pipelines.admin.cut import is_append_only, take_out
 from commitlake.pipelines.dispatch.follow import plan_dispatch
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.expiry import expire
 from commitlake.pipelines.expiry.expire import plan_expiry, plan_leave_log
+from commitlake.pipelines.expiry.operation import hours_kept
 from commitlake.pipelines.expiry.pending import next_owed, rolled_copies
 from commitlake.pipelines.log import append
 from commitlake.pipelines.log.park import parked_rows

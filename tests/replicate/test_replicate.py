@@ -477,7 +477,7 @@ def test_a_slave_that_is_made_again_has_nothing_of_the_log_for_its_master(
     assert acked() == [(end, True)]
     shutil.rmtree(slave.store.uri)
     with monkeypatch.context() as killed:
-        killed.setattr("commitlake.jobs.replicate.follow", lambda *_: sys.exit(9))
+        killed.setattr("commitlake.pipelines.replicate.operation.follow", lambda *_: sys.exit(9))
         replicate(slave.store.uri, master.store.uri, exit_status=9)
     assert acked() == [(0, False)]
     replicate(slave.store.uri, master.store.uri)

@@ -390,7 +390,7 @@ def test_a_cut_that_another_run_has_recorded_since_is_made_before_a_run_goes_on(
         commit(old.store, lambda at: truncate._plan_bounds(at, own))
         return joined
 
-    monkeypatch.setattr("commitlake.jobs.replicate.join_master", then_recorded)
+    monkeypatch.setattr("commitlake.pipelines.replicate.operation.join_master", then_recorded)
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 3
     expect_one_log(old, new)
 
@@ -481,12 +481,12 @@ def test_a_run_whose_master_has_gone_on_since_it_read_it_takes_what_another_run_
 
     def then_another_run(*arguments: Any) -> Any:
         joined = join_master(*arguments)
-        monkeypatch.setattr("commitlake.jobs.replicate.join_master", join_master)
+        monkeypatch.setattr("commitlake.pipelines.replicate.operation.join_master", join_master)
         master.put(B, {"topic": "T", "body": "more"})
         assert replicate(slave.store.uri, master.store.uri).result["copied"] == 1
         return joined
 
-    monkeypatch.setattr("commitlake.jobs.replicate.join_master", then_another_run)
+    monkeypatch.setattr("commitlake.pipelines.replicate.operation.join_master", then_another_run)
     ended = replicate(slave.store.uri, master.store.uri).result
     assert (ended["copied"], ended["truncated_from"]) == (0, None)
     assert log_of(slave.store) == log_of(master.store)
