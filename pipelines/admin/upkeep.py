@@ -1,4 +1,4 @@
-"""Keeping a table's files few and its directory clean. No row changes."""
+"""Compact, checkpoint and vacuum a Delta table without changing its rows."""
 
 from pyspark.sql import Row, SparkSession
 from pyspark.sql import functions as F
@@ -10,20 +10,20 @@ from commitlake.pipelines.store.sql_text import delta_table
 from commitlake.pipelines.store.store import Store
 from commitlake.schemas import Table
 
-# Files smaller than the first are packed together, into files of up to the second. Delta's own limits are a gigabyte, more
-# than a segment's file needs.
+# Files below the first size are compacted into files of up to the second. Delta's defaults of 1 GB exceed the compressed
+# size of a whole segment.
 SMALL_FILE_BYTES = 64 * 1024**2
 PACKED_FILE_BYTES = 256 * 1024**2
 
-# A table with fewer commits after its last checkpoint gets none: a listing and as many small reads open it.
+# Minimum number of commits since the last checkpoint to write a new one. Fewer are cheap to replay.
 COMMITS_READ = 10
 
-# Delta's own default: a reader of a version of the last seven days finds its files.
+# Delta's default retention, which allows seven days of time travel.
 KEPT_HOURS = 168
 
 
 def small_files(store: Store, table: Table) -> int:
-    """The number of files that packing would put together: small ones that are not alone in their partition."""
+    """Count the files that compaction would merge: small files that share a partition with another small file."""
     snapshot = store.snapshot()
     if snapshot.file_count(table) < 2:
         return 0
@@ -34,7 +34,7 @@ def small_files(store: Store, table: Table) -> int:
 
 
 def pack(store: Store, table: Table, dry_run: bool = False) -> int:
-    """The number of small files that were put together, partition by partition, or would be in a dry run."""
+    """Compact small files with OPTIMIZE, and return how many were (in a dry run: would be) merged."""
     packed = small_files(store, table)
     if dry_run or not packed:
         return packed
@@ -44,7 +44,7 @@ def pack(store: Store, table: Table, dry_run: bool = False) -> int:
     try:
         metrics = under_lock(store.spark, store.uri, lambda: _optimize(store, table, session))
     except Exception as failure:
-        # Another run has packed these files, or is about to.
+        # A concurrent job has compacted or removed the same files.
         if not is_conflict(failure):
             raise
         return 0
@@ -60,7 +60,7 @@ def _optimize(store: Store, table: Table, session: SparkSession) -> Row | None:
 
 
 def checkpoint(store: Store, table: Table) -> bool:
-    """Whether a checkpoint was written: the next session that opens the table then reads it in place of the commits."""
+    """Write a Delta checkpoint if enough commits have accumulated, and return whether one was written."""
     return under_lock(store.spark, store.uri, lambda: _checkpoint(store, table))
 
 
@@ -73,9 +73,9 @@ def _checkpoint(store: Store, table: Table) -> bool:
 
 
 def vacuum(store: Store, table: Table, dry_run: bool, now_ms: int) -> int:
-    """The bytes of the files that are removed, or would be in a dry run: no version of the last seven days has them.
+    """Delete files that no version of the last seven days references, and return their size in bytes.
 
-    now_ms  the clock, epoch milliseconds; a table younger than seven days has no such files and is not searched
+    A dry run only measures them. Tables younger than seven days at `now_ms` are skipped.
     """
     path = store.path(table)
     if now_ms - store.delta(table).first_commit_ms() < KEPT_HOURS * 3_600_000:
@@ -90,7 +90,7 @@ def vacuum(store: Store, table: Table, dry_run: bool, now_ms: int) -> int:
 
 
 def _data_length(store: Store, path: str) -> int:
-    """Bytes of a table without its Delta log, to which VACUUM itself adds."""
+    """Return a table's size in bytes, excluding the Delta log, to which VACUUM itself adds commits."""
     return _length(store, path) - _length(store, f"{path}/_delta_log")
 
 

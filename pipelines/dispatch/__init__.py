@@ -1,1 +1,1 @@
-"""Following the log: consume queue entries, the key index, parked messages and claims, and their files."""
+"""Build the tables derived from the commit log: `consume_queue`, `message_index`, `parked` and `claims`."""

@@ -1,7 +1,7 @@
-"""Follow the log: the rows that its new appends add to each table that is derived from it.
+"""Plan the incremental update of the derived tables from new commit log appends.
 
-Each derived table follows whole appends, by their number, up to the one that its row in `progress` proves. Rows are written
-first and progress last, so a job run cut short is simply repeated: the rows it left are replaced.
+Each table's row in `progress` is its watermark: the last append that it fully covers. Data is committed before the
+watermark, so the next run replaces any rows that an interrupted run left above it.
 """
 
 from collections.abc import Mapping, Sequence
@@ -43,13 +43,13 @@ from commitlake.schemas import (
     Table,
 )
 
-# A message has a unique key and about one other; only the size of files depends on this estimate.
+# The unique key plus about one user key. This estimate only affects file sizes.
 KEYS_OF_A_MESSAGE = 2
 
 
 @dataclass(frozen=True)
 class NewRows:
-    """How many rows of some appends of the log go to each derived table."""
+    """The number of log rows that feed each derived table."""
 
     entries: int
     indexed: int
@@ -58,19 +58,19 @@ class NewRows:
 
 
 def plan_dispatch(snapshot: Snapshot, rebuild: bool = False) -> Plan:
-    """The plan that brings every derived table up to the log, or, with `rebuild`, rebuilds it from the whole log.
+    """Plan updating every derived table, or with `rebuild` recomputing it from the whole log.
 
-    The result's `dispatched_to` is where the log ends, bytes, as of the last append that is followed.
+    The result's `dispatched_to` is the log end offset as of the last dispatched append.
     """
-    # Pinned before the log: a follower may be older than the log, never newer, and a rebuild loses to another writer in
-    # between instead of replacing more rows by fewer.
+    # Pin these before the log, so that they are never ahead of it. A rebuild then conflicts with a concurrent dispatch
+    # instead of overwriting its newer rows.
     for table in (PROGRESS, *DERIVED, QUEUE_BOUNDS):
         snapshot.version(table)
     followed = {table.name: followed_by(snapshot, table) for table in DERIVED}
     reached = confirmed(snapshot)
     if read_head(snapshot).bounds_append_seq > snapshot.number(COMMITLOG):
-        # Perhaps by a cut of rows that would be followed.
-        raise CommitConflictError("the log has moved on since it was read")
+        # A truncation in progress may remove rows that this plan would dispatch.
+        raise CommitConflictError("the commit log changed while the dispatch was being planned")
     last_append = reached.append_seq
     if rebuild:
         writes = [
@@ -92,7 +92,7 @@ def plan_dispatch(snapshot: Snapshot, rebuild: bool = False) -> Plan:
     result = {"dispatched_to": reached.log_end}
     if not lagging:
         return Plan((), result)
-    # Never back: entries stay where a changed setting has put the confirm offset below what a table has followed.
+    # Watermarks never decrease, even if a changed setting has lowered the confirm offset.
     reached_by = {
         table.name: last_append if rebuild else max(last_append, followed[table.name].append_seq)
         for table in lagging
@@ -103,16 +103,16 @@ def plan_dispatch(snapshot: Snapshot, rebuild: bool = False) -> Plan:
 
 @dataclass(frozen=True)
 class Confirmed:
-    """The last append that consumers may see, and where the log ends as of it, bytes."""
+    """The last append that consumers may see, and the log end offset as of that append."""
 
     append_seq: int
     log_end: int
 
 
 def confirmed(snapshot: Snapshot) -> Confirmed:
-    """Up to where derived tables follow the log: whole appends below the confirm offset.
+    """Return the last append that is entirely below the confirm offset, RocketMQ's high watermark.
 
-    So what consumers cannot see yet is in none of them (docs/rocketmq/consume-filter-ha.md 5.5).
+    Dispatching no further hides unreplicated messages from consumers (docs/rocketmq/consume-filter-ha.md 5.5).
     """
     last_append, log_end = snapshot.number(COMMITLOG), read_head(snapshot).next_offset
     confirm = confirm_offset(snapshot, log_end)
@@ -122,19 +122,19 @@ def confirmed(snapshot: Snapshot) -> Confirmed:
     log = snapshot.read(COMMITLOG)
     beyond = log.where((F.col("segment") >= first_segment) & (F.col("physical_offset") >= confirm))
     first_append = beyond.agg(F.min("append_seq")).collect()[0][0]
-    if first_append is None:  # a blank at the end of a segment
+    if first_append is None:  # only segment padding is unconfirmed
         return Confirmed(last_append, log_end)
     rest = log.where(F.col("append_seq") >= first_append).agg(F.min("physical_offset")).collect()[0][0]
     return Confirmed(first_append - 1, rest)
 
 
 def _up_to(snapshot: Snapshot, log: DataFrame, last_append: int) -> DataFrame:
-    """Those of the log's rows that are of appends up to one."""
+    """Filter log rows to appends up to and including `last_append`."""
     return log if last_append >= snapshot.number(COMMITLOG) else log.where(F.col("append_seq") <= last_append)
 
 
 def survey(log: DataFrame) -> NewRows:
-    """The counts of log rows by the derived table they go to, without reading properties."""
+    """Count the log rows that feed each derived table, without reading properties."""
     found = log.select(
         F.count_if(has_queue_entry()).alias("entries"),
         F.count_if(is_indexed()).alias("indexed"),
@@ -145,16 +145,16 @@ def survey(log: DataFrame) -> NewRows:
 
 
 def _has_more(snapshot: Snapshot, table: Table, followed: DerivedProgress) -> bool:
-    """Whether a table has rows after the append it has followed."""
+    """Whether a table has leftover rows above its watermark."""
     return not followed.is_exact and greatest_append(snapshot, table) > followed.append_seq
 
 
 def _new_rows_of(
     snapshot: Snapshot, lagging: Sequence[Table], followed: Mapping[str, DerivedProgress], last_append: int
 ) -> list[Write]:
-    """Writes of new rows, which replace rows that do not count; a table with neither gets none."""
+    """Return the writes that add new rows to the lagging tables and remove leftovers above their watermarks."""
     writes: list[Write] = []
-    # All tables follow one range of appends, unless one was made again.
+    # The tables share one watermark, unless one was recreated.
     for after_append in sorted({followed[table.name].append_seq for table in lagging}):
         tables = [table for table in lagging if followed[table.name].append_seq == after_append]
         log = _up_to(snapshot, snapshot.read_after(COMMITLOG, after_append), last_append)
@@ -163,7 +163,7 @@ def _new_rows_of(
                 new, planned = rows if count else rows.limit(0), _planned(table, count)
                 if after_append < 0:
                     writes.append(snapshot.replace(table, new, planned=planned))
-                else:  # files with rows of both kinds are rewritten, so the number of added rows is not known
+                else:  # Delta rewrites partly matching files, so the number of added rows is unknown
                     writes.append(snapshot.replace(table, new, f"append_seq > {after_append}"))
             elif count:
                 writes.append(snapshot.append(table, rows, planned=_planned(table, count)))
@@ -171,16 +171,16 @@ def _new_rows_of(
 
 
 def _planned(table: Table, count: int) -> PlannedContents | None:
-    """What the write must add: a row for each counted log row; None for the index, whose number of keys is not known."""
+    """Return the expected row count of a write, or None for the index, whose keys are not counted."""
     return None if table is MESSAGE_INDEX else PlannedContents(count)
 
 
 def derived_rows(
     snapshot: Snapshot, tables: Sequence[Table], log: DataFrame
 ) -> list[tuple[Table, DataFrame, int]]:
-    """(table, its rows sorted into files, the number of log rows they are of) for each table."""
+    """Return, for each table, its sorted rows and the number of log rows that they derive from."""
     with spark_thread_pool(log.sparkSession) as thread:
-        # Spark counts while the driver plans: 0.1 s that no core would have worked in.
+        # Counting while the driver builds the plans saves about 0.1 s.
         counted = thread.submit(survey, log)
         entries = {table.name: _entries(snapshot, table, log) for table in tables}
         new = counted.result()
@@ -189,7 +189,7 @@ def derived_rows(
 
 
 def _entries(snapshot: Snapshot, table: Table, log: DataFrame) -> DataFrame:
-    """The rows of the log's rows in a derived table."""
+    """Derive one table's rows from log rows."""
     match table.name:
         case CONSUME_QUEUE.name:
             return consume_queue_entries(log, snapshot.store.settings.delay_levels_ms)
@@ -202,7 +202,7 @@ def _entries(snapshot: Snapshot, table: Table, log: DataFrame) -> DataFrame:
 
 
 def _sorted(table: Table, entries: DataFrame, new: NewRows) -> tuple[DataFrame, int]:
-    """Rows of a derived table sorted into files, and the number of log rows they are of."""
+    """Lay out a table's new rows for writing, and return them with the number of source log rows."""
     match table.name:
         case CONSUME_QUEUE.name:
             count, rows = new.entries, in_queue_order(entries, new.entries, are_new=True)

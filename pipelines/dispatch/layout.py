@@ -1,8 +1,7 @@
-"""How rows of a derived table are sorted into files, so that reading a page of a queue or a key opens few of them.
+"""Sort derived rows into files, so that Delta's data skipping prunes most files for a queue range or key lookup.
 
-A **sorted run** is the files of one commit: rows of neighbouring appends, sorted by the columns that readers filter by.
-The least and greatest values that Delta keeps for every file show which of them hold a page. Up to a few million new rows
-are sorted by the tasks that read them, each into a file of its own; a merge cuts them into files by value.
+The files of one commit form a sorted run: rows of consecutive appends, sorted by the columns that readers filter on.
+Up to a few million new rows are sorted per task without a shuffle. Merging runs later range-partitions them.
 """
 
 from collections.abc import Callable
@@ -16,19 +15,18 @@ from commitlake.pipelines.spark_internals.arrow import frame_of
 from commitlake.pipelines.spark_internals.sessions import cloned, compile_plans, moved
 from commitlake.schemas import CLAIMS, CONSUME_QUEUE, MESSAGE_INDEX, PARKED, Table
 
-# Enough files for every core to write one, few enough that a billion rows stay a thousand files of about 20 MB.
+# Small enough to write in parallel, large enough that a billion rows need only 1,000 files of about 20 MB.
 ROWS_PER_FILE = 1_000_000
-# One task sorts up to this many rows faster than they are moved to several.
+# Up to this size, sorting in a single task is faster than shuffling.
 ROWS_OF_ONE_TASK = 100_000
-# Up to this many new rows of the log are sorted where they are read, by at most FILES_UNMOVED tasks: this takes a seventh
-# less time than moving them first. A file then has rows of every queue and hash: a reader opens all files, not one.
+# Up to this many new rows are sorted without a shuffle by at most FILES_UNMOVED tasks, which saves about 14% of the time.
+# The files then overlap, so readers open all of them until the run is merged.
 NEW_ROWS_UNMOVED = 4_000_000
 FILES_UNMOVED = 4
-# More are read and written in a third of the time by plans that are compiled, whatever the session was started for.
+# Above this size, code generation is about three times as fast, so it is enabled even in a session tuned for small jobs.
 MANY_ROWS = 200_000
-# And more queue and index entries are written in 7 % less time, to files a quarter smaller, where Parquet keeps differences
-# of numbers that follow each other, and tries no dictionary for columns that differ in each row, or are a few milliseconds
-# apart. A checkpoint that Delta writes after such a commit has the same version of Parquet.
+# Above MANY_ROWS, Parquet v2's delta encoding without dictionaries on near-unique columns writes 7% faster and 25% smaller.
+# A Delta checkpoint triggered by such a commit also uses Parquet v2.
 PARQUET_OF_MANY_ROWS = {
     "parquet.writer.version": "v2",
     **{
@@ -40,7 +38,7 @@ PARQUET_OF_MANY_ROWS = {
 
 @dataclass(frozen=True)
 class QueueSpan:
-    """The part of a queue that a sorted run holds: offsets [from_offset, to_offset)."""
+    """The offset range [from_offset, to_offset) of one queue in a sorted run."""
 
     topic: str
     queue_id: int
@@ -53,19 +51,20 @@ class QueueSpan:
 
 
 def file_count(rows: int) -> int:
-    """How many files a sorted run of `rows` rows gets."""
+    """Return the number of files for a sorted run of `rows` rows."""
     return max(1, -(-rows // ROWS_PER_FILE))
 
 
 def in_queue_order(entries: DataFrame, rows: int, are_new: bool = False) -> DataFrame:
-    """Consume queue entries sorted by (topic, queue_id, queue_offset) into files of equal size.
+    """Sort consume queue entries by (topic, queue_id, queue_offset) into files of equal size.
 
-    entries  rows of `consume_queue`
-    rows     how many they are, about
-    are_new  whether they are read from the log, and may stay in the tasks that read them
+    Queue offsets are contiguous, so each entry's global position follows from the queues' ranges. This avoids sampling
+    and skew, and lets Spark sort by one long instead of three columns.
 
-    A queue has no gaps, so the ranges of all queues give every entry its position among all: files are equal however uneven
-    the queues, nothing is sampled, and Spark sorts by one long instead of three columns.
+    Args:
+        entries: Rows of `consume_queue`.
+        rows: Their approximate number.
+        are_new: Whether they come directly from the log, in which case the shuffle may be skipped.
     """
     tasks = _tasks_that_read(entries, rows, are_new)
     if tasks:
@@ -96,7 +95,7 @@ _QUEUE_STARTS = t.StructType(
 
 
 def in_hash_order(entries: DataFrame, rows: int, are_new: bool = False) -> DataFrame:
-    """Index entries sorted by key_hash into files of equal size: hashes spread evenly over [0, 2^31)."""
+    """Sort index entries by `key_hash` into files of equal size, relying on hashes being uniform in [0, 2^31)."""
     tasks = _tasks_that_read(entries, rows, are_new)
     if tasks:
         return entries.coalesce(tasks).sortWithinPartitions("key_hash")
@@ -106,7 +105,7 @@ def in_hash_order(entries: DataFrame, rows: int, are_new: bool = False) -> DataF
 
 
 def in_order_of(rows: DataFrame, count: int, *columns: str, are_new: bool = False) -> DataFrame:
-    """Rows sorted by `columns` into files of about equal size."""
+    """Sort rows by `columns` into files of roughly equal size."""
     tasks = _tasks_that_read(rows, count, are_new)
     if tasks:
         return rows.coalesce(tasks).sortWithinPartitions(*columns)
@@ -114,7 +113,7 @@ def in_order_of(rows: DataFrame, count: int, *columns: str, are_new: bool = Fals
 
 
 def _tasks_that_read(rows: DataFrame, count: int, are_new: bool) -> int:
-    """How many tasks read, sort and write rows without moving them; 0 where rows are moved to tasks by value."""
+    """Return the number of tasks that sort the rows without a shuffle, or 0 if a shuffle is needed."""
     if count <= ROWS_OF_ONE_TASK:
         return 1
     if are_new and count <= NEW_ROWS_UNMOVED:
@@ -123,7 +122,7 @@ def _tasks_that_read(rows: DataFrame, count: int, are_new: bool) -> int:
 
 
 def queue_spans(entries: DataFrame) -> list[QueueSpan]:
-    """The range of every queue that has entries; a few bytes a queue come to the driver."""
+    """Collect the offset range of each queue in `entries`."""
     offset = F.col("queue_offset")
     ranges = entries.groupBy("topic", "queue_id").agg(
         F.min(offset).alias("least"), F.max(offset).alias("greatest")
@@ -132,13 +131,13 @@ def queue_spans(entries: DataFrame) -> list[QueueSpan]:
 
 
 def compile_for(count: int, rows: DataFrame) -> None:
-    """Have the session of `count` rows compile plans from now on, where they are many."""
+    """Enable code generation in the DataFrame's session if `count` exceeds MANY_ROWS."""
     if count > MANY_ROWS:
         compile_plans(rows.sparkSession)
 
 
 def in_format_for(count: int, rows: DataFrame) -> DataFrame:
-    """Rows as they are written: many in a session with PARQUET_OF_MANY_ROWS, which is set in no other one."""
+    """Bind a large DataFrame to a cloned session with PARQUET_OF_MANY_ROWS, so that other writes are unaffected."""
     if count <= MANY_ROWS:
         return rows
     session = cloned(rows.sparkSession)
@@ -148,7 +147,7 @@ def in_format_for(count: int, rows: DataFrame) -> DataFrame:
 
 
 def arranged(table: Table, rows: DataFrame, count: int) -> DataFrame:
-    """Rows of a derived table, `count` of them, as one sorted run."""
+    """Lay out `count` rows of a derived table as one sorted run."""
     compile_for(count, rows)
     return in_format_for(count, _ARRANGED[table.name](rows, count))
 

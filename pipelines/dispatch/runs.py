@@ -1,8 +1,8 @@
-"""Sorted runs: the files that the commits of a derived table leave, and when they are merged.
+"""Size-tiered compaction of the sorted runs of a derived table.
 
-Reading a page or a key opens about one file of each sorted run, and up to four of one that is not merged yet. Every
-dispatch adds one, so the newest are merged when FAN_IN have come, together with older ones that are not much larger: a row
-is rewritten a few times while its table grows tenfold, and a table never has more than a few small and a few large ones.
+Every dispatch adds a run, and a lookup opens about one file per run (up to four before the run is merged). Once FAN_IN
+runs of similar size exist, they are merged. This keeps the number of runs small, and rewrites each row only a few times
+per tenfold growth of the table.
 """
 
 import json
@@ -19,17 +19,17 @@ from commitlake.pipelines.store.progress import covered
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import Table
 
-# Dispatch merges when at least this many sorted runs become one; fewer are not worth the time of a job run.
+# Minimum number of runs that dispatch merges at once. Fewer do not justify the extra commit.
 FAN_IN = 8
-# An older sorted run is merged with the newer ones when it is at most this many times as large as all of them.
+# An older run joins a merge if it is at most this many times as large as all newer runs combined.
 GROWTH = 4
-# A sorted run of at least this size is not merged: sorting it again takes long and saves one file of a reader's dozen.
+# Runs of this size are never merged: the sort is expensive and saves readers only one file in about a dozen.
 ROWS_OF_A_FINISHED_RUN = 256_000_000
 
 
 @dataclass(frozen=True)
 class SortedRun:
-    """A sorted run: files with the rows of appends first_append to last_append, both included; no other file has any."""
+    """The files that hold all rows of the appends `first_append` to `last_append`, inclusive."""
 
     first_append: int
     last_append: int
@@ -47,7 +47,7 @@ class SortedRun:
 
 @dataclass(frozen=True)
 class RunFileGroup:
-    """Files of a sorted run that have rows of the same first and last append, and the segments of these rows."""
+    """Files of a sorted run that share an append range, with the range of log segments that they refer to."""
 
     run: SortedRun
     first_segment: int
@@ -55,12 +55,12 @@ class RunFileGroup:
 
 
 def runs_of(snapshot: Snapshot, table: Table) -> list[SortedRun]:
-    """The sorted runs of a derived table, oldest first, found by the appends in its files' statistics."""
+    """Return the sorted runs of a derived table, oldest first, from its file statistics."""
     return joined_runs([part.run for part in parts_of(snapshot, table)])
 
 
 def parts_of(snapshot: Snapshot, table: Table) -> list[RunFileGroup]:
-    """The parts of a derived table's sorted runs; of a table of many files, a row a part comes to the driver."""
+    """Return a derived table's file groups. Spark aggregates them if the table has many files."""
     listed = snapshot.listed_files(table)
     if listed is None:
         return [
@@ -71,19 +71,19 @@ def parts_of(snapshot: Snapshot, table: Table) -> list[RunFileGroup]:
 
 
 def _part(stats: Mapping[str, Any]) -> RunFileGroup:
-    """One file, by Delta's statistics of it."""
+    """Build a single-file group from the file's Delta statistics."""
     least, greatest = stats["minValues"], stats["maxValues"]
     run = SortedRun(least["append_seq"], greatest["append_seq"], stats["numRecords"])
     return RunFileGroup(run, least["segment"], greatest["segment"])
 
 
 def _grouped(files: DataFrame) -> DataFrame:
-    """The fields of Run, then those of Part."""
+    """Aggregate file statistics into the fields of SortedRun, followed by the first and last segment."""
     bounds = "struct<append_seq: long, segment: long>"
     stats = F.from_json("stats", f"numRecords long, minValues {bounds}, maxValues {bounds}")
     return (
         files.select(stats.alias("stats"))
-        # A file without statistics stays: it is in no run.
+        # Drop only files that are known to be empty.
         .where(F.coalesce(F.col("stats.numRecords") > 0, F.lit(True)))
         .groupBy("stats.minValues.append_seq", "stats.maxValues.append_seq")
         .agg(
@@ -96,10 +96,11 @@ def _grouped(files: DataFrame) -> DataFrame:
 
 
 def joined_runs(files: Sequence[SortedRun]) -> list[SortedRun]:
-    """Sorted runs, oldest first: files whose appends overlap are in one.
+    """Combine files with overlapping append ranges into sorted runs, oldest first.
 
-    >>> joined_runs([Run(4, 5, 10), Run(0, 3, 10), Run(2, 3, 10)])
-    [Run(first_append=0, last_append=3, rows=20, files=2), Run(first_append=4, last_append=5, rows=10, files=1)]
+    >>> runs = joined_runs([SortedRun(4, 5, 10), SortedRun(0, 3, 10), SortedRun(2, 3, 10)])
+    >>> [(run.first_append, run.last_append, run.rows, run.files) for run in runs]
+    [(0, 3, 20, 2), (4, 5, 10, 1)]
     """
     runs: list[SortedRun] = []
     for file in sorted(files, key=lambda file: file.first_append):
@@ -111,10 +112,10 @@ def joined_runs(files: Sequence[SortedRun]) -> list[SortedRun]:
 
 
 def mergeable(runs: Sequence[SortedRun], fan_in: int = FAN_IN) -> Sequence[SortedRun]:
-    """The newest sorted runs, as far back as each has at most GROWTH times the rows of all newer; none if under `fan_in`.
+    """Select the newest runs that satisfy the GROWTH limit, or none if there are fewer than `fan_in`.
 
-    >>> mergeable([Run(0, 0, 1000), Run(1, 1, 30), Run(2, 2, 10)], fan_in=2)
-    [Run(first_append=1, last_append=1, rows=30, files=1), Run(first_append=2, last_append=2, rows=10, files=1)]
+    >>> [run.rows for run in mergeable([SortedRun(0, 0, 1000), SortedRun(1, 1, 30), SortedRun(2, 2, 10)], fan_in=2)]
+    [30, 10]
     """
     newer_rows = count = 0
     for run in reversed(runs):
@@ -125,9 +126,9 @@ def mergeable(runs: Sequence[SortedRun], fan_in: int = FAN_IN) -> Sequence[Sorte
 
 
 def plan_merge(snapshot: Snapshot, table: Table, fan_in: int = FAN_IN) -> Plan:
-    """The plan that replaces the newest sorted runs by one with the same rows; it writes nothing when they are too few.
+    """Plan merging the newest sorted runs into one. The plan is empty if there are too few.
 
-    Rows that do not count are left out, for the next dispatch to replace.
+    Runs above the table's watermark are skipped, because the next dispatch replaces them.
     """
     followed = covered(snapshot, table)
     merged = mergeable([run for run in runs_of(snapshot, table) if run.last_append <= followed], fan_in)

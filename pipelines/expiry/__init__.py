@@ -1,1 +1,1 @@
-"""Expiry: whole segments leave the log when they are old enough, and what is still owed goes to its end before."""
+"""Retention: re-append pending messages, then delete expired commit log segments."""

@@ -1,13 +1,12 @@
-"""Expire: the log begins later, and what lies before its start leaves it and the tables that are derived from it.
+"""Advance the log start offset and delete the expired segments.
 
-1. What is owed from the segments that are old enough is rolled to the end of the log.
-2. `queue_bounds` says where the log and every queue begin now. From this commit on the segments have expired: readers
-   begin there, and no later run decides it again.
-3. Their rows leave the log: whole partitions, so that no file is read or written. Like a cut it is a commit with a number,
-   so that no append is planned across it.
-4. Their rows leave the derived tables, one after the other.
+1. Re-append the segments' pending messages.
+2. Commit the new log and queue start offsets to `queue_bounds`. From here on the segments count as expired.
+3. Drop their partitions from the log, without reading or writing data files. The commit takes a transaction version, so
+   concurrently planned appends conflict.
+4. Delete their rows from each derived table.
 
-A run that was cut short leaves rows before the log's start, which nobody reads; the next run goes on with what is left.
+An interrupted run leaves rows below the log start offset. Consumers skip them, and the next run deletes them.
 """
 
 from dataclasses import dataclass, replace
@@ -41,8 +40,8 @@ from commitlake.schemas import (
     Table,
 )
 
-# A sorted run of more rows, some of which expire, is sorted again only when a quarter of it has expired: else a run of many
-# days would be written again every day. Until then its expired rows stay, and no reader goes there.
+# A partly expired sorted run above this size is rewritten only once SHARE_EXPIRED of it has expired. Otherwise a run that
+# spans many days would be rewritten daily. Readers skip the expired rows in the meantime.
 ROWS_SORTED_AGAIN = 32_000_000
 SHARE_EXPIRED = 0.25
 # At most 20 groups with unread messages that have expired are named.
@@ -51,16 +50,16 @@ GROUPS_NAMED = 20
 
 @dataclass(frozen=True)
 class Expired:
-    """How many segments left the log, and how many copies of owed rows were appended before."""
+    """The number of segments deleted, and of pending messages re-appended beforehand."""
 
     segments: int
     rolled: int
 
 
 def expire(context: JobContext, retention_hours: int | None) -> Expired:
-    """Have segments expire that are old enough, and finish what an earlier run has left.
+    """Delete segments older than `retention_hours`, and complete any interrupted deletion.
 
-    retention_hours  None: no segment expires now; only what is left is finished
+    If `retention_hours` is None, only the latter is done.
     """
     store, rolled = context.store, 0
     if retention_hours is not None:
@@ -85,7 +84,7 @@ def expire(context: JobContext, retention_hours: int | None) -> Expired:
                 f"messages have expired that {named} had not read: a group goes on at its queue's first offset"
             )
     elif not is_append_only(snapshot):
-        set_append_only(store, True)  # a run that had switched it off was killed
+        set_append_only(store, True)  # an interrupted run left it disabled
     for table in DERIVED:
         context.commit(partial(plan_leave_derived, table=table))
     return Expired(segments, rolled)
@@ -101,7 +100,7 @@ def groups_overtaken(snapshot: Snapshot) -> list[str]:
 
 
 def would_expire(snapshot: Snapshot, now_ms: int, retention_hours: int | None) -> Expired:
-    """What `expire` would do now; of messages that wait for their time at most COPIES_OF_AN_APPEND are counted."""
+    """Predict the outcome of `expire`. At most COPIES_OF_AN_APPEND scheduled messages are counted."""
     segments = set(expired_segments(snapshot))
     found = None if retention_hours is None else _expiring(snapshot, now_ms, retention_hours)
     if found is None or not found.segments:
@@ -111,10 +110,9 @@ def would_expire(snapshot: Snapshot, now_ms: int, retention_hours: int | None) -
 
 
 def plan_expiry(snapshot: Snapshot, now_ms: int, retention_hours: int, run_id: str) -> Plan:
-    """The plan that rolls what is owed from the segments to expire, or, where nothing is, has the log begin after them.
+    """Plan re-appending one batch of pending messages or, if none remain, advancing the log start offset.
 
-    The result: `rolled`; `more`: whether something was rolled, and the next plan has the rest; `kept_by`: a sentence about
-    a segment that is old enough and stays, else None.
+    The result has `rolled` (messages re-appended), `more` (whether to plan again) and `kept_by` (see ExpiryCandidates).
     """
     found = _expiring(snapshot, now_ms, retention_hours)
     result: dict[str, Any] = {"rolled": 0, "more": False, "kept_by": found.kept_by}
@@ -123,37 +121,37 @@ def plan_expiry(snapshot: Snapshot, now_ms: int, retention_hours: int, run_id: s
         return Plan((), result)
     owed = next_owed(snapshot, found.log_start, COPIES_OF_AN_APPEND)
     if owed.num_rows:
-        # All of these are in the log, so that each has a copy: the log never begins later while one is owed.
+        # The log start never advances while a pending message remains below it.
         rolls = plan_rolls(snapshot, owed, now_ms, run_id)
         return Plan(rolls.writes, {**result, "rolled": sum(rolls.rows_by_purpose.values()), "more": True})
     later = replace(
         head, min_offset=found.log_start, min_queue_offsets=_queue_starts(snapshot, head, found.log_start)
     )
-    # Not a cache as after an append: where another writer was first, this is planned again.
+    # Unlike the cache update after an append, this write must be retried after a conflict.
     return Plan((replace(bounds_write(snapshot, later), may_lose=False),), result)
 
 
 def _expiring(snapshot: Snapshot, now_ms: int, retention_hours: int) -> ExpiryCandidates:
-    # Pinned before the log: they may be older than the log, never newer.
+    # Pin these before the log, so that they are never ahead of it.
     for table in (PROGRESS, *DERIVED, QUEUE_BOUNDS):
         snapshot.version(table)
     found = expiring(snapshot, now_ms, retention_hours)
     if not is_slave(snapshot) or not found.segments:
         return found
-    # A replica appends nothing of its own: what is owed there waits for the master's rolls.
+    # A slave cannot append, so it waits until the master's re-appended records have been replicated.
     for segment in found.segments:
         following = segment.start + snapshot.store.settings.segment_bytes
         if next_owed(snapshot, following, 1).num_rows:
             kept = tuple(each for each in found.segments if each.start < segment.start)
-            reason = f"segment {segment.start} stays: this store is a replica, and its master has not rolled what is owed"
+            reason = f"segment {segment.start} is retained: this slave's master has not yet re-appended its pending messages"
             return ExpiryCandidates(kept, segment.start, reason)
     return found
 
 
 def _queue_starts(snapshot: Snapshot, head: LogHead, log_start: int) -> dict[Queue, int]:
-    """Where each queue begins once the log begins at `log_start`: at its first entry that is left (4.3).
+    """Return each queue's first remaining offset once the log starts at `log_start` (docs/rocketmq/store.md 4.3).
 
-    A queue without entries begins where its next message goes: its offsets are kept.
+    A queue that becomes empty starts at its end offset, so offsets are never reused.
     """
     followed = covered(snapshot, CONSUME_QUEUE)
     entries = followed_rows(snapshot, CONSUME_QUEUE)
@@ -161,7 +159,7 @@ def _queue_starts(snapshot: Snapshot, head: LogHead, log_start: int) -> dict[Que
         later = snapshot.read_after(COMMITLOG, followed)
         entries = entries.unionByName(consume_queue_entries(later, ()))
     left = entries.where(F.col("segment") >= log_start).groupBy("topic", "queue_id")
-    # A row a queue.
+    # One row per queue.
     first = {
         (row.topic, row.queue_id): row["first"]
         for row in left.agg(F.min("queue_offset").alias("first")).collect()
@@ -173,39 +171,38 @@ def _queue_starts(snapshot: Snapshot, head: LogHead, log_start: int) -> dict[Que
 
 
 def expired_segments(snapshot: Snapshot) -> list[int]:
-    """The segments before the log's start that still have rows, as a run that was cut short leaves them."""
+    """Return the segments below the log start offset whose rows have not been deleted yet."""
     log_start = _log_start(snapshot)
     if not log_start:
         return []
     segment = F.col("partitionValues")["segment"].cast("long")
     before = snapshot.files(COMMITLOG).where(segment < log_start).select(segment.alias("segment")).distinct()
-    return sorted(row.segment for row in before.collect())  # a number a segment
+    return sorted(row.segment for row in before.collect())  # one row per segment
 
 
 def _log_start(snapshot: Snapshot) -> int:
-    """The segment in which the log begins."""
+    """Return the first offset of the segment that contains the log start offset."""
     start = read_head(snapshot).min_offset
     return start - start % snapshot.store.settings.segment_bytes
 
 
 def plan_leave_log(snapshot: Snapshot) -> Plan:
-    """The plan that takes the rows of expired segments out of the log, in a commit with the next number."""
+    """Plan dropping the partitions of expired segments from the log."""
     segments = expired_segments(snapshot)
     if not segments:
         return Plan(result={"segments": 0})
-    expect_whole(snapshot)  # only the last append is compared with its plan, and this will be the last
+    expect_whole(snapshot)  # only the last commit is verified, so this one would hide a damaged append
     nothing = snapshot.read(COMMITLOG).limit(0)
     write = snapshot.replace(COMMITLOG, nothing, where=f"segment < {_log_start(snapshot)}")
     return Plan((write,), {"segments": len(segments)})
 
 
 def plan_leave_derived(snapshot: Snapshot, table: Table) -> Plan:
-    """The plan that takes the rows of expired segments out of a derived table.
+    """Plan deleting the rows of expired segments from a derived table.
 
-    Later appends lie in later segments, so that sorted runs leave from the oldest on, and at most one holds rows of both
-    kinds. What is left of that one is sorted again.
+    Sorted runs expire oldest first, so at most one is partly expired. Its remaining rows are rewritten.
     """
-    snapshot.version(table)  # pinned before the log: it may be older than the log, never newer
+    snapshot.version(table)  # pinned before the log, so that it is never ahead of it
     followed, log_start = covered(snapshot, table), _log_start(snapshot)
     parts = [part for part in parts_of(snapshot, table) if part.run.last_append <= followed]
     last_append, left = -1, None

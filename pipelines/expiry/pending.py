@@ -1,7 +1,7 @@
-"""What the store still owes from the segments that expire: messages that wait for their time, open half messages.
+"""Re-append the pending scheduled and half messages of segments that are about to be deleted.
 
-They are rolled: a copy that waits for the same time goes to the end of the log and settles its source, as a broker's timer
-puts back what waits longer than its wheel reaches (docs/rocketmq/delay-retry-transaction.md 2.5).
+This is called rolling: the new record keeps the due time and settles its source. A broker does the same for timers beyond
+the range of its timer wheel (docs/rocketmq/delay-retry-transaction.md 2.5).
 """
 
 from collections.abc import Sequence
@@ -32,15 +32,12 @@ from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.transaction.halves import ROLL, halves, has_imports, settled_before_import
 from commitlake.schemas import COMMITLOG
 
-# Waiting rows that rules are applied to at a time.
+# Maximum number of scheduled messages evaluated per batch.
 PAGE = 1_000_000
 
 
 def next_owed(snapshot: Snapshot, log_start: int, limit: int) -> pa.Table:
-    """Rows of the log before `log_start` that are not settled, at most `limit`: `source_offset`, `order`.
-
-    Empty when none is left.
-    """
+    """Return `source_offset` and `order` of up to `limit` pending records before `log_start`. Empty if none remain."""
     waiting = _next_waiting(snapshot, log_start, limit)
     if waiting.num_rows:
         return waiting
@@ -49,12 +46,12 @@ def next_owed(snapshot: Snapshot, log_start: int, limit: int) -> pa.Table:
 
 
 def count_owed(snapshot: Snapshot, log_start: int, limit: int) -> int:
-    """How many rows before `log_start` are not settled; of those that wait for their time at most `limit` are counted."""
+    """Count the pending records before `log_start`. At most `limit` scheduled messages are counted."""
     return _next_waiting(snapshot, log_start, limit).num_rows + _open_halves(snapshot, log_start).count()
 
 
 def _next_waiting(snapshot: Snapshot, log_start: int, limit: int) -> pa.Table:
-    """The first page of waiting rows, by due time, in which some are owed."""
+    """Scan scheduled messages in batches by due time, and return the pending ones of the first batch that has any."""
     waits = F.col("kind").isin(*WAITING_KINDS)
     waiting = (
         parked_rows(snapshot, _expires(snapshot, log_start)).where(waits).select(*to_settle(), "append_seq")
@@ -66,7 +63,7 @@ def _next_waiting(snapshot: Snapshot, log_start: int, limit: int) -> pa.Table:
         page = candidates.where(after).orderBy("due_ms", "source_offset").limit(min(PAGE, limit)).toArrow()
         if not page.num_rows:
             return page
-        # Not all rows of their times are in the page: all cancels of these times are read.
+        # The batch holds only some rows of its timer slots, so cancellations must be looked up outside it too.
         left = with_rules(snapshot, page, is_whole=False)
         owed = left.where(~F.col("is_settled")).select("source_offset", F.col("due_ms").alias("order"))
         needed = owed.unionByName(_cancels_needed(snapshot, left, log_start))
@@ -80,7 +77,7 @@ def _next_waiting(snapshot: Snapshot, log_start: int, limit: int) -> pa.Table:
 
 
 def _cancels_needed(snapshot: Snapshot, rows: DataFrame, log_start: int) -> DataFrame:
-    """Cancels among `rows` that are not over: their slot is to come, or holds a timer that stays in the log."""
+    """Return the cancellations that still matter: their slot is unprocessed, or their target timer stays in the log."""
     seen = seen_by(snapshot, FOLLOWER)
     cancels = rows.where(F.col("cancels").isNotNull())
     is_to_come = (F.col("due_ms") > seen.clock_ms) | (F.col("append_seq") > seen.append_seq)
@@ -97,7 +94,7 @@ def _cancels_needed(snapshot: Snapshot, rows: DataFrame, log_start: int) -> Data
 
 
 def _open_halves(snapshot: Snapshot, log_start: int) -> DataFrame:
-    """`source_offset` of the newest copies of half messages that have not ended."""
+    """Return the `source_offset` of the latest record of each open transaction before `log_start`."""
     rows = halves(snapshot, _expires(snapshot, log_start)).select(
         "segment", F.col("physical_offset").alias("source_offset"), F.lit(SETTLE).alias("claim")
     )
@@ -111,22 +108,20 @@ def _open_halves(snapshot: Snapshot, log_start: int) -> DataFrame:
 
 
 def _expires(snapshot: Snapshot, log_start: int) -> Column:
-    """Whether a row of `parked` lies in a segment that expires now.
+    """Whether a `parked` row belongs to a segment that expires in this run.
 
-    Rows of segments that expired earlier may stay in a large sorted run while their claims leave. They are settled, but
-    look as if they were not.
+    Segments that expired earlier are excluded: their rows can linger in a large sorted run after their claims are
+    deleted, and would look pending.
     """
     start = read_head(snapshot).min_offset
     return F.col("segment").between(start - start % snapshot.store.settings.segment_bytes, log_start - 1)
 
 
 def _in_log(snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span]) -> DataFrame:
-    """Those of `rows` that are in the log: of others, which a table that is ahead of it has, nothing can be copied.
+    """Keep the rows whose `source_offset` exists in the log, searching only `spans`.
 
-    A page of others alone must not look as if nothing were owed: what comes after it would expire.
-
-    rows   `source_offset` and any others
-    spans  where they lie
+    A derived table that is ahead of the log lists records that cannot be re-appended. A batch of only such rows would
+    end the rolling early, and later pending messages would be deleted.
     """
     log = snapshot.read(COMMITLOG).where(lies_in("physical_offset", spans))
     return rows.join(
@@ -135,23 +130,23 @@ def _in_log(snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span]) -> DataF
 
 
 def plan_rolls(snapshot: Snapshot, owed: pa.Table, now_ms: int, run_id: str) -> CopyPlan:
-    """The plan that appends copies of what is owed, in the order in which it is due."""
+    """Plan re-appending pending records in due-time order."""
     log_ms = log_time_ms(snapshot, now_ms)
     copies = partial(rolled_copies, log_ms=log_ms, is_far=is_too_far(snapshot, log_ms))
     return plan_copies(snapshot, owed, copies, now_ms, run_id)
 
 
 def rolled_copies(rows: DataFrame, log_ms: int, is_far: Column) -> DataFrame:
-    """Copies that differ from their sources in little but their offsets and their store timestamp.
+    """Build the re-appended records for pending log rows.
 
-    That of a timed message says how often it was rolled, as a broker's does: a store that is made from an export has no
-    claims, and knows by it which of two rows is left (2.5).
+    Timers get TIMER_ROLL_TIMES incremented, as on a broker. An export has no claims, so a later import relies on that
+    property to identify the latest record (docs/rocketmq/delay-retry-transaction.md 2.5).
 
-    An imported row whose time is too far away is due at once. Its copy does not count as imported, so it gets such a time.
-
-    rows    rows of the log with `order`
-    log_ms  as of log_time_ms
-    is_far  as of is_too_far
+    Args:
+        rows: Log rows with an `order` column.
+        log_ms: The current time, from log_time_ms.
+        is_far: Marks imported rows with an implausibly distant due time (is_too_far). They are due immediately, and
+            because the new record no longer counts as imported, it gets `log_ms` as its due time.
     """
     rolled = rows.withColumns({"purpose": F.lit(ROLL), "claim": F.lit(SETTLE)})
     due_ms = F.when(is_far, F.lit(log_ms)).otherwise(F.col("due_ms"))
@@ -160,6 +155,6 @@ def rolled_copies(rows: DataFrame, log_ms: int, is_far: Column) -> DataFrame:
     again = F.concat(
         without(properties, "TIMER_ROLL_TIMES"), property_pair("TIMER_ROLL_TIMES", times.cast("string"))
     )
-    # A message whose properties have no room for it stays as it is.
+    # Leave the properties unchanged if the counter would exceed their size limit.
     of_timer = F.when((F.col("topic") == TIMER_TOPIC) & (F.octet_length(again) <= LONGEST), again)
     return copies_of(rolled, {"due_ms": due_ms, "properties": of_timer.otherwise(properties)})

@@ -1,11 +1,9 @@
-"""Which segments may leave the log, and when (docs/rocketmq/store.md 7.6)."""
+"""Select the segments that retention may delete (docs/rocketmq/store.md 7.6)."""
 
-import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta, timezone, tzinfo
+from datetime import datetime
 from functools import reduce
-from zoneinfo import ZoneInfo
 
 from pyspark.sql import Column, DataFrame, Row
 from pyspark.sql import functions as F
@@ -17,6 +15,7 @@ from commitlake.pipelines.store.progress import covered, followed_rows
 from commitlake.pipelines.store.replicas import read_slaves
 from commitlake.pipelines.store.role import is_slave
 from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.times import time_zone
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, DERIVED
 
 HOUR_MS = 3_600_000
@@ -24,11 +23,12 @@ HOUR_MS = 3_600_000
 
 @dataclass(frozen=True)
 class SegmentSummary:
-    """One segment of the log, by its rows.
+    """The position and age of one log segment.
 
-    start        where it starts, bytes
-    stored_ms    store timestamp of its last row, epoch milliseconds: what a file's modification time is to a broker
-    last_append  the last append that has rows in it
+    Attributes:
+        start: Its first physical offset.
+        stored_ms: Store timestamp of its last record, the equivalent of a broker file's modification time.
+        last_append: The last append that wrote to it.
     """
 
     start: int
@@ -38,9 +38,10 @@ class SegmentSummary:
 
 @dataclass(frozen=True)
 class ExpiryCandidates:
-    """The segments that may leave the log, oldest first, and where the log begins once they have left.
+    """The segments that may be deleted, oldest first, and the resulting log start offset.
 
-    kept_by  why the first segment that is old enough stays all the same; None where no such segment stays
+    Attributes:
+        kept_by: The reason why the next segment is retained although it is old enough, if it is.
     """
 
     segments: tuple[SegmentSummary, ...]
@@ -49,30 +50,22 @@ class ExpiryCandidates:
 
 
 def is_delete_hour(settings: Settings, now_ms: int) -> bool:
-    """Whether segments expire at this time: its hour, in the store's time zone, is one of deleteWhen.
+    """Whether `now_ms` falls in one of the `deleteWhen` hours, in the store's time zone.
 
     >>> is_delete_hour(Settings.of({"deleteWhen": "04;16", "timeZone": "+02:00"}), 2 * 3_600_000 + 59)
     True
     >>> is_delete_hour(Settings.of({}), 2 * 3_600_000)
     False
     """
-    hour = datetime.fromtimestamp(now_ms / 1_000, _zone(settings["timeZone"])).hour
+    hour = datetime.fromtimestamp(now_ms / 1_000, time_zone(settings["timeZone"])).hour
     return hour in {int(each) for each in settings["deleteWhen"].split(";")}
 
 
-def _zone(name: str) -> tzinfo:
-    offset = re.fullmatch(r"([+-])(\d\d):(\d\d)", name)
-    if offset is None:
-        return UTC if name == "UTC" else ZoneInfo(name)
-    east = timedelta(hours=int(offset[2]), minutes=int(offset[3]))
-    return timezone(east if offset[1] == "+" else -east)
-
-
 def expiring(snapshot: Snapshot, now_ms: int, retention_hours: int) -> ExpiryCandidates:
-    """The segments whose last row was stored `retention_hours` ago or earlier, up to the first that must stay.
+    """Select the segments that are at least `retention_hours` old, stopping at the first that must be retained.
 
-    The last segment stays whatever its age: the next message may go there. So does one that a derived table, or a replica,
-    has not read to its end, and one with a message that its topic keeps for longer (topicReservedTime).
+    A segment is retained if it is the active one, is not fully dispatched or replicated, or holds a message whose topic
+    has a longer retention (`topicReservedTime`).
     """
     *older, last = segments_of(snapshot) or [SegmentSummary(0, 0, 0)]
     followed = min(covered(snapshot, table) for table in DERIVED)
@@ -86,23 +79,23 @@ def expiring(snapshot: Snapshot, now_ms: int, retention_hours: int) -> ExpiryCan
             break
         kept_by = None
         if segment.last_append > followed:
-            kept_by = "dispatch has not followed it to its end: run `commitlake dispatch`"
+            kept_by = "it is not fully dispatched; run `commitlake dispatch`"
         elif acked is not None and following.start > acked and not is_slave(snapshot):
             kept_by = (
-                f"a slave has the log only up to byte {acked} (table replicas); if it is gone for good, --forget-replica ID "
-                "says so"
+                f"a slave has replicated only up to byte {acked} (see the replicas table); if it is decommissioned, "
+                "unregister it with --forget-replica ID"
             )
         elif unknown is not None and unknown.source_offset < following.start:
             kept_by = (
-                f"a slave does not have the record at byte {unknown.physical_offset} yet, which says what has become of the "
-                f"message at byte {unknown.source_offset} (table replicas): run `commitlake replicate` for it; if it is "
-                "gone for good, `maintain --forget-replica ID` of the master says so"
+                f"a slave has not replicated the record at byte {unknown.physical_offset}, which settles or re-sends the "
+                f"message at byte {unknown.source_offset} (see the replicas table). Run `commitlake replicate` for it, or "
+                "`maintain --forget-replica ID` on the master if it is decommissioned"
             )
         elif needed is not None and segment.start == needed[0]:
             hours = snapshot.store.settings.topic_hours[needed[1]]
             kept_by = f"topic {needed[1]} keeps its messages for {hours} hours (topicReservedTime)"
         if kept_by is not None:
-            return ExpiryCandidates(tuple(chosen), segment.start, f"segment {segment.start} stays: {kept_by}")
+            return ExpiryCandidates(tuple(chosen), segment.start, f"segment {segment.start} is retained: {kept_by}")
         chosen.append(segment)
     stays = [*older, last][len(chosen)]
     return ExpiryCandidates(tuple(chosen), stays.start)
@@ -111,9 +104,9 @@ def expiring(snapshot: Snapshot, now_ms: int, retention_hours: int) -> ExpiryCan
 def _first_kept_for_a_topic(
     snapshot: Snapshot, now_ms: int, segments: Sequence[SegmentSummary]
 ) -> tuple[int, str] | None:
-    """The first of some segments with a message that its topic keeps for longer, and that topic; None where there is none.
+    """Return the first of `segments` that `topicReservedTime` protects, and the responsible topic, or None.
 
-    It is looked up in the consume queue, which is sorted by topic; a segment that this has not followed stays anyway.
+    Uses the consume queue, which is sorted by topic. Undispatched segments are retained anyway.
     """
     topics = snapshot.store.settings.topic_hours
     if not topics:
@@ -134,12 +127,15 @@ def _first_kept_for_a_topic(
 def _first_unknown_to_a_copy(
     snapshot: Snapshot, acked: int, segments: Sequence[SegmentSummary]
 ) -> Row | None:
-    """The first message of some segments that a row has settled or sent again which a copy of the log does not have.
+    """Find the first message in `segments` whose delivery, retry or other claim has not reached every replica.
 
-    That copy may be promoted: then that row is cut off here, and the message is owed again, from this log too. Returns
-    `source_offset` and the row's `physical_offset`; None where all copies have all such rows.
+    A failover would truncate the claiming record and make the message pending again, so it must be kept.
 
-    acked  up to where all copies have the log, bytes
+    Args:
+        acked: The lowest offset acknowledged by any replica.
+
+    Returns:
+        The message's `source_offset` and the claiming record's `physical_offset`, or None.
     """
     end = segments[-1].start + snapshot.store.settings.segment_bytes
     source, claiming = F.col("source_offset"), F.col("physical_offset")
@@ -151,9 +147,9 @@ def _first_unknown_to_a_copy(
 
 
 def _acked(snapshot: Snapshot) -> int | None:
-    """Up to where all copies have the log that have ever reported, bytes; None without any.
+    """Return the lowest offset acknowledged by a slave, or None if there is none.
 
-    A slave that has joined and never reported keeps no segment: its first run may have failed for good.
+    A slave that registered but never acknowledged is ignored, because its first run may have failed permanently.
     """
     reported = (
         each.acked_offset for each in read_slaves(snapshot).values() if each.acked_offset or each.in_sync
@@ -162,7 +158,7 @@ def _acked(snapshot: Snapshot) -> int | None:
 
 
 def segments_of(snapshot: Snapshot) -> list[SegmentSummary]:
-    """The log's segments that have rows, oldest first, by the statistics of their files; a few bytes each."""
+    """Summarize the log's non-empty segments, oldest first, from file statistics if possible."""
     found = _by_statistics(snapshot).collect()
     if any(row.is_unknown for row in found):
         found = _by_rows(snapshot).collect()
@@ -196,7 +192,7 @@ def _by_statistics(snapshot: Snapshot) -> DataFrame:
 
 
 def _by_rows(snapshot: Snapshot) -> DataFrame:
-    """The same from the rows: files may lack statistics, and an imported record may hold any number as its time."""
+    """Summarize segments by scanning rows, for files without statistics or with out-of-range imported timestamps."""
     stored = F.col("store_timestamp")
     return (
         snapshot.read(COMMITLOG)

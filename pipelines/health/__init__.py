@@ -1,1 +1,1 @@
-"""What is wrong with a machine, a session or a store, and how to fix it. It reads, and changes nothing."""
+"""Read-only health checks of the machine, the Spark session and a store, for the `doctor` command."""

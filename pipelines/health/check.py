@@ -1,4 +1,4 @@
-"""One check of the doctor, and what it found."""
+"""The result type of a health check, and a runner that isolates failing checks."""
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -6,7 +6,7 @@ from enum import StrEnum
 
 
 class Verdict(StrEnum):
-    """bad: jobs fail or a promise is at risk until it is fixed. warn: worth knowing, jobs run."""
+    """The severity of a result. With `warn`, jobs still run; with `bad`, jobs fail or a guarantee is at risk."""
 
     ok = "ok"
     warn = "warn"
@@ -15,7 +15,7 @@ class Verdict(StrEnum):
 
 @dataclass(frozen=True)
 class Check:
-    """One thing that was checked: what was found, and how to fix it where it is not as it should be."""
+    """The result of one health check: the observation (`found`) and, for a problem, the suggested fix."""
 
     name: str
     verdict: Verdict
@@ -39,10 +39,10 @@ def bad(name: str, found: str, remedy: str) -> Check:
 
 
 def looked_at(looks: Iterable[tuple[str, Look]]) -> Iterator[Check]:
-    """Every check, as it is made; one that fails is a bad check, and the others are made all the same."""
+    """Run named checks lazily. An exception becomes a `bad` result and does not stop the remaining checks."""
     for name, look in looks:
         try:
             yield look()
         except Exception as failure:
-            said = str(failure).strip().partition("\n")[0] or type(failure).__name__
-            yield bad(name, f"it could not be checked: {said}", "fix that, then run doctor again")
+            cause = str(failure).strip().partition("\n")[0] or type(failure).__name__
+            yield bad(name, f"the check failed: {cause}", "fix this error, then run doctor again")

@@ -1,4 +1,4 @@
-"""A store: that it is whole, can be written to, and is looked after."""
+"""Check that a store is intact and writable, and that its scheduled jobs are keeping up."""
 
 import fcntl
 import os
@@ -30,7 +30,7 @@ STAGING = "_staging"
 
 
 def store_looks(store: Store, now_ms: int) -> list[tuple[str, Look]]:
-    """The checks of a store whose tables are all there."""
+    """Return the named checks of an existing store."""
     return [
         ("files", partial(files, store)),
         ("settings", partial(settings, store)),
@@ -42,22 +42,22 @@ def store_looks(store: Store, now_ms: int) -> list[tuple[str, Look]]:
 
 
 def tables(store: Store) -> Check:
-    """Every table is there, with its columns, its partitions and its properties."""
+    """Check that every table exists with the expected columns, partitioning and properties."""
     with ThreadPoolExecutor(4) as pool:
         complaints = [said for found in pool.map(partial(_violations, store), TABLES) for said in found]
     missing = [table for table in TABLES if not is_delta_table(store.spark, store.path(table))]
     if len(missing) == len(TABLES):
         return bad(
-            "tables", f"no store at {store.uri}", "make it with `commitlake create_store`, or correct --store"
+            "tables", f"no store at {store.uri}", "create it with `commitlake create_store`, or correct --store"
         )
     if missing:
         remedy = remedy_for_missing(store.uri, missing)
         if not store.exists():
-            remedy = f"its creation was cut short: run `commitlake create_store --store {store.uri}` again"
+            remedy = f"its creation was interrupted; run `commitlake create_store --store {store.uri}` again"
         return bad("tables", f"missing: {', '.join(table.name for table in missing)}", remedy)
     if complaints:
-        return bad("tables", "; ".join(complaints), "a table was changed by other means; see docs/tables.md")
-    return ok("tables", f"{len(TABLES)}, with the columns and properties they should have")
+        return bad("tables", "; ".join(complaints), "another tool altered these tables; revert the listed changes")
+    return ok("tables", "all have the expected columns and properties")
 
 
 def _violations(store: Store, table: Table) -> Sequence[str]:
@@ -74,7 +74,7 @@ def _column_violations(store: Store, table: Table) -> list[str]:
     for column in table.columns:
         if column.name not in found:
             if table == PROGRESS:
-                continue  # an older version made it; the next write, which is of the whole table, adds the column
+                continue  # created by an earlier release; the next write replaces the table and adds the column
             complaints.append(f"{table.name} lacks the column {column.name}")
         elif found[column.name] != column.dataType:
             there, wanted = found[column.name].simpleString(), column.dataType.simpleString()
@@ -89,7 +89,7 @@ def _layout_violations(table: Table, detail: Row) -> list[str]:
         complaints.append(
             f"{table.name} is partitioned by {there or 'nothing'}, expected {wanted or 'nothing'}"
         )
-    # What other readers need is off unless someone switched it on; what the table itself asks for must be said.
+    # The PLAIN_DELTA values are Delta's defaults and may be unset. The table's own properties must be explicit.
     wanted_properties = {name: (value, value) for name, value in PLAIN_DELTA.items()}
     wanted_properties |= {name: (value, "not set") for name, value in table.properties.items()}
     for name, (wanted, unless_set) in wanted_properties.items():
@@ -103,10 +103,10 @@ def _layout_violations(table: Table, detail: Row) -> list[str]:
 
 
 def files(store: Store) -> Check:
-    """Whether every file that the tables' logs name is there and as long as it was."""
+    """Check that every file referenced by a Delta log exists with its recorded size."""
     damaged = damaged_tables(store)
     if not damaged:
-        return ok("files", "all there, as long as they were")
+        return ok("files", "all exist with their recorded sizes")
     complaints = [complaint for each in damaged for complaint in each.complaints()]
     more = f", and {len(complaints) - 1} more" if len(complaints) > 1 else ""
     return bad("files", f"{complaints[0]}{more}", f"`commitlake validate --store {store.uri}` lists them all")
@@ -118,14 +118,14 @@ def settings(store: Store) -> Check:
     except BadInput as wrong:
         return bad("settings", str(wrong), "correct the row in the table store_settings")
     without_effect = store.settings.without_effect
-    found = f"{len(given)} given"
+    found = f"{len(given)} set"
     return ok(
-        "settings", f"{found}, {len(without_effect)} of them without effect here" if without_effect else found
+        "settings", f"{found}, of which {len(without_effect)} are stored but ignored" if without_effect else found
     )
 
 
 def writing(store: Store) -> Check:
-    """Whether this user may write, and whether someone is writing right now."""
+    """Check write permission and whether another job holds the commit lock."""
     directory = local_path(store.uri)
     if directory is None:
         return ok("writing", "no lock is needed on this kind of store; writing was not tried")
@@ -142,9 +142,9 @@ def writing(store: Store) -> Check:
             fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             return warn(
-                "writing", "another run holds the lock right now", "nothing, unless it stays so for minutes"
+                "writing", "another run holds the lock right now", "no action is needed unless this lasts for minutes"
             )
-    return ok("writing", "the directory can be written to, nobody holds the lock")
+    return ok("writing", "the directory is writable and the lock is free")
 
 
 def dispatch(store: Store) -> Check:
@@ -153,33 +153,33 @@ def dispatch(store: Store) -> Check:
     newest = snapshot.number(COMMITLOG)
     behind = {name: newest - append_seq for name, append_seq in followed.items() if append_seq < newest}
     if not behind:
-        return ok("dispatch", "it has followed the whole log")
+        return ok("dispatch", "the derived tables are up to date")
     found = f"{', '.join(behind)} lag behind the log by up to {plural(max(behind.values()), 'append')}"
     return warn("dispatch", found, f"`commitlake dispatch --store {store.uri}`")
 
 
 def job_runs(store: Store, now_ms: int) -> Check:
-    """Jobs whose newest run with a row failed; one that has written since is fixed. Queries have nothing to do again."""
+    """Warn about jobs whose last recorded run failed. Read-only commands are ignored."""
     newest = (
         store.read(JOB_RUNS)
         .groupBy("job")
         .agg(F.max_by("status", "started_ms").alias("status"), F.max("started_ms").alias("started_ms"))
     )
-    runs = newest.where(F.col("status") != "ok").orderBy("job").collect()  # a row a job
+    runs = newest.where(F.col("status") != "ok").orderBy("job").collect()  # one row per job
     failed = [row for row in runs if is_missed(row.job, row.started_ms, now_ms)]
     if not failed:
         return ok("job runs", "no job's last run has failed")
     found = ", ".join(f"{row.job} failed at {moment(row.started_ms)} UTC" for row in failed)
     return warn(
         "job runs",
-        f"{found}, and no good run of it is recorded since",
-        "it is safe to run again; --debug says more. A run that finds nothing to do leaves no row, nor does a good one of "
+        f"{found}, with no successful run recorded since",
+        "run the job again with --debug to see the cause. Idle runs are not recorded, nor are successful runs of "
         f"{', '.join(WRITE_ELSEWHERE)}",
     )
 
 
 def leftovers(store: Store) -> Check:
-    """What a put that was killed leaves: the copy of its input it was about to append."""
+    """Warn about staged input left behind by interrupted puts."""
     staging, files = hadoop_path(store.spark, store.path_of(STAGING))
     runs = (
         [status.getPath().getName() for status in files.listStatus(staging)] if files.exists(staging) else []
@@ -187,6 +187,6 @@ def leftovers(store: Store) -> Check:
     if not runs:
         return ok("leftovers", "none")
     found = (
-        f"{plural(len(runs), 'directory', 'directories')} in {staging}: of puts that run now, or were killed"
+        f"{plural(len(runs), 'directory', 'directories')} in {staging}, from running or interrupted puts"
     )
     return warn("leftovers", found, "remove them when no put is running")

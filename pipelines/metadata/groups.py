@@ -26,7 +26,7 @@ from commitlake.pipelines.store.small_tables import write_if_changed
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import SUBSCRIPTION_GROUPS
 
-# Columns that are kept for whoever moves back to a broker: no job reads them.
+# Columns that no job reads. They are stored so that an export to a broker preserves them.
 NOT_READ = (
     "group_retry_policy",
     "notify_consumer_ids_changed_enable",
@@ -36,7 +36,7 @@ NOT_READ = (
 
 @dataclass(frozen=True)
 class SubscriptionGroupConfig:
-    """A consumer group as the table keeps it; the defaults are RocketMQ's."""
+    """A row of `subscription_groups`, with RocketMQ's defaults."""
 
     group: str
     retry_queue_nums: int = 1
@@ -55,15 +55,15 @@ class SubscriptionGroupConfig:
 
     @classmethod
     def of_row(cls, row: Mapping[str, Any]) -> "SubscriptionGroupConfig":
-        """The config of a row of the table; what an older writer left null has its default."""
+        """Build a configuration from a table row, using defaults for NULL columns."""
         known = {one.name for one in fields(cls)}
         return cls(**{name: value for name, value in row.items() if name in known and value is not None})
 
     @property
     def without_effect(self) -> list[str]:
-        """What it has that no job reads, but for RocketMQ's defaults.
+        """The names of the options that are set but ignored.
 
-        A retry policy is of clients that pop: a group that is sent back to goes by delay levels
+        The retry policy applies only to POP clients; send-backs use delay levels
         (docs/rocketmq/delay-retry-transaction.md 4.6).
         """
         default = SubscriptionGroupConfig(self.group)
@@ -75,14 +75,14 @@ Groups = Mapping[str, SubscriptionGroupConfig]
 
 
 def read_groups(snapshot: Snapshot) -> Groups:
-    """All groups by name."""
+    """Return all consumer groups by name."""
     return {
         row.group: SubscriptionGroupConfig.of_row(row.asDict()) for row in snapshot.rows(SUBSCRIPTION_GROUPS)
     }
 
 
 def plan_create_group(snapshot: Snapshot, config: SubscriptionGroupConfig) -> Plan:
-    """The plan that adds a group; the same group again changes nothing."""
+    """Plan creating a group. Empty if an identical group exists."""
     return _with_retry_queues(
         snapshot,
         config.group,
@@ -92,13 +92,13 @@ def plan_create_group(snapshot: Snapshot, config: SubscriptionGroupConfig) -> Pl
 
 
 def plan_update_group(snapshot: Snapshot, name: str, changes: Mapping[str, Any]) -> Plan:
-    """The plan that changes the columns named in `changes`."""
+    """Plan updating the group's columns named in `changes`."""
     plan = _plan_groups(snapshot, lambda groups: with_group_updated(groups, name, changes))
     return _with_retry_queues(snapshot, name, plan, changes.get("retry_queue_nums", 0))
 
 
 def _with_retry_queues(snapshot: Snapshot, name: str, plan: Plan, queues: int) -> Plan:
-    """The plan, preceded by writes that give an existing retry topic as many queues as the group's retries go to."""
+    """Prepend to `plan` the writes that grow the group's existing retry topic to `queues` queues."""
     expect_few_retry_queues(name, queues, snapshot.store.settings)
     if queues <= 0 or retry_topic(name) not in read_topics(snapshot):
         return plan
@@ -107,19 +107,19 @@ def _with_retry_queues(snapshot: Snapshot, name: str, plan: Plan, queues: int) -
 
 
 def plan_delete_group(snapshot: Snapshot, name: str) -> Plan:
-    """The plan that removes a group's config; its offsets stay, so that a group made again goes on."""
+    """Plan deleting a group's configuration. Its offsets stay, so a recreated group resumes from them."""
     return _plan_groups(snapshot, lambda groups: with_group_deleted(groups, name))
 
 
 def plan_first_groups(snapshot: Snapshot) -> Plan:
-    """The plan that adds the groups of a new store; empty where groups have been written before."""
+    """Plan creating the system groups of a new store. Empty if the table has been written before."""
     if snapshot.number(SUBSCRIPTION_GROUPS) >= 0:
         return Plan()
     return _plan_groups(snapshot, lambda _: {name: SubscriptionGroupConfig(name) for name in FIRST_GROUPS})
 
 
 def _plan_groups(snapshot: Snapshot, change: Callable[[Groups], Groups]) -> Plan:
-    """The plan of a change; no write where it changes nothing. Its result `topics` is the number of writes."""
+    """Plan applying `change` to the table. The result's `topics` is 1 if anything changes, otherwise 0."""
     before = read_groups(snapshot)
     writes = write_if_changed(snapshot, SUBSCRIPTION_GROUPS, before, change(before))
     return Plan(writes, {"topics": len(writes)})
@@ -130,14 +130,14 @@ def with_group_created(groups: Groups, config: SubscriptionGroupConfig) -> Group
     old = groups.get(config.group, config)
     if old != config:
         raise BadInput(
-            f"group {config.group} exists with {difference(old, config)}; use update-group to change it"
+            f"group {config.group} exists with {difference(old, config)}; use update-group to change it", code="GROUP_EXISTS"
         )
     return {**groups, config.group: config}
 
 
 def with_group_updated(groups: Groups, name: str, changes: Mapping[str, Any]) -> Groups:
     if name not in groups:
-        raise BadInput(f"there is no group {name}{nearest(name, groups)}; create it first")
+        raise BadInput(f"there is no group {name}{nearest(name, groups) or '; create it first'}", code="GROUP_NOT_FOUND")
     new = replace(groups[name], **changes)
     _check_group(new)
     return {**groups, name: new}
@@ -145,7 +145,7 @@ def with_group_updated(groups: Groups, name: str, changes: Mapping[str, Any]) ->
 
 def with_group_deleted(groups: Groups, name: str) -> Groups:
     if name in FIRST_GROUPS:
-        raise BadInput(f"group {name} is the store's own; it cannot be deleted")
+        raise BadInput(f"group {name} is a system group and cannot be deleted", code="INVALID_GROUP")
     return {other: config for other, config in groups.items() if other != name}
 
 
@@ -154,7 +154,7 @@ def _check_group(config: SubscriptionGroupConfig) -> None:
     complaint = group_name_violation(name)
     if complaint is None and name.startswith(RESERVED_GROUP_PREFIX) and name not in FIRST_GROUPS:
         complaint = (
-            f"group {name} starts with {RESERVED_GROUP_PREFIX}, which is the store's own; choose another name"
+            f"group {name} starts with the reserved prefix {RESERVED_GROUP_PREFIX}; choose another name"
         )
     if complaint is None and name in DEFAULT_GROUPS:
         complaint = f"group {name} is a client's default name; choose another name"
@@ -173,7 +173,7 @@ def _check_group(config: SubscriptionGroupConfig) -> None:
             'expected JSON with "type" CUSTOMIZED or EXPONENTIAL'
         )
     if complaint is not None:
-        raise BadInput(complaint)
+        raise BadInput(complaint, code="INVALID_GROUP")
 
 
 def _is_retry_policy(text: str) -> bool:

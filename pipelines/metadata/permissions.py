@@ -1,7 +1,7 @@
-"""Permissions: what may be read from and written to a store and its topics.
+"""Check the read and write permissions of a store and its topics.
 
-A broker asks for brokerPermission first, then for the topic's own (docs/rocketmq/store.md 6.3 and 7.2,
-delay-retry-transaction.md 4.3). A topic without a config has no permissions to ask for.
+As on a broker, `brokerPermission` is checked before the topic's `perm` (docs/rocketmq/store.md 6.3 and 7.2,
+delay-retry-transaction.md 4.3). A topic without a configuration is unrestricted.
 """
 
 from collections.abc import Iterable
@@ -13,7 +13,7 @@ from commitlake.pipelines.store.snapshot import Snapshot
 
 
 def reading_violation(snapshot: Snapshot, topic: str) -> str | None:
-    """Why consumers may not read a topic; None when they may."""
+    """Return the reason why consumers may not read a topic, or None if they may."""
     permission = snapshot.store.settings["brokerPermission"]
     if not permission & PERM_READ:
         return _store_violation("read", permission)
@@ -24,28 +24,28 @@ def reading_violation(snapshot: Snapshot, topic: str) -> str | None:
 
 
 def expect_readable(snapshot: Snapshot, topics: Iterable[str]) -> None:
-    """Raises BadInput where consumers may not read one of the topics."""
+    """Raise BadInput if any of the topics is not readable."""
     for topic in topics:
         complaint = reading_violation(snapshot, topic)
         if complaint is not None:
-            raise BadInput(f"{complaint}. Nothing was read or written")
+            raise BadInput(f"{complaint}. Nothing was read or written", code="NO_PERMISSION")
 
 
 def store_writing_violation(settings: Settings) -> str | None:
-    """Why clients may not write to a store at all; None when they may."""
+    """Return the reason why clients may not write to the store, or None if they may."""
     permission = settings["brokerPermission"]
     return None if permission & PERM_WRITE else _store_violation("written to", permission)
 
 
 def expect_store_writable(settings: Settings) -> None:
-    """Raises BadInput where clients may not write to the store."""
+    """Raise BadInput if `brokerPermission` forbids writes."""
     complaint = store_writing_violation(settings)
     if complaint is not None:
-        raise BadInput(f"{complaint}. Nothing was written")
+        raise BadInput(f"{complaint}. Nothing was written", code="NO_PERMISSION")
 
 
 def topic_writing_violation(snapshot: Snapshot, topic: str) -> str | None:
-    """Why a topic may not be written to; None when it may, or when it is not there yet."""
+    """Return the reason why a topic is not writable, or None if it is writable or does not exist yet."""
     config = read_topics(snapshot).get(topic)
     if config is None or config.is_writable:
         return None
@@ -60,4 +60,4 @@ def _store_violation(what: str, permission: int) -> str:
 
 
 def _remedy(config: TopicConfig) -> str:
-    return f"`topics update '{config.topic}' --perm RW` allows it"
+    return f"grant access with `topics update '{config.topic}' --perm RW`"

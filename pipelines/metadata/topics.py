@@ -33,15 +33,15 @@ from commitlake.schemas import TOPICS
 PERM_READ, PERM_WRITE, PERM_INHERIT = 4, 2, 1
 READ_WRITE = PERM_READ | PERM_WRITE
 
-# A producer requests this many queues for a topic made on the fly; the topic has as many unless TBW102 has fewer.
+# Queues that a RocketMQ producer requests for an auto-created topic, capped by those of the template topic TBW102.
 QUEUES_MADE_ON_THE_FLY = 4
-# The default table has this many delay levels; the schedule topic has as many queues whatever table is set.
+# One queue per default delay level, regardless of the messageDelayLevel setting.
 SCHEDULE_QUEUES = 18
 
 MULTI_TAG = "MULTI_TAG"
 FILTER_TYPES = ("SINGLE_TAG", MULTI_TAG)
 
-# Attributes and the values they take; a fixed one is chosen when the topic is made.
+# Allowed values per attribute. FIXED_ATTRIBUTES can be set only at creation.
 ATTRIBUTE_WORDS = {
     "queue.type": ("SimpleCQ", "BatchCQ"),
     "cleanup.policy": ("DELETE", "COMPACTION"),
@@ -53,7 +53,7 @@ DONE_ANYWAY = {"queue.type": "SimpleCQ", "cleanup.policy": "DELETE"}
 
 @dataclass(frozen=True)
 class TopicConfig:
-    """A topic as the table keeps it; the defaults are RocketMQ's."""
+    """A row of `topics`, with RocketMQ's defaults."""
 
     topic: str
     read_queue_nums: int = 16
@@ -66,7 +66,7 @@ class TopicConfig:
 
     @classmethod
     def of_row(cls, row: Mapping[str, Any]) -> "TopicConfig":
-        """The config of a row of the table; what an older writer left null has its default."""
+        """Build a configuration from a table row, using defaults for NULL columns."""
         known = {one.name for one in fields(cls)}
         return cls(**{name: value for name, value in row.items() if name in known and value is not None})
 
@@ -84,7 +84,7 @@ class TopicConfig:
 
     @property
     def without_effect(self) -> list[str]:
-        """What it has that no job reads, but for values that say what happens anyway."""
+        """The names of the options that are set but ignored, except attributes that match the actual behaviour."""
         columns = ["order"] if self.order else []
         columns += ["topic_sys_flag"] if self.topic_sys_flag else []
         return columns + sorted(
@@ -93,11 +93,11 @@ class TopicConfig:
 
 
 Topics = Mapping[str, TopicConfig]
-OWN = "is the store's own; it cannot be created, updated or deleted"
+IS_SYSTEM_TOPIC = "is a system topic; it cannot be created, updated or deleted"
 
 
 def first_topics(settings: Settings) -> list[TopicConfig]:
-    """The topics a broker makes when it first starts."""
+    """Return the system topics that a broker creates on its first start."""
     cluster, broker = settings["brokerClusterName"], settings["brokerName"]
     all_bits = READ_WRITE | PERM_INHERIT
     made = [
@@ -116,7 +116,7 @@ def first_topics(settings: Settings) -> list[TopicConfig]:
     ]
     if settings["autoCreateTopicEnable"]:
         made.append(_system(DEFAULT_TOPIC, settings["defaultTopicQueueNums"], all_bits))
-    by_name = {config.topic: config for config in made}  # a cluster may be called like its broker
+    by_name = {config.topic: config for config in made}  # the cluster and the broker may share a name
     return sorted(by_name.values(), key=lambda config: config.topic)
 
 
@@ -125,13 +125,13 @@ def _system(name: str, queues: int, perm: int = READ_WRITE) -> TopicConfig:
 
 
 def default_topic(topics: Topics, settings: Settings) -> TopicConfig:
-    """TBW102 as it is, or as autoCreateTopicEnable would make it: what topics made on the fly copy."""
+    """Return the configuration of TBW102, the template for auto-created topics, or its default if it is absent."""
     queues = settings["defaultTopicQueueNums"]
     return topics.get(DEFAULT_TOPIC) or TopicConfig(DEFAULT_TOPIC, queues, queues, 7)
 
 
 def topic_made_on_the_fly(name: str, default_topic: TopicConfig) -> TopicConfig:
-    """The topic that a put makes where nobody created it: a copy of TBW102, or one queue for a group's own topic."""
+    """Return the configuration of an auto-created topic. Retry and dead-letter topics get one queue."""
     if belongs_to_group(name):
         return TopicConfig(name, 1, 1)
     queues = min(QUEUES_MADE_ON_THE_FLY, default_topic.write_queue_nums)
@@ -141,15 +141,15 @@ def topic_made_on_the_fly(name: str, default_topic: TopicConfig) -> TopicConfig:
 
 
 def no_queues_violation(config: TopicConfig) -> str:
-    """Why nothing can be put to a topic without queues that are written; an imported one may have none."""
+    """Return the error text for a put to a topic without write queues, which an import can produce."""
     return (
-        f"topic {config.topic} has no queue that is written (write_queue_nums {config.write_queue_nums}); give it some with "
-        "`topics update --write-queues`, or create it with some"
+        f"topic {config.topic} has no write queues (write_queue_nums {config.write_queue_nums}); add some with "
+        "`topics update --write-queues`"
     )
 
 
 def permission(text: str) -> int:
-    """The bits of a permission given as letters or as a number. Raises BadInput for any other text.
+    """Parse permission letters or a digit into bits. Raises BadInput for any other text.
 
     >>> permission("RW"), permission("6"), permission("R")
     (6, 6, 4)
@@ -158,12 +158,12 @@ def permission(text: str) -> int:
         return int(text)
     letters = text.upper().replace("-", "")
     if not letters or set(letters) - set("RWX") or len(set(letters)) != len(letters):
-        raise BadInput(f'permission is "{text}"; expected letters of RWX or a number from 0 to 7')
+        raise BadInput(f'permission is "{text}"; expected letters of RWX or a number from 0 to 7', code="INVALID_TOPIC")
     return sum({"R": PERM_READ, "W": PERM_WRITE, "X": PERM_INHERIT}[letter] for letter in letters)
 
 
 def permission_letters(perm: int) -> str:
-    """The letters of a permission's bits, a dash for each that is not set.
+    """Format permission bits as letters, with a dash for each unset bit.
 
     >>> permission_letters(6), permission_letters(1)
     ('RW-', '--X')
@@ -173,9 +173,9 @@ def permission_letters(perm: int) -> str:
 
 
 def altered_attributes(old: Mapping[str, str] | None, changes: Iterable[str]) -> dict[str, str]:
-    """The attributes after changes, which are written as in RocketMQ; `old` is None for a topic that is being made.
+    """Apply attribute changes in RocketMQ's syntax (`+name=value`, `-name`). `old` is None for a new topic.
 
-    Raises BadInput for a change that cannot be read or made.
+    Raises BadInput if a change is malformed or not allowed.
 
     >>> altered_attributes({"message.type": "FIFO"}, ["+reserve.time=5,-message.type"])
     {'reserve.time': '5'}
@@ -185,19 +185,19 @@ def altered_attributes(old: Mapping[str, str] | None, changes: Iterable[str]) ->
     for change in (one.strip() for given in changes for one in given.split(",") if one.strip()):
         sign, (name, _, value) = change[0], change[1:].partition("=")
         if sign not in "+-" or (sign == "+") != ("=" in change):
-            raise BadInput(f'attribute "{change}" is not understood; expected +name=value or -name')
+            raise BadInput(f'attribute "{change}" is malformed; expected +name=value or -name', code="INVALID_TOPIC_ATTRIBUTE")
         if name in seen:
-            raise BadInput(f"attribute {name} is changed twice; change it once")
+            raise BadInput(f"attribute {name} is changed twice; change it once", code="INVALID_TOPIC_ATTRIBUTE")
         seen.add(name)
         _check_attribute(name, value if sign == "+" else None)
         if old is not None and name in FIXED_ATTRIBUTES and attributes.get(name) != value:
             raise BadInput(
-                f"attribute {name} is fixed when the topic is made; delete and create the topic to change it"
+                f"attribute {name} is fixed at creation; delete and recreate the topic to change it", code="INVALID_TOPIC_ATTRIBUTE"
             )
         if sign == "+":
             attributes[name] = value
         elif name not in attributes:
-            raise BadInput(f"attribute {name} is not set, so it cannot be removed")
+            raise BadInput(f"attribute {name} is not set, so it cannot be removed", code="INVALID_TOPIC_ATTRIBUTE")
         else:
             del attributes[name]
     return attributes
@@ -206,29 +206,29 @@ def altered_attributes(old: Mapping[str, str] | None, changes: Iterable[str]) ->
 def _check_attribute(name: str, value: str | None) -> None:
     if name not in ATTRIBUTE_WORDS and name != "reserve.time":
         known = ", ".join([*ATTRIBUTE_WORDS, "reserve.time"])
-        raise BadInput(f'attribute "{name}" is not known; known are {known}')
+        raise BadInput(f'attribute "{name}" is unknown; expected one of {known}', code="INVALID_TOPIC_ATTRIBUTE")
     if value is None:
         return
     if name in ATTRIBUTE_WORDS and value not in ATTRIBUTE_WORDS[name]:
-        raise BadInput(f'attribute {name} is "{value}"; expected one of {", ".join(ATTRIBUTE_WORDS[name])}')
+        raise BadInput(f'attribute {name} is "{value}"; expected one of {", ".join(ATTRIBUTE_WORDS[name])}', code="INVALID_TOPIC_ATTRIBUTE")
     if name == "reserve.time" and not (re.fullmatch(r"-?[0-9]+", value) and -1 <= int(value) <= LONG_MAX):
-        raise BadInput(f'attribute {name} is "{value}"; expected a whole number, -1 or more')
+        raise BadInput(f'attribute {name} is "{value}"; expected an integer, -1 or more', code="INVALID_TOPIC_ATTRIBUTE")
 
 
 def read_topics(snapshot: Snapshot) -> Topics:
-    """All topics by name. A broker has thousands at most, so they fit the driver."""
+    """Return all topics by name. A broker has at most thousands, so they fit on the driver."""
     return {row.topic: TopicConfig.of_row(row.asDict()) for row in snapshot.rows(TOPICS)}
 
 
 def plan_create_topic(snapshot: Snapshot, config: TopicConfig) -> Plan:
-    """The plan that adds a topic; the same topic again changes nothing. Its queues go on where an earlier one's ended."""
+    """Plan creating a topic. Empty if an identical one exists. A recreated topic continues its old queue offsets."""
     return _plan_topics(snapshot, lambda topics: with_topic_created(topics, config, snapshot.store.settings))
 
 
 def plan_update_topic(
     snapshot: Snapshot, name: str, changes: Mapping[str, Any], attributes: Iterable[str] = ()
 ) -> Plan:
-    """The plan that changes the columns named in `changes`, and attributes as altered_attributes takes them."""
+    """Plan updating the topic's columns named in `changes`, and its attributes (see altered_attributes)."""
     return _plan_topics(
         snapshot,
         lambda topics: with_topic_updated(topics, name, changes, attributes, snapshot.store.settings),
@@ -236,27 +236,27 @@ def plan_update_topic(
 
 
 def plan_delete_topic(snapshot: Snapshot, name: str) -> Plan:
-    """The plan that removes a topic's config. Its messages stay in the log and its queues keep their bounds."""
+    """Plan deleting a topic's configuration. Its messages stay in the log and its queues keep their bounds."""
     return _plan_topics(snapshot, lambda topics: with_topic_deleted(topics, name, snapshot.store.settings))
 
 
 def plan_first_topics(snapshot: Snapshot, settings: Settings) -> Plan:
-    """The plan that adds the topics of a new store; empty where topics have been written before."""
+    """Plan creating the system topics of a new store. Empty if the table has been written before."""
     if snapshot.number(TOPICS) >= 0:
         return Plan()
     return _plan_topics(snapshot, lambda _: {config.topic: config for config in first_topics(settings)})
 
 
 def plan_make_topics(snapshot: Snapshot, configs: Iterable[TopicConfig]) -> Plan:
-    """The plan that adds those of the topics that do not exist: another put may have made one since."""
+    """Plan creating the missing topics, leaving any that a concurrent put has created unchanged."""
     made = {config.topic: config for config in configs}
     return _plan_topics(snapshot, lambda topics: {**made, **topics})
 
 
 def plan_retry_topics(snapshot: Snapshot, group: str, retry_queues: int) -> Plan:
-    """The plan for a group's retry topic with at least `retry_queues` queues, and its topic of dead letters.
+    """Plan ensuring that a group has a dead-letter topic, and a retry topic with at least `retry_queues` queues.
 
-    docs/rocketmq/delay-retry-transaction.md 4.3-5 and 11. The retry topic never loses a queue: messages may lie in it.
+    The retry topic never shrinks, because any queue may hold messages (docs/rocketmq/delay-retry-transaction.md 4.3-5, 11).
     """
     retry, dead_letters = retry_topic(group), dead_letter_topic(group)
 
@@ -275,7 +275,7 @@ def plan_retry_topics(snapshot: Snapshot, group: str, retry_queues: int) -> Plan
 
 
 def _plan_topics(snapshot: Snapshot, change: Callable[[Topics], Topics]) -> Plan:
-    """The plan of a change; no write where it changes nothing. Its result `topics` is the number of writes."""
+    """Plan applying `change` to the table. The result's `topics` is 1 if anything changes, otherwise 0."""
     before = read_topics(snapshot)
     writes = write_if_changed(snapshot, TOPICS, before, change(before))
     return Plan(writes, {"topics": len(writes)})
@@ -285,7 +285,7 @@ def with_topic_created(topics: Topics, config: TopicConfig, settings: Settings) 
     _check_topic(config, settings)
     old = topics.get(config.topic, config)
     if old != config:
-        raise BadInput(f"topic {config.topic} exists with {difference(old, config)}; use update to change it")
+        raise BadInput(f"topic {config.topic} exists with {difference(old, config)}; use update to change it", code="TOPIC_EXISTS")
     return {**topics, config.topic: config}
 
 
@@ -293,7 +293,7 @@ def with_topic_updated(
     topics: Topics, name: str, changes: Mapping[str, Any], attributes: Iterable[str], settings: Settings
 ) -> Topics:
     if name not in topics:
-        raise BadInput(f"there is no topic {name}{nearest(name, topics)}; create it first")
+        raise BadInput(f"there is no topic {name}{nearest(name, topics) or '; create it first'}", code="TOPIC_NOT_FOUND")
     old = topics[name]
     new = replace(old, **changes, attributes=altered_attributes(old.attributes, attributes))
     _check_topic(new, settings)
@@ -302,14 +302,14 @@ def with_topic_updated(
 
 def with_topic_deleted(topics: Topics, name: str, settings: Settings) -> Topics:
     if is_system_topic(name, settings):
-        raise BadInput(f"topic {name} {OWN}")
+        raise BadInput(f"topic {name} {IS_SYSTEM_TOPIC}", code="INVALID_TOPIC")
     return {other: config for other, config in topics.items() if other != name}
 
 
 def _check_topic(config: TopicConfig, settings: Settings) -> None:
     complaint = topic_name_violation(config.topic)
     if complaint is None and is_system_topic(config.topic, settings):
-        complaint = f"topic {config.topic} {OWN}"
+        complaint = f"topic {config.topic} {IS_SYSTEM_TOPIC}"
     for kind, queues in (("read", config.read_queue_nums), ("write", config.write_queue_nums)):
         if complaint is None and queues < 1:
             complaint = f"topic {config.topic} has {queues} {kind} queues; expected 1 or more"
@@ -322,11 +322,11 @@ def _check_topic(config: TopicConfig, settings: Settings) -> None:
             f"expected one of {', '.join(FILTER_TYPES)}"
         )
     if complaint is not None:
-        raise BadInput(complaint)
+        raise BadInput(complaint, code="INVALID_TOPIC")
 
 
 def queue_count_violation(what: str, queues: int, settings: Settings) -> str | None:
-    """Why a topic may not have N queues, None where it may: readers of a topic list all its queues, so N is limited."""
+    """Return an error text if `queues` exceeds maxTopicQueueNums. The limit exists because readers list all queues."""
     most = settings["maxTopicQueueNums"]
     return (
         f"{what} has {queues} queues; at most {most} (setting maxTopicQueueNums)" if queues > most else None
@@ -334,19 +334,19 @@ def queue_count_violation(what: str, queues: int, settings: Settings) -> str | N
 
 
 def expect_few_retry_queues(group: str, queues: int, settings: Settings) -> None:
-    """Raises BadInput where a group's retry topic would have more queues than a topic may have."""
+    """Raise BadInput if the group's retry topic would exceed maxTopicQueueNums."""
     complaint = queue_count_violation(f"the retry topic of group {group}", queues, settings)
     if complaint is not None:
-        raise BadInput(f"{complaint}; `topics update-group {group} --retry-queues N` sets fewer")
+        raise BadInput(f"{complaint}; reduce them with `topics update-group {group} --retry-queues N`", code="INVALID_GROUP")
 
 
 def difference(old: Any, new: Any) -> str:
-    """The fields in which two values differ, in words."""
+    """Describe the fields in which two dataclass instances differ."""
     was, wanted = asdict(old), asdict(new)
     return ", ".join(f"{name} {was[name]}, not {wanted[name]}" for name in was if was[name] != wanted[name])
 
 
 def nearest(name: str, known: Iterable[str]) -> str:
-    """`; did you mean …?`, or nothing when no known name comes near."""
+    """Return a "did you mean" suffix for an error message, or '' if no known name is similar."""
     near = difflib.get_close_matches(name, list(known), n=1)
     return f"; did you mean {near[0]}?" if near else ""

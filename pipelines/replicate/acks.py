@@ -1,6 +1,6 @@
-"""What a slave reports to its master, and what it keeps of the set (docs/rocketmq/consume-filter-ha.md 6, R2).
+"""Record replication progress in the `replicas` table (docs/rocketmq/consume-filter-ha.md 6, R2).
 
-Both are rows of the table `replicas`, the one in the master, the other in the slave.
+A slave writes its acknowledged offset to the master's table, and keeps a copy of the replica set in its own.
 """
 
 from collections.abc import Mapping
@@ -19,16 +19,18 @@ from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.store.store import Store
 from commitlake.schemas import REPLICAS
 
-# A slave that has nothing new reports so often, milliseconds, as RocketMQ's slaves send heartbeats.
+# Minimum interval between the acknowledgements of an idle slave, like RocketMQ's heartbeat.
 HEARTBEAT_MS = 60_000
 
 
 def replica_id_of(snapshot: Snapshot, slave: Store, given: str | None, broker_id: int) -> str:
-    """The id of a slave at its master: the one given, the one it has there, its brokerId, or the next that is free.
+    """Choose a slave's id: `given`, else its registered id, else its brokerId, else the next free number.
 
-    at  a snapshot of the master
+    Args:
+        snapshot: A snapshot of the master.
 
-    Raises BadInput for an id that another store has there, and for one that is not valid.
+    Raises:
+        BadInput: If the id is invalid or belongs to another store.
     """
     if given is not None:
         _expect_valid(given)
@@ -42,17 +44,17 @@ def replica_id_of(snapshot: Snapshot, slave: Store, given: str | None, broker_id
 
 
 def _expect_valid(replica_id: str) -> None:
-    """Raises BadInput for an id that --replica would take for something else, or that is written as no brokerId is."""
+    """Raise BadInput for an id that is blank, reserved by `--replica`, or a number with a leading zero."""
     is_odd_number = replica_id.isdecimal() and replica_id.startswith("0")
     if is_odd_number or replica_id in (MASTER, AUTO) or not replica_id.strip():
         raise BadInput(
-            f"--replica-id is {replica_id!r}; expected a number from 1, without a zero before it, or a name. 0 and {MASTER} "
-            f"are the master, and {AUTO} leaves the choice to consume"
+            f"--replica-id is {replica_id!r}; expected a name, or a number from 1 without leading zeros. The ids 0, "
+            f"{MASTER} and {AUTO} are reserved", code="INVALID_REPLICA_ID"
         )
 
 
 def _expect_of_no_other(snapshot: Snapshot, known: Mapping[str, Replica], replica_id: str, uri: str) -> None:
-    """Raises BadInput where an id is that of another store, and that store is still there."""
+    """Raise BadInput if the id belongs to another store that still exists."""
     other = known.get(replica_id)
     if (
         other is None
@@ -61,24 +63,24 @@ def _expect_of_no_other(snapshot: Snapshot, known: Mapping[str, Replica], replic
     ):
         return
     raise BadInput(
-        f"the replica id {replica_id} is that of the store at {other.uri}; run this again with another --replica-id for "
-        f"{uri}"
+        f"the replica id {replica_id} belongs to the store at {other.uri}; use another --replica-id for {uri}", code="REPLICA_ID_IN_USE"
     )
 
 
 def plan_ack(
     snapshot: Snapshot, replica_id: str, uri: str, acked_offset: int, now_ms: int, is_whole: bool = True
 ) -> Plan:
-    """The plan by which a master records up to where a slave has its log; empty for the same as a moment ago.
+    """Plan recording a slave's acknowledged offset on the master, replacing any row under its previous id.
 
-    is_whole  whether the slave has all of it; one that has lost a part which the master has is no copy in sync
+    Args:
+        is_whole: False if the slave has lost records that the master has, which makes it out of sync.
 
-    A slave that reports under another id than before has one row. Raises BadInput where the id is another slave's by now:
-    two that were made at the same time may have been given one.
+    Raises:
+        BadInput: If a concurrently created slave has taken the id.
     """
     known = read_replicas(snapshot)
     _expect_of_no_other(snapshot, known, replica_id, uri)
-    # Its end now: the master may have taken messages since the slave began.
+    # Compare with the current log end, because the master may have grown during the copy.
     in_sync = is_whole and is_in_sync(snapshot, acked_offset, head_as_found(snapshot).next_offset)
     now = Replica(replica_id, uri, SLAVE, acked_offset, in_sync, now_ms)
     others = {name: each for name, each in known.items() if not is_same_directory(each.uri, uri)}
@@ -86,10 +88,12 @@ def plan_ack(
 
 
 def plan_first_ack(snapshot: Snapshot, replica_id: str, uri: str, now_ms: int, has_log: bool) -> Plan:
-    """The plan by which a master records a slave before that copies anything; empty for one that it has.
+    """Plan registering a slave on the master, as out of sync, before it copies anything.
 
-    It counts as in sync once it reports; one that has no log (any more) does not count until it reports again. Raises
-    BadInput for the id of another store: of two that are made at the same time the second is refused before it has begun.
+    A registered slave is left unchanged, unless it has lost its log.
+
+    Raises:
+        BadInput: If another store has the id, so that the second of two concurrently created slaves fails early.
     """
     known = read_replicas(snapshot)
     _expect_of_no_other(snapshot, known, replica_id, uri)
@@ -102,10 +106,10 @@ def plan_first_ack(snapshot: Snapshot, replica_id: str, uri: str, now_ms: int, h
 
 
 def before_the_role(snapshot: Snapshot, now_ms: int) -> tuple[Write, ...]:
-    """The write after which has_followed() is false, before a store takes the role of a slave; none where it is.
+    """Return the write, if needed, that resets has_followed() before a store takes the slave role.
 
-    The offset up to which consumers may read stays known. A store that was a master keeps its role: promoted again before it
-    has followed another, it has that role again.
+    It preserves the confirm offset and a demoted master's `brokerRole`, which is restored if the store is promoted again
+    before it has replicated.
     """
     known = read_replicas(snapshot)
     if not is_slave(snapshot):
@@ -121,9 +125,10 @@ def before_the_role(snapshot: Snapshot, now_ms: int) -> tuple[Write, ...]:
 
 
 def plan_set(snapshot: Snapshot, master: Snapshot, now_ms: int) -> Plan:
-    """The plan by which a slave keeps its master's replicas, and up to where consumers may read there.
+    """Plan copying the master's replica set and confirm offset to the slave.
 
-    master  a snapshot of the master after this slave has reported
+    Args:
+        master: A snapshot of the master taken after this slave's acknowledgement.
     """
     confirmed = confirm_offset(master, read_head(master).next_offset)
     role = str(settings_now(master)["brokerRole"])
@@ -135,7 +140,7 @@ def plan_set(snapshot: Snapshot, master: Snapshot, now_ms: int) -> Plan:
 def _write_news(
     snapshot: Snapshot, before: Mapping[str, Replica], after: Mapping[str, Replica]
 ) -> tuple[Write, ...]:
-    """The write of what has changed; none for the same as less than HEARTBEAT_MS ago."""
+    """Return the write of `after`, or none if only timestamps changed and by less than HEARTBEAT_MS."""
 
     def said(replicas: Mapping[str, Replica]) -> list[dict[str, Any]]:
         return [asdict(replicas[name]) | {"updated_timestamp": 0} for name in sorted(replicas)]

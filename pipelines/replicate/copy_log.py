@@ -1,11 +1,10 @@
-"""Copy a master's log: whole appends after the slave's end, in order, as columns (docs/rocketmq/consume-filter-ha.md 6, R1).
+"""Copy a master's commit log to a slave (docs/rocketmq/consume-filter-ha.md 6, R1).
 
-Rows keep all they have but `append_seq`, which is the number of this log's own commit. An append is never taken in part, so
-that a name such as BATCH_ID:from-to means on the slave what it means on its master; many small ones go into one commit.
+Rows are copied unchanged, except that `append_seq` becomes the slave's own transaction version. Small appends are
+combined, but none is split, so append ids such as BATCH_ID:from-to still deduplicate puts after a failover.
 
-The slave's own log head says where to go on, so a run that was killed is simply run again. What is copied is checked as it
-passes: the rows lie one after the other, queues have no gap, each record has the length and the CRC of its parts. Rows
-that an import brought may break these rules, because a broker's damage is imported as it is: they are copied as they are.
+Copying resumes from the slave's log end offset. It verifies that physical and queue offsets are contiguous and that each
+record's length and CRC match. Imported records are exempt, because an import preserves the broker's own corruption.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -33,16 +32,16 @@ from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 from commitlake.schemas.queue_bounds import LOG_TOPIC
 
-# Bytes of one commit, unless one append of the master has more: at most this much is repeated after a run was killed.
+# Target size of one commit, which bounds the work repeated after a crash. A single larger append is not split.
 PART_BYTES = 1024 * 1024 * 1024
 
-# What the pass that copies says of a row that is not whole; it is found again in the failure of the pass.
+# Prefix of the error that Spark raises for a corrupt record, used to recognize that failure on the driver.
 NOT_WHOLE = "the master's record at byte"
 
 
 @dataclass(frozen=True)
 class SegmentSpan:
-    """Rows of one segment: where the first starts and the last ends, and the bytes of all."""
+    """A batch's byte range within one segment. `is_chain` is true if its records are contiguous."""
 
     segment: int
     first_offset: int
@@ -53,7 +52,7 @@ class SegmentSpan:
 
 @dataclass(frozen=True)
 class QueueRows:
-    """Rows of one queue: [first_offset, next_offset), if `is_run` and as many rows as that say so."""
+    """A batch's offset range [first_offset, next_offset) in one queue. `is_run`: contiguous within each segment."""
 
     first_offset: int
     next_offset: int
@@ -67,10 +66,7 @@ class QueueRows:
 
 @dataclass(frozen=True)
 class BatchSummary:
-    """What a part of the master's log holds, by its slim columns.
-
-    clock   the greatest store timestamp, epoch milliseconds
-    """
+    """The offset ranges and counts of a batch. `clock` is its latest store timestamp, in epoch milliseconds."""
 
     rows: int
     first_offset: int
@@ -84,10 +80,11 @@ class BatchSummary:
 
 @dataclass(frozen=True)
 class ReplicationBatch:
-    """Whole appends of the master that go into one commit of the slave.
+    """Consecutive appends of the master that become one commit on the slave.
 
-    start    where the slave's log ends before it
-    is_last  whether the master has no more
+    Attributes:
+        start: The slave's log end offset before the batch.
+        is_last: Whether the batch reaches the end of the master's log.
     """
 
     start: int
@@ -97,7 +94,7 @@ class ReplicationBatch:
 
 
 def start_of(snapshot: Snapshot, master: Master, from_last_file: bool) -> int:
-    """Where a slave's next row is to lie: at the end of its log; for an empty one where that is to begin."""
+    """Return the offset to copy from: the slave's log end offset, or for an empty slave its future log start."""
     if has_begun(snapshot):
         return read_head(snapshot).next_offset
     if from_last_file:
@@ -106,16 +103,13 @@ def start_of(snapshot: Snapshot, master: Master, from_last_file: bool) -> int:
 
 
 def plan_start(snapshot: Snapshot, master: Master, from_last_file: bool) -> Plan:
-    """The plan that says where an empty slave's log begins: at the master's first byte, or with its last segment.
-
-    It is empty once the slave has rows.
-    """
+    """Plan the start offsets of an empty slave's log and queues. The plan is empty once the slave has records."""
     if has_begun(snapshot):
         return Plan()
     start = start_of(snapshot, master, from_last_file)
-    # A log from byte 0 has all messages of all queues: each begins at 0.
+    # If the log starts at byte 0, every queue starts at offset 0.
     begins = master.queues_from(start) if start else {}
-    found = read_head(snapshot)  # a fence has a number too
+    found = read_head(snapshot)  # a fence may already have advanced append_seq
     head = LogHead(found.append_seq, start, start, 0, begins, begins, found.bounds_append_seq)
     if found == head:
         return Plan()
@@ -125,11 +119,12 @@ def plan_start(snapshot: Snapshot, master: Master, from_last_file: bool) -> Plan
 def plan_copy(
     snapshot: Snapshot, master: Master, part_bytes: int = PART_BYTES, ahead: ReplicationBatch | None = None
 ) -> Plan:
-    """The plan that appends the next whole appends of the master, followed by the bounds as of them.
+    """Plan copying the next batch and updating `queue_bounds`.
 
-    ahead  a part that was read before, which is taken where the slave's log still ends where it starts
+    The result has `copied` (rows), `reached` (the slave's new log end offset) and `more` (whether batches remain).
 
-    The plan's result: `copied` rows, `reached`, the end of the slave's log after it, and `more`, whether rows are left.
+    Args:
+        ahead: A prefetched batch, used if it still starts at the slave's log end offset.
     """
     head = read_head(snapshot)
     master = master.reaching(head.next_offset)
@@ -152,7 +147,7 @@ def plan_copy(
 
 
 def next_part(master: Master, start: int, part_bytes: int) -> ReplicationBatch | None:
-    """The next whole appends from an offset on; None where the master has no more."""
+    """Return the batch of about `part_bytes` that begins at `start`, or None at the end of the master's log."""
     if master.end <= start:
         return None
     rows, is_last = master.rows_from(start), True
@@ -169,7 +164,7 @@ def next_part(master: Master, start: int, part_bytes: int) -> ReplicationBatch |
 
 
 def survey(part: DataFrame) -> BatchSummary | None:
-    """What a part of the log holds; None without a row. Reads neither bodies nor, but for inner batches, properties."""
+    """Summarize log rows, or return None if there are none. Reads no bodies, and properties only for inner batches."""
     start, size = F.col("physical_offset"), F.col("size_bytes")
     end = start + size
     slot = F.when(has_queue_slot(), F.col("queue_offset"))
@@ -181,8 +176,8 @@ def survey(part: DataFrame) -> BatchSummary | None:
             F.max(start).alias("last_offset"),
             F.max(end).alias("end_offset"),
             F.sum(size).alias("size_bytes"),
-            # Of rows that lie one after the other each end is the next start: what is left are the first start and the
-            # last end. A sum alone would take a gap and an overlap of the same length for nothing.
+            # For contiguous records, each end cancels the next start in the XOR, leaving the first start and the last end.
+            # Summing sizes alone would miss a gap that is offset by an overlap.
             F.bit_xor(F.xxhash64(start).bitwiseXOR(F.xxhash64(end))).alias("chain"),
             F.min_by(F.xxhash64(start), start).alias("first_hash"),
             F.max_by(F.xxhash64(end), end).alias("end_hash"),
@@ -232,14 +227,14 @@ def _queues(groups: Sequence[Any]) -> dict[Queue, QueueRows]:
                 min(known.first_offset, group.first_in_queue),
                 max(known.next_offset, group.last_in_queue + 1),
                 known.rows + group.slots,
-                # A row without a slot adds the hash of null twice, which is nothing.
+                # A row without a queue offset contributes hash(NULL) twice, which cancels out.
                 known.is_run and group.queue_chain == group.queue_ends,
             )
     return queues
 
 
 def _stretches(groups: Sequence[Any]) -> list[SegmentSpan]:
-    """The rows of each segment, from those of its queues."""
+    """Combine per-queue aggregates into one span per segment."""
     stretches = []
     for segment in sorted({group.segment for group in groups}):
         mine = [group for group in groups if group.segment == segment]
@@ -255,9 +250,9 @@ def _stretches(groups: Sequence[Any]) -> list[SegmentSpan]:
 
 
 def _expect_going_on(head: LogHead, found: BatchSummary, master: Master) -> None:
-    """Raises StoreError where the rows do not go on where the slave's log ends, or not each where the one before ends.
+    """Raise StoreError unless the batch is contiguous and continues the slave's log.
 
-    A broker's damage is imported as it is, and copied, but not what the master has lost since.
+    Gaps imported from a broker are accepted, but not records that the master has lost since.
     """
     gap = _first_gap(head, found, master.store.settings.segment_bytes)
     if gap is None:
@@ -270,48 +265,48 @@ def _expect_going_on(head: LogHead, found: BatchSummary, master: Master) -> None
     if holes:
         raise _lost(master, gap)
     raise StoreError(
-        f"the log of the master at {master.uri} {gap}. Nothing of that was copied: `commitlake validate --store "
-        f"{master.uri}` shows what is wrong with it"
+        f"the log of the master at {master.uri} {gap}. This batch was not copied; diagnose it with "
+        f"`commitlake validate --store {master.uri}`", code="MASTER_DAMAGED"
     )
 
 
 def _expect_no_lost_end(end: int, master: Master) -> None:
-    """Raises StoreError where the master has lost what came after an offset, and has no row after that."""
+    """Raise StoreError if the master's log ends with a hole after the offset `end`."""
     if any(hole.from_offset < master.end and end < hole.to_offset for hole in holes_of_log(master.at)):
         raise _lost(master, f"has no record from byte {end} on")
 
 
 def _expect_ends_at_a_record(end: int, master: Master) -> None:
-    """Raises StoreError where the end of a slave's log is inside a record of its master, which it then lacks."""
+    """Raise StoreError if the slave's log end offset is inside the master's last record, which would be skipped."""
     last = last_row(master.at, master.end) if end < master.end else None
     if last is not None and last.physical_offset < end < last.physical_offset + last.size_bytes:
         raise StoreError(
-            f"the slave's log ends at byte {end}, which is inside the master's record at byte {last.physical_offset}: its "
-            "bounds are not those of its rows. Nothing was copied; run `commitlake validate --repair` with this --store, "
-            "then this again, or name a new directory for --store, and the slave is made there"
+            f"the slave's log ends at byte {end}, inside the master's record at byte {last.physical_offset}, so its "
+            "queue_bounds table is wrong. Nothing was copied; run `commitlake validate --repair` on the slave, or give a "
+            "new directory for --store to create a fresh one", code="STORE_DAMAGED"
         )
 
 
 def _lost(master: Master, what: str) -> StoreError:
     return StoreError(
-        f"the log of the master at {master.uri} {what}. Its table holes says which rows `validate --cut-damaged` has given "
-        "up there, and a slave does not go on past them. Nothing of that was copied: copy the store with "
-        f"`commitlake backup --store {master.uri} --to NEW`, and have the copy follow it"
+        f"the log of the master at {master.uri} {what}. Its holes table lists the records that `validate --cut-damaged` "
+        "discarded, and replication cannot skip them. This batch was not copied; seed a new slave with "
+        f"`commitlake backup --store {master.uri} --to NEW`", code="MASTER_LOG_HOLE"
     )
 
 
 def _first_gap(head: LogHead, found: BatchSummary, segment_bytes: int) -> str | None:
-    """What does not lie where the record or the queue's message before it ends, in words; None where all does."""
+    """Describe the first discontinuity in physical or queue offsets, or return None if there is none."""
     ends_at = head.next_offset
     for stretch in found.stretches:
-        # A record that does not fit opens the next segment; what is left of the one before is a blank.
+        # A record that does not fit starts the next segment, and the rest of the previous one is padding.
         opens_next = stretch.first_offset == stretch.segment and 0 < stretch.segment - ends_at < segment_bytes
         if stretch.first_offset != ends_at and not opens_next:
             return f"has no record from byte {ends_at} to byte {stretch.first_offset}"
         if not stretch.is_chain:
             return (
                 f"has records of {stretch.size_bytes} bytes from byte {stretch.first_offset} to byte {stretch.end_offset} "
-                "that do not lie one after the other"
+                "that are not contiguous"
             )
         ends_at = stretch.end_offset
     for (topic, queue_id), rows in found.queues.items():
@@ -319,7 +314,7 @@ def _first_gap(head: LogHead, found: BatchSummary, segment_bytes: int) -> str | 
         if rows.first_offset != goes_on_at or not rows.has_no_gap:
             return (
                 f"has {rows.rows} records of queue {topic}:{queue_id} at its offsets {rows.first_offset} to "
-                f"{rows.next_offset - 1}, and the slave's queue goes on at {goes_on_at}"
+                f"{rows.next_offset - 1}; expected consecutive offsets from {goes_on_at}"
             )
     return None
 
@@ -340,13 +335,13 @@ def _head_after(head: LogHead, found: BatchSummary) -> LogHead:
 
 
 def _as_the_master(head: LogHead, master: Master) -> LogHead:
-    """The head of a slave that has all rows: the log may end with a blank, and queues may have no row here."""
+    """Complete a caught-up slave's bounds with the master's trailing padding and its empty queues."""
     masters = master.head
     following = {
         queue: max(next_offset, head.next_queue_offsets.get(queue, 0))
         for queue, next_offset in masters.next_queue_offsets.items()
     }
-    # A queue without a row here has none from the slave's first byte on: it begins where it ends.
+    # A queue without records on the slave is empty, so its start offset equals its end offset.
     least = {
         queue: head.min_queue_offsets.get(queue, next_offset) for queue, next_offset in following.items()
     }
@@ -362,12 +357,12 @@ def _as_the_master(head: LogHead, master: Master) -> LogHead:
 
 
 def _plan_end(snapshot: Snapshot, head: LogHead, master: Master) -> Plan:
-    """The plan for a slave that has all rows of its master: what rows do not say may still be missing."""
+    """Plan synchronizing `queue_bounds` when there are no records left to copy."""
     result = {"copied": 0, "reached": head.next_offset, "more": False}
     if head.next_offset > master.end:
         raise BadInput(
-            f"the slave's log ends at byte {head.next_offset}, the master's at {master.end}: it is another master's, or it "
-            "was put back as it was earlier"
+            f"the slave's log ends at byte {head.next_offset}, beyond the master's at {master.end}: the master is a "
+            "different store or was restored from a backup", code="SLAVE_AHEAD"
         )
     _expect_no_lost_end(head.next_offset, master)
     _expect_ends_at_a_record(head.next_offset, master)
@@ -379,9 +374,9 @@ def _plan_end(snapshot: Snapshot, head: LogHead, master: Master) -> Plan:
 
 
 def copied_rows(part: DataFrame, append_seq: int) -> DataFrame:
-    """Rows of the slave's log: the master's, checked one by one as they pass.
+    """Return the master's rows with the slave's `append_seq`.
 
-    The pass fails with NOT_WHOLE at a row whose length or CRC is not that of its parts, and nothing is committed.
+    Evaluating them raises an error at any record with a wrong length or CRC, which aborts the commit.
     """
     size, crc = F.col("size_bytes"), F.col("body_crc")
     parts = record_bytes(
@@ -398,7 +393,7 @@ def copied_rows(part: DataFrame, append_seq: int) -> DataFrame:
 
 @contextmanager
 def as_the_master_has_it(master: Master) -> Iterator[None]:
-    """A context in which rows are copied. Raises StoreError where a row is not whole."""
+    """Convert the Spark failure that copied_rows raises for a corrupt record into a StoreError."""
     try:
         yield
     except Exception as failure:
@@ -407,6 +402,6 @@ def as_the_master_has_it(master: Master) -> Iterator[None]:
             raise
         offset = after.partition(".")[0].strip()
         raise StoreError(
-            f"{NOT_WHOLE} {offset} does not have the length or the CRC of its parts. Nothing of that append was copied: "
-            f"`commitlake validate --store {master.uri}` shows what is wrong with it"
+            f"{NOT_WHOLE} {offset} has a wrong length or CRC. Its append was not copied; diagnose it with "
+            f"`commitlake validate --store {master.uri}`", code="MASTER_DAMAGED"
         ) from failure

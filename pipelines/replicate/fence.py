@@ -1,4 +1,4 @@
-"""Fence a log: an append or a cut of it that was planned before is planned again, and finds that the role has changed."""
+"""Fence a log, so that appends and truncations planned before a role change conflict and see the new role on retry."""
 
 from commitlake.pipelines.spark_internals.arrow import frame_of
 from commitlake.pipelines.store.plan import Plan, PlannedContents
@@ -8,11 +8,12 @@ from commitlake.schemas import COMMITLOG, CUTS
 
 
 def plan_fence(snapshot: Snapshot, master_uri: str) -> Plan:
-    """The plan of commits without rows, which take the next numbers of `cuts` and of the log; for a slave.
+    """Plan empty commits that take the next transaction versions of a slave's `cuts` and `commitlog`.
 
-    master_uri  the master it follows, '' for none
+    Call finish_truncation afterwards, because a recorded truncation may have reserved the log's version.
 
-    A cut that is recorded and not made may have the log's number: finish_truncation must be called after it.
+    Args:
+        master_uri: The slave's master, or '' if it has none.
     """
     no_cut = snapshot.append(CUTS, frame_of(snapshot.store.spark, [], CUTS.columns))
     nothing = snapshot.append(COMMITLOG, snapshot.read(COMMITLOG).limit(0), planned=PlannedContents(0))
@@ -20,9 +21,10 @@ def plan_fence(snapshot: Snapshot, master_uri: str) -> Plan:
 
 
 def plan_fence_of_whole(snapshot: Snapshot, master_uri: str) -> Plan:
-    """As plan_fence, for a log that rows are appended to after it.
+    """Verify the last append, then plan a fence.
 
-    Raises StoreError where the last append is not as planned: with another commit after it that would never be seen again.
+    Raises:
+        StoreError: If the last append differs from its plan. Only the last commit is verified, so a fence would hide this.
     """
     expect_whole(snapshot)
     return plan_fence(snapshot, master_uri)

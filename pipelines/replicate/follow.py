@@ -1,4 +1,4 @@
-"""One run of a slave: it joins its master, is cut to what they share, takes over what is new, and reports how far it is."""
+"""Run one round of replication: register with the master, truncate diverging records, copy new ones and acknowledge."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -36,7 +36,7 @@ from commitlake.pipelines.store.threads import spark_thread_pool
 
 @dataclass(frozen=True)
 class ReplicationOptions:
-    """Options of a run: the master's URI, else the one followed before; the slave's id there; where a new log begins."""
+    """The options of the `replicate` operation."""
 
     master_uri: str | None
     replica_id: str | None = None
@@ -44,18 +44,18 @@ class ReplicationOptions:
 
 
 def expect_named(slave: Store, master_uri: str | None) -> str:
-    """The URI of the master. Raises BadInput where none is given and the slave has followed none yet."""
+    """Return `master_uri`, defaulting to the slave's current master. Raises BadInput if there is neither."""
     if master_uri is not None:
         return master_uri
     known = master_of(slave.snapshot()) if slave.exists() else None
     if known is None:
-        raise BadInput(f"--master is missing: the store that {slave.uri} is to follow")
+        raise BadInput(f"--master is missing: {slave.uri} has no master yet, so give the URI of the store to replicate", code="MISSING_OPTION")
     return known
 
 
 @dataclass(frozen=True)
 class ReplicationLink:
-    """A slave and its master: the slave's id there, and where a cut was made on the way that an earlier run had recorded."""
+    """A slave's registration with its master. `cut_from` is set if joining completed an interrupted truncation."""
 
     master: Master
     replica_id: str
@@ -63,9 +63,10 @@ class ReplicationLink:
 
 
 def join_master(slave: Store, options: ReplicationOptions, now_ms: int) -> ReplicationLink:
-    """The store and its master, once the store exists and is its slave.
+    """Create the store if needed, give it the slave role and register it with the master.
 
-    Raises BadInput where it cannot be; nothing of the log is written then.
+    Raises:
+        BadInput: If the store cannot replicate from this master. Its log is then unchanged.
     """
     named, exists = open_master(slave, expect_named(slave, options.master_uri)), slave.exists()
     if exists and is_slave(named.snapshot()):
@@ -78,7 +79,7 @@ def join_master(slave: Store, options: ReplicationOptions, now_ms: int) -> Repli
         make_store(slave, settings_of_slave(master, replica_id))
         commit(master.store, partial(first_ack, has_log=False))
         return ReplicationLink(master, replica_id)
-    make_tables(slave)  # of a newer version, or deleted
+    make_tables(slave)  # some may be deleted, or absent in an earlier format
     snapshot = slave.snapshot()
     known = settings_now(snapshot)
     known_master = master if follows(snapshot, master.uri) else None  # another store may be named by mistake
@@ -86,7 +87,7 @@ def join_master(slave: Store, options: ReplicationOptions, now_ms: int) -> Repli
     expect_joins(slave.snapshot(), master)
     commit(master.store, partial(first_ack, has_log=has_begun(slave.snapshot())))
     taken = commit(slave, lambda snapshot: plan_role(snapshot, master, replica_id, known, now_ms))
-    # Until a run has ended well: one that was killed may have taken the role and no more.
+    # Fence until one run has completed, because an interrupted run may have taken the role without fencing.
     is_new = taken.plan.writes or not has_followed(slave.snapshot(), master.uri)
     if is_new:
         cuts.append(_fence(slave, master))
@@ -94,14 +95,14 @@ def join_master(slave: Store, options: ReplicationOptions, now_ms: int) -> Repli
 
 
 def _expect_no_half_promotion(snapshot: Snapshot, other: Snapshot) -> None:
-    """Raises BadInput where a promotion of one of two stores was stopped halfway: neither is a master then."""
+    """Raise BadInput if an interrupted promotion has left both stores as slaves."""
     for new, old in ((other, snapshot), (snapshot, other)):
-        # Of two that name each other the one that has followed the other is to be the master.
+        # The store being promoted is the one that has actually replicated from the other.
         if follows(old, new.store.uri) and has_followed(new, old.store.uri):
             raise BadInput(
-                f"the stores at {snapshot.store.uri} and {other.store.uri} are slaves both: a "
-                f"promotion was stopped halfway. End "
-                f"it with `commitlake promote --store {new.store.uri} --old-master {old.store.uri}`, then run this again"
+                f"the stores at {snapshot.store.uri} and {other.store.uri} are both slaves because a promotion was "
+                f"interrupted. Complete it with `commitlake promote --store {new.store.uri} --old-master {old.store.uri}`, "
+                "then replicate again", code="PROMOTION_INCOMPLETE"
             )
 
 
@@ -110,16 +111,16 @@ def _first_of(cuts: Iterable[int | None]) -> int | None:
 
 
 def _fence(slave: Store, master: Master) -> int | None:
-    """Have what was planned while the store was a master, or followed another one, lose the race; also a first message.
+    """Fence the log, even an empty one, so that writes planned under the previous role conflict.
 
-    The fence may take the number of a cut that another run has recorded: the offset of that, which is made then.
+    The fence may take the transaction version of a recorded truncation. If so, complete it and return its offset.
     """
     commit(slave, partial(plan_fence_of_whole, master_uri=master.uri))
     return finish_truncation(slave, master)
 
 
 def follow(context: JobContext, joined: ReplicationLink, from_last_file: bool) -> dict[str, Any]:
-    """Take over all that the master has as of its snapshot; the counts of replicate."""
+    """Copy everything in the master's snapshot and acknowledge it. Returns the fields of ReplicateResult."""
     slave = context.store
     master = joined.master.reaching(head_as_found(slave.snapshot()).next_offset)
     truncated_from = _cut_to_master(context, master, joined.cut_from)
@@ -165,7 +166,7 @@ def follow(context: JobContext, joined: ReplicationLink, from_last_file: bool) -
 
 
 def _lost_here(context: JobContext, master: Master) -> bool:
-    """Whether the slave has lost a part of its log that the master has; says so."""
+    """Warn and return True if the slave's log has a hole in a range that the master still has."""
     masters = joined([(row.from_offset, row.to_offset) for row in holes_of_log(master.at)])
     own = [
         (row.from_offset, row.to_offset)
@@ -176,16 +177,16 @@ def _lost_here(context: JobContext, master: Master) -> bool:
     if own:
         begin, end = own[0]
         context.warn(
-            f"this slave has lost bytes {begin} to {end} of its log (table holes), which the master has: it does not count "
-            f"as a copy in sync. `commitlake replicate --store NEW --master {master.uri}` makes a whole one"
+            f"this slave has lost bytes {begin} to {end} of its log (see the holes table), so it is not an in-sync "
+            f"replica. Create a complete one with `commitlake replicate --store NEW --master {master.uri}`"
         )
     return bool(own)
 
 
 def _plan_before_rows(snapshot: Snapshot, master: Master, from_last_file: bool) -> Plan:
-    """The plan of what a slave has before its first row, or before the next ones; empty where it has it.
+    """Plan the writes that must precede copied records: metadata, the log start offset and epochs.
 
-    The epochs too: a run that is killed while it copies has only rows of epochs that it knows.
+    Writing epochs first ensures that an interrupted copy leaves no records of an unknown epoch.
     """
     parts = (
         plan_metadata(snapshot, master),
@@ -197,11 +198,12 @@ def _plan_before_rows(snapshot: Snapshot, master: Master, from_last_file: bool) 
 
 
 def _cut_to_master(context: JobContext, master: Master, made_before: int | None) -> int | None:
-    """Cut off what the master never had; its offset, None where there is nothing. A run that was killed may have cut it off.
+    """Truncate records that the master lacks, and return the lowest truncation offset not yet reported, if any.
 
-    made_before  offset of a cut that this run has made already, as an earlier one had not got so far
+    Args:
+        made_before: Offset of an interrupted truncation that this run completed while joining.
     """
-    # Another run may have recorded a cut since this one joined.
+    # A concurrent run may have recorded a truncation since this one joined.
     cuts = [made_before, finish_truncation(context.store, master)]
     snapshot = context.store.snapshot()
     if has_begun(snapshot) and expect_joins(snapshot, master) < head_as_found(snapshot).next_offset:
@@ -213,14 +215,14 @@ def _cut_to_master(context: JobContext, master: Master, made_before: int | None)
     if cut_from is not None:
         context.wrote = True
         context.warn(
-            f"the master never had what this store's log held from byte {cut_from} on: it is no longer in the log, and its "
-            "rows are kept in cut_rows"
+            f"truncated the log from byte {cut_from} on, because the master never had those records. They are kept in "
+            "cut_rows"
         )
     return cut_from
 
 
 def settings_apart(slave: Store, master: Master) -> list[str]:
-    """Where the slave's settings differ from its master's, but for those of each broker, in words."""
+    """Describe the settings that differ between slave and master, except those that identify a broker."""
     own = settings_now(slave.snapshot())
     of_a_broker = ("broker", "haMasterAddress", "storeHost", "listenPort")
     return [each for each in own.differences(settings_now(master.at)) if not each.startswith(of_a_broker)]

@@ -1,4 +1,4 @@
-"""A store becomes a slave: a new one, an empty one, or one whose log is a part of the master's."""
+"""Decide whether a store can become the slave of a master, and find the offset at which their logs diverge."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -23,7 +23,7 @@ from commitlake.schemas import COMMITLOG, CUTS, STORE_SETTINGS
 
 
 def settings_of_slave(master: Master, replica_id: str) -> dict[str, str]:
-    """The settings a new slave is made with: the master's, but for those of each broker."""
+    """Return the settings of a new slave: the master's, with the slave's own role and id."""
     return {**without_role(master.store.settings.given), **_role(master, replica_id)}
 
 
@@ -42,22 +42,23 @@ def _is_number(replica_id: str) -> bool:
 
 
 def plan_role(snapshot: Snapshot, master: Master, replica_id: str, known: Settings, now_ms: int) -> Plan:
-    """The plan that makes a store the slave of a master; empty where it is.
+    """Plan giving the store the slave role. Empty if it already follows this master.
 
-    known  the settings by which that was decided
+    Args:
+        known: The store's settings when its log was compared with the master's.
 
-    Raises StoreError where the store's role is another by now.
+    Raises:
+        StoreError: If the store's role has changed since then.
     """
     own = settings_now(snapshot)
     wanted = _role(master, replica_id)
-    if follows(snapshot, master.uri):  # perhaps by another path
+    if follows(snapshot, master.uri):  # possibly under a different URI for the same directory
         wanted["haMasterAddress"] = str(own["haMasterAddress"])
-    # Another run may have made it the slave of this very master.
+    # A concurrent run may have made the same change.
     if _role_in(own) not in (_role_in(known), _role_in(wanted)):
         raise StoreError(
-            f"the store at {snapshot.store.uri} was promoted or follows another master since this "
-            f"began. Nothing was changed; "
-            "look at `commitlake settings` before you run it again"
+            f"the store at {snapshot.store.uri} was promoted or follows another master since this run started. Nothing "
+            "was changed; check its role with `commitlake settings` before retrying", code="ROLE_CHANGED"
         )
     if own["brokerId"] > 0 and not _is_number(replica_id):
         wanted.pop("brokerId")
@@ -68,10 +69,11 @@ def plan_role(snapshot: Snapshot, master: Master, replica_id: str, known: Settin
 
 
 def expect_joins(snapshot: Snapshot, master: Master) -> int:
-    """Up to where the slave's log is the master's, bytes: rows from there on are to be cut off.
+    """Return the offset up to which the slave's log matches the master's. Later records must be truncated.
 
-    Raises BadInput where the store cannot follow this master: its segments have another size, its log is another's or has
-    gone another way and no promotion says why, or what it lacks has expired there.
+    Raises:
+        BadInput: If the segment sizes differ, the logs are unrelated or diverged without a promotion, or the master has
+            deleted records that the slave needs.
     """
     head = head_as_found(snapshot)
     master = master.reaching(head.next_offset)
@@ -82,25 +84,21 @@ def expect_joins(snapshot: Snapshot, master: Master) -> int:
 
 
 def _expect_nothing_owed(snapshot: Snapshot, point: int, master: Master) -> None:
-    """Raises BadInput where a cut would take what has become of a message that has expired here, and not at the master.
-
-    The message would be owed again, and this store has it no more.
-    """
+    """Raise BadInput if truncating would make a message pending again that only the slave has already expired."""
     begins, masters = head_as_found(snapshot).min_offset, master.head.min_offset
     source = F.col("source_offset")
     is_owed = F.col("claim").isNotNull() & (source >= masters) & (source < begins)
     owed = rows_from(snapshot, point).where(is_owed).agg(F.min(source).alias("first")).first()
     if owed is not None and owed["first"] is not None:
         raise BadInput(
-            f"the store at {snapshot.store.uri} is to be cut at byte {point}. That takes what has "
-            f"become of the message at byte "
-            f"{owed['first']}, which has expired here and which the master at {master.uri} still has to deliver or to end. "
-            f"{_new_slave()}"
+            f"the store at {snapshot.store.uri} cannot be truncated at byte {point}: the message at byte {owed['first']} "
+            f"would be pending again, as it is on the master at {master.uri}, but it has expired here. {_new_slave()}",
+            code="REPLICA_OUT_OF_RANGE"
         )
 
 
 def joining_point(snapshot: Snapshot, master: Master) -> int:
-    """As expect_joins, of the master as it was read, whatever it has appended since."""
+    """Return the offset at which the slave's log diverges from the given snapshot of the master."""
     _expect_same_segments(snapshot, master)
     head = head_as_found(snapshot)
     if not has_begun(snapshot):
@@ -114,48 +112,46 @@ def joining_point(snapshot: Snapshot, master: Master) -> int:
         point = _where_both_were_promoted(snapshot, point, master, difference)
     if point < head.min_offset:
         raise BadInput(
-            f"{_them(snapshot, master)} part at byte {point}, and the slave's begins at "
-            f"{head.min_offset}: it has nothing of what "
-            f"they share. {_new_slave()}"
+            f"{_them(snapshot, master)} diverge at byte {point}, before the start of the slave's log at "
+            f"{head.min_offset}. {_new_slave()}", code="REPLICA_OUT_OF_RANGE"
         )
     _expect_not_expired(snapshot, point, master)
     return point
 
 
 def _difference(snapshot: Snapshot, point: int, master: Master) -> str | None:
-    """What is not the same in the last record before a point, in words; None where the master has it too, or no longer."""
+    """Describe how the last record before `point` differs. None if it matches or has expired on the master."""
     own = last_row(snapshot, point)
     if own is not None and own.physical_offset + own.size_bytes > point:
         return (
-            f"{_them(snapshot, master)} part at byte {point}, which is inside the record at byte "
-            f"{own.physical_offset}: one of "
-            f"them is not what its epochs say. {_new_slave()}"
+            f"{_them(snapshot, master)} diverge at byte {point}, inside the record at byte {own.physical_offset}, so one "
+            f"of them does not match its epochs. {_new_slave()}"
         )
     apart = record_apart(snapshot, point, master.at)
     if apart is None:
         return None
     return (
-        f"the store at {snapshot.store.uri} has a log of its own: its record at byte {apart.physical_offset} is not what "
-        f"the master at {master.uri} has there. {_new_slave()}"
+        f"the store at {snapshot.store.uri} has a log of its own: its record at byte {apart.physical_offset} differs from "
+        f"that of the master at {master.uri}. {_new_slave()}"
     )
 
 
 def _where_both_were_promoted(snapshot: Snapshot, point: int, master: Master, difference: str) -> int:
-    """The offset at which two slaves of one master were promoted under one number: there their logs part.
+    """Return the offset at which two slaves were both promoted with the same epoch number.
 
-    Raises BadInput with the difference where no epoch that both have begins at such an offset, and where the master has not
-    been given a later epoch since.
+    Raises:
+        BadInput: If no shared epoch explains `difference`, or the master has not been given a higher epoch since.
     """
     both = _shared_epoch(snapshot, point, master)
     if both is None:
-        raise BadInput(difference)
+        raise BadInput(difference, code="LOG_DIVERGED")
     if not _is_later(snapshot, master):
-        raise BadInput(_both_promoted(snapshot, both, master, both))
+        raise _both_promoted(snapshot, both, master, both)
     return both.start_offset
 
 
 def _shared_epoch(snapshot: Snapshot, point: int, master: Master) -> Epoch | None:
-    """The last epoch that two logs have and before which they are one; not the first of all."""
+    """Return the latest epoch, other than the initial one, that both logs have and before which they match."""
     own = read_epochs(snapshot)
     shared = [each for each in own if each in master.epochs and LOG_BEGINS < each.start_offset < point]
     is_one = (
@@ -167,23 +163,23 @@ def _shared_epoch(snapshot: Snapshot, point: int, master: Master) -> Epoch | Non
 
 
 def _is_later(snapshot: Snapshot, master: Master) -> bool:
-    """Whether the master was promoted since the store was, or followed it."""
+    """Whether the master's current epoch is higher than the store's."""
     return max(master.epochs).epoch > max(read_epochs(snapshot)).epoch
 
 
 def _expect_not_expired(snapshot: Snapshot, end: int, master: Master) -> None:
-    """Raises BadInput where the master no longer has what comes after the slave's log."""
+    """Raise BadInput if retention on the master has deleted the records that the slave needs next."""
     if end < master.head.min_offset and not _is_blank(snapshot, end, master):
         raise BadInput(
-            f"the slave's log ends at byte {end}, and the master's begins at {master.head.min_offset}: what lies between "
-            f"has expired there. {_new_slave()}"
+            f"the slave's log ends at byte {end}, but the master's starts at {master.head.min_offset}: the records in "
+            f"between have expired. {_new_slave()}", code="REPLICA_OUT_OF_RANGE"
         )
 
 
 def _is_blank(snapshot: Snapshot, end: int, master: Master) -> bool:
-    """Whether only the rest of a segment lies between an offset of a slave's log and where the master's begins.
+    """Whether only segment padding separates `end` from the master's log start offset.
 
-    A record that does not fit opens the next segment. Then no message lies between: each queue goes on there.
+    This holds if the gap is shorter than a segment and no queue offset is skipped across it.
     """
     begins, segment_bytes = master.head.min_offset, settings_now(master.at).segment_bytes
     if begins % segment_bytes or begins - end >= segment_bytes:
@@ -193,71 +189,67 @@ def _is_blank(snapshot: Snapshot, end: int, master: Master) -> bool:
 
 
 def _point(snapshot: Snapshot, own_end: int, master: Master) -> int:
-    """The consistent point of the two logs. Raises BadInput where nothing says that the slave's rows after it may go."""
+    """Return the divergence offset. Raises BadInput unless a promotion or truncation justifies dropping later rows."""
     epochs, masters = read_epochs(snapshot), master.epochs
     point = consistent_point(epochs, own_end, masters, master.end)
     if point is None:
         raise BadInput(
-            f"{_them(snapshot, master)} share no epoch ({_in_words(epochs)}; the master's: "
-            f"{_in_words(masters)}): they were never "
-            f"one log. {_new_slave()}"
+            f"{_them(snapshot, master)} are unrelated: they share no epoch (slave: {_in_words(epochs)}; master: "
+            f"{_in_words(masters)}). {_new_slave()}", code="LOG_DIVERGED"
         )
     if max(masters).epoch < max(epochs).epoch:
         raise BadInput(
             f"the master at {master.uri} has epoch {max(masters).epoch} and the store at {snapshot.store.uri} has epoch "
-            f"{max(epochs).epoch}: the store was promoted after that master. Have the master follow it instead: "
-            f"`commitlake replicate --store {master.uri} --master {snapshot.store.uri}`"
+            f"{max(epochs).epoch}, so the store was promoted after that master. Replicate in the other direction: "
+            f"`commitlake replicate --store {master.uri} --master {snapshot.store.uri}`", code="STALE_MASTER"
         )
     if _is_later(snapshot, master):
         expect_compared(snapshot, point, master)
         return point
-    # The master may have cut its log at an append that the slave had copied before.
+    # The master may have truncated an append that the slave had already copied.
     cuts = _cuts_of(snapshot, own_end, master)
     if point < own_end and not cuts:
         if max(epochs) != max(masters):
-            raise BadInput(_both_promoted(snapshot, max(epochs), master, max(masters)))
+            raise _both_promoted(snapshot, max(epochs), master, max(masters))
         if _difference(snapshot, point, master) and (both := _shared_epoch(snapshot, point, master)):
-            raise BadInput(_both_promoted(snapshot, both, master, both))
+            raise _both_promoted(snapshot, both, master, both)
         raise BadInput(
-            f"the slave's log ends at byte {own_end}, the master's at {master.end}, and no promotion or cut says why: the "
-            f"master at {master.uri} is another one, or was put back as it was earlier. Nothing was changed; to go on with "
-            f"what the slave has, promote it: `commitlake promote --store {snapshot.store.uri}`"
+            f"the slave's log ends at byte {own_end}, beyond the master's at {master.end}, without a promotion or "
+            f"truncation: {master.uri} is a different store or was restored from a backup. Nothing was changed; to keep "
+            f"the slave's records, promote it: `commitlake promote --store {snapshot.store.uri}`", code="SLAVE_AHEAD"
         )
     return min([point, *cuts])
 
 
 def expect_compared(snapshot: Snapshot, point: int, master: Master) -> None:
-    """Raises BadInput where a store has nothing to do with a master whose log has nothing before the point where they part.
+    """Raise BadInput if neither a shared record nor replication metadata shows that the stores are related.
 
-    It was promoted while its log was empty, or all before has expired: no byte shows whether they ever were one log.
+    There is no shared record if the master was promoted with an empty log, or everything before `point` has expired.
     """
     if point > master.head.min_offset:
         return
     known = (each.uri for each in read_replicas(snapshot).values() if each.uri)
     if not follows(snapshot, master.uri) and not any(is_same_directory(uri, master.uri) for uri in known):
         raise BadInput(
-            f"the log of the master at {master.uri} has nothing before byte {point}, where its epoch begins, and the store "
-            f"at {snapshot.store.uri} has never known it (its table replicas does not name it): "
-            f"they may never have been one log. "
-            f"{_new_slave()}"
+            f"the stores may be unrelated: the master at {master.uri} has no record to compare before its epoch starts at "
+            f"byte {point}, and the replicas table of {snapshot.store.uri} does not list it. {_new_slave()}", code="LOG_DIVERGED"
         )
 
 
-def _both_promoted(snapshot: Snapshot, own: Epoch, master: Master, masters: Epoch) -> str:
-    return (
-        f"{_them(snapshot, master)} are of two stores that were promoted: epoch {own.epoch} begins at byte "
-        f"{own.start_offset} here and at byte {masters.start_offset} there. Nothing was changed. Choose the one that is "
-        f"to go on, and give it a later epoch: `commitlake promote --store {master.uri} --epoch {own.epoch + 1}`. Then "
-        "have the other follow it: what that alone has is cut off its log, and kept in cut_rows"
+def _both_promoted(snapshot: Snapshot, own: Epoch, master: Master, masters: Epoch) -> BadInput:
+    return BadInput(
+        f"{_them(snapshot, master)} diverged because both stores were promoted: epoch {own.epoch} starts at byte "
+        f"{own.start_offset} here and at byte {masters.start_offset} there. Nothing was changed. Give the store to keep "
+        f"a higher epoch, for example `commitlake promote --store {master.uri} --epoch {own.epoch + 1}`, then replicate "
+        "it to the other one, whose extra records will move to cut_rows", code="SPLIT_BRAIN"
     )
 
 
 def _cuts_of(snapshot: Snapshot, own_end: int, master: Master) -> list[int]:
-    """Offsets at which the master has cut its log below the slave's end, and the slave has another row there.
+    """Return the master's truncation offsets at which the slave still has a different record.
 
-    A master that was put back as it was earlier is shorter, and has the same row there. Of a cut before the first row of
-    either log, as rows expire, or a slave begins with the last segment, nothing can be compared: whether the logs are one
-    then shows in the slave's last row.
+    Comparing records distinguishes a truncated master from a restored one, which is shorter but has the same records.
+    Truncations before the start of either log cannot be compared; the check of the slave's last record covers those.
     """
     begins = max(head_as_found(snapshot).min_offset, master.head.min_offset)
     cuts = [row.physical_offset for row in master.at.rows(CUTS) if begins <= row.physical_offset < own_end]
@@ -268,8 +260,8 @@ def _expect_same_segments(snapshot: Snapshot, master: Master) -> None:
     own, theirs = settings_now(snapshot).segment_bytes, settings_now(master.at).segment_bytes
     if own != theirs:
         raise BadInput(
-            f"the slave's segments have {own} bytes (mappedFileSizeCommitLog), the master's {theirs}: records would not lie "
-            f"at the same offsets. {_new_slave()}"
+            f"the slave's segments have {own} bytes (mappedFileSizeCommitLog), the master's {theirs}, so record offsets "
+            f"would differ. {_new_slave()}", code="SEGMENT_SIZE_MISMATCH"
         )
 
 
@@ -282,4 +274,4 @@ def _in_words(epochs: Epochs) -> str:
 
 
 def _new_slave() -> str:
-    return "Nothing was changed; name a new directory for --store, and the slave is made there"
+    return "Nothing was changed; give a new directory for --store to create a fresh slave"

@@ -1,4 +1,4 @@
-"""A slave's master as of one moment: its log up to the last whole append, and what it has beside the log."""
+"""A consistent, read-only view of the master for one replication run."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -19,10 +19,11 @@ from commitlake.schemas.queue_bounds import LOG_TOPIC
 
 @dataclass(frozen=True)
 class Master:
-    """The store that is followed, and one snapshot of it.
+    """A master store, pinned to one snapshot.
 
-    head    its log head: all that a slave may have of the log now
-    epochs  its epochs; of a slave that is to be promoted those that it will have
+    Attributes:
+        head: The log and queue bounds in that snapshot.
+        epochs: Its epoch history. For a slave that is being promoted, this includes the new epoch.
     """
 
     store: Store
@@ -32,24 +33,24 @@ class Master:
 
     @classmethod
     def read(cls, store: Store) -> "Master":
-        """The master as it is now.
+        """Pin the current state of a master.
 
-        Raises BadInput for a store that is a slave itself, and StoreError where its last append is not as planned: a slave
-        must not have what a repair will cut off.
+        Raises:
+            BadInput: If the store is a slave.
+            StoreError: If its last append is damaged. Slaves must not copy records that a repair will truncate.
         """
         snapshot = store.snapshot()
         if is_slave(snapshot):
             raise BadInput(
-                f"--master is {store.uri}, which is a slave itself{_of(snapshot)}: a slave follows "
-                f"a master. Name that one; where "
-                f"a promotion was stopped halfway, `commitlake promote --store {store.uri}` ends it"
+                f"--master is {store.uri}, which is a slave itself{_of(snapshot)}; give the URI of the master. If its "
+                f"promotion was interrupted, complete it with `commitlake promote --store {store.uri}`", code="MASTER_IS_SLAVE"
             )
-        # Pinned before the log, so that no group is further on than the rows that are copied.
+        # Pinned before the log, so that no consumer offset points beyond the copied records.
         snapshot.version(CONSUMER_OFFSETS)
         try:
             return cls(store, snapshot, read_head(snapshot), read_epochs(snapshot))
         except StoreError as failure:
-            raise StoreError(f"the master at {store.uri} must be repaired first: {failure}") from failure
+            raise StoreError(f"the master at {store.uri} must be repaired first: {failure}", code="MASTER_DAMAGED") from failure
 
     @property
     def uri(self) -> str:
@@ -57,24 +58,24 @@ class Master:
 
     @property
     def end(self) -> int:
-        """Where its log ends, bytes."""
+        """The log end offset, in bytes."""
         return self.head.next_offset
 
     def reaching(self, offset: int) -> "Master":
-        """This one, or the master as it is now where a slave has more than it had: another run has copied that since."""
+        """Return this view, or a newer one if a concurrent run has already copied beyond it, up to `offset`."""
         return self if offset <= self.end else Master.read(self.store)
 
     def rows_from(self, offset: int) -> DataFrame:
-        """The log's rows from an offset on; only the files of their segments are read."""
+        """Return the master's log rows from a physical offset onward."""
         return rows_from(self.at, offset)
 
     def queues_from(self, offset: int) -> Mapping[Queue, int]:
-        """Where each queue begins for a log that begins at an offset: at its first message there, else at its end."""
+        """Return each queue's first offset in the master's log from a physical offset onward."""
         return queues_from(self.at, self.head, offset)
 
 
 def rows_from(snapshot: Snapshot, offset: int) -> DataFrame:
-    """As Master.rows_from, of any log."""
+    """Return the log rows from a physical offset onward, pruning earlier segments."""
     first_segment = offset - offset % settings_now(snapshot).segment_bytes
     return snapshot.read(COMMITLOG).where(
         (F.col("segment") >= first_segment) & (F.col("physical_offset") >= offset)
@@ -82,8 +83,8 @@ def rows_from(snapshot: Snapshot, offset: int) -> DataFrame:
 
 
 def queues_from(snapshot: Snapshot, head: LogHead, offset: int) -> Mapping[Queue, int]:
-    """As Master.queues_from, of any log."""
-    found = bounds_of(rows_from(snapshot, offset)).collect()  # a row a queue, as in the head
+    """Return each queue's first offset from a physical offset onward, or its end offset if it has no message there."""
+    found = bounds_of(rows_from(snapshot, offset)).collect()  # one row per queue
     begins = {(row.topic, row.queue_id): row.min_offset for row in found if row.topic != LOG_TOPIC}
     return {**head.next_queue_offsets, **begins}
 
@@ -94,22 +95,23 @@ def _of(snapshot: Snapshot) -> str:
 
 
 def open_master(slave: Store, uri: str) -> Store:
-    """The store at the URI of a master.
+    """Open the store that a slave is to replicate.
 
-    Raises BadInput where there is none, where it is the slave's own directory, and for a slave among the master's tables.
+    Raises:
+        BadInput: If there is no store at `uri`, or its directory is or contains the slave's.
     """
     if not uri.strip():
         raise BadInput(
-            "--master is empty; name the store to follow, or leave it out for the one followed before"
+            "--master is empty; give the URI of the store to replicate, or omit it to use the current master", code="INVALID_OPTION"
         )
     master = Store(slave.spark, uri)
     if is_same_directory(slave.uri, master.uri):
-        raise BadInput(f"--master is {master.uri}, which is the slave's own directory; name the master's")
+        raise BadInput(f"--master is {master.uri}, which is the slave's own directory; give the master's URI", code="REPLICA_OVERLAPS_MASTER")
     if is_inside(slave.uri, master.uri):
         raise BadInput(
-            f"--store is {slave.uri}, which lies in the master's directory {master.uri}; name a directory elsewhere"
+            f"--store is {slave.uri}, which is inside the master's directory {master.uri}; choose a directory outside it", code="REPLICA_OVERLAPS_MASTER"
         )
     if not master.exists():
         master.expect_no_backup()
-        raise BadInput(f"--master is {master.uri}, where there is no store; nothing was written")
+        raise BadInput(f"--master: there is no store at {master.uri}; nothing was written", code="STORE_NOT_FOUND")
     return master

@@ -1,9 +1,8 @@
-"""What a slave takes over of its master beside the log (docs/rocketmq/consume-filter-ha.md 5.3).
+"""Replicate a master's metadata and consumer offsets (docs/rocketmq/consume-filter-ha.md 5.3).
 
-Topics, groups and their subscriptions become the master's, deletions too. Consumer offsets are overwritten where the master
-has one and never deleted, as RocketMQ does it: a group that reads at both is set back to the master's. `floors`, which are
-RocketMQ's delayOffset.json and timer checkpoint, follow the master too. How far jobs have delivered needs no copy: claims
-are rows of the log. Settings are each store's own.
+Topics, groups, subscriptions, filter classes and import watermarks (`floors`) are replaced by the master's, including
+deletions. Consumer offsets are overwritten but never deleted, as in RocketMQ, so a group that reads from both stores is
+reset to its position on the master. Delivery progress is part of the log (claims). Settings are not replicated.
 """
 
 from collections.abc import Mapping, Sequence
@@ -33,9 +32,9 @@ LIKE_THE_MASTER = (TOPICS, SUBSCRIPTION_GROUPS, SUBSCRIPTIONS, FILTER_CLASSES, F
 
 
 def plan_metadata(snapshot: Snapshot, master: Master) -> Plan:
-    """The plan that makes topics, groups, subscriptions and floors the master's; empty where they are.
+    """Plan replacing each metadata table that differs from the master's.
 
-    The master's snapshot reads them after its log, so that all copied messages lie in topics that are known.
+    The master's snapshot pins these tables after its log, so the topic of every copied message is known.
     """
     writes: list[Write] = []
     for table in LIKE_THE_MASTER:
@@ -48,7 +47,7 @@ def _by_key(snapshot: Snapshot, table: Table) -> dict[tuple[Any, ...], Mapping[s
 
 
 def plan_epochs(snapshot: Snapshot, master: Master) -> Plan:
-    """The plan that records the master's epochs, also those of which the slave has no message yet; empty where known."""
+    """Plan copying the master's epoch history, including epochs whose records are not copied yet."""
     if list(read_epochs(snapshot)) == list(master.epochs):
         return Plan()
     rows = [(epoch.epoch, epoch.start_offset) for epoch in master.epochs]
@@ -60,8 +59,8 @@ Offsets = Mapping[Key, Row]
 
 
 def groups_behind(snapshot: Snapshot, master: Master) -> dict[str, Offsets]:
-    """Group -> the master's offsets of it, for each group of which the slave has others."""
-    own = _offsets_by_group(snapshot.read(CONSUMER_OFFSETS).collect())  # a row a group, queue and client
+    """Return the master's offsets of each group whose offsets differ on the slave."""
+    own = _offsets_by_group(snapshot.read(CONSUMER_OFFSETS).collect())  # one row per group, queue and client
     masters = _offsets_by_group(master.at.read(CONSUMER_OFFSETS).collect())
     return {
         group: offsets for group, offsets in sorted(masters.items()) if _differ(own.get(group, {}), offsets)
@@ -80,7 +79,7 @@ def _differ(own: Offsets, masters: Offsets) -> bool:
 
 
 def plan_offsets(snapshot: Snapshot, master: Master, group: str, masters: Offsets) -> Plan:
-    """The plan that overwrites a group's offsets by the master's, and keeps those of which the master has none."""
+    """Plan overwriting a group's offsets with the master's, keeping those that exist only on the slave."""
     own = _offsets_by_group(snapshot.rows(CONSUMER_OFFSETS, group=group)).get(group, {})
     if not _differ(own, masters):
         return Plan()
@@ -92,7 +91,7 @@ def plan_offsets(snapshot: Snapshot, master: Master, group: str, masters: Offset
 
 
 def offset_planners(snapshot: Snapshot, master: Master) -> list[Any]:
-    """A planner for each group whose offsets are to be overwritten."""
+    """Return one planner per group whose offsets differ from the master's."""
     return [
         partial(plan_offsets, master=master, group=group, masters=offsets)
         for group, offsets in groups_behind(snapshot, master).items()

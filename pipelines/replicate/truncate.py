@@ -1,11 +1,14 @@
-"""Truncate a slave's log to where it is its master's; what is cut off is kept in cut_rows, and nothing of it is lost.
+"""Truncate a slave's log at the offset where it diverges from the master, preserving the records in `cut_rows`.
 
-In this order, so that a run that is killed anywhere is simply run again: the rows are copied to cut_rows and the cut is
-recorded; the bounds go back, as of the cut's number, so that nothing can be dispatched or appended before the cut is made;
-what is derived counts no more; then the rows leave the log, in a commit with that number.
+The steps are ordered so that the next run can complete an interrupted truncation:
 
-A commit that was planned before, such as another run's fence, may take the number. So the log's rows show whether a cut was
-made: where it still has some that were copied for the cut, that is recorded again with the next number.
+1. Copy the records to `cut_rows`, and record the truncation in `cuts` with the log's next transaction version.
+2. Rewind `queue_bounds` as of that version, which blocks appends and dispatch.
+3. Invalidate the derived tables, and rewind consumer offsets, acknowledgements and epochs.
+4. Delete the records from the log, in a commit with that version.
+
+A concurrent commit, such as a fence, may take the version first. A truncation therefore counts as complete only when its
+records have left the log; otherwise it is recorded again with the next version.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -35,23 +38,25 @@ from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.store.store import Store
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, CUTS, DERIVED, EPOCHS, HOLES, IN_FLIGHT, REPLICAS
 
-# Marks a cut that no run has reported yet. It stands in place of the time of the slave's last success, which the next one
-# writes.
+# Stored as the time of the last replication to mark a truncation that the user has not been told about. The next
+# successful run overwrites it.
 NOT_REPORTED = -1
 
 
 def truncate(
     store: Store, point: Callable[[Snapshot], int], master_uri: str, master: Master | None = None
 ) -> int | None:
-    """Cut the log off from a point on; its offset, or None where another run has done so meanwhile.
+    """Truncate the log and return the offset, or None if a concurrent run has already done so.
 
-    A cut that another run has recorded is made first: no cut gets another offset than it was recorded with.
+    A truncation recorded by another run is completed first, at its recorded offset.
 
-    point       where the log is cut off, of a snapshot: what another run has copied meanwhile stays
-    master_uri  the master that the store follows
-    master      as for finish_truncation
+    Args:
+        point: Computes the offset from a snapshot, so that records copied concurrently are kept.
+        master_uri: The master that the store is expected to follow.
+        master: See finish_truncation.
 
-    Raises BadInput where the store follows another master by now.
+    Raises:
+        BadInput: If the store now follows another master.
     """
 
     def record(snapshot: Snapshot) -> Plan:
@@ -63,16 +68,17 @@ def truncate(
 
     while (recorded := commit(store, record).result).get("is_other"):
         finish_truncation(store, master)
-    # Once more, now that the cut is recorded: a promotion takes the role first and looks up recorded cuts after that.
+    # Check the role again after recording, because a promotion changes the role first and then reads `cuts`.
     expect_role(store.snapshot(), Plan(follows_master=master_uri))
     finish_truncation(store, master)
     return recorded.get("offset")
 
 
 def finish_truncation(store: Store, master: Master | None = None) -> int | None:
-    """Make the cut that is recorded and not made yet; its offset, None where there is none.
+    """Complete any recorded truncation and return its offset, or None if there is none.
 
-    master  the one that the store follows, which knows where queues end there; None: it cannot be read
+    Args:
+        master: Supplies the queue end offsets at the truncation point; None if the master is unavailable.
     """
     made = None
     while (offset := unfinished(store.snapshot())) is not None:
@@ -82,7 +88,7 @@ def finish_truncation(store: Store, master: Master | None = None) -> int | None:
 
 
 def _not_reported(snapshot: Snapshot) -> tuple[Write, ...]:
-    """The write by which it is known, until a run has ended well, that a cut was made since the last one that did."""
+    """Return the write that sets the NOT_REPORTED marker."""
     known = read_replicas(snapshot)
     if MASTERS_ID not in known:
         return ()
@@ -92,7 +98,7 @@ def _not_reported(snapshot: Snapshot) -> tuple[Write, ...]:
 
 
 def cut_not_reported(snapshot: Snapshot) -> int | None:
-    """The offset of the last cut, where the run that made it was killed before it had reported it."""
+    """Return the offset of the last truncation if its run was interrupted before reporting it."""
     itself = read_replicas(snapshot).get(MASTERS_ID)
     if itself is None or itself.updated_timestamp != NOT_REPORTED:
         return None
@@ -102,10 +108,10 @@ def cut_not_reported(snapshot: Snapshot) -> int | None:
 
 
 def _make_cut(store: Store, offset: int, master: Master | None) -> None:
-    """Try to make a recorded cut; it is not made where another commit has taken its number."""
+    """Attempt a recorded truncation. It remains unfinished if another commit takes its transaction version."""
     commit(store, lambda snapshot: _plan_record_again(snapshot, offset))
     commit(store, lambda snapshot: _plan_bounds(snapshot, offset, master))
-    # A dispatch before that may have followed the rows. One that is still under way finds that its progress comes too late.
+    # The records may have been dispatched. This also makes a running dispatch conflict on its progress write.
     commit(store, partial(plan_invalidate_progress, tables=DERIVED))
     for group in _groups(store.snapshot()):
         commit(store, lambda snapshot, group=group: _plan_offsets(snapshot, group))  # type: ignore[misc]
@@ -115,12 +121,12 @@ def _make_cut(store: Store, offset: int, master: Master | None) -> None:
     commit(store, lambda snapshot: _plan_epochs(snapshot, offset))
     commit(store, lambda snapshot: _plan_holes(snapshot, offset))
     take_out(store, lambda snapshot: _plan_cut(snapshot, offset))
-    # Where another commit had taken the number, the bounds have let a dispatch through in between.
+    # If another commit took the version, the bounds stopped blocking and a dispatch may have run in between.
     commit(store, partial(plan_invalidate_progress, tables=DERIVED))
 
 
 def _plan_record(snapshot: Snapshot, offset: int) -> Plan:
-    """The plan that records a cut; empty where the log ends there. What it has lost after that has no rows."""
+    """Plan recording a truncation, even of a tail that is only a hole. Empty if the log already ends at `offset`."""
     log_end, rows = head_as_found(snapshot).next_offset, _rows_from(snapshot, offset)
     if log_end <= offset and rows.isEmpty():
         return Plan()
@@ -132,12 +138,12 @@ def _recorded(snapshot: Snapshot, offset: int) -> Plan:
 
 
 def _plan_record_again(snapshot: Snapshot, offset: int) -> Plan:
-    """The plan that records a cut with the next number where another commit has taken its own."""
+    """Plan recording the truncation again if another commit has taken its transaction version."""
     return Plan() if _is_next(snapshot) or unfinished(snapshot) != offset else _recorded(snapshot, offset)
 
 
 def _is_next(snapshot: Snapshot) -> bool:
-    """Whether the log's next commit is to be a cut that is recorded."""
+    """Whether a recorded truncation has reserved the log's next transaction version."""
     return any(row.append_seq == snapshot.number(COMMITLOG) + 1 for row in snapshot.rows(CUTS))
 
 
@@ -146,7 +152,7 @@ def _rows_from(snapshot: Snapshot, offset: int) -> DataFrame:
 
 
 def _plan_bounds(snapshot: Snapshot, offset: int, master: Master | None = None) -> Plan:
-    """The plan of the bounds as of the cut: each queue ends where its first message that is cut off or was lost lies."""
+    """Plan rewinding `queue_bounds`, so that each queue ends at its first message, present or lost, after `offset`."""
     cut_seq = snapshot.number(COMMITLOG) + 1
     if not _is_next(snapshot) or unfinished(snapshot) != offset:
         return Plan()
@@ -158,10 +164,10 @@ def _plan_bounds(snapshot: Snapshot, offset: int, master: Master | None = None) 
         .where(has_queue_slot())
         .groupBy("topic", "queue_id")
         .agg(F.min("queue_offset").alias("next_offset"))
-        .collect()  # a row a queue, as in the head
+        .collect()  # one row per queue
     )
     of_rows = [((row.topic, row.queue_id), row.next_offset) for row in cut_off]
-    # Never up again: an earlier try, whose number another commit has taken, may have forgotten the holes since.
+    # Only ever lower the ends: an earlier attempt may have lowered them and then removed the holes that justified it.
     ends = dict(head.next_queue_offsets)
     for queue, end in [*of_rows, *_ends_without_rows(snapshot, offset, master).items()]:
         ends[queue] = min(end, ends.get(queue, end))
@@ -180,9 +186,9 @@ def _plan_bounds(snapshot: Snapshot, offset: int, master: Master | None = None) 
 
 
 def _ends_without_rows(snapshot: Snapshot, offset: int, master: Master | None) -> Mapping[Queue, int]:
-    """Where queues end at a cut, of which rows that were lost do not say it.
+    """Return the queue end offsets at the truncation point without relying on local records, which may be lost.
 
-    The master knows of all queues: it has what lies before the cut. Without it, the holes know of some.
+    The master knows them for all queues. The fallback, the `holes` table, knows only some.
     """
     if master is None or offset > master.end or record_apart(snapshot, offset, master.at) is not None:
         return ends_in_holes(snapshot, offset)
@@ -193,21 +199,20 @@ def _ends_without_rows(snapshot: Snapshot, offset: int, master: Master | None) -
 
 
 def _surely(write: Write) -> Write:
-    """A write that is planned again where another writer comes first: nothing but these bounds is right after the cut."""
+    """Make a cache write mandatory, so that it is retried after a conflict instead of skipped."""
     return replace(write, may_lose=False)
 
 
 def _groups(snapshot: Snapshot) -> Sequence[str]:
-    """All groups: one that has recorded no offset may be about to."""
-    rows = [*snapshot.rows(CONSUMER_OFFSETS), *snapshot.rows(IN_FLIGHT)]  # a row a group, queue and client
+    """Return all groups, including those without offsets, which may be about to commit their first."""
+    rows = [*snapshot.rows(CONSUMER_OFFSETS), *snapshot.rows(IN_FLIGHT)]  # one row per group, queue and client
     return sorted({*read_groups(snapshot), *(row.group for row in rows)})
 
 
 def _plan_offsets(snapshot: Snapshot, group: str) -> Plan:
-    """The plan that sets a group's offsets back to the ends of its queues: other messages will come there.
+    """Plan clamping a group's offsets and in-flight retries to the new queue ends, whose offsets will be reused.
 
-    They have not been tried yet, so what their queues wait at is forgotten. Both tables are written also where nothing
-    changes: a consumer that planned its commit before the cut was recorded finds that another writer came first.
+    Both tables are written even if unchanged, so that a consumer's commit planned before the truncation conflicts.
     """
     ends = head_as_found(snapshot).next_queue_offsets
     offsets = []
@@ -229,7 +234,7 @@ def _plan_offsets(snapshot: Snapshot, group: str) -> Plan:
 
 
 def _plan_epochs(snapshot: Snapshot, offset: int) -> Plan:
-    """The plan that forgets epochs of which no message is left."""
+    """Plan removing the epochs that have no records left after the truncation."""
     epochs = epochs_before(read_epochs(snapshot), offset)
     if unfinished(snapshot) != offset:
         return Plan()
@@ -239,12 +244,12 @@ def _plan_epochs(snapshot: Snapshot, offset: int) -> Plan:
 
 
 def _is_bounded(snapshot: Snapshot) -> bool:
-    """Whether the bounds are as of the cut: another run may have put them back to the rows that are still there."""
+    """Whether `queue_bounds` is still rewound. A concurrent repair may have recomputed it from the untruncated log."""
     return head_as_found(snapshot).bounds_append_seq > snapshot.number(COMMITLOG)
 
 
 def _plan_holes(snapshot: Snapshot, offset: int) -> Plan:
-    """The plan that forgets what the log had lost from the cut on: other messages will lie there."""
+    """Plan removing the holes from `offset` onward, because that range will be reused."""
     if not _is_bounded(snapshot) or unfinished(snapshot) != offset:
         return Plan()
     kept = holes_before(snapshot, offset)
