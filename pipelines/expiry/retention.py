@@ -95,7 +95,9 @@ def expiring(snapshot: Snapshot, now_ms: int, retention_hours: int) -> ExpiryCan
             hours = snapshot.store.settings.topic_hours[needed[1]]
             kept_by = f"topic {needed[1]} keeps its messages for {hours} hours (topicReservedTime)"
         if kept_by is not None:
-            return ExpiryCandidates(tuple(chosen), segment.start, f"segment {segment.start} is retained: {kept_by}")
+            return ExpiryCandidates(
+                tuple(chosen), segment.start, f"segment {segment.start} is retained: {kept_by}"
+            )
         chosen.append(segment)
     stays = [*older, last][len(chosen)]
     return ExpiryCandidates(tuple(chosen), stays.start)

@@ -48,7 +48,9 @@ def tables(store: Store) -> Check:
     missing = [table for table in TABLES if not is_delta_table(store.spark, store.path(table))]
     if len(missing) == len(TABLES):
         return bad(
-            "tables", f"no store at {store.uri}", "create it with `commitlake create_store`, or correct --store"
+            "tables",
+            f"no store at {store.uri}",
+            "create it with `commitlake create_store`, or correct --store",
         )
     if missing:
         remedy = remedy_for_missing(store.uri, missing)
@@ -56,7 +58,9 @@ def tables(store: Store) -> Check:
             remedy = f"its creation was interrupted; run `commitlake create_store --store {store.uri}` again"
         return bad("tables", f"missing: {', '.join(table.name for table in missing)}", remedy)
     if complaints:
-        return bad("tables", "; ".join(complaints), "another tool altered these tables; revert the listed changes")
+        return bad(
+            "tables", "; ".join(complaints), "another tool altered these tables; revert the listed changes"
+        )
     return ok("tables", "all have the expected columns and properties")
 
 
@@ -120,7 +124,8 @@ def settings(store: Store) -> Check:
     without_effect = store.settings.without_effect
     found = f"{len(given)} set"
     return ok(
-        "settings", f"{found}, of which {len(without_effect)} are stored but ignored" if without_effect else found
+        "settings",
+        f"{found}, of which {len(without_effect)} are stored but ignored" if without_effect else found,
     )
 
 
@@ -142,7 +147,9 @@ def writing(store: Store) -> Check:
             fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             return warn(
-                "writing", "another run holds the lock right now", "no action is needed unless this lasts for minutes"
+                "writing",
+                "another run holds the lock right now",
+                "no action is needed unless this lasts for minutes",
             )
     return ok("writing", "the directory is writable and the lock is free")
 
@@ -186,7 +193,5 @@ def leftovers(store: Store) -> Check:
     )
     if not runs:
         return ok("leftovers", "none")
-    found = (
-        f"{plural(len(runs), 'directory', 'directories')} in {staging}, from running or interrupted puts"
-    )
+    found = f"{plural(len(runs), 'directory', 'directories')} in {staging}, from running or interrupted puts"
     return warn("leftovers", found, "remove them when no put is running")

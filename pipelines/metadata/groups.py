@@ -130,14 +130,17 @@ def with_group_created(groups: Groups, config: SubscriptionGroupConfig) -> Group
     old = groups.get(config.group, config)
     if old != config:
         raise BadInput(
-            f"group {config.group} exists with {difference(old, config)}; use update-group to change it", code="GROUP_EXISTS"
+            f"group {config.group} exists with {difference(old, config)}; use update-group to change it",
+            code="GROUP_EXISTS",
         )
     return {**groups, config.group: config}
 
 
 def with_group_updated(groups: Groups, name: str, changes: Mapping[str, Any]) -> Groups:
     if name not in groups:
-        raise BadInput(f"there is no group {name}{nearest(name, groups) or '; create it first'}", code="GROUP_NOT_FOUND")
+        raise BadInput(
+            f"there is no group {name}{nearest(name, groups) or '; create it first'}", code="GROUP_NOT_FOUND"
+        )
     new = replace(groups[name], **changes)
     _check_group(new)
     return {**groups, name: new}

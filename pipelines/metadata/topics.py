@@ -158,7 +158,9 @@ def permission(text: str) -> int:
         return int(text)
     letters = text.upper().replace("-", "")
     if not letters or set(letters) - set("RWX") or len(set(letters)) != len(letters):
-        raise BadInput(f'permission is "{text}"; expected letters of RWX or a number from 0 to 7', code="INVALID_TOPIC")
+        raise BadInput(
+            f'permission is "{text}"; expected letters of RWX or a number from 0 to 7', code="INVALID_TOPIC"
+        )
     return sum({"R": PERM_READ, "W": PERM_WRITE, "X": PERM_INHERIT}[letter] for letter in letters)
 
 
@@ -185,19 +187,27 @@ def altered_attributes(old: Mapping[str, str] | None, changes: Iterable[str]) ->
     for change in (one.strip() for given in changes for one in given.split(",") if one.strip()):
         sign, (name, _, value) = change[0], change[1:].partition("=")
         if sign not in "+-" or (sign == "+") != ("=" in change):
-            raise BadInput(f'attribute "{change}" is malformed; expected +name=value or -name', code="INVALID_TOPIC_ATTRIBUTE")
+            raise BadInput(
+                f'attribute "{change}" is malformed; expected +name=value or -name',
+                code="INVALID_TOPIC_ATTRIBUTE",
+            )
         if name in seen:
-            raise BadInput(f"attribute {name} is changed twice; change it once", code="INVALID_TOPIC_ATTRIBUTE")
+            raise BadInput(
+                f"attribute {name} is changed twice; change it once", code="INVALID_TOPIC_ATTRIBUTE"
+            )
         seen.add(name)
         _check_attribute(name, value if sign == "+" else None)
         if old is not None and name in FIXED_ATTRIBUTES and attributes.get(name) != value:
             raise BadInput(
-                f"attribute {name} is fixed at creation; delete and recreate the topic to change it", code="INVALID_TOPIC_ATTRIBUTE"
+                f"attribute {name} is fixed at creation; delete and recreate the topic to change it",
+                code="INVALID_TOPIC_ATTRIBUTE",
             )
         if sign == "+":
             attributes[name] = value
         elif name not in attributes:
-            raise BadInput(f"attribute {name} is not set, so it cannot be removed", code="INVALID_TOPIC_ATTRIBUTE")
+            raise BadInput(
+                f"attribute {name} is not set, so it cannot be removed", code="INVALID_TOPIC_ATTRIBUTE"
+            )
         else:
             del attributes[name]
     return attributes
@@ -206,13 +216,20 @@ def altered_attributes(old: Mapping[str, str] | None, changes: Iterable[str]) ->
 def _check_attribute(name: str, value: str | None) -> None:
     if name not in ATTRIBUTE_WORDS and name != "reserve.time":
         known = ", ".join([*ATTRIBUTE_WORDS, "reserve.time"])
-        raise BadInput(f'attribute "{name}" is unknown; expected one of {known}', code="INVALID_TOPIC_ATTRIBUTE")
+        raise BadInput(
+            f'attribute "{name}" is unknown; expected one of {known}', code="INVALID_TOPIC_ATTRIBUTE"
+        )
     if value is None:
         return
     if name in ATTRIBUTE_WORDS and value not in ATTRIBUTE_WORDS[name]:
-        raise BadInput(f'attribute {name} is "{value}"; expected one of {", ".join(ATTRIBUTE_WORDS[name])}', code="INVALID_TOPIC_ATTRIBUTE")
+        raise BadInput(
+            f'attribute {name} is "{value}"; expected one of {", ".join(ATTRIBUTE_WORDS[name])}',
+            code="INVALID_TOPIC_ATTRIBUTE",
+        )
     if name == "reserve.time" and not (re.fullmatch(r"-?[0-9]+", value) and -1 <= int(value) <= LONG_MAX):
-        raise BadInput(f'attribute {name} is "{value}"; expected an integer, -1 or more', code="INVALID_TOPIC_ATTRIBUTE")
+        raise BadInput(
+            f'attribute {name} is "{value}"; expected an integer, -1 or more', code="INVALID_TOPIC_ATTRIBUTE"
+        )
 
 
 def read_topics(snapshot: Snapshot) -> Topics:
@@ -285,7 +302,10 @@ def with_topic_created(topics: Topics, config: TopicConfig, settings: Settings) 
     _check_topic(config, settings)
     old = topics.get(config.topic, config)
     if old != config:
-        raise BadInput(f"topic {config.topic} exists with {difference(old, config)}; use update to change it", code="TOPIC_EXISTS")
+        raise BadInput(
+            f"topic {config.topic} exists with {difference(old, config)}; use update to change it",
+            code="TOPIC_EXISTS",
+        )
     return {**topics, config.topic: config}
 
 
@@ -293,7 +313,9 @@ def with_topic_updated(
     topics: Topics, name: str, changes: Mapping[str, Any], attributes: Iterable[str], settings: Settings
 ) -> Topics:
     if name not in topics:
-        raise BadInput(f"there is no topic {name}{nearest(name, topics) or '; create it first'}", code="TOPIC_NOT_FOUND")
+        raise BadInput(
+            f"there is no topic {name}{nearest(name, topics) or '; create it first'}", code="TOPIC_NOT_FOUND"
+        )
     old = topics[name]
     new = replace(old, **changes, attributes=altered_attributes(old.attributes, attributes))
     _check_topic(new, settings)
@@ -337,7 +359,10 @@ def expect_few_retry_queues(group: str, queues: int, settings: Settings) -> None
     """Raise BadInput if the group's retry topic would exceed maxTopicQueueNums."""
     complaint = queue_count_violation(f"the retry topic of group {group}", queues, settings)
     if complaint is not None:
-        raise BadInput(f"{complaint}; reduce them with `topics update-group {group} --retry-queues N`", code="INVALID_GROUP")
+        raise BadInput(
+            f"{complaint}; reduce them with `topics update-group {group} --retry-queues N`",
+            code="INVALID_GROUP",
+        )
 
 
 def difference(old: Any, new: Any) -> str:

@@ -1,1 +1,1 @@
-"""What must hold of a store's tables, row by row: which rows break which promise, and why. Great Expectations counts."""
+"""Row-level invariants of a store's tables, validated with Great Expectations, and the available repairs."""

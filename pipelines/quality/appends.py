@@ -1,4 +1,4 @@
-"""The log as its writers leave it: its last append is the one that was planned, and rows only come."""
+"""Invariants of the commit log as a table: its last append matches its plan, and it is append-only."""
 
 from pyspark.sql import functions as F
 
@@ -10,12 +10,12 @@ from commitlake.pipelines.store.planned import damage_of, lost_in_words
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
-PLANNED = Invariant("planned", "the last append holds what was planned", "critical")
-APPEND_ONLY = Invariant("append_only", "rows are added to the log and never taken out", "warning")
+PLANNED = Invariant("planned", "the last append matches its plan", "critical")
+APPEND_ONLY = Invariant("append_only", "the commit log is append-only", "warning")
 
 
 def last_append(snapshot: Snapshot) -> InvariantCheck:
-    """The log's last append, and what Delta lets be done to the log."""
+    """Check the log's last append and its `delta.appendOnly` property."""
     damage = damage_of(snapshot)
     complaints = (
         lost_in_words(snapshot) if damage is None else str(damage),

@@ -1,4 +1,4 @@
-"""Caches: queue_bounds and progress, from which a few rows say where the log ends and how far its followers have come."""
+"""Validate and repair `queue_bounds` and `progress`, which cache the end offsets and the log readers' watermarks."""
 
 from dataclasses import replace
 
@@ -29,25 +29,25 @@ from commitlake.pipelines.transaction.halves import has_imports
 from commitlake.schemas import COMMITLOG, DERIVED, PROGRESS, QUEUE_BOUNDS
 from commitlake.schemas.queue_bounds import LOG_BOUNDS_QUEUE, LOG_CLOCK_QUEUE, LOG_TOPIC
 
-AS_OF = Invariant("as_of", "queue_bounds is as of one append, which the log has", "critical")
-ENDS = Invariant("ends", "queue_bounds ends each queue where its messages end", "critical")
-BEGINS = Invariant("begins", "queue_bounds begins no queue after a message it has", "warning")
-AHEAD = Invariant("ahead", "no follower is ahead of the log", "critical")
+AS_OF = Invariant("as_of", "all rows of queue_bounds refer to the same existing append", "critical")
+ENDS = Invariant("ends", "the end offsets in queue_bounds match the log", "critical")
+BEGINS = Invariant("begins", "no start offset in queue_bounds is above a stored message", "warning")
+AHEAD = Invariant("ahead", "no watermark in progress is ahead of the log", "critical")
 
 
 def queue_bounds(snapshot: Snapshot, scope: Scope, settings: Settings) -> InvariantCheck:
-    """Each queue's bounds, and the log's own, beside what the records say as of the same append."""
+    """Compare `queue_bounds` with the bounds computed from the log as of the same append."""
     as_of = head_as_found(snapshot).bounds_append_seq
     rows = scope.of(snapshot.read(COMMITLOG)).where(F.col("append_seq") <= as_of)
     told = bounds_of(rows).withColumnsRenamed({"min_offset": "first", "next_offset": "end"})
     known = snapshot.read(QUEUE_BOUNDS)
     next_offset, end = F.col("next_offset"), F.col("end")
     is_log = (F.col("topic") == LOG_TOPIC) & (F.col("queue_id") == LOG_BOUNDS_QUEUE)
-    # The last thing in the log may be a blank, which fills its segment.
+    # The log may end with padding that fills its last segment.
     segment_end = end - end % F.lit(settings.segment_bytes) + F.lit(settings.segment_bytes)
     agrees = (next_offset == end) | (is_log & (next_offset == segment_end))
     if holes_of_log(snapshot):
-        # The last rows may be lost: the ends stay where they were, and so does the last store time.
+        # If the last records were lost, the end offsets and the last store time keep their earlier values.
         is_clock = (F.col("topic") == LOG_TOPIC) & ~is_log
         told = told.join(lost_ends(snapshot), ["topic", "queue_id"], "left")
         agrees |= (next_offset == F.col("lost_end")) | (is_clock & (next_offset > end))
@@ -81,7 +81,7 @@ def queue_bounds(snapshot: Snapshot, scope: Scope, settings: Settings) -> Invari
                 complaint(
                     agrees,
                     F.format_string(
-                        "queue_bounds says %s goes on at %d; its records say %d", queue, next_offset, end
+                        "queue_bounds ends %s at %d; its records end at %d", queue, next_offset, end
                     ),
                 ),
             ),
@@ -90,7 +90,7 @@ def queue_bounds(snapshot: Snapshot, scope: Scope, settings: Settings) -> Invari
                 complaint(
                     F.col("min_offset") <= F.col("first"),
                     F.format_string(
-                        "queue_bounds says %s begins at %d; a record of it is at %d",
+                        "queue_bounds starts %s at %d; it has a record at %d",
                         queue,
                         "min_offset",
                         "first",
@@ -102,7 +102,7 @@ def queue_bounds(snapshot: Snapshot, scope: Scope, settings: Settings) -> Invari
 
 
 def followers(snapshot: Snapshot) -> InvariantCheck:
-    """Each follower's place in the log."""
+    """Check that no watermark in `progress` is beyond the log's last append."""
     last = snapshot.number(COMMITLOG)
     return check(
         "caches",
@@ -112,7 +112,7 @@ def followers(snapshot: Snapshot) -> InvariantCheck:
             AHEAD: complaint(
                 F.col("append_seq") <= last,
                 F.format_string(
-                    "%s has followed append %d; the log's last is %d", "follower", "append_seq", F.lit(last)
+                    "the watermark of %s is append %d; the log's last is %d", "follower", "append_seq", F.lit(last)
                 ),
             )
         },
@@ -120,7 +120,7 @@ def followers(snapshot: Snapshot) -> InvariantCheck:
 
 
 def plan_followers(snapshot: Snapshot) -> Plan:
-    """Jobs that are ahead of the log start again: claims tell them what is done. Derived tables are left to dispatch."""
+    """Plan resetting job watermarks that are ahead of the log. Claims prevent repeats; dispatch resets its own."""
     remembered, last = progress_rows(snapshot), snapshot.number(COMMITLOG)
     tables = {table.name for table in DERIVED}
     ahead = {row.follower: -1 for row in remembered if row.append_seq > last and row.follower not in tables}
@@ -128,24 +128,25 @@ def plan_followers(snapshot: Snapshot) -> Plan:
 
 
 def plan_bounds(snapshot: Snapshot, settings: Settings) -> Plan:
-    """Put queue_bounds right by what all records of the log say; what they cannot say stays as it is.
+    """Plan recomputing `queue_bounds` from the whole log.
 
-    They say nothing of queues without records. A queue that goes on after its last record is left so where a broker was
-    imported: it may know of messages whose records were lost, and their offsets must not be given twice.
+    Queues without records keep their end offsets. In a store with imports, queue ends are never lowered: the broker may
+    have assigned offsets to records that it lost, and they must not be reused.
 
-    Raises StoreError where a slave is to be cut and is not yet: the bounds are those that the cut needs.
+    Raises:
+        StoreError: If a slave has an unfinished truncation, which depends on the current bounds.
     """
-    snapshot.version(QUEUE_BOUNDS)  # pinned first: a cut is recorded before it writes them
+    snapshot.version(QUEUE_BOUNDS)  # pinned first, because a truncation writes `cuts` before the bounds
     offset = unfinished(snapshot) if is_slave(snapshot) else None
     if offset is not None:
         raise StoreError(
-            f"{half_cut(offset)}. queue_bounds was not put right by the log's records; run that job again "
-            "(`commitlake replicate` or `promote`), then this"
+            f"{half_cut(offset)}. queue_bounds was not recomputed; rerun the interrupted `commitlake replicate` or "
+            "`promote` first", code="TRUNCATION_INCOMPLETE"
         )
-    # Else the bounds would end queues where the rows that are left do, and nothing would show later that more were there.
+    # Recomputing from an incomplete log would lower the end offsets and erase the evidence of the loss.
     expect_no_rows_lost(snapshot)
     expect_nothing_expired_since_bounds(snapshot)
-    # A row a queue, as in the head.
+    # One row per queue.
     known = {
         (row.topic, row.queue_id): (row.min_offset, row.next_offset) for row in snapshot.rows(QUEUE_BOUNDS)
     }
@@ -153,7 +154,7 @@ def plan_bounds(snapshot: Snapshot, settings: Settings) -> Plan:
         (row.topic, row.queue_id): (row.min_offset, row.next_offset)
         for row in bounds_of(snapshot.read(COMMITLOG)).collect()
     }
-    if holes_of_log(snapshot):  # a row a queue that has lost some
+    if holes_of_log(snapshot):  # one row per affected queue
         for row in lost_ends(snapshot).collect():
             queue = (row.topic, row.queue_id)
             least, end = told.get(queue, known.get(queue, (row.lost_end, row.lost_end)))
@@ -164,7 +165,7 @@ def plan_bounds(snapshot: Snapshot, settings: Settings) -> Plan:
     log, clock = (LOG_TOPIC, LOG_BOUNDS_QUEUE), (LOG_TOPIC, LOG_CLOCK_QUEUE)
     if log not in told:  # a log without rows
         if known.get(log, (0, 0))[0] > 0:
-            return Plan()  # it has had some, and nothing else says where it ended
+            return Plan()  # all records have expired, so only queue_bounds knows the log end offset
         told[log] = told[clock] = (0, 0)
     corrected: dict[Queue, tuple[int, int]] = {
         queue: _corrected(known.get(queue), told.get(queue), keeps_ends)
@@ -188,13 +189,13 @@ def plan_bounds(snapshot: Snapshot, settings: Settings) -> Plan:
 def _corrected(
     known: tuple[int, int] | None, told: tuple[int, int] | None, keeps_ends: bool
 ) -> tuple[int, int]:
-    """Bounds of one queue: as the records say where there are any; else it begins where its next message goes.
+    """Reconcile a queue's cached (start, end) with the one computed from its records. Without records it is empty.
 
     >>> _corrected((0, 9), None, False), _corrected((0, 9), (2, 7), False), _corrected((3, 9), (2, 7), True)
     ((9, 9), (0, 7), (2, 9))
     """
     if told is None:
-        assert known is not None, "a queue is known from one of the two"
+        assert known is not None, "every queue comes from the cache or from the log"
         return known[1], known[1]
     if known is None:
         return told

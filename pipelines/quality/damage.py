@@ -1,7 +1,7 @@
-"""Damaged files: what validate finds of them, what `--repair` writes again, what `--cut-damaged` gives up.
+"""Report missing or corrupt files, rebuild them (`--repair`), or discard their rows (`--cut-damaged`).
 
-The log comes first: the other tables are repaired by it. A repair writes nothing that it cannot prove, and what it replaces
-is moved to `_damaged`, not removed.
+The commit log is handled first, because the other tables are rebuilt from it. A repair writes only content that it can
+verify, and moves the files that it replaces to `_damaged`.
 """
 
 from collections.abc import Callable, Sequence
@@ -46,18 +46,18 @@ from commitlake.schemas import (
 from commitlake.schemas.queue_bounds import LOG_BOUNDS_QUEUE, LOG_TOPIC
 
 SUITE = "files"
-FILES = Invariant("files", "each table has the files that its log names, as long as they were", "critical")
-WOULD_LOSE = Invariant("would_lose", "nothing is given up by --cut-damaged", "info")
+FILES = Invariant("files", "every file in a Delta log exists with its recorded size", "critical")
+WOULD_LOSE = Invariant("would_lose", "--cut-damaged would discard nothing", "info")
 LOST = Invariant("lost", "no part of the log is lost", "info")
 
-# Rows are added to these and follow from nothing in them: without a damaged file the others are as they were.
+# Append-only tables with independent rows, from which a damaged file can simply be dropped.
 ADDED_TO = (CUT_ROWS, REJECTED_MESSAGES)
-# At most this many of the queues that a cut concerns are listed.
+# Maximum number of affected queues listed in a report.
 QUEUES_NAMED = 20
 
 
 def findings_of(damaged: Sequence[DamagedTable]) -> list[Finding]:
-    """What validate says of damaged files; empty without any."""
+    """Return a finding that lists the damaged files, or an empty list if there are none."""
     complaints = [complaint for each in damaged for complaint in each.complaints()]
     if not complaints:
         return []
@@ -65,12 +65,12 @@ def findings_of(damaged: Sequence[DamagedTable]) -> list[Finding]:
 
 
 def holes_found(snapshot: Snapshot) -> list[Finding]:
-    """What validate says of parts of the log that were taken out before; empty without any."""
+    """Return a finding that lists the log's recorded holes, or an empty list if there are none."""
     holes = holes_of_log(snapshot)
     if not holes:
         return []
     complaints = [
-        f"bytes {row.from_offset} to {row.to_offset} of the log: {row.reason}; it was taken out on {moment(row.cut_ms)} UTC"
+        f"bytes {row.from_offset} to {row.to_offset} of the log: {row.reason}; recorded on {moment(row.cut_ms)} UTC"
         for row in holes[:VIOLATIONS_KEPT]
     ]
     return [Finding(SUITE, LOST, len(holes), len(holes), tuple(complaints))]
@@ -79,9 +79,10 @@ def holes_found(snapshot: Snapshot) -> list[Finding]:
 def repair_files(
     context: JobContext, store: Store, damaged: Sequence[DamagedTable], dispatch: Callable[..., Any]
 ) -> None:
-    """Write again what can be: files of Delta logs, derived tables and caches. The rest stays as it is.
+    """Rebuild damaged Delta log files, derived tables and caches. Other damage is left unchanged.
 
-    store  the run's own, which cannot be opened before the Delta log of its settings is whole
+    Args:
+        store: Used instead of `context.store`, which cannot be opened while `store_settings` is damaged.
     """
     for each in damaged:
         if each.log:
@@ -89,13 +90,13 @@ def repair_files(
             under_lock(store.spark, store.uri, partial(fix, context, store, each))
     forget_logs(store.spark)
     gone = [each for each in damaged if each.table in (*DERIVED, PROGRESS) and (each.log or each.is_gone)]
-    damaged = damaged_tables(store)  # with data files of the logs just repaired
+    damaged = damaged_tables(store)  # the repaired Delta logs may reveal damaged data files
     bounds = _bounds_of(damaged)
     others = [each for each in damaged if each.table not in (*DERIVED, PROGRESS, QUEUE_BOUNDS)]
     if any(each.log or each.is_gone for each in others) or (bounds is not None and bounds.log):
         return
     if bounds is not None and _log_of(damaged) is not None and _held_before(store, bounds) is None:
-        # The log is needed to write them: they wait for the cut.
+        # Rebuilding the bounds needs a readable log, so it has to wait for --cut-damaged.
         make_again(store, [table for table in TABLES if table != QUEUE_BOUNDS])
     else:
         if bounds is not None:
@@ -104,7 +105,7 @@ def repair_files(
     if any(each.table == PROGRESS and each.data for each in damaged):
         store_rows = frame_of(store.spark, [], PROGRESS.columns)
         context.commit(lambda snapshot: Plan((snapshot.replace(PROGRESS, store_rows),)))
-        context.info("progress: written again from nothing; followers find by the log what is done")
+        context.info("progress: reset; jobs recover their position from the log")
     is_derived = any(each.table in (*DERIVED, PROGRESS) for each in (*gone, *damaged))
     if is_derived and _log_of(damaged) is None:
         dispatch(rebuild=True)
@@ -114,7 +115,7 @@ def repair_files(
 def cut_damaged_files(
     context: JobContext, damaged: Sequence[DamagedTable], dispatch: Callable[..., Any], now_ms: int
 ) -> None:
-    """Give up what no file has any more: rows of the log, and the last changes of other tables."""
+    """Discard unrecoverable data: log records in damaged files, and the latest changes of other damaged tables."""
     store, log = context.store, _log_of(damaged)
     for each in _given_up(damaged):
         context.info(_give_up(store, each, is_dry_run=False))
@@ -122,7 +123,7 @@ def cut_damaged_files(
     if log is not None and log.data:
         damage = cut_out_last_append(store, log)
         if damage is not None:
-            context.info(f"{damage}. Its rows are in cut_rows now: run the job that wrote them again")
+            context.info(f"{damage}. Its rows were moved to cut_rows; rerun the job that wrote them")
         for line in _loss(store, log, damaged):
             context.info(line)
         if _bounds_of(damaged) is not None:
@@ -130,11 +131,11 @@ def cut_damaged_files(
         cut_out(store, log, _queues_are_whole(damaged), now_ms)
         context.wrote = True
         dispatch(rebuild=True)
-        context.info("the rest of the log is as it was; what is derived from it was rebuilt")
+        context.info("the rest of the log is unchanged, and the derived tables were rebuilt")
 
 
 def losses_found(store: Store, damaged: Sequence[DamagedTable]) -> list[Finding]:
-    """What `--cut-damaged` would give up; nothing is written."""
+    """Return a finding that lists the data `--cut-damaged` would discard, without writing."""
     said = _losses(store, damaged)
     return [Finding(SUITE, WOULD_LOSE, len(said), len(said), tuple(said))] if said else []
 
@@ -146,7 +147,7 @@ def _losses(store: Store, damaged: Sequence[DamagedTable]) -> list[str]:
 
 
 def _given_up(damaged: Sequence[DamagedTable]) -> list[DamagedTable]:
-    """The tables of which --cut-damaged gives something up, but for the log."""
+    """Return the tables other than the commit log in which `--cut-damaged` discards data."""
     of_state = [each for each in damaged if each.table not in (*REBUILT, COMMITLOG)]
     return [each for each in of_state if each.data or (each.is_gone and each.table not in NEEDED)]
 
@@ -183,44 +184,45 @@ def _loss(store: Store, log: DamagedTable, damaged: Sequence[DamagedTable]) -> l
 
 
 def _repair_log(context: JobContext, store: Store, damaged: DamagedTable) -> None:
-    """Write commits of a Delta log again, and do without a checkpoint; where it cannot be, say so."""
+    """Reconstruct damaged Delta commit files and quarantine damaged checkpoints. Reports any that cannot be fixed."""
     name = damaged.name
     files = TableFiles(store.spark, store.path(damaged.table))
     aside = store.path_of(f"{SET_ASIDE}/{name}")
     for each in damaged.log:
         if each.version is None:
             if not files.can_do_without_checkpoint():
-                context.info(f"{name}: the commits before {each.name} are gone too: a backup has the table")
+                context.info(f"{name}: the commits before {each.name} are missing too; restore the table from a backup")
                 continue
             files.set_aside(each.name, aside)
-            context.info(f"{name}: read without {each.name}, from the commits before it")
+            context.info(f"{name}: quarantined {each.name}; the table is read from the earlier commits")
             context.wrote = True
             continue
         actions = files.commit_from_checksums(each.version)
-        if actions is None and damaged.table == COMMITLOG:  # its commits only add
+        if actions is None and damaged.table == COMMITLOG:  # its appends only add files
             actions = files.append_from_data_files(each.version, COMMITLOG.statistics)
         if actions is None:
             context.info(
-                f"{name}: {each.name} {each.wrong}, and no file tells what was in it: a backup has it"
+                f"{name}: {each.name} {each.wrong} and cannot be reconstructed; restore it from a backup"
             )
             continue
         files.set_aside(each.name, aside)
         files.write_commit(each.version, actions)
-        context.info(f"{name}: {each.name} was written again from the files beside it")
+        context.info(f"{name}: {each.name} was reconstructed from the table's other files")
         context.wrote = True
 
 
 def _set_table_aside(context: JobContext, store: Store, damaged: DamagedTable) -> None:
-    """Move the log of a table that is built from another: the table is made again."""
+    """Quarantine a derived table with an unreadable Delta log, so that it can be recreated."""
     store.move(damaged.name, f"{SET_ASIDE}/{damaged.name}")
-    context.info(f"{damaged.name}: its Delta log cannot be read; the table was set aside and is made again")
+    context.info(f"{damaged.name}: its Delta log cannot be read; the table was moved to {SET_ASIDE} and will be rebuilt")
     context.wrote = True
 
 
 def _repair_bounds(context: JobContext, damaged: DamagedTable, offsets_are_whole: bool) -> None:
-    """Put back the bounds as of an earlier append: the log's later ones are added when they are read.
+    """Restore `queue_bounds` from an earlier version, to which readers add later appends, or else recompute it.
 
-    offsets_are_whole  whether consumer_offsets can be read
+    Args:
+        offsets_are_whole: Whether `consumer_offsets` is readable.
     """
     store = context.store
     before = _held_before(store, damaged)
@@ -231,32 +233,33 @@ def _repair_bounds(context: JobContext, damaged: DamagedTable, offsets_are_whole
     else:
         rows = frame_of(store.spark, [], QUEUE_BOUNDS.columns)
     _expect_no_expiry_since(store.snapshot(), rows)
-    make_again(store, [QUEUE_BOUNDS])  # where it is gone
+    make_again(store, [QUEUE_BOUNDS])  # in case the table was deleted
     context.commit(
         lambda snapshot: Plan((snapshot.replace(QUEUE_BOUNDS, _with_lost_ends(snapshot, rows).coalesce(1)),))
     )
     if before is None:
         context.commit(lambda snapshot: plan_bounds(snapshot, store.settings))
-        context.info("queue_bounds: written again from the records of the log")
+        context.info("queue_bounds: recomputed from the log")
     else:
-        context.info("queue_bounds: put back as of an earlier append; the log has the later ones")
+        context.info("queue_bounds: restored from an earlier version; later appends are read from the log")
 
 
 def _begin_bounds(context: JobContext, lost: LostFiles) -> None:
-    """Write bounds of what the log's rows do not say; the cut adds what is known of all rows, also of the lost ones."""
+    """Seed `queue_bounds` with the queues that have no records. The following cut adds all others."""
     _expect_not_after(lost.head.min_offset, LOG_BEGINS)
     rows = _read_by_groups(lost.at, lost.left)
     make_again(context.store, [QUEUE_BOUNDS])
     context.commit(
         lambda snapshot: Plan((snapshot.replace(QUEUE_BOUNDS, _with_lost_ends(snapshot, rows).coalesce(1)),))
     )
-    context.info("queue_bounds: written again from the log and what is known of its lost rows")
+    context.info("queue_bounds: recomputed from the log and the metadata of its lost records")
 
 
 def _read_by_groups(snapshot: Snapshot, log: DataFrame) -> DataFrame:
-    """Bounds of queues without messages that groups have read: a broker may have had some, and they are not given again.
+    """Derive the bounds of queues without records from consumer offsets, so that a broker's old offsets are not reused.
 
-    log  its rows that can be read
+    Args:
+        log: The readable rows of the commit log.
     """
     read = snapshot.read(CONSUMER_OFFSETS).where(F.col("next_offset") > 0)
     read_to = read.groupBy("topic", "queue_id").agg(F.max("next_offset").alias("end"))
@@ -271,10 +274,10 @@ def _read_by_groups(snapshot: Snapshot, log: DataFrame) -> DataFrame:
 
 
 def _with_lost_ends(snapshot: Snapshot, bounds: DataFrame) -> DataFrame:
-    """Bounds that end neither the log nor a queue before what was cut out: its offsets are not given again."""
+    """Extend the end offsets past all recorded holes, so that the offsets of lost records are not reused."""
     if not holes_of_log(snapshot):
         return bounds
-    as_of = F.max("append_seq").over(Window.partitionBy())  # a row a queue
+    as_of = F.max("append_seq").over(Window.partitionBy())  # one row per queue
     both = bounds.join(lost_ends(snapshot), ["topic", "queue_id"], "full")
     return both.select(
         "topic",
@@ -286,36 +289,36 @@ def _with_lost_ends(snapshot: Snapshot, bounds: DataFrame) -> DataFrame:
 
 
 def _expect_no_expiry_since(snapshot: Snapshot, bounds: DataFrame) -> None:
-    """Raises StoreError where messages have expired that came after the bounds: their offsets would be given again."""
+    """Raise StoreError if messages newer than `bounds` have expired, because their offsets would be reused."""
     ends = bounds.where((F.col("topic") == LOG_TOPIC) & (F.col("queue_id") == LOG_BOUNDS_QUEUE)).first()
     first = snapshot.read(COMMITLOG).agg(F.min("physical_offset")).collect()[0][0]
-    # A broker's log that was imported from a later byte on has lost messages too: they had expired at the broker.
+    # This includes an imported log that starts after byte 0, whose earlier messages expired on the broker.
     begins = LOG_BEGINS if ends is None else ends.next_offset
     _expect_not_after(first or 0, begins)
 
 
 def _expect_not_after(first: int, begins: int) -> None:
-    """Raises StoreError where the log's first byte lies after the one from which the bounds of its queues are known."""
+    """Raise StoreError if the log starts after `begins`, the offset up to which the queue bounds are known."""
     if first > begins:
         raise StoreError(
-            "queue_bounds cannot be put back: messages that came after its newest version that is whole have expired, and "
-            "nothing else says where their queues ended. Put the table back from a backup"
+            "queue_bounds cannot be rebuilt: messages newer than its last intact version have expired, so their queues' "
+            "end offsets are unknown. Restore the table from a backup", code="BACKUP_REQUIRED"
         )
 
 
 def _give_up(store: Store, damaged: DamagedTable, is_dry_run: bool) -> str:
-    """Read a table without its damaged files, as it was before them, or empty. Returns what that costs, in words."""
+    """Make a table readable by dropping damaged files, reverting it or recreating it. Returns a description of the loss."""
     table, names = damaged.table, [file.name for file in damaged.data]
     will = "will be" if is_dry_run else "were" if len(names) > 1 else "was"
     if damaged.is_gone:
         if not is_dry_run:
             make_again(store, [table])
-        return f"{table.name}: the table {will} made again without rows, and all it held is lost: {table.comment}"
+        return f"{table.name}: the table {will} recreated empty, and its contents are lost: {table.comment}"
     if table.numbered_by == "nothing" or table in ADDED_TO:
         if not is_dry_run:
             application = None if table.numbered_by == "nothing" else app_id(table)
             _take_out(store, table, names, application)
-        return f"{table.name}: {', '.join(names)} {will} taken out; the table's other rows stay"
+        return f"{table.name}: {', '.join(names)} {will} removed; the table's other rows are kept"
     before = _held_before(store, damaged)
     if before is None and table.numbered_by == "group":
         groups = sorted({str(file.partition["group"]) for file in damaged.data})
@@ -323,18 +326,18 @@ def _give_up(store: Store, damaged: DamagedTable, is_dry_run: bool) -> str:
             for group in groups:
                 own = [file.name for file in damaged.data if file.partition["group"] == group]
                 _take_out(store, table, own, app_id(table, group))
-        return f"{table.name}: what {', '.join(groups)} had in {', '.join(names)} {will} lost: nothing earlier is there"
+        return f"{table.name}: {', '.join(names)} {will} removed; with no earlier version, rows of {', '.join(groups)} are lost"
     if before is None:
         raise StoreError(
-            f"{table.name}: {', '.join(names)} cannot be given up: no earlier version of the table is whole. Put it back "
-            "from a backup"
+            f"{table.name}: {', '.join(names)} cannot be discarded, because no earlier version of the table is intact. "
+            "Restore it from a backup", code="BACKUP_REQUIRED"
         )
     if not is_dry_run:
         _put_back(store, damaged, before)
-    is_put_back = "will be put back" if is_dry_run else "was put back"
+    restored = "will be restored" if is_dry_run else "was restored"
     return (
-        f"{table.name}: what it held at {moment(before.last_commit_written_ms)} UTC {is_put_back} in place of "
-        f"{', '.join(names)}; what was changed since is lost"
+        f"{table.name}: the version of {moment(before.last_commit_written_ms)} UTC {restored} in place of "
+        f"{', '.join(names)}; later changes are lost"
     )
 
 
@@ -345,7 +348,7 @@ def _take_out(store: Store, table: Table, names: Sequence[str], application: str
         return take_out(store.spark, store.path(table), names, numbered, "damaged files taken out")
 
     if not under_lock(store.spark, store.uri, once):
-        raise StoreError(f"another job was writing to {table.name}; run this again")
+        raise StoreError(f"another job committed to {table.name} concurrently; it is safe to retry", code="COMMIT_CONFLICT")
 
 
 def _put_back(store: Store, damaged: DamagedTable, before: DeltaSnapshot) -> None:
@@ -354,7 +357,7 @@ def _put_back(store: Store, damaged: DamagedTable, before: DeltaSnapshot) -> Non
     if not table.partition_by:
         commit(store, lambda snapshot: Plan((snapshot.replace(table, rows),)))
         return
-    for file in damaged.data:  # a handful: of one partition each
+    for file in damaged.data:  # a few at most, one per partition
         is_it = " AND ".join(
             f"{quoted_name(name)} = {text_literal(str(value))}" for name, value in file.partition.items()
         )
@@ -368,7 +371,7 @@ def _replaced(snapshot: Snapshot, table: Table, rows: DataFrame, where: str, key
 
 
 def _held_before(store: Store, damaged: DamagedTable) -> DeltaSnapshot | None:
-    """The newest earlier version of a table whose files, in the partitions that are damaged, are all there."""
+    """Return the latest earlier version in which the damaged partitions are intact, or None."""
     table = damaged.table
     files = TableFiles(store.spark, store.path(table))
     partitions = [file.partition for file in damaged.data]
@@ -383,6 +386,6 @@ def _held_before(store: Store, damaged: DamagedTable) -> DeltaSnapshot | None:
 
 
 def damage_left(damaged: Sequence[DamagedTable]) -> str:
-    """The sentence with which a run ends on a damaged store."""
+    """Return the failure summary for a store that still has damaged files."""
     names = ", ".join(each.name for each in damaged)
-    return f"files of {names} are missing or damaged; the other promises were not checked. Each file's line says what to do"
+    return f"files of {names} are missing or damaged, so no other invariant was checked. See each file's suggested fix"

@@ -1,4 +1,4 @@
-"""Derived tables equal the log: what dispatch derives from it and what the tables hold, compared both ways, slim columns."""
+"""Check that each derived table contains exactly the rows that dispatch would derive from the log."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -21,16 +21,18 @@ from commitlake.schemas import CLAIMS, COMMITLOG, CONSUME_QUEUE, MESSAGE_INDEX, 
 
 @dataclass(frozen=True)
 class Derived:
-    """A derived table as it is checked.
+    """Describes how to validate one derived table.
 
-    entries   the rows that the log derives for it
-    named     a row of it, as a complaint names it: a format and its columns
-    missing, surplus  the two promises: nothing of the log is left out, nothing else is there
+    Attributes:
+        entries: Computes the expected rows from log rows.
+        named: A format string followed by its columns, to identify a row in a violation message.
+        missing: The invariant that no expected row is absent.
+        surplus: The invariant that no row is unexpected or duplicated.
     """
 
     suite: str
     table: Table
-    entries: Callable[[DataFrame, Settings], DataFrame]
+    entries: Callable[[Snapshot, DataFrame, Settings], DataFrame]
     named: tuple[str, ...]
     missing: Invariant
     surplus: Invariant
@@ -39,8 +41,8 @@ class Derived:
 def _promises(table: Table, missing: Severity, surplus: Severity) -> tuple[Invariant, Invariant]:
     name = table.name
     return (
-        Invariant(f"{name}_misses", f"{name} has every row the log gives it", missing),
-        Invariant(f"{name}_surplus", f"{name} has no row but those the log gives it, once each", surplus),
+        Invariant(f"{name}_misses", f"{name} has every row derived from the log", missing),
+        Invariant(f"{name}_surplus", f"{name} has no unexpected or duplicate rows", surplus),
     )
 
 
@@ -48,28 +50,28 @@ DERIVED_TABLES = (
     Derived(
         "queues",
         CONSUME_QUEUE,
-        lambda log, settings: consume_queue_entries(log, settings.delay_levels_ms),
+        lambda snapshot, log, settings: consume_queue_entries(log.where(~in_deleted_queue(snapshot)), settings.delay_levels_ms),
         ("the entry of %s:%d at offset %d", "topic", "queue_id", "queue_offset"),
         *_promises(CONSUME_QUEUE, "critical", "critical"),
     ),
     Derived(
         "index",
         MESSAGE_INDEX,
-        lambda log, settings: message_index_entries(log),
+        lambda snapshot, log, settings: message_index_entries(log),
         ("the key %s of topic %s", "key", "topic"),
         *_promises(MESSAGE_INDEX, "warning", "warning"),
     ),
     Derived(
         "parked",
         PARKED,
-        lambda log, settings: parked_messages(log),
+        lambda snapshot, log, settings: parked_messages(log),
         ("the message (%s) due at %d", "kind", "due_ms"),
         *_promises(PARKED, "critical", "critical"),
     ),
     Derived(
         "lineage",
         CLAIMS,
-        lambda log, settings: claims_of(log),
+        lambda snapshot, log, settings: claims_of(log),
         ("the claim %s on the record at byte %d", "claim", "source_offset"),
         *_promises(CLAIMS, "critical", "critical"),
     ),
@@ -77,9 +79,9 @@ DERIVED_TABLES = (
 
 
 def derived_table(snapshot: Snapshot, scope: Scope, settings: Settings, derived: Derived) -> InvariantCheck:
-    """A row for each different row of a derived table or of those the log derives; both must have it equally often.
+    """Compare a derived table with its expected rows, as multisets.
 
-    Only appends the table has followed are compared. What it still has of segments that have expired does not count.
+    Appends above the table's watermark and leftover rows of expired segments are ignored.
     """
     table = derived.table
     followed = covered(snapshot, table)
@@ -89,7 +91,7 @@ def derived_table(snapshot: Snapshot, scope: Scope, settings: Settings, derived:
         F.coalesce(F.col("physical_offset") >= log_start, F.lit(True))
     )
     rows = (
-        _counted(derived.entries(log, settings), table, in_log=1, in_table=0)
+        _counted(derived.entries(snapshot, log, settings), table, in_log=1, in_table=0)
         .unionByName(_counted(there, table, in_log=0, in_table=1))
         .groupBy(*table.names)
         .agg(F.sum("in_log").alias("in_log"), F.sum("in_table").alias("in_table"))
@@ -107,14 +109,14 @@ def derived_table(snapshot: Snapshot, scope: Scope, settings: Settings, derived:
             derived.missing: F.when(
                 in_table < in_log,
                 F.when(in_table == 0, F.format_string("%s is missing", named)).otherwise(
-                    F.format_string("%s is there %d times of %d", named, in_table, in_log)
+                    F.format_string("%s occurs %d times, not %d", named, in_table, in_log)
                 ),
             ),
             derived.surplus: F.when(
                 in_table > in_log,
                 F.when(
-                    in_log == 0, F.format_string("%s is not what the log gives%s", named, _values(table))
-                ).otherwise(F.format_string("%s is there %d times, not %d", named, in_table, in_log)),
+                    in_log == 0, F.format_string("%s does not match the log%s", named, _values(table))
+                ).otherwise(F.format_string("%s occurs %d times, not %d", named, in_table, in_log)),
             ),
         },
     )
@@ -125,13 +127,13 @@ def _counted(rows: DataFrame, table: Table, **sides: int) -> DataFrame:
 
 
 def _values(table: Table) -> Column:
-    """All of a row, for a complaint about one that should not be."""
+    """Format all columns of an unexpected row."""
     values = ", ".join(f"{name} %s" for name in table.names)
     return F.format_string(f" ({values})", *table.names)
 
 
 def derived_checks(suite: str) -> list[Callable[..., Any]]:
-    """The checks of the derived tables that belong to a suite."""
+    """Return the check factories of a suite's derived tables."""
     return [
         lambda snapshot, scope, settings, derived=derived: derived_table(snapshot, scope, settings, derived)
         for derived in DERIVED_TABLES
@@ -140,7 +142,7 @@ def derived_checks(suite: str) -> list[Callable[..., Any]]:
 
 
 def derived_promises(suite: str) -> list[Invariant]:
-    """The promises of these checks."""
+    """Return the invariants of a suite's derived tables."""
     return [
         promise
         for derived in DERIVED_TABLES

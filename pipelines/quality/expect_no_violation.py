@@ -1,6 +1,6 @@
-"""The expectation that a column of complaints is null, counted by one query a check.
+"""A custom expectation that a violation column is NULL, evaluated in one query per check.
 
-It imports Great Expectations, which takes seconds: only those who validate import it.
+Import this module lazily, because importing Great Expectations takes seconds.
 """
 
 from typing import Any
@@ -16,9 +16,9 @@ ROWS, VIOLATIONS = "table.row_count", "table.violation_count"
 
 
 class ViolationCount(TableMetricProvider):
-    """The rows with a value in a column, as an aggregate of the rows of the table.
+    """Counts the non-NULL values of a column, as a table-level aggregate.
 
-    Great Expectations' own metrics about columns need the number of rows first, in a query of its own.
+    The built-in column metrics would first run a separate query for the row count.
     """
 
     metric_name = VIOLATIONS
@@ -34,7 +34,7 @@ class ViolationCount(TableMetricProvider):
 
 
 class ExpectNoViolation(BatchExpectation):
-    """Expect a column of complaints to be null in all rows."""
+    """Expect a violation column to be NULL in every row."""
 
     column: str
 

@@ -1,8 +1,8 @@
-"""Great Expectations: each promise an expectation, each check's promises a suite that it validates over Spark.
+"""Evaluate invariant checks with Great Expectations on Spark.
 
-An expectation is that a complaint column is null (`expect_no_violation.py`). Great Expectations counts the rows and the
-broken ones of all expectations of a check in one aggregate; the rows stay where they are. Only where something is broken
-another query fetches the first complaints, in the order of the log. It is slow to import, so only those who validate do.
+Each invariant becomes the expectation that its violation column is NULL, and one aggregation counts all expectations of a
+check. A second query fetches the first violations only if there are any. Great Expectations is slow to import, so it is
+imported lazily.
 """
 
 import logging
@@ -17,7 +17,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck
 
-# Read when it is imported: nothing is sent anywhere.
+# Disable telemetry. Great Expectations reads this variable on import.
 os.environ["GX_ANALYTICS_ENABLED"] = "false"
 
 VIOLATIONS_KEPT = 20
@@ -25,7 +25,7 @@ VIOLATIONS_KEPT = 20
 
 @dataclass(frozen=True)
 class Finding:
-    """What was found of one promise: rows looked at, rows that break it, and what is wrong with the first of them."""
+    """The result for one invariant: rows checked, rows that violate it, and the first violation messages."""
 
     suite: str
     promise: Invariant
@@ -35,12 +35,12 @@ class Finding:
 
 
 def load() -> None:
-    """Load Great Expectations, which takes two seconds: a Validator made later finds it loaded."""
+    """Import Great Expectations ahead of its first use. This takes about two seconds."""
     import commitlake.pipelines.quality.expect_no_violation  # noqa: F401
 
 
 class Validator:
-    """Validates checks in one context of Great Expectations that lives in memory alone."""
+    """Evaluates checks in an in-memory Great Expectations context."""
 
     def __init__(self) -> None:
         import great_expectations as gx
@@ -49,22 +49,22 @@ class Validator:
 
         from commitlake.pipelines.quality.expect_no_violation import ExpectNoViolation
 
-        # When imported it sets a level of its own, and tells of each directory it makes.
+        # Its import sets a log level that reports every directory it creates.
         logging.getLogger("great_expectations").setLevel(logging.ERROR)
         self._gx, self._severity, self._expect = gx, FailureSeverity, ExpectNoViolation
         self._context = context = gx.get_context(mode="ephemeral")
         context.variables.progress_bars = ProgressBarsConfig(globally=False)
-        # It would keep every frame for ever; here each is kept while it is looked at. All frames are batches of one asset,
-        # as it writes its whole configuration as YAML for each asset.
+        # With persist=True it would cache every DataFrame forever. All DataFrames share one asset, because adding an asset
+        # serializes the whole configuration to YAML.
         source = context.data_sources.add_spark("store", persist=False)
         self._frames = source.add_dataframe_asset("rows").add_batch_definition_whole_dataframe("all")
 
     def findings(self, check: InvariantCheck) -> list[Finding]:
-        """What is found of each promise of a check."""
+        """Evaluate a check and return one finding per invariant."""
         try:
             counts = self._counts(check)
         except RuntimeError:
-            # Great Expectations keeps the text alone of what Spark raises: counted by Spark, it raises it itself.
+            # Great Expectations keeps only the text of a Spark exception. Repeat the query to raise the original.
             check.rows.agg(*(F.count(promise.column) for promise in check.promises)).collect()
             raise
         broken = [promise for promise, (_, count) in counts.items() if count]
@@ -75,12 +75,14 @@ class Validator:
         ]
 
     def conditions(self, suite: Any, rows: DataFrame) -> dict[Invariant, Column]:
-        """Of each expectation of a suite about single rows: whether a row is what it does not expect.
+        """Convert an ExpectationSuite to one Column per expectation that is true for unexpected rows.
 
-        Raises TypeError for what is no suite, BadInput for expectations that are not about single rows.
+        Raises:
+            TypeError: If `suite` is not an ExpectationSuite.
+            BadInput: If an expectation is not row-level.
         """
         if not isinstance(suite, self._gx.ExpectationSuite):
-            raise TypeError("it is neither")
+            raise TypeError("unsupported type")
         asked = self._context.get_validator(batch=self._batch(rows))
         return {
             Invariant(f"promise_{number}", _sentence_of(each), each.severity.value): self._condition(
@@ -90,7 +92,7 @@ class Validator:
         }
 
     def _condition(self, asked: Any, expectation: Any) -> Column:
-        """The condition Great Expectations itself counts by."""
+        """Return the Spark condition that Great Expectations uses to count unexpected rows."""
         from great_expectations.expectations.expectation import (
             ColumnMapExpectation,
             ColumnPairMapExpectation,
@@ -103,8 +105,8 @@ class Validator:
         configuration = expectation.configuration
         if not isinstance(expectation, about_rows) or configuration.kwargs.get("row_condition"):
             raise BadInput(
-                f"expectation {configuration.type} is not about single rows; expected those about values of columns, "
-                "without a row_condition"
+                f"expectation {configuration.type} is not row-level; only column value expectations without a "
+                "row_condition are supported", code="INVALID_EXPECTATIONS"
             )
         name = f"{expectation.map_metric}.condition"
         named = get_metric_kwargs(
@@ -115,15 +117,15 @@ class Validator:
         try:
             found: Column = asked.get_metric(metric)[0]
         except self._gx.exceptions.GreatExpectationsError as wrong:
-            raise BadInput(f"expectation {configuration.type} cannot be asked: {wrong}") from wrong
+            raise BadInput(f"expectation {configuration.type} cannot be evaluated: {wrong}", code="INVALID_EXPECTATIONS") from wrong
         return found
 
     def _batch(self, rows: DataFrame) -> Any:
-        """A frame as Great Expectations takes it."""
+        """Wrap a DataFrame as a Great Expectations batch."""
         return self._frames.get_batch({"dataframe": rows})
 
     def _counts(self, check: InvariantCheck) -> dict[Invariant, tuple[int, int]]:
-        """Rows and broken rows of each promise: each expectation's own result tells, whatever its severity."""
+        """Return (rows, violations) per invariant, from the individual results rather than the suite's success flag."""
         suite = self._gx.ExpectationSuite(
             name=check.suite,
             expectations=[
@@ -141,7 +143,7 @@ class Validator:
 
 
 def _sentence_of(expectation: Any) -> str:
-    """What its author calls it; else its name and what it is about."""
+    """Return an expectation's description, defaulting to its type and arguments."""
     kwargs = {key: value for key, value in expectation.configuration.kwargs.items() if key != "batch_id"}
     return str(expectation.description or f"{expectation.configuration.type} {kwargs}")
 
@@ -151,7 +153,7 @@ def _column_of(result: Any) -> str:
 
 
 def _count(result: Any) -> tuple[int, int]:
-    """Rows and broken rows of one expectation. Raises what kept Great Expectations from finding out."""
+    """Return (rows, violations) of one result. Raises RuntimeError if its evaluation failed."""
     if result.exception_info and _raised(result.exception_info):
         raise RuntimeError(_raised(result.exception_info))
     found = result.result
@@ -159,13 +161,13 @@ def _count(result: Any) -> tuple[int, int]:
 
 
 def _raised(info: dict[str, Any]) -> str | None:
-    """What went wrong while an expectation was evaluated: told for it as a whole, or for each of its metrics."""
+    """Extract the exception message, if any. It is reported either for the whole expectation or per metric."""
     parts = [info] if "raised_exception" in info else list(info.values())
     return next((str(part["exception_message"]) for part in parts if part["raised_exception"]), None)
 
 
 def first_violations(check: InvariantCheck, broken: Sequence[Invariant]) -> dict[str, tuple[str, ...]]:
-    """The first complaints of each broken promise, in the order of the check's places; all in one job."""
+    """Fetch the first violation messages of each violated invariant, ordered by `place`, in one Spark job."""
     told = F.explode(
         F.array(
             *[
@@ -184,6 +186,6 @@ def first_violations(check: InvariantCheck, broken: Sequence[Invariant]) -> dict
         .orderBy("promise", "rank")
     )
     complaints: dict[str, tuple[str, ...]] = {}
-    for row in first.collect():  # at most 20 a promise
+    for row in first.collect():  # at most VIOLATIONS_KEPT per invariant
         complaints[row.promise] = (*complaints.get(row.promise, ()), row.complaint)
     return complaints

@@ -1,7 +1,7 @@
-"""Promises: what must hold of rows, and the sentence a person would want to see about a row of which it does not.
+"""Building blocks for row-level invariants.
 
-A theme reads rows once and returns a frame with a complaint column for each of its promises: null where it holds. What is
-unknown counts as broken.
+A check reads its rows once and adds one violation column per invariant: NULL if the invariant holds, otherwise an error
+message. A condition that evaluates to NULL counts as violated.
 """
 
 from collections.abc import Mapping, Sequence
@@ -12,17 +12,18 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 Severity = Literal["critical", "warning", "info"]
-# The severities, the worst first.
+# Most severe first.
 SEVERITIES: tuple[Severity, ...] = ("critical", "warning", "info")
 
 
 @dataclass(frozen=True)
 class Invariant:
-    """One thing that must hold of every row of a frame.
+    """A condition that every row of a check must satisfy.
 
-    column    the frame's complaint column: null, or what is wrong with the row
-    sentence  what is promised; the expectation's name in tables and reports
-    severity  critical: messages are lost, twice or wrong; warning: an answer may be wrong; info: worth knowing
+    Attributes:
+        column: Name of the violation column.
+        sentence: Description of the condition, stored as `expectation` in `validations`.
+        severity: `critical` if messages are lost, duplicated or corrupt; `warning` if a query may be wrong; else `info`.
     """
 
     column: str
@@ -32,11 +33,12 @@ class Invariant:
 
 @dataclass(frozen=True)
 class InvariantCheck:
-    """Rows and the promises that must hold of them.
+    """Rows to validate and their invariants.
 
-    suite  the suite's name, as `--suite` takes it
-    rows   `place` (long: complaints are shown in its order) and a complaint column a promise. They are read twice where a
-           promise is broken, so they must be the same each time
+    Attributes:
+        suite: The suite's name, as given to `--suite`.
+        rows: A sort key `place` (long) and one violation column per invariant. Must be deterministic, because it is
+            evaluated again to fetch the violations.
     """
 
     suite: str
@@ -47,26 +49,26 @@ class InvariantCheck:
 def check(
     suite: str, rows: DataFrame, place: Column, complaints: Mapping[Invariant, Column]
 ) -> InvariantCheck:
-    """A check of `rows`: a complaint column for each promise."""
+    """Build a check of `rows` whose violations are reported in the order of `place`."""
     columns = [complaint.cast("string").alias(promise.column) for promise, complaint in complaints.items()]
     with_place = rows.select(place.cast("long").alias("place"), *columns)
     return InvariantCheck(suite, with_place, tuple(complaints))
 
 
 def complaint(holds: Column, sentence: Column) -> Column:
-    """`sentence` where the promise does not hold, or where that is unknown."""
+    """Return `sentence` for rows in which `holds` is false or NULL, and NULL for the others."""
     return F.when(~F.coalesce(holds, F.lit(False)), sentence)
 
 
 def record() -> Column:
-    """A row of the log as a complaint names it: where it lies, and which message of its queue it is."""
+    """Identify a log row in a violation message by its physical offset, topic, queue and queue offset."""
     return F.format_string(
         "the record at byte %d (%s %d:%d)", "physical_offset", "topic", "queue_id", "queue_offset"
     )
 
 
 def at_least(severity: Severity) -> Sequence[Severity]:
-    """The severities that are as bad as this one, or worse.
+    """Return this severity and all higher ones.
 
     >>> at_least("warning")
     ('critical', 'warning')

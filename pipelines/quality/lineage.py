@@ -1,4 +1,4 @@
-"""Lineage: rows made from rows (docs/rocketmq/delay-retry-transaction.md 0), and what waits for its time."""
+"""Invariants of parked messages and of re-appended messages' lineage (docs/rocketmq/delay-retry-transaction.md 0)."""
 
 from functools import reduce
 from operator import or_
@@ -20,19 +20,19 @@ from commitlake.pipelines.store.holes import is_in_a_hole
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
-DUE = Invariant("due", "each parked message says when it is due", "critical")
-NOT_DUE = Invariant("not_due", "no message waits but in a parking topic", "warning")
+DUE = Invariant("due", "each parked message has a due time", "critical")
+NOT_DUE = Invariant("not_due", "only messages in parking topics have a due time", "warning")
 
-SAID = Invariant("said", "each copy says what it was made from, why, and what it took", "critical")
-SOURCE = Invariant("source", "each copy's source is in the log and lies before it", "critical")
-ORIGIN = Invariant("origin", "each copy has the origin of its source", "warning")
-ONCE = Invariant("once", "nothing of a record is claimed twice", "critical")
-CLAIM_FITS = Invariant("claim_fits", "each copy claims what its purpose takes", "warning")
-SETTLES = Invariant("settles", "only what waits is settled", "warning")
+SAID = Invariant("said", "each re-appended message has a source, origin, purpose and claim", "critical")
+SOURCE = Invariant("source", "each re-appended message's source is earlier in the log", "critical")
+ORIGIN = Invariant("origin", "each re-appended message has the origin of its source", "warning")
+ONCE = Invariant("once", "each claim on a record is unique", "critical")
+CLAIM_FITS = Invariant("claim_fits", "each claim matches its record's purpose", "warning")
+SETTLES = Invariant("settles", "only parked messages are settled", "warning")
 NOT_EARLY = Invariant("not_early", "no message is delivered before it is due", "warning")
 OF_COPIES = (SAID, SOURCE, ORIGIN, ONCE, CLAIM_FITS, SETTLES, NOT_EARLY)
 
-# What a copy claims of its source, by its purpose: a word, or the beginning of one.
+# The claims allowed for each purpose. A trailing colon marks a prefix.
 CLAIMS_OF_PURPOSES = {
     "deliver": (SETTLE,),
     "hop": (SETTLE,),
@@ -44,14 +44,15 @@ CLAIMS_OF_PURPOSES = {
     "retry": ("group:",),
     "dead_letter": ("group:",),
     "redrive": ("redrive:",),
+    "revive": ("revive:",),
 }
 LINEAGE = ("source_offset", "origin_offset", "purpose", "claim")
 
 
 def waiting_records(snapshot: Snapshot, scope: Scope) -> InvariantCheck:
-    """What lies in a parking topic or has a due time."""
+    """Check that a record has a due time if and only if it is in a parking topic."""
     is_parked, has_due = is_parking_topic(F.col("topic")), F.col("due_ms").isNotNull()
-    # A broker's timer stops for ever at a row without its slot; here such a row is never due.
+    # A timer record without TIMER_OUT_MS stalls a broker's timer. Once imported, it is simply never due.
     is_slotless = (
         (F.col("topic") == TIMER_TOPIC)
         & F.col("append_id").startswith(IMPORT_PREFIX)
@@ -64,18 +65,18 @@ def waiting_records(snapshot: Snapshot, scope: Scope) -> InvariantCheck:
         {
             DUE: F.when(
                 is_parked & ~is_slotless,
-                complaint(has_due, F.format_string("%s does not say when it is due", record())),
+                complaint(has_due, F.format_string("%s has no due time", record())),
             ),
             NOT_DUE: complaint(
                 is_parked,
-                F.format_string("%s is due at %d, but lies in an ordinary topic", record(), "due_ms"),
+                F.format_string("%s is due at %d, but is in an ordinary topic", record(), "due_ms"),
             ),
         },
     )
 
 
 def copies(snapshot: Snapshot, scope: Scope, settings: Settings) -> InvariantCheck:
-    """What was made from a record of the log, beside its source and all that claims something of that."""
+    """Check each re-appended message against its source record and the other claims on that source."""
     log = snapshot.read(COMMITLOG).drop("body", "properties")
     rows = scope.of(log).where(reduce(or_, [F.col(name).isNotNull() for name in LINEAGE]))
     spans = spans_of(rows.where(F.col("source_offset").isNotNull()))
@@ -89,7 +90,7 @@ def copies(snapshot: Snapshot, scope: Scope, settings: Settings) -> InvariantChe
     sources = (
         log.where(lies_in("physical_offset", spans))
         .groupBy(F.col("physical_offset").alias("source_offset"))
-        # Always the same one, where a record is there twice: that is a complaint of the log's own.
+        # Pick deterministically among duplicate records, which the log suite reports.
         .agg(F.min(source).alias("source"))
     )
     claimants = (
@@ -121,14 +122,14 @@ def _violations(log_start: int, is_lost: Column, settings: Settings) -> dict[Inv
                 complaint(
                     source_offset < F.col("physical_offset"),
                     F.format_string(
-                        "%s was made from byte %d, which is not before it", record(), source_offset
+                        "%s has its source at byte %d, which is not before it", record(), source_offset
                     ),
                 ),
                 complaint(
                     # A source may have expired, or be lost.
                     is_there | (source_offset < log_start) | is_lost,
                     F.format_string(
-                        "%s was made from byte %d, where no record starts", record(), source_offset
+                        "%s has its source at byte %d, where no record starts", record(), source_offset
                     ),
                 ),
             ),
@@ -150,7 +151,7 @@ def _violations(log_start: int, is_lost: Column, settings: Settings) -> dict[Inv
             complaint(
                 F.col("physical_offset") == F.col("first_claimant"),
                 F.format_string(
-                    "%s claims %s of the record at byte %d, which the one at byte %d has claimed before",
+                    "%s repeats the claim %s on the record at byte %d, first made by the record at byte %d",
                     record(),
                     "claim",
                     source_offset,
@@ -161,7 +162,7 @@ def _violations(log_start: int, is_lost: Column, settings: Settings) -> dict[Inv
         CLAIM_FITS: F.when(
             purpose.isNotNull() & F.col("claim").isNotNull(),
             complaint(
-                _claim_fits(), F.format_string("%s was made for %s and claims %s", record(), purpose, "claim")
+                _claim_fits(), F.format_string("%s has purpose %s but claim %s", record(), purpose, "claim")
             ),
         ),
         SETTLES: F.when(
@@ -169,7 +170,7 @@ def _violations(log_start: int, is_lost: Column, settings: Settings) -> dict[Inv
             complaint(
                 F.col("source.due_ms").isNotNull(),
                 F.format_string(
-                    "%s settles the record at byte %d, which never waited", record(), source_offset
+                    "%s settles the record at byte %d, which was never parked", record(), source_offset
                 ),
             ),
         ),
@@ -200,7 +201,7 @@ def _claim_fits() -> Column:
 
 
 def _is_too_far(settings: Settings) -> Column:
-    """An imported row delayed by level that was further from its time than its level waits is due at once (1.3)."""
+    """Whether the source is an imported row due later than its delay level allows, which brokers deliver at once."""
     delay = level_delay_ms(F.try_add("source.queue_id", F.lit(1)), settings.delay_levels_ms)
     is_scheduled = F.col("source.topic") == SCHEDULE_TOPIC
     is_imported = F.col("source.append_id").startswith(IMPORT_PREFIX)

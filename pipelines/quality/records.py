@@ -1,4 +1,4 @@
-"""The log's own promises (docs/rocketmq/store.md 1): each record is whole, and each follows the one before."""
+"""Invariants of commit log records: integrity, and contiguous physical and queue offsets (docs/rocketmq/store.md 1)."""
 
 from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
@@ -17,30 +17,30 @@ from commitlake.pipelines.store.progress import covered, followed_rows
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, QUEUE_BOUNDS
 
-WHOLE = Invariant("whole", "each record has all that a record has", "critical")
-IN_SEGMENT = Invariant("in_segment", "each record lies in the segment its offset says", "critical")
-LENGTH = Invariant("length", "each record's length is that of its parts", "critical")
-CRC = Invariant("crc", "each body is the one its CRC was made of", "critical")
-FITS = Invariant("fits", "no record straddles two segments, and 8 bytes stay free after it", "critical")
-HOSTS = Invariant("hosts", "each record's flag says which of its hosts are IPv6", "warning")
+WHOLE = Invariant("whole", "each record has all required fields", "critical")
+IN_SEGMENT = Invariant("in_segment", "each record's segment matches its offset", "critical")
+LENGTH = Invariant("length", "each record's size matches its fields", "critical")
+CRC = Invariant("crc", "each body matches its CRC", "critical")
+FITS = Invariant("fits", "each record ends at least 8 bytes before the end of its segment", "critical")
+HOSTS = Invariant("hosts", "each record's IPv6 flags match its hosts", "warning")
 
-FOLLOWS = Invariant("follows", "each record starts where the one before ends", "critical")
-ROLLS = Invariant("rolls", "a segment is left only when the next record does not fit", "warning")
-CLOCK = Invariant("clock", "store times never go back", "warning")
-APPENDS = Invariant("appends", "appends lie in the log in their order", "critical")
-NO_GAP = Invariant("no_gap", "queue offsets have no gap inside a segment", "critical")
-GOES_ON = Invariant("goes_on", "each queue goes on in a segment where it stopped before", "critical")
+FOLLOWS = Invariant("follows", "physical offsets are contiguous", "critical")
+ROLLS = Invariant("rolls", "a segment rolls only when the next record does not fit", "warning")
+CLOCK = Invariant("clock", "store timestamps never decrease", "warning")
+APPENDS = Invariant("appends", "append_seq never decreases along the log", "critical")
+NO_GAP = Invariant("no_gap", "queue offsets are contiguous within a segment", "critical")
+GOES_ON = Invariant("goes_on", "queue offsets are contiguous across segments", "critical")
 
 PROMISES = (WHOLE, IN_SEGMENT, LENGTH, CRC, FITS, HOSTS, FOLLOWS, ROLLS, CLOCK, APPENDS, NO_GAP, GOES_ON)
 
-# What may be missing: rows of a producer's own have no due time and no lineage.
+# Nullable columns: an ordinary message has no due time or lineage.
 OPTIONAL = ("due_ms", "source_offset", "origin_offset", "purpose", "claim")
-# A queue's last entry before the scope is looked up by name for at most this many queues; for more, by a join alone.
+# Up to this many queues, the entries preceding the scope are selected by a predicate. Beyond it, only a join is used.
 QUEUES_NAMED = 200
 
 
 def whole_records(snapshot: Snapshot, scope: Scope, settings: Settings) -> InvariantCheck:
-    """Each record by itself. The one pass that reads bodies: it moves none of them."""
+    """Check each record in isolation. This is the only check that reads bodies, and it needs no shuffle."""
     offset, size = F.col("physical_offset"), F.col("size_bytes")
     segment_bytes = F.lit(settings.segment_bytes)
     missing = F.filter(
@@ -63,11 +63,11 @@ def whole_records(snapshot: Snapshot, scope: Scope, settings: Settings) -> Invar
             ),
             IN_SEGMENT: complaint(
                 F.col("segment") == own_segment,
-                F.format_string("%s lies in segment %d, not in %d", record(), own_segment, "segment"),
+                F.format_string("%s belongs in segment %d, not in %d", record(), own_segment, "segment"),
             ),
             LENGTH: complaint(
                 size == parts,
-                F.format_string("%s says it has %d bytes; its parts have %d", record(), size, parts),
+                F.format_string("%s has size_bytes %d; its fields add up to %d", record(), size, parts),
             ),
             CRC: complaint(
                 F.col("body_crc") == crc,
@@ -76,7 +76,7 @@ def whole_records(snapshot: Snapshot, scope: Scope, settings: Settings) -> Invar
             FITS: complaint(
                 left >= BLANK_BYTES,
                 F.format_string(
-                    "%s takes %d bytes and leaves %d of its segment; at least %d stay free",
+                    "%s takes %d bytes and leaves %d of its segment; at least %d must stay free",
                     record(),
                     size,
                     left,
@@ -102,7 +102,7 @@ def _says(bit: int, host: str) -> Column:
 
 
 def records_in_order(snapshot: Snapshot, scope: Scope, settings: Settings) -> InvariantCheck:
-    """Each record beside the one before it, in the log and in its queue: slim columns, sorted segment by segment."""
+    """Compare each record with its predecessor in the log and in its queue, sorting projected columns per segment."""
     log = snapshot.read(COMMITLOG).select(
         "segment",
         "physical_offset",
@@ -133,7 +133,7 @@ def records_in_order(snapshot: Snapshot, scope: Scope, settings: Settings) -> In
     has_one_before = F.col("before").isNotNull()
     gap = offset - F.col("before.end")
     room = segment - F.col("before.end")
-    # What was lost and taken out is said by a finding of its own.
+    # Recorded holes are reported by a separate finding.
     is_after_hole = is_in_a_hole(snapshot, F.col("before.end"), offset)
     return check(
         "log",
@@ -144,7 +144,7 @@ def records_in_order(snapshot: Snapshot, scope: Scope, settings: Settings) -> In
                 complaint(
                     gap.isin(0, ENTRY_HEADER_BYTES) | is_after_hole,
                     F.format_string(
-                        "%s starts %d bytes %s the end of the record before, which is at byte %d",
+                        "%s starts %d bytes %s the end of the previous record, which is at byte %d",
                         record(),
                         F.abs(gap),
                         F.when(gap > 0, "after").otherwise("before"),
@@ -152,16 +152,16 @@ def records_in_order(snapshot: Snapshot, scope: Scope, settings: Settings) -> In
                     ),
                 )
             ),
-            # A batch is never split: of one that may be longer than its first record nothing can be said.
+            # Skip possible batches: a batch is never split, so it can roll the segment although its first record fits.
             ROLLS: F.when(
                 is_first & has_one_before & ~F.coalesce("batch_goes_on", F.lit(False)),
                 complaint(
                     (F.col("size_bytes") + BLANK_BYTES > room)
-                    # DLedger begins with a segment of its own, however much room there is before it.
+                    # DLedger always starts a new segment.
                     | (offset - segment == ENTRY_HEADER_BYTES)
                     | touches_a_hole(snapshot, F.col("before.end"), offset),
                     F.format_string(
-                        "%s takes %d bytes and opens a segment; %d were left in the one before",
+                        "%s takes %d bytes and starts a segment, although %d were free in the previous one",
                         record(),
                         "size_bytes",
                         room,
@@ -173,7 +173,7 @@ def records_in_order(snapshot: Snapshot, scope: Scope, settings: Settings) -> In
                 complaint(
                     F.col("store_timestamp") >= F.col("before.store_timestamp"),
                     F.format_string(
-                        "%s was stored at %d, the one before it at %d",
+                        "%s was stored at %d, the previous record at %d",
                         record(),
                         "store_timestamp",
                         "before.store_timestamp",
@@ -185,7 +185,7 @@ def records_in_order(snapshot: Snapshot, scope: Scope, settings: Settings) -> In
                 complaint(
                     F.col("append_seq") >= F.col("before.append_seq"),
                     F.format_string(
-                        "%s is of append %d, but lies after a record of append %d",
+                        "%s belongs to append %d, but follows a record of append %d",
                         record(),
                         "append_seq",
                         "before.append_seq",
@@ -198,7 +198,7 @@ def records_in_order(snapshot: Snapshot, scope: Scope, settings: Settings) -> In
                     (F.col("queue_offset") == F.col("queue_goes_on_at"))
                     | touches_a_hole(snapshot, F.col("queue_left_at"), offset),
                     F.format_string(
-                        "%s comes where its queue goes on at offset %d", record(), "queue_goes_on_at"
+                        "%s should have queue offset %d", record(), "queue_goes_on_at"
                     ),
                 ),
             ),
@@ -207,18 +207,18 @@ def records_in_order(snapshot: Snapshot, scope: Scope, settings: Settings) -> In
 
 
 def _last_of() -> Column:
-    """What the next record is held against."""
+    """Return the fields of a record that its successor is compared with."""
     end = F.col("physical_offset") + F.col("size_bytes")
     return F.struct(end.alias("end"), "store_timestamp", "append_seq")
 
 
 def _batch() -> Column:
-    """What all messages of a batch share, and few others."""
+    """Return a key that all messages of a producer batch share, and unrelated neighbours rarely do."""
     return F.struct("topic", "queue_id", "store_timestamp", "append_id")
 
 
 def _first_violation(snapshot: Snapshot) -> Column:
-    """A segment's first record lies at its start, and after another segment unless the log begins with it."""
+    """Check that a segment's first record is at its start, and that a segment precedes it unless it starts the log."""
     segment, offset, log_start = (
         F.col("segment"),
         F.col("physical_offset"),
@@ -233,13 +233,13 @@ def _first_violation(snapshot: Snapshot) -> Column:
             (segment == log_start)
             | F.col("before").isNotNull()
             | is_in_a_hole(snapshot, segment - 1, segment),
-            F.format_string("%s opens segment %d; the segment before has no record", record(), segment),
+            F.format_string("%s starts segment %d, but the previous segment is empty", record(), segment),
         ),
     )
 
 
 def _segment_ends(snapshot: Snapshot, scope: Scope, settings: Settings) -> DataFrame:
-    """A row a segment: `segment`, and of the one before `segment_before`: end, time and append of its last record."""
+    """Return one row per `segment`, with the last record of the previous segment as `segment_before`."""
     log = snapshot.read(COMMITLOG)
     if scope.first_segment is not None:
         log = log.where(F.col("segment") >= scope.first_segment - settings.segment_bytes)
@@ -250,7 +250,7 @@ def _segment_ends(snapshot: Snapshot, scope: Scope, settings: Settings) -> DataF
 
 
 def queues_over_segments(snapshot: Snapshot, scope: Scope) -> InvariantCheck:
-    """Where each queue goes on in a segment, beside where it stopped in those before: a row a queue and segment."""
+    """Check that each queue's first offset in a segment continues from its last offset in earlier segments."""
     followed = covered(snapshot, CONSUME_QUEUE)
     log = snapshot.read(COMMITLOG).where(has_queue_entry())
     by_segment = Window.partitionBy("topic", "queue_id").orderBy("segment")
@@ -278,7 +278,7 @@ def queues_over_segments(snapshot: Snapshot, scope: Scope) -> InvariantCheck:
     bounds = snapshot.read(QUEUE_BOUNDS).select("topic", "queue_id", "min_offset")
     goes_on_at = F.coalesce("stopped_at", "min_offset", F.lit(0).cast("long"))
     first, is_start = F.col("queue_offset"), F.col("stopped_at").isNull()
-    # An inner batch takes several places, and the entry before it does not say how many it took.
+    # An inner batch spans several queue offsets, and its queue entry does not record how many.
     is_known = ~is_start | (F.col("inner_batch") == 0)
     return check(
         "log",
@@ -288,12 +288,12 @@ def queues_over_segments(snapshot: Snapshot, scope: Scope) -> InvariantCheck:
             GOES_ON: F.when(
                 is_known,
                 complaint(
-                    # Where nothing is known to come before, earlier rows may have expired but not gone missing.
+                    # A queue's first record may be below its start offset (expired but not yet deleted), never above it.
                     (first == goes_on_at)
                     | (is_start & (first < goes_on_at))
                     | touches_a_hole(snapshot, F.coalesce("left_at", F.lit(0)), F.col("physical_offset")),
                     F.format_string(
-                        "queue %s:%d goes on at offset %d, but the record at byte %d has offset %d",
+                        "queue %s:%d should continue at offset %d, but the record at byte %d has offset %d",
                         "topic",
                         "queue_id",
                         goes_on_at,
@@ -307,13 +307,13 @@ def queues_over_segments(snapshot: Snapshot, scope: Scope) -> InvariantCheck:
 
 
 def _with_entries_before(parts: DataFrame, entries: DataFrame) -> DataFrame:
-    """Fills `stopped_at` of each queue's first part with its own offset where the entry before it is there."""
+    """Fill in `stopped_at` for each queue's first row in scope if `entries` has the preceding queue offset."""
     wanted = parts.where("stopped_at IS NULL").select(
         "topic", "queue_id", (F.col("queue_offset") - 1).alias("queue_offset")
     )
     named = wanted.limit(QUEUES_NAMED + 1).collect()
     if len(named) <= QUEUES_NAMED:
-        # Said one by one, so that only the files are read in which they lie.
+        # An explicit predicate lets Delta skip files, which the join alone does not.
         is_one = F.lit(False)
         for topic, queue_id, offset in named:
             is_one = is_one | (

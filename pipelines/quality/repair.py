@@ -1,4 +1,4 @@
-"""Repair what validate found: caches, what is derived from the log, and a last append that is not as planned."""
+"""Repair caches and derived tables, and truncate a last append that differs from its plan."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -18,32 +18,33 @@ from commitlake.schemas import DERIVED, HOLES
 
 
 def repair_broken(context: JobContext, findings: Sequence[Finding], dispatch: Callable[..., Any]) -> bool:
-    """Fix derived tables and caches that are broken, and the log's end. Returns whether there was anything to fix.
+    """Repair the violations that can be repaired from the log, and return whether there were any.
 
-    dispatch  brings what is derived up to the log's end; with rebuild=True it writes all of it again
+    Args:
+        dispatch: The dispatch operation, bound to `context`.
     """
     broken = {finding.promise for finding in findings if finding.broken}
     has_cut = _cut(context, dispatch)
     if context.commit(_plan_holes).wrote:
-        context.info("holes: parts of the log whose files were put back are no longer said to be lost")
+        context.info("holes: removed the entries for log ranges whose files have been restored")
     if broken & {AS_OF, ENDS, BEGINS}:
         if context.commit(lambda snapshot: plan_bounds(snapshot, context.store.settings)).wrote:
-            context.info("queue_bounds: put right by the records of the log")
+            context.info("queue_bounds: recomputed from the log")
         else:
             context.info(
-                "queue_bounds: the log has no record left that says what is right; put the table back from a backup"
+                "queue_bounds: cannot be recomputed because the log has no records left; restore the table from a backup"
             )
     if AHEAD in broken:
         context.commit(plan_followers)
         dispatch()
-        context.info("progress: followers ahead of the log start again")
+        context.info("progress: reset the watermarks that were ahead of the log")
     if broken & DERIVED_PROMISES:
         dispatch(rebuild=True)
         context.info("consume_queue, message_index, parked, claims: rebuilt from the log")
     fixable = broken & ({AS_OF, ENDS, BEGINS, AHEAD, PLANNED, APPEND_ONLY} | DERIVED_PROMISES)
     if broken - fixable:
         context.info(
-            "the log and what groups and people have set are the truth: nothing else of that is changed"
+            "some violations are in the log, consumer offsets or settings, which --repair does not modify"
         )
     return bool(fixable) or has_cut
 
@@ -54,14 +55,14 @@ def _plan_holes(snapshot: Snapshot) -> Plan:
 
 
 def _cut(context: JobContext, dispatch: Callable[..., Any]) -> bool:
-    """Take a last append that is not as planned off the log, and close the log again where a cut was interrupted."""
+    """Truncate a damaged last append, and restore `delta.appendOnly` if an interrupted truncation left it off."""
     snapshot = context.store.snapshot()
     damage = damage_of(snapshot)
     dispatched = [
         table for table in DERIVED if damage is not None and covered(snapshot, table) >= damage.append_seq
     ]
     if dispatched:
-        # Before the cut: a kill between the two must not leave entries of rows that are gone.
+        # Invalidate first, so that a crash cannot leave valid-looking entries for truncated records.
         context.commit(lambda snapshot: plan_invalidate_progress(snapshot, dispatched))
     damage = cut_damaged_append(context.store)
     set_append_only(context.store, True)
@@ -69,12 +70,12 @@ def _cut(context: JobContext, dispatch: Callable[..., Any]) -> bool:
         return False
     context.wrote = True
     context.info(
-        f"{damage}. Its rows are in cut_rows now (cut_seq {damage.append_seq + 1}) and no more in the log: run the job "
-        "that wrote them again"
+        f"{damage}. Its rows were moved from the log to cut_rows (cut_seq {damage.append_seq + 1}); rerun the job that "
+        "wrote them"
     )
     if dispatched:
         dispatch(rebuild=True)
         context.info(
-            "they had been dispatched: groups may have read them. What is derived from the log was rebuilt"
+            "the truncated rows had been dispatched, so groups may have read them. The derived tables were rebuilt"
         )
     return True

@@ -1,4 +1,4 @@
-"""Which part of the log a run checks: what came since it was last found sound, whole segments at a time."""
+"""Incremental validation: select the segments written since the last successful validation."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -13,10 +13,11 @@ from commitlake.schemas import COMMITLOG, VALIDATIONS
 
 @dataclass(frozen=True)
 class Scope:
-    """The segments with appends after one, up to the snapshot's last.
+    """The segments that contain the appends in (after_append, to_append].
 
-    after_append   -1: everything
-    first_segment  where they begin; None when nothing came since
+    Attributes:
+        after_append: -1 selects the whole log.
+        first_segment: The first such segment; None for the whole log, or if nothing was appended.
     """
 
     after_append: int
@@ -28,11 +29,11 @@ class Scope:
         return self.after_append < 0
 
     def of(self, rows: DataFrame) -> DataFrame:
-        """Those of some rows with a `segment` that are checked."""
+        """Keep the rows whose `segment` is in scope."""
         return rows if self.is_everything else rows.where(self._is_inside())
 
     def before(self, rows: DataFrame) -> DataFrame:
-        """Those of some rows with a `segment` that are not checked."""
+        """Keep the rows whose `segment` precedes the scope."""
         return rows.where(F.lit(False) if self.is_everything else ~self._is_inside())
 
     def _is_inside(self) -> Column:
@@ -40,7 +41,7 @@ class Scope:
 
 
 def scope_after(snapshot: Snapshot, after_append: int) -> Scope:
-    """The scope of what came after an append; appends go to the log's end, so it reaches from one segment to the last."""
+    """Return the scope that covers every append after `after_append`."""
     to_append = snapshot.number(COMMITLOG)
     if after_append < 0 or after_append >= to_append:
         return Scope(max(after_append, -1), to_append, None)
@@ -50,9 +51,9 @@ def scope_after(snapshot: Snapshot, after_append: int) -> Scope:
 
 
 def sound_up_to(snapshot: Snapshot, suite: str, expectations: Sequence[str]) -> int:
-    """The append up to which runs have found all these expectations of a suite met, and none has found one broken since.
+    """Return the last append up to which all these expectations have passed and none has failed since, or -1.
 
-    One run may go on where another ended. -1: none. Complaints that are only worth knowing (`info`) do not count.
+    The ranges of consecutive runs are combined. Violations of severity `info` are ignored.
     """
     of_suite = snapshot.read(VALIDATIONS).where(
         (F.col("suite") == suite) & F.col("expectation").isin([*expectations])
@@ -67,15 +68,15 @@ def sound_up_to(snapshot: Snapshot, suite: str, expectations: Sequence[str]) -> 
         has_all.alias("has_all"),
     )
     counting = runs.where("has_failed OR has_all")
-    # A few numbers a run. Of two runs of one moment the failed one counts as the later.
+    # One row per run. If two runs have the same time, the failed one counts as later.
     in_order = sorted(counting.collect(), key=lambda run: (run.checked_ms, run.has_failed))
     return sound_after((run.has_failed, (run.from_append, run.to_append)) for run in in_order)
 
 
 def sound_after(runs: Iterable[tuple[bool, tuple[int, int]]]) -> int:
-    """How far the log is sound after these runs, in their order: whether each failed, and the appends it checked.
+    """Return the last validated append, given each run's (failed, append range) in chronological order.
 
-    A run that failed takes back what earlier ones have found after the append that it began with.
+    A failed run invalidates earlier results from the start of its range onward.
 
     >>> sound_after([(False, (-1, 4)), (False, (4, 9)), (True, (4, 9))])
     4
@@ -90,7 +91,7 @@ def sound_after(runs: Iterable[tuple[bool, tuple[int, int]]]) -> int:
 
 
 def joined(spans: Iterable[tuple[int, int]]) -> int:
-    """How far ranges of appends (after the first number, up to the second) reach from the log's start without a gap.
+    """Return the end of the contiguous log prefix that the append ranges (after, to] cover.
 
     >>> joined([(-1, 4), (9, 12), (4, 7)]), joined([(3, 4)])
     (7, -1)
@@ -106,15 +107,18 @@ def joined(spans: Iterable[tuple[int, int]]) -> int:
 def scopes_of(
     snapshot: Snapshot, suites: Mapping[str, Sequence[str]], after_append: int | None
 ) -> dict[str, Scope]:
-    """What each suite checks: what came after an append; None: what came since the suite was last found sound.
+    """Return the scope of each suite.
 
-    suites  the name of each, and its expectations
+    Args:
+        suites: The expectations of each suite, by suite name.
+        after_append: Check appends after this one; None for those after the suite's last validated append.
 
-    Raises BadInput for an append after the log's last.
+    Raises:
+        BadInput: If `after_append` is beyond the log's last append.
     """
     last = snapshot.number(COMMITLOG)
     if after_append is not None and after_append > max(last, -1):
-        raise BadInput(f"--since-append-seq is {after_append}; the log's last append is {last}")
+        raise BadInput(f"--since-append-seq is {after_append}; the log's last append is {last}", code="INVALID_OPTION")
     after = {
         name: sound_up_to(snapshot, name, expectations) if after_append is None else after_append
         for name, expectations in suites.items()

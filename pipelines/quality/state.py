@@ -1,4 +1,4 @@
-"""State that is not derivable: groups' offsets, settings, and the keys of every table of a few rows."""
+"""Invariants of state that cannot be derived from the log: consumer offsets, settings and metadata keys."""
 
 from collections.abc import Mapping
 from functools import reduce
@@ -29,11 +29,11 @@ from commitlake.schemas import (
     TOPICS,
 )
 
-READ = Invariant("read", "no group has read further than its queue goes", "warning")
-GONE = Invariant("gone", "no group waits at messages that have expired", "info")
-IN_WORK = Invariant("in_work", "messages in flight lie in their queue", "warning")
-SETTING = Invariant("setting", "each setting is known and has a value it may have", "critical")
-KEYS = Invariant("keys", "no key comes twice in a table of state", "critical")
+READ = Invariant("read", "no consumer offset is beyond the end of its queue", "warning")
+GONE = Invariant("gone", "no consumer offset points to an expired message", "info")
+IN_WORK = Invariant("in_work", "in-flight messages are within their queue's bounds", "warning")
+SETTING = Invariant("setting", "each setting is known and has a valid value", "critical")
+KEYS = Invariant("keys", "keys are unique in each metadata table", "critical")
 
 KEYED = (
     STORE_SETTINGS, TOPICS, SUBSCRIPTION_GROUPS, SUBSCRIPTIONS, CONSUMER_OFFSETS, IN_FLIGHT, PROGRESS, QUEUE_BOUNDS,
@@ -42,7 +42,7 @@ KEYED = (
 
 
 def group_offsets(snapshot: Snapshot) -> InvariantCheck:
-    """Each group's offset of each queue, beside the queue's bounds."""
+    """Check each consumer offset against its queue's bounds."""
     queue = F.format_string(
         "group %s%s in queue %s:%d",
         "group",
@@ -59,7 +59,7 @@ def group_offsets(snapshot: Snapshot) -> InvariantCheck:
             READ: complaint(
                 (next_offset >= 0) & (next_offset <= F.coalesce("end", F.lit(0))),
                 F.format_string(
-                    "%s goes on at offset %d; the queue ends at %d",
+                    "%s is at offset %d; the queue ends at %d",
                     queue,
                     next_offset,
                     F.coalesce("end", F.lit(0)),
@@ -68,7 +68,7 @@ def group_offsets(snapshot: Snapshot) -> InvariantCheck:
             GONE: complaint(
                 next_offset >= F.coalesce("start", F.lit(0)),
                 F.format_string(
-                    "%s goes on at offset %d; the queue begins at %d", queue, next_offset, "start"
+                    "%s is at offset %d; the queue begins at %d", queue, next_offset, "start"
                 ),
             ),
         },
@@ -76,7 +76,7 @@ def group_offsets(snapshot: Snapshot) -> InvariantCheck:
 
 
 def in_flight(snapshot: Snapshot) -> InvariantCheck:
-    """Each orderly message that is being tried again, beside its queue's bounds."""
+    """Check each message that an orderly consumer is retrying against its queue's bounds."""
     offset = F.col("queue_offset")
     return check(
         "offsets",
@@ -84,10 +84,10 @@ def in_flight(snapshot: Snapshot) -> InvariantCheck:
         F.col("queue_id"),
         {
             IN_WORK: complaint(
-                # One whose message has expired is dropped when the group reads on.
+                # An expired message is allowed: the group drops the entry on its next run.
                 (offset >= 0) & (offset < F.col("end")),
                 F.format_string(
-                    "group %s tries offset %d of queue %s:%d, which holds %d to %d",
+                    "group %s is retrying offset %d of queue %s:%d, which holds %d to %d",
                     "group",
                     offset,
                     "topic",
@@ -101,7 +101,7 @@ def in_flight(snapshot: Snapshot) -> InvariantCheck:
 
 
 def current_bounds(snapshot: Snapshot) -> DataFrame:
-    """Each queue's bounds now: `topic`, `queue_id`, `start`, `end`; queue_bounds and the appends since."""
+    """Return each queue's current `start` and `end` offsets, from `queue_bounds` plus later appends."""
     known = snapshot.read(QUEUE_BOUNDS).select("topic", "queue_id", "min_offset", "next_offset")
     since = snapshot.read_after(COMMITLOG, head_as_found(snapshot).bounds_append_seq)
     return (
@@ -112,7 +112,7 @@ def current_bounds(snapshot: Snapshot) -> DataFrame:
 
 
 def settings_given(snapshot: Snapshot) -> InvariantCheck:
-    """Each setting that the store was given."""
+    """Check the name and value of each row of `store_settings`."""
     given = [(row.name, row.value, _fault(row.name, row.value)) for row in snapshot.rows(STORE_SETTINGS)]
     rows = frame_of(snapshot.store.spark, given, "name string, value string, fault string")
     return check("settings", rows, F.lit(0), {SETTING: F.col("fault")})
@@ -127,12 +127,12 @@ def _fault(name: str, value: str) -> str | None:
 
 
 def usable_settings(given: Mapping[str, str]) -> Settings:
-    """The settings that are right, so that one that is not does not hide what else is wrong."""
+    """Return the valid settings only, so that one invalid value does not prevent the other checks."""
     return Settings.of({name: value for name, value in given.items() if _fault(name, value) is None})
 
 
 def keys_of_state(snapshot: Snapshot) -> InvariantCheck:
-    """Each key of each table of a few rows."""
+    """Check that each metadata table's key is unique."""
 
     def keys(table: str, key: tuple[str, ...], rows: DataFrame) -> DataFrame:
         names = F.array(*[F.coalesce(F.col(f"`{name}`").cast("string"), F.lit("null")) for name in key])

@@ -1,4 +1,4 @@
-"""Suites: the checks of a theme under one name, as `validate --suite` takes it."""
+"""The built-in validation suites that `validate --suite` selects from."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -16,11 +16,12 @@ MakeCheck = Callable[[Snapshot, Scope, Settings], InvariantCheck]
 
 @dataclass(frozen=True)
 class Suite:
-    """What is checked under one name.
+    """A group of related checks.
 
-    about     what the suite checks, in words
-    checks    each reads its rows once
-    promises  those of all its checks, known before they are made
+    Attributes:
+        about: Short description, for error messages.
+        checks: Factories of the checks. Each check is one pass over its rows.
+        promises: The invariants of all checks, available without building them.
     """
 
     about: str
@@ -30,7 +31,7 @@ class Suite:
 
 SUITES: Mapping[str, Suite] = {
     "log": Suite(
-        "the records themselves and their order",
+        "record integrity and ordering",
         (
             lambda at, scope, _: appends.last_append(at),
             records.whole_records,
@@ -39,15 +40,15 @@ SUITES: Mapping[str, Suite] = {
         ),
         (appends.PLANNED, appends.APPEND_ONLY, *records.PROMISES),
     ),
-    "queues": Suite("consume_queue equals the log", derived_checks("queues"), derived_promises("queues")),
-    "index": Suite("message_index equals the log", derived_checks("index"), derived_promises("index")),
+    "queues": Suite("consume_queue matches the log", derived_checks("queues"), derived_promises("queues")),
+    "index": Suite("message_index matches the log", derived_checks("index"), derived_promises("index")),
     "parked": Suite(
-        "what waits, and the table parked",
+        "scheduled and half messages, and the parked table",
         (lambda at, scope, _: lineage.waiting_records(at, scope), *derived_checks("parked")),
         (lineage.DUE, lineage.NOT_DUE, *derived_promises("parked")),
     ),
     "lineage": Suite(
-        "copies and their sources, and the table claims",
+        "re-appended messages, their sources and the claims table",
         (lineage.copies, *derived_checks("lineage")),
         (*lineage.OF_COPIES, *derived_promises("lineage")),
     ),
@@ -57,12 +58,12 @@ SUITES: Mapping[str, Suite] = {
         (caches.AS_OF, caches.ENDS, caches.BEGINS, caches.AHEAD),
     ),
     "offsets": Suite(
-        "how far groups have read",
+        "consumer offsets",
         (lambda at, scope, _: state.group_offsets(at), lambda at, scope, _: state.in_flight(at)),
         (state.READ, state.GONE, state.IN_WORK),
     ),
     "settings": Suite(
-        "settings, and the keys of small tables",
+        "settings, and unique keys in the metadata tables",
         (lambda at, scope, _: state.settings_given(at), lambda at, scope, _: state.keys_of_state(at)),
         (state.SETTING, state.KEYS),
     ),
@@ -70,10 +71,10 @@ SUITES: Mapping[str, Suite] = {
 
 
 def chosen_suites(names: Iterable[str]) -> list[str]:
-    """The requested suites, all of them when none is named. Raises BadInput for a name that is none."""
+    """Return the requested suite names, by default all. Raises BadInput for an unknown name."""
     asked = list(names)
     unknown = [name for name in asked if name not in SUITES]
     if unknown:
         listed = "; ".join(f"{name}: {suite.about}" for name, suite in SUITES.items())
-        raise BadInput(f"--suite is {unknown[0]!r}; there are {listed}")
+        raise BadInput(f"--suite is {unknown[0]!r}; expected one of {listed}", code="INVALID_OPTION")
     return [name for name in SUITES if name in asked or not asked]

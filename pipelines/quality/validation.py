@@ -1,4 +1,4 @@
-"""A validation: suites over one snapshot, the findings, and what of them can be repaired."""
+"""Run validation suites against one snapshot and record their findings."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
@@ -23,7 +23,7 @@ from commitlake.schemas import (
     VALIDATIONS,
 )
 
-# Pinned in this order: a follower of the log may be older than the log when it is checked, never newer.
+# Pinned in this order, so that no table is ahead of the tables that it derives from.
 FOLLOWING_THE_LOG = (CONSUMER_OFFSETS, IN_FLIGHT, PROGRESS, *DERIVED, QUEUE_BOUNDS, COMMITLOG)
 
 DERIVED_PROMISES = frozenset(
@@ -34,10 +34,7 @@ DERIVED_PROMISES = frozenset(
 def validate_suites(
     validator: Validator, snapshot: Snapshot, scopes: Mapping[str, Scope], looked: Callable[[int], None]
 ) -> list[Finding]:
-    """The findings for each promise of the suites named in `scopes`.
-
-    looked  called after each check
-    """
+    """Return one finding per invariant of the suites in `scopes`, reporting progress after each check."""
     for table in FOLLOWING_THE_LOG:
         snapshot.version(table)
     settings = usable_settings({row.name: row.value for row in snapshot.rows(STORE_SETTINGS)})
@@ -54,7 +51,7 @@ def validate_suites(
 def plan_record(
     snapshot: Snapshot, findings: Sequence[Finding], scopes: Mapping[str, Scope], run_id: str, now_ms: int
 ) -> Plan:
-    """Keep the findings, later than all that were kept before: the clocks of two machines differ."""
+    """Plan appending findings to `validations`. `checked_ms` always increases, even if machine clocks differ."""
     latest = snapshot.read(VALIDATIONS).agg(F.max("checked_ms").alias("ms")).collect()[0].ms
     checked_ms = now_ms if latest is None else max(now_ms, latest + 1)
     rows = [

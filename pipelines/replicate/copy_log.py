@@ -266,7 +266,8 @@ def _expect_going_on(head: LogHead, found: BatchSummary, master: Master) -> None
         raise _lost(master, gap)
     raise StoreError(
         f"the log of the master at {master.uri} {gap}. This batch was not copied; diagnose it with "
-        f"`commitlake validate --store {master.uri}`", code="MASTER_DAMAGED"
+        f"`commitlake validate --store {master.uri}`",
+        code="MASTER_DAMAGED",
     )
 
 
@@ -283,7 +284,8 @@ def _expect_ends_at_a_record(end: int, master: Master) -> None:
         raise StoreError(
             f"the slave's log ends at byte {end}, inside the master's record at byte {last.physical_offset}, so its "
             "queue_bounds table is wrong. Nothing was copied; run `commitlake validate --repair` on the slave, or give a "
-            "new directory for --store to create a fresh one", code="STORE_DAMAGED"
+            "new directory for --store to create a fresh one",
+            code="STORE_DAMAGED",
         )
 
 
@@ -291,7 +293,8 @@ def _lost(master: Master, what: str) -> StoreError:
     return StoreError(
         f"the log of the master at {master.uri} {what}. Its holes table lists the records that `validate --cut-damaged` "
         "discarded, and replication cannot skip them. This batch was not copied; seed a new slave with "
-        f"`commitlake backup --store {master.uri} --to NEW`", code="MASTER_LOG_HOLE"
+        f"`commitlake backup --store {master.uri} --to NEW`",
+        code="MASTER_LOG_HOLE",
     )
 
 
@@ -362,7 +365,8 @@ def _plan_end(snapshot: Snapshot, head: LogHead, master: Master) -> Plan:
     if head.next_offset > master.end:
         raise BadInput(
             f"the slave's log ends at byte {head.next_offset}, beyond the master's at {master.end}: the master is a "
-            "different store or was restored from a backup", code="SLAVE_AHEAD"
+            "different store or was restored from a backup",
+            code="SLAVE_AHEAD",
         )
     _expect_no_lost_end(head.next_offset, master)
     _expect_ends_at_a_record(head.next_offset, master)
@@ -403,5 +407,6 @@ def as_the_master_has_it(master: Master) -> Iterator[None]:
         offset = after.partition(".")[0].strip()
         raise StoreError(
             f"{NOT_WHOLE} {offset} has a wrong length or CRC. Its append was not copied; diagnose it with "
-            f"`commitlake validate --store {master.uri}`", code="MASTER_DAMAGED"
+            f"`commitlake validate --store {master.uri}`",
+            code="MASTER_DAMAGED",
         ) from failure

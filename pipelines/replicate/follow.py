@@ -49,7 +49,10 @@ def expect_named(slave: Store, master_uri: str | None) -> str:
         return master_uri
     known = master_of(slave.snapshot()) if slave.exists() else None
     if known is None:
-        raise BadInput(f"--master is missing: {slave.uri} has no master yet, so give the URI of the store to replicate", code="MISSING_OPTION")
+        raise BadInput(
+            f"--master is missing: {slave.uri} has no master yet, so give the URI of the store to replicate",
+            code="MISSING_OPTION",
+        )
     return known
 
 
@@ -102,7 +105,8 @@ def _expect_no_half_promotion(snapshot: Snapshot, other: Snapshot) -> None:
             raise BadInput(
                 f"the stores at {snapshot.store.uri} and {other.store.uri} are both slaves because a promotion was "
                 f"interrupted. Complete it with `commitlake promote --store {new.store.uri} --old-master {old.store.uri}`, "
-                "then replicate again", code="PROMOTION_INCOMPLETE"
+                "then replicate again",
+                code="PROMOTION_INCOMPLETE",
             )
 
 

@@ -58,7 +58,8 @@ def plan_role(snapshot: Snapshot, master: Master, replica_id: str, known: Settin
     if _role_in(own) not in (_role_in(known), _role_in(wanted)):
         raise StoreError(
             f"the store at {snapshot.store.uri} was promoted or follows another master since this run started. Nothing "
-            "was changed; check its role with `commitlake settings` before retrying", code="ROLE_CHANGED"
+            "was changed; check its role with `commitlake settings` before retrying",
+            code="ROLE_CHANGED",
         )
     if own["brokerId"] > 0 and not _is_number(replica_id):
         wanted.pop("brokerId")
@@ -93,7 +94,7 @@ def _expect_nothing_owed(snapshot: Snapshot, point: int, master: Master) -> None
         raise BadInput(
             f"the store at {snapshot.store.uri} cannot be truncated at byte {point}: the message at byte {owed['first']} "
             f"would be pending again, as it is on the master at {master.uri}, but it has expired here. {_new_slave()}",
-            code="REPLICA_OUT_OF_RANGE"
+            code="REPLICA_OUT_OF_RANGE",
         )
 
 
@@ -113,7 +114,8 @@ def joining_point(snapshot: Snapshot, master: Master) -> int:
     if point < head.min_offset:
         raise BadInput(
             f"{_them(snapshot, master)} diverge at byte {point}, before the start of the slave's log at "
-            f"{head.min_offset}. {_new_slave()}", code="REPLICA_OUT_OF_RANGE"
+            f"{head.min_offset}. {_new_slave()}",
+            code="REPLICA_OUT_OF_RANGE",
         )
     _expect_not_expired(snapshot, point, master)
     return point
@@ -172,7 +174,8 @@ def _expect_not_expired(snapshot: Snapshot, end: int, master: Master) -> None:
     if end < master.head.min_offset and not _is_blank(snapshot, end, master):
         raise BadInput(
             f"the slave's log ends at byte {end}, but the master's starts at {master.head.min_offset}: the records in "
-            f"between have expired. {_new_slave()}", code="REPLICA_OUT_OF_RANGE"
+            f"between have expired. {_new_slave()}",
+            code="REPLICA_OUT_OF_RANGE",
         )
 
 
@@ -195,13 +198,15 @@ def _point(snapshot: Snapshot, own_end: int, master: Master) -> int:
     if point is None:
         raise BadInput(
             f"{_them(snapshot, master)} are unrelated: they share no epoch (slave: {_in_words(epochs)}; master: "
-            f"{_in_words(masters)}). {_new_slave()}", code="LOG_DIVERGED"
+            f"{_in_words(masters)}). {_new_slave()}",
+            code="LOG_DIVERGED",
         )
     if max(masters).epoch < max(epochs).epoch:
         raise BadInput(
             f"the master at {master.uri} has epoch {max(masters).epoch} and the store at {snapshot.store.uri} has epoch "
             f"{max(epochs).epoch}, so the store was promoted after that master. Replicate in the other direction: "
-            f"`commitlake replicate --store {master.uri} --master {snapshot.store.uri}`", code="STALE_MASTER"
+            f"`commitlake replicate --store {master.uri} --master {snapshot.store.uri}`",
+            code="STALE_MASTER",
         )
     if _is_later(snapshot, master):
         expect_compared(snapshot, point, master)
@@ -216,7 +221,8 @@ def _point(snapshot: Snapshot, own_end: int, master: Master) -> int:
         raise BadInput(
             f"the slave's log ends at byte {own_end}, beyond the master's at {master.end}, without a promotion or "
             f"truncation: {master.uri} is a different store or was restored from a backup. Nothing was changed; to keep "
-            f"the slave's records, promote it: `commitlake promote --store {snapshot.store.uri}`", code="SLAVE_AHEAD"
+            f"the slave's records, promote it: `commitlake promote --store {snapshot.store.uri}`",
+            code="SLAVE_AHEAD",
         )
     return min([point, *cuts])
 
@@ -232,7 +238,8 @@ def expect_compared(snapshot: Snapshot, point: int, master: Master) -> None:
     if not follows(snapshot, master.uri) and not any(is_same_directory(uri, master.uri) for uri in known):
         raise BadInput(
             f"the stores may be unrelated: the master at {master.uri} has no record to compare before its epoch starts at "
-            f"byte {point}, and the replicas table of {snapshot.store.uri} does not list it. {_new_slave()}", code="LOG_DIVERGED"
+            f"byte {point}, and the replicas table of {snapshot.store.uri} does not list it. {_new_slave()}",
+            code="LOG_DIVERGED",
         )
 
 
@@ -241,7 +248,8 @@ def _both_promoted(snapshot: Snapshot, own: Epoch, master: Master, masters: Epoc
         f"{_them(snapshot, master)} diverged because both stores were promoted: epoch {own.epoch} starts at byte "
         f"{own.start_offset} here and at byte {masters.start_offset} there. Nothing was changed. Give the store to keep "
         f"a higher epoch, for example `commitlake promote --store {master.uri} --epoch {own.epoch + 1}`, then replicate "
-        "it to the other one, whose extra records will move to cut_rows", code="SPLIT_BRAIN"
+        "it to the other one, whose extra records will move to cut_rows",
+        code="SPLIT_BRAIN",
     )
 
 
@@ -261,7 +269,8 @@ def _expect_same_segments(snapshot: Snapshot, master: Master) -> None:
     if own != theirs:
         raise BadInput(
             f"the slave's segments have {own} bytes (mappedFileSizeCommitLog), the master's {theirs}, so record offsets "
-            f"would differ. {_new_slave()}", code="SEGMENT_SIZE_MISMATCH"
+            f"would differ. {_new_slave()}",
+            code="SEGMENT_SIZE_MISMATCH",
         )
 
 

@@ -43,14 +43,17 @@ class Master:
         if is_slave(snapshot):
             raise BadInput(
                 f"--master is {store.uri}, which is a slave itself{_of(snapshot)}; give the URI of the master. If its "
-                f"promotion was interrupted, complete it with `commitlake promote --store {store.uri}`", code="MASTER_IS_SLAVE"
+                f"promotion was interrupted, complete it with `commitlake promote --store {store.uri}`",
+                code="MASTER_IS_SLAVE",
             )
         # Pinned before the log, so that no consumer offset points beyond the copied records.
         snapshot.version(CONSUMER_OFFSETS)
         try:
             return cls(store, snapshot, read_head(snapshot), read_epochs(snapshot))
         except StoreError as failure:
-            raise StoreError(f"the master at {store.uri} must be repaired first: {failure}", code="MASTER_DAMAGED") from failure
+            raise StoreError(
+                f"the master at {store.uri} must be repaired first: {failure}", code="MASTER_DAMAGED"
+            ) from failure
 
     @property
     def uri(self) -> str:
@@ -102,16 +105,23 @@ def open_master(slave: Store, uri: str) -> Store:
     """
     if not uri.strip():
         raise BadInput(
-            "--master is empty; give the URI of the store to replicate, or omit it to use the current master", code="INVALID_OPTION"
+            "--master is empty; give the URI of the store to replicate, or omit it to use the current master",
+            code="INVALID_OPTION",
         )
     master = Store(slave.spark, uri)
     if is_same_directory(slave.uri, master.uri):
-        raise BadInput(f"--master is {master.uri}, which is the slave's own directory; give the master's URI", code="REPLICA_OVERLAPS_MASTER")
+        raise BadInput(
+            f"--master is {master.uri}, which is the slave's own directory; give the master's URI",
+            code="REPLICA_OVERLAPS_MASTER",
+        )
     if is_inside(slave.uri, master.uri):
         raise BadInput(
-            f"--store is {slave.uri}, which is inside the master's directory {master.uri}; choose a directory outside it", code="REPLICA_OVERLAPS_MASTER"
+            f"--store is {slave.uri}, which is inside the master's directory {master.uri}; choose a directory outside it",
+            code="REPLICA_OVERLAPS_MASTER",
         )
     if not master.exists():
         master.expect_no_backup()
-        raise BadInput(f"--master: there is no store at {master.uri}; nothing was written", code="STORE_NOT_FOUND")
+        raise BadInput(
+            f"--master: there is no store at {master.uri}; nothing was written", code="STORE_NOT_FOUND"
+        )
     return master

@@ -205,7 +205,10 @@ def _surely(write: Write) -> Write:
 
 def _groups(snapshot: Snapshot) -> Sequence[str]:
     """Return all groups, including those without offsets, which may be about to commit their first."""
-    rows = [*snapshot.rows(CONSUMER_OFFSETS), *snapshot.rows(IN_FLIGHT)]  # one row per group, queue and client
+    rows = [
+        *snapshot.rows(CONSUMER_OFFSETS),
+        *snapshot.rows(IN_FLIGHT),
+    ]  # one row per group, queue and client
     return sorted({*read_groups(snapshot), *(row.group for row in rows)})
 
 
