@@ -1,4 +1,4 @@
-"""How fast the log becomes consume queues and a key index, and how few files a reader opens afterwards.
+"""Measure dispatch throughput, and the number of files that a lookup opens afterwards.
 
     .venv/bin/python benchmarks/dispatch.py [--messages 2000000] [--rounds 7] [--dispatches 100]
 
@@ -198,7 +198,7 @@ def bench_speed(spark: Any, work: Path, messages: int, is_hot: bool, rounds: int
         "segment", "topic", "queue_id", "queue_offset", "physical_offset", "store_timestamp", "properties"
     )
     line("  read the log's slim columns once", unwritten(slim), times=2)
-    line("  count queues (no properties)", lambda: survey(log), times=2)
+    line("  count queues (no properties)", lambda: survey(store.snapshot(), log), times=2)
     line("  queue entries, unsorted", unwritten(consume_queue_entries(log, levels)), times=2)
     line("  index entries, unsorted", unwritten(message_index_entries(log)), times=2)
     for table, rows, _ in derived_rows(store.snapshot(), (CONSUME_QUEUE, MESSAGE_INDEX), log):

@@ -14,11 +14,12 @@ from commitlake.jobs.launch.job import job_for_any_store, main
 from commitlake.jobs.launch.output import Output, terminal
 from commitlake.jobs.launch.printable import printable
 from commitlake.jobs.launch.run import Run
-from commitlake.jobs.launch.spark_settings import CLASSES, PROJECT, SETTINGS_FILE, read_settings
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.health.check import Check, Verdict, bad, looked_at
+from commitlake.pipelines.health.check import Check, Verdict, bad, run_checks
 from commitlake.pipelines.health.machine import SET_UP, machine_looks
 from commitlake.pipelines.health.operation import DoctorResult, session_and_store_checks, summarize
+from commitlake.pipelines.runtime.profiles import active_profile, read_settings
+from commitlake.pipelines.runtime.resources import CLASS_ARCHIVE, HOME, IS_CHECKOUT
 from commitlake.pipelines.uris import local_path
 
 STYLES = {Verdict.ok: "green", Verdict.warn: "yellow", Verdict.bad: "bold red"}
@@ -53,20 +54,20 @@ def _checks(run: Run) -> Iterator[Check]:
     store_directory = local_path(run.store_uri) if run.store_uri else None
     places = [Path(store_directory)] if store_directory else []
     has_java = True
-    for check in looked_at(machine_looks(PROJECT, settings, places)):
+    for check in run_checks(machine_looks(HOME, settings, places)):
         has_java = has_java and not (check.name == "java" and check.verdict == Verdict.bad)
         yield check
     if not has_java:
         yield bad("session", "skipped because Java is unavailable", "fix Java, then run doctor again")
         return
-    yield from session_and_store_checks(run, CLASSES)
+    yield from session_and_store_checks(run, CLASS_ARCHIVE if IS_CHECKOUT else None)
 
 
 def _session_settings() -> Mapping[str, str]:
     """Read the Spark profile of an embedded session. Empty under spark-submit, which supplies the settings."""
     if "PYSPARK_GATEWAY_PORT" in os.environ:
         return {}
-    return read_settings(Path(os.environ.get("COMMITLAKE_SPARK_CONF", SETTINGS_FILE)))
+    return read_settings(active_profile())
 
 
 def _print(run: Run, check: Check, output: Output) -> None:

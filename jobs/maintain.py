@@ -36,10 +36,21 @@ def maintain(
             metavar="ID", help="Unregister a decommissioned slave so that it no longer blocks retention."
         ),
     ] = None,
+    scheduled: Annotated[
+        bool,
+        typer.Option(
+            "--scheduled", help="Do no maintenance outside the deleteWhen hours. For hourly schedules."
+        ),
+    ] = False,
 ) -> operation.MaintainResult:
     """Apply retention, compact small files, vacuum and write Delta checkpoints."""
     return operation.maintain(
-        run, retention_hours=retention_hours, force=force, dry_run=dry_run, forget_replica=forget_replica
+        run,
+        retention_hours=retention_hours,
+        force=force,
+        dry_run=dry_run,
+        forget_replica=forget_replica,
+        scheduled=scheduled,
     )
 
 

@@ -28,11 +28,11 @@ def show_findings(findings: Sequence[Finding], output: Output, quiet: bool) -> N
 def _as_object(finding: Finding) -> dict[str, Any]:
     return {
         "suite": finding.suite,
-        "expectation": finding.promise.sentence,
-        "severity": finding.promise.severity,
+        "expectation": finding.invariant.description,
+        "severity": finding.invariant.severity,
         "checked": finding.checked,
         "broken": finding.broken,
-        "complaints": list(finding.complaints),
+        "complaints": list(finding.violations),
     }
 
 
@@ -45,11 +45,11 @@ def _print(findings: Sequence[Finding]) -> None:
     for name in ("checked", "broken"):
         table.add_column(name, justify="right", no_wrap=True)
     for finding in findings:
-        promise = finding.promise
+        invariant = finding.invariant
         style = "bold red" if finding.broken else ""
         counts = (f"{finding.checked:,}", f"{finding.broken:,}" if finding.broken else "")
-        table.add_row(finding.suite, promise.sentence, promise.severity, *counts, style=style)
-        shown = finding.complaints[:VIOLATIONS_SHOWN]
+        table.add_row(finding.suite, invariant.description, invariant.severity, *counts, style=style)
+        shown = finding.violations[:VIOLATIONS_SHOWN]
         left = finding.broken - len(shown)
         for line in (*shown, *([f"… and {left:,} more"] if finding.broken and left else [])):
             table.add_row("", Text(f"  {printable(line)}"), "", "", "")

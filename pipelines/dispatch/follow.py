@@ -26,6 +26,7 @@ from commitlake.pipelines.dispatch.layout import (
 from commitlake.pipelines.errors import CommitConflictError
 from commitlake.pipelines.log.claims import claims_of
 from commitlake.pipelines.log.park import parked_messages
+from commitlake.pipelines.store.floors import in_deleted_queue
 from commitlake.pipelines.store.head import read_head
 from commitlake.pipelines.store.plan import Plan, PlannedContents, Write
 from commitlake.pipelines.store.progress import DerivedProgress, followed_by, greatest_append, progress_write
@@ -36,6 +37,7 @@ from commitlake.schemas import (
     COMMITLOG,
     CONSUME_QUEUE,
     DERIVED,
+    FLOORS,
     MESSAGE_INDEX,
     PARKED,
     PROGRESS,
@@ -102,14 +104,14 @@ def plan_dispatch(snapshot: Snapshot, rebuild: bool = False) -> Plan:
 
 
 @dataclass(frozen=True)
-class Confirmed:
+class HighWatermark:
     """The last append that consumers may see, and the log end offset as of that append."""
 
     append_seq: int
     log_end: int
 
 
-def confirmed(snapshot: Snapshot) -> Confirmed:
+def confirmed(snapshot: Snapshot) -> HighWatermark:
     """Return the last append that is entirely below the confirm offset, RocketMQ's high watermark.
 
     Dispatching no further hides unreplicated messages from consumers (docs/rocketmq/consume-filter-ha.md 5.5).
@@ -117,15 +119,15 @@ def confirmed(snapshot: Snapshot) -> Confirmed:
     last_append, log_end = snapshot.number(COMMITLOG), read_head(snapshot).next_offset
     confirm = confirm_offset(snapshot, log_end)
     if confirm >= log_end:
-        return Confirmed(last_append, log_end)
+        return HighWatermark(last_append, log_end)
     first_segment = confirm - confirm % snapshot.store.settings.segment_bytes
     log = snapshot.read(COMMITLOG)
     beyond = log.where((F.col("segment") >= first_segment) & (F.col("physical_offset") >= confirm))
     first_append = beyond.agg(F.min("append_seq")).collect()[0][0]
     if first_append is None:  # only segment padding is unconfirmed
-        return Confirmed(last_append, log_end)
+        return HighWatermark(last_append, log_end)
     rest = log.where(F.col("append_seq") >= first_append).agg(F.min("physical_offset")).collect()[0][0]
-    return Confirmed(first_append - 1, rest)
+    return HighWatermark(first_append - 1, rest)
 
 
 def _up_to(snapshot: Snapshot, log: DataFrame, last_append: int) -> DataFrame:
@@ -133,10 +135,10 @@ def _up_to(snapshot: Snapshot, log: DataFrame, last_append: int) -> DataFrame:
     return log if last_append >= snapshot.number(COMMITLOG) else log.where(F.col("append_seq") <= last_append)
 
 
-def survey(log: DataFrame) -> NewRows:
+def survey(snapshot: Snapshot, log: DataFrame) -> NewRows:
     """Count the log rows that feed each derived table, without reading properties."""
     found = log.select(
-        F.count_if(has_queue_entry()).alias("entries"),
+        F.count_if(has_queue_entry() & ~in_deleted_queue(snapshot)).alias("entries"),
         F.count_if(is_indexed()).alias("indexed"),
         F.count("due_ms").alias("parked"),
         F.count("claim").alias("claims"),
@@ -179,9 +181,10 @@ def derived_rows(
     snapshot: Snapshot, tables: Sequence[Table], log: DataFrame
 ) -> list[tuple[Table, DataFrame, int]]:
     """Return, for each table, its sorted rows and the number of log rows that they derive from."""
+    snapshot.version(FLOORS)  # pinned here, so that both threads see the same deleted queues
     with spark_thread_pool(log.sparkSession) as thread:
         # Counting while the driver builds the plans saves about 0.1 s.
-        counted = thread.submit(survey, log)
+        counted = thread.submit(survey, snapshot, log)
         entries = {table.name: _entries(snapshot, table, log) for table in tables}
         new = counted.result()
     compile_for(new.entries, log)
@@ -192,7 +195,9 @@ def _entries(snapshot: Snapshot, table: Table, log: DataFrame) -> DataFrame:
     """Derive one table's rows from log rows."""
     match table.name:
         case CONSUME_QUEUE.name:
-            return consume_queue_entries(log, snapshot.store.settings.delay_levels_ms)
+            return consume_queue_entries(
+                log.where(~in_deleted_queue(snapshot)), snapshot.store.settings.delay_levels_ms
+            )
         case MESSAGE_INDEX.name:
             return message_index_entries(log)
         case PARKED.name:

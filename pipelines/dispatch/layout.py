@@ -12,6 +12,7 @@ from pyspark.sql import functions as F
 from pyspark.sql import types as t
 
 from commitlake.pipelines.spark_internals.arrow import frame_of
+from commitlake.pipelines.spark_internals.partitioning import repartition_by_id
 from commitlake.pipelines.spark_internals.sessions import cloned, compile_plans, moved
 from commitlake.schemas import CLAIMS, CONSUME_QUEUE, MESSAGE_INDEX, PARKED, Table
 
@@ -79,7 +80,7 @@ def in_queue_order(entries: DataFrame, rows: int, are_new: bool = False) -> Data
         "position", F.col("start") + F.col("queue_offset")
     )
     return (
-        numbered.repartitionById(files, F.floor(F.col("position") / -(-total // files)).cast("int"))
+        repartition_by_id(numbered, files, F.floor(F.col("position") / -(-total // files)).cast("int"))
         .sortWithinPartitions("position")
         .select(*entries.columns)
     )
@@ -101,7 +102,7 @@ def in_hash_order(entries: DataFrame, rows: int, are_new: bool = False) -> DataF
         return entries.coalesce(tasks).sortWithinPartitions("key_hash")
     files = file_count(rows)
     file = F.shiftright(F.col("key_hash").cast("long") * files, 31).cast("int")
-    return entries.repartitionById(files, file).sortWithinPartitions("key_hash")
+    return repartition_by_id(entries, files, file).sortWithinPartitions("key_hash")
 
 
 def in_order_of(rows: DataFrame, count: int, *columns: str, are_new: bool = False) -> DataFrame:

@@ -9,6 +9,7 @@
 An interrupted run leaves rows below the log start offset. Consumers skip them, and the next run deletes them.
 """
 
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -19,44 +20,48 @@ from commitlake.pipelines.admin.cut import is_append_only, set_append_only, take
 from commitlake.pipelines.dispatch.entries import consume_queue_entries
 from commitlake.pipelines.dispatch.layout import arranged
 from commitlake.pipelines.dispatch.runs import joined_runs, parts_of
-from commitlake.pipelines.expiry.pending import count_owed, next_owed, plan_rolls
-from commitlake.pipelines.expiry.retention import ExpiryCandidates, expiring
+from commitlake.pipelines.expiry.losses import GroupLosses, describe_losses, group_losses
+from commitlake.pipelines.expiry.pending import count_pending, next_pending, plan_rolls
+from commitlake.pipelines.expiry.retention import HOUR_MS, ExpiryCandidates, expiring
 from commitlake.pipelines.log.copies import COPIES_OF_AN_APPEND
+from commitlake.pipelines.log.ingestions import checkpoint_writes
 from commitlake.pipelines.store.commit_in_parts import commit_in_parts
 from commitlake.pipelines.store.context import JobContext
+from commitlake.pipelines.store.floors import in_deleted_queue
 from commitlake.pipelines.store.head import LogHead, Queue, bounds_write, read_head
 from commitlake.pipelines.store.plan import Plan, PlannedContents
 from commitlake.pipelines.store.planned import expect_whole
 from commitlake.pipelines.store.progress import covered, followed_rows
-from commitlake.pipelines.store.role import is_slave
+from commitlake.pipelines.store.role import is_mirror, is_slave
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import (
     COMMITLOG,
     CONSUME_QUEUE,
-    CONSUMER_OFFSETS,
     DERIVED,
     PROGRESS,
     QUEUE_BOUNDS,
     Table,
 )
+from commitlake.schemas.failures import FAILURES
 
 # A partly expired sorted run above this size is rewritten only once SHARE_EXPIRED of it has expired. Otherwise a run that
 # spans many days would be rewritten daily. Readers skip the expired rows in the meantime.
 ROWS_SORTED_AGAIN = 32_000_000
 SHARE_EXPIRED = 0.25
-# At most 20 groups with unread messages that have expired are named.
-GROUPS_NAMED = 20
+# A failure is recorded at about the store time of its retry or dead letter. This margin covers clock differences.
+FAILURE_MARGIN_MS = 24 * HOUR_MS
 
 
 @dataclass(frozen=True)
-class Expired:
-    """The number of segments deleted, and of pending messages re-appended beforehand."""
+class ExpiryOutcome:
+    """The number of segments deleted and of pending messages re-appended, and the losses per consumer group."""
 
     segments: int
     rolled: int
+    losses: GroupLosses
 
 
-def expire(context: JobContext, retention_hours: int | None) -> Expired:
+def expire(context: JobContext, retention_hours: int | None) -> ExpiryOutcome:
     """Delete segments older than `retention_hours`, and complete any interrupted deletion.
 
     If `retention_hours` is None, only the latter is done.
@@ -72,41 +77,54 @@ def expire(context: JobContext, retention_hours: int | None) -> Expired:
         if parts["kept_by"] is not None:
             context.info(parts["kept_by"])
     snapshot = store.snapshot()
-    segments = 0
-    if expired_segments(snapshot):
-        taken_out = take_out(store, plan_leave_log)
-        segments = taken_out.result["segments"]
+    segments, expired = 0, expired_segments(snapshot)
+    losses = _report_losses(context, snapshot, expired, dry_run=False)
+    if expired:
+        segments = take_out(store, plan_delete_segments).result["segments"]
         context.wrote = True
-        overtaken = groups_overtaken(store.snapshot())
-        if overtaken:
-            named = ", ".join(overtaken[:GROUPS_NAMED]) + ", …" * (len(overtaken) > GROUPS_NAMED)
-            context.warn(
-                f"messages have expired that {named} had not read: a group goes on at its queue's first offset"
-            )
+        context.commit(_plan_expire_failures)
     elif not is_append_only(snapshot):
         set_append_only(store, True)  # an interrupted run left it disabled
     for table in DERIVED:
-        context.commit(partial(plan_leave_derived, table=table))
-    return Expired(segments, rolled)
+        context.commit(partial(plan_delete_derived, table=table))
+    return ExpiryOutcome(segments, rolled, losses)
 
 
-def groups_overtaken(snapshot: Snapshot) -> list[str]:
-    """The groups that had not read all messages that have expired, by the offsets recorded before the start of a queue."""
-    starts = read_head(snapshot).min_queue_offsets
-    offsets = snapshot.read(CONSUMER_OFFSETS).collect()  # a row a group, queue and client
-    return sorted(
-        {row.group for row in offsets if row.next_offset < starts.get((row.topic, row.queue_id), 0)}
-    )
-
-
-def would_expire(snapshot: Snapshot, now_ms: int, retention_hours: int | None) -> Expired:
+def would_expire(context: JobContext, retention_hours: int | None) -> ExpiryOutcome:
     """Predict the outcome of `expire`. At most COPIES_OF_AN_APPEND scheduled messages are counted."""
-    segments = set(expired_segments(snapshot))
-    found = None if retention_hours is None else _expiring(snapshot, now_ms, retention_hours)
-    if found is None or not found.segments:
-        return Expired(len(segments), 0)
-    segments |= {segment.start for segment in found.segments}
-    return Expired(len(segments), count_owed(snapshot, found.log_start, COPIES_OF_AN_APPEND))
+    snapshot = context.store.snapshot()
+    found = None if retention_hours is None else _expiring(snapshot, context.now_ms, retention_hours)
+    segments, rolled = set(expired_segments(snapshot)), 0
+    if found is not None and found.segments:
+        segments |= {segment.start for segment in found.segments}
+        rolled = count_pending(snapshot, found.log_start, COPIES_OF_AN_APPEND)
+    if found is not None and found.kept_by is not None:
+        context.info(found.kept_by)
+    return ExpiryOutcome(len(segments), rolled, _report_losses(context, snapshot, segments, dry_run=True))
+
+
+def _report_losses(
+    context: JobContext, snapshot: Snapshot, segments: Collection[int], dry_run: bool
+) -> GroupLosses:
+    """Warn about each group's losses. Call it before deleting the rows, so that a crash cannot suppress the warning."""
+    losses = group_losses(snapshot, max(segments)) if segments else {}
+    for warning in describe_losses(losses, dry_run):
+        context.warn(warning)
+    return losses
+
+
+def _plan_expire_failures(snapshot: Snapshot) -> Plan:
+    """Plan deleting the failures whose message and resulting retry or dead letter have both expired."""
+    if snapshot.is_empty(FAILURES) or is_slave(snapshot):  # a slave receives its master's deletions
+        return Plan()
+    log_start = _log_start(snapshot)
+    first_segment = snapshot.read(COMMITLOG).where(F.col("segment") == log_start)
+    oldest_ms = first_segment.agg(F.min("store_timestamp")).collect()[0][0] or 0
+    is_expired = f"source_offset < {log_start} AND failed_ms < {oldest_ms - FAILURE_MARGIN_MS}"
+    failures = snapshot.read(FAILURES)
+    if failures.where(is_expired).isEmpty():
+        return Plan()
+    return Plan((snapshot.replace(FAILURES, failures.limit(0), is_expired),))
 
 
 def plan_expiry(snapshot: Snapshot, now_ms: int, retention_hours: int, run_id: str) -> Plan:
@@ -119,16 +137,18 @@ def plan_expiry(snapshot: Snapshot, now_ms: int, retention_hours: int, run_id: s
     head = read_head(snapshot)
     if not found.segments or found.log_start <= head.min_offset:
         return Plan((), result)
-    owed = next_owed(snapshot, found.log_start, COPIES_OF_AN_APPEND)
-    if owed.num_rows:
+    pending = next_pending(snapshot, found.log_start, COPIES_OF_AN_APPEND)
+    if pending.num_rows:
         # The log start never advances while a pending message remains below it.
-        rolls = plan_rolls(snapshot, owed, now_ms, run_id)
+        rolls = plan_rolls(snapshot, pending, now_ms, run_id)
         return Plan(rolls.writes, {**result, "rolled": sum(rolls.rows_by_purpose.values()), "more": True})
     later = replace(
         head, min_offset=found.log_start, min_queue_offsets=_queue_starts(snapshot, head, found.log_start)
     )
     # Unlike the cache update after an append, this write must be retried after a conflict.
-    return Plan((replace(bounds_write(snapshot, later), may_lose=False),), result)
+    return Plan(
+        (*checkpoint_writes(snapshot), replace(bounds_write(snapshot, later), may_lose=False)), result
+    )
 
 
 def _expiring(snapshot: Snapshot, now_ms: int, retention_hours: int) -> ExpiryCandidates:
@@ -136,14 +156,14 @@ def _expiring(snapshot: Snapshot, now_ms: int, retention_hours: int) -> ExpiryCa
     for table in (PROGRESS, *DERIVED, QUEUE_BOUNDS):
         snapshot.version(table)
     found = expiring(snapshot, now_ms, retention_hours)
-    if not is_slave(snapshot) or not found.segments:
+    if not (is_slave(snapshot) or is_mirror(snapshot)) or not found.segments:
         return found
-    # A slave cannot append, so it waits until the master's re-appended records have been replicated.
+    # Slaves and mirrors cannot append, so they wait until their source has settled the pending messages.
     for segment in found.segments:
         following = segment.start + snapshot.store.settings.segment_bytes
-        if next_owed(snapshot, following, 1).num_rows:
+        if next_pending(snapshot, following, 1).num_rows:
             kept = tuple(each for each in found.segments if each.start < segment.start)
-            reason = f"segment {segment.start} is retained: this slave's master has not yet re-appended its pending messages"
+            reason = f"segment {segment.start} is retained: a replica or mirror cannot re-append its pending messages"
             return ExpiryCandidates(kept, segment.start, reason)
     return found
 
@@ -156,7 +176,7 @@ def _queue_starts(snapshot: Snapshot, head: LogHead, log_start: int) -> dict[Que
     followed = covered(snapshot, CONSUME_QUEUE)
     entries = followed_rows(snapshot, CONSUME_QUEUE)
     if followed < snapshot.number(COMMITLOG):
-        later = snapshot.read_after(COMMITLOG, followed)
+        later = snapshot.read_after(COMMITLOG, followed).where(~in_deleted_queue(snapshot))
         entries = entries.unionByName(consume_queue_entries(later, ()))
     left = entries.where(F.col("segment") >= log_start).groupBy("topic", "queue_id")
     # One row per queue.
@@ -186,7 +206,7 @@ def _log_start(snapshot: Snapshot) -> int:
     return start - start % snapshot.store.settings.segment_bytes
 
 
-def plan_leave_log(snapshot: Snapshot) -> Plan:
+def plan_delete_segments(snapshot: Snapshot) -> Plan:
     """Plan dropping the partitions of expired segments from the log."""
     segments = expired_segments(snapshot)
     if not segments:
@@ -197,7 +217,7 @@ def plan_leave_log(snapshot: Snapshot) -> Plan:
     return Plan((write,), {"segments": len(segments)})
 
 
-def plan_leave_derived(snapshot: Snapshot, table: Table) -> Plan:
+def plan_delete_derived(snapshot: Snapshot, table: Table) -> Plan:
     """Plan deleting the rows of expired segments from a derived table.
 
     Sorted runs expire oldest first, so at most one is partly expired. Its remaining rows are rewritten.

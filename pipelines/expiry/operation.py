@@ -1,18 +1,19 @@
 """The maintain operation: retention, compaction, vacuum and checkpoints."""
 
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 from commitlake.pipelines.admin.upkeep import checkpoint, pack, vacuum
 from commitlake.pipelines.dispatch.runs import mergeable, plan_merge, runs_of
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.expiry.expire import expire, would_expire
+from commitlake.pipelines.expiry.losses import GroupLosses
 from commitlake.pipelines.expiry.retention import HOUR_MS, is_delete_hour
 from commitlake.pipelines.spark_internals.delta_log import is_delta_table
 from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.replicas import plan_forget, read_slaves
-from commitlake.pipelines.store.result import OperationResult
+from commitlake.pipelines.store.result import OMIT_IF_NONE, OperationResult
 from commitlake.pipelines.store.role import expect_master
 from commitlake.schemas import DERIVED, TABLES, Table
 
@@ -29,12 +30,15 @@ class MaintainResult(OperationResult):
         rolled: Pending scheduled and half messages re-appended before their segment was deleted.
         files_compacted: Data files merged into larger ones.
         bytes_freed: Bytes removed by VACUUM.
+        group_losses: For each affected consumer group, the `unread` messages, unread `retries` and `dead_letters` that
+            retention deleted. None if no group lost any.
     """
 
     segments_expired: int
     rolled: int
     files_compacted: int
     bytes_freed: int
+    group_losses: GroupLosses | None = field(default=None, metadata=OMIT_IF_NONE)
 
 
 def maintain(
@@ -44,11 +48,12 @@ def maintain(
     force: bool = False,
     dry_run: bool = False,
     forget_replica: str | None = None,
+    scheduled: bool = False,
 ) -> MaintainResult:
     """Apply retention, compact small files, vacuum and write Delta checkpoints.
 
     Retention re-appends pending messages, then deletes whole segments, oldest first. It does not wait for lagging
-    consumer groups. Safe to run concurrently with other jobs; an interrupted run resumes.
+    consumer groups, but warns about their losses. Safe to run concurrently with other jobs; an interrupted run resumes.
 
     Args:
         retention_hours: Delete segments older than this now. Default: apply `fileReservedTime`, if it is set, during
@@ -56,6 +61,7 @@ def maintain(
         force: Apply `fileReservedTime` (72 hours if unset) at any hour, and accept a clock far in the future.
         dry_run: Report what would be deleted and compacted, without writing.
         forget_replica: Id of a decommissioned slave to unregister, so that it no longer blocks retention.
+        scheduled: Do no maintenance outside the `deleteWhen` hours, so that a scheduler can call this every hour.
 
     Raises:
         BadInput: If `retention_hours` is negative, the replica is unknown, or the clock is over 31 days ahead.
@@ -67,8 +73,13 @@ def maintain(
         _expect_plausible_clock(context)
     if forget_replica is not None:
         _forget_replica(context, forget_replica, dry_run)
+    if scheduled and not is_delete_hour(store.settings, context.now_ms):
+        context.info(
+            f"maintenance skipped: deleteWhen is {store.settings['deleteWhen']} o'clock ({store.settings['timeZone']})"
+        )
+        return MaintainResult(0, 0, 0, 0)
     hours = hours_kept(context, retention_hours, force)
-    expired = would_expire(store.snapshot(), context.now_ms, hours) if dry_run else expire(context, hours)
+    expired = would_expire(context, hours) if dry_run else expire(context, hours)
     compacted = freed = 0
     tables = [table for table in TABLES if is_delta_table(context.spark, store.path(table))]
     with context.progress("maintaining", len(tables), "tables") as advance:
@@ -81,7 +92,7 @@ def maintain(
                 checkpoint(store, table)
             advance(1)
     context.wrote = context.wrote or (compacted + freed > 0 and not dry_run)
-    return MaintainResult(expired.segments, expired.rolled, compacted, freed)
+    return MaintainResult(expired.segments, expired.rolled, compacted, freed, expired.losses or None)
 
 
 def _forget_replica(context: JobContext, replica_id: str, dry_run: bool) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from functools import partial
 
 import pyarrow as pa
+from commitlake.pipelines.delay.imported import roll_times
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
@@ -16,7 +17,6 @@ from commitlake.pipelines.delay.deliver import (
     WAITING_KINDS,
     is_too_far,
     log_time_ms,
-    roll_times,
     to_settle,
     with_rules,
 )
@@ -33,10 +33,10 @@ from commitlake.pipelines.transaction.halves import ROLL, halves, has_imports, s
 from commitlake.schemas import COMMITLOG
 
 # Maximum number of scheduled messages evaluated per batch.
-PAGE = 1_000_000
+BATCH_ROWS = 1_000_000
 
 
-def next_owed(snapshot: Snapshot, log_start: int, limit: int) -> pa.Table:
+def next_pending(snapshot: Snapshot, log_start: int, limit: int) -> pa.Table:
     """Return `source_offset` and `order` of up to `limit` pending records before `log_start`. Empty if none remain."""
     waiting = _next_waiting(snapshot, log_start, limit)
     if waiting.num_rows:
@@ -45,7 +45,7 @@ def next_owed(snapshot: Snapshot, log_start: int, limit: int) -> pa.Table:
     return open_halves.withColumn("order", F.col("source_offset")).orderBy("order").limit(limit).toArrow()
 
 
-def count_owed(snapshot: Snapshot, log_start: int, limit: int) -> int:
+def count_pending(snapshot: Snapshot, log_start: int, limit: int) -> int:
     """Count the pending records before `log_start`. At most `limit` scheduled messages are counted."""
     return _next_waiting(snapshot, log_start, limit).num_rows + _open_halves(snapshot, log_start).count()
 
@@ -60,18 +60,20 @@ def _next_waiting(snapshot: Snapshot, log_start: int, limit: int) -> pa.Table:
     due, offset = F.col("due_ms"), F.col("source_offset")
     after = F.lit(True)
     while True:
-        page = candidates.where(after).orderBy("due_ms", "source_offset").limit(min(PAGE, limit)).toArrow()
-        if not page.num_rows:
-            return page
+        batch = (
+            candidates.where(after).orderBy("due_ms", "source_offset").limit(min(BATCH_ROWS, limit)).toArrow()
+        )
+        if not batch.num_rows:
+            return batch
         # The batch holds only some rows of its timer slots, so cancellations must be looked up outside it too.
-        left = with_rules(snapshot, page, is_whole=False)
-        owed = left.where(~F.col("is_settled")).select("source_offset", F.col("due_ms").alias("order"))
-        needed = owed.unionByName(_cancels_needed(snapshot, left, log_start))
-        spans = spans_of_offsets(page.column("source_offset").to_numpy())
+        left = with_rules(snapshot, batch, is_whole=False)
+        pending = left.where(~F.col("is_settled")).select("source_offset", F.col("due_ms").alias("order"))
+        needed = pending.unionByName(_cancels_needed(snapshot, left, log_start))
+        spans = spans_of_offsets(batch.column("source_offset").to_numpy())
         found = _in_log(snapshot, needed, spans).toArrow()
         if found.num_rows:
             return found
-        last = page.slice(page.num_rows - 1).to_pylist()[0]
+        last = batch.slice(batch.num_rows - 1).to_pylist()[0]
         is_later = (due == last["due_ms"]) & (offset > last["source_offset"])
         after = (due > last["due_ms"]) | is_later
 
@@ -129,11 +131,11 @@ def _in_log(snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span]) -> DataF
     )
 
 
-def plan_rolls(snapshot: Snapshot, owed: pa.Table, now_ms: int, run_id: str) -> CopyPlan:
+def plan_rolls(snapshot: Snapshot, pending: pa.Table, now_ms: int, run_id: str) -> CopyPlan:
     """Plan re-appending pending records in due-time order."""
     log_ms = log_time_ms(snapshot, now_ms)
     copies = partial(rolled_copies, log_ms=log_ms, is_far=is_too_far(snapshot, log_ms))
-    return plan_copies(snapshot, owed, copies, now_ms, run_id)
+    return plan_copies(snapshot, pending, copies, now_ms, run_id)
 
 
 def rolled_copies(rows: DataFrame, log_ms: int, is_far: Column) -> DataFrame:

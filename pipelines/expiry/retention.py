@@ -72,7 +72,7 @@ def expiring(snapshot: Snapshot, now_ms: int, retention_hours: int) -> ExpiryCan
     acked = _acked(snapshot)
     old = [each for each in older if each.stored_ms <= now_ms - retention_hours * HOUR_MS]
     needed = _first_kept_for_a_topic(snapshot, now_ms, old) if old else None
-    unknown = _first_unknown_to_a_copy(snapshot, acked, old) if old and acked is not None else None
+    unknown = _first_unreplicated_claim(snapshot, acked, old) if old and acked is not None else None
     chosen: list[SegmentSummary] = []
     for segment, following in zip(older, [*older, last][1:], strict=True):
         if segment.stored_ms > now_ms - retention_hours * HOUR_MS:
@@ -126,7 +126,7 @@ def _first_kept_for_a_topic(
     return None if found is None else (found["segment"], found["topic"])
 
 
-def _first_unknown_to_a_copy(
+def _first_unreplicated_claim(
     snapshot: Snapshot, acked: int, segments: Sequence[SegmentSummary]
 ) -> Row | None:
     """Find the first message in `segments` whose delivery, retry or other claim has not reached every replica.

@@ -38,9 +38,9 @@ def bad(name: str, found: str, remedy: str) -> Check:
     return Check(name, Verdict.bad, found, remedy)
 
 
-def looked_at(looks: Iterable[tuple[str, Look]]) -> Iterator[Check]:
+def run_checks(checks: Iterable[tuple[str, Look]]) -> Iterator[Check]:
     """Run named checks lazily. An exception becomes a `bad` result and does not stop the remaining checks."""
-    for name, look in looks:
+    for name, look in checks:
         try:
             yield look()
         except Exception as failure:

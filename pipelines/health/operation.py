@@ -5,9 +5,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from commitlake.pipelines.health.check import Check, Verdict, looked_at, ok
-from commitlake.pipelines.health.session import session_looks
-from commitlake.pipelines.health.store import store_looks, tables
+from commitlake.pipelines.health.check import Check, Verdict, ok, run_checks
+from commitlake.pipelines.health.session import session_checks
+from commitlake.pipelines.health.store import store_checks, tables
 from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.result import PYTHON_ONLY, OperationResult
 from commitlake.pipelines.store.store import Store
@@ -50,16 +50,16 @@ def session_and_store_checks(context: JobContext, class_archive: Path | None = N
     Args:
         class_archive: The class data sharing archive that the JVM should be using, if any.
     """
-    session = next(looked_at([("session", lambda: _session(context))]))
+    session = next(run_checks([("session", lambda: _session(context))]))
     yield session
     if session.verdict == Verdict.bad:
         return
-    yield from looked_at(session_looks(context.spark, class_archive))
+    yield from run_checks(session_checks(context.spark, class_archive))
     if context.store_uri:
         store = Store(context.spark, context.store_uri)
-        yield from looked_at([("tables", lambda: tables(store))])
+        yield from run_checks([("tables", lambda: tables(store))])
         if store.exists():
-            yield from looked_at(store_looks(store, context.now_ms))
+            yield from run_checks(store_checks(store, context.now_ms))
 
 
 def _session(context: JobContext) -> Check:

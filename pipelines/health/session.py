@@ -15,13 +15,13 @@ from commitlake.pipelines.spark_internals.process import has_mapped
 ROWS = 100
 
 
-def session_looks(spark: SparkSession, archive: Path | None) -> list[tuple[str, Look]]:
+def session_checks(spark: SparkSession, archive: Path | None) -> list[tuple[str, Look]]:
     """Return the named session checks. The class data sharing archive is checked only if `archive` is given."""
-    looks: list[tuple[str, Look]] = [
+    checks: list[tuple[str, Look]] = [
         ("delta", partial(delta, spark)),
         ("python workers", partial(python_workers, spark)),
     ]
-    return looks if archive is None else [("class archive", partial(class_archive, spark, archive)), *looks]
+    return checks if archive is None else [("class archive", partial(class_archive, spark, archive)), *checks]
 
 
 def class_archive(spark: SparkSession, archive: Path) -> Check:

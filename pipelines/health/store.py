@@ -10,18 +10,20 @@ from pathlib import Path
 from pyspark.sql import Row
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.admin.create import PLAIN_DELTA
 from commitlake.pipelines.admin.damaged import damaged_tables
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import moment, plural
 from commitlake.pipelines.health.check import Check, Look, bad, ok, warn
 from commitlake.pipelines.spark_internals.delta_log import is_delta_table
 from commitlake.pipelines.spark_internals.files import hadoop_path
+from commitlake.pipelines.store.floors import read_floors
 from commitlake.pipelines.store.lock import LOCK_FILE
 from commitlake.pipelines.store.progress import covered
+from commitlake.pipelines.store.role import is_mirror
 from commitlake.pipelines.store.snapshot import remedy_for_missing
 from commitlake.pipelines.store.sql_text import delta_table
 from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.store.tables import PLAIN_DELTA
 from commitlake.pipelines.uris import local_path
 from commitlake.schemas import COMMITLOG, DERIVED, JOB_RUNS, PROGRESS, TABLES, Table
 from commitlake.schemas.job_runs import WRITE_ELSEWHERE, is_missed
@@ -29,11 +31,12 @@ from commitlake.schemas.job_runs import WRITE_ELSEWHERE, is_missed
 STAGING = "_staging"
 
 
-def store_looks(store: Store, now_ms: int) -> list[tuple[str, Look]]:
+def store_checks(store: Store, now_ms: int) -> list[tuple[str, Look]]:
     """Return the named checks of an existing store."""
     return [
         ("files", partial(files, store)),
         ("settings", partial(settings, store)),
+        ("retention", partial(retention, store)),
         ("writing", partial(writing, store)),
         ("dispatch", partial(dispatch, store)),
         ("job runs", partial(job_runs, store, now_ms)),
@@ -44,9 +47,12 @@ def store_looks(store: Store, now_ms: int) -> list[tuple[str, Look]]:
 def tables(store: Store) -> Check:
     """Check that every table exists with the expected columns, partitioning and properties."""
     with ThreadPoolExecutor(4) as pool:
-        complaints = [said for found in pool.map(partial(_violations, store), TABLES) for said in found]
-    missing = [table for table in TABLES if not is_delta_table(store.spark, store.path(table))]
-    if len(missing) == len(TABLES):
+        violations = [
+            violation for found in pool.map(partial(_violations, store), TABLES) for violation in found
+        ]
+    required = [table for table in TABLES if not table.optional]
+    missing = [table for table in required if not is_delta_table(store.spark, store.path(table))]
+    if len(missing) == len(required):
         return bad(
             "tables",
             f"no store at {store.uri}",
@@ -57,9 +63,9 @@ def tables(store: Store) -> Check:
         if not store.exists():
             remedy = f"its creation was interrupted; run `commitlake create_store --store {store.uri}` again"
         return bad("tables", f"missing: {', '.join(table.name for table in missing)}", remedy)
-    if complaints:
+    if violations:
         return bad(
-            "tables", "; ".join(complaints), "another tool altered these tables; revert the listed changes"
+            "tables", "; ".join(violations), "another tool altered these tables; revert the listed changes"
         )
     return ok("tables", "all have the expected columns and properties")
 
@@ -74,23 +80,23 @@ def _violations(store: Store, table: Table) -> Sequence[str]:
 
 def _column_violations(store: Store, table: Table) -> list[str]:
     found = {column.name: column.dataType for column in store.read(table).schema}
-    complaints = []
+    violations = []
     for column in table.columns:
         if column.name not in found:
             if table == PROGRESS:
                 continue  # created by an earlier release; the next write replaces the table and adds the column
-            complaints.append(f"{table.name} lacks the column {column.name}")
+            violations.append(f"{table.name} lacks the column {column.name}")
         elif found[column.name] != column.dataType:
             there, wanted = found[column.name].simpleString(), column.dataType.simpleString()
-            complaints.append(f"{table.name}.{column.name} is {there}, expected {wanted}")
-    return complaints
+            violations.append(f"{table.name}.{column.name} is {there}, expected {wanted}")
+    return violations
 
 
 def _layout_violations(table: Table, detail: Row) -> list[str]:
-    complaints = []
+    violations = []
     if tuple(detail.partitionColumns) != table.partition_by:
         there, wanted = ", ".join(detail.partitionColumns), ", ".join(table.partition_by)
-        complaints.append(
+        violations.append(
             f"{table.name} is partitioned by {there or 'nothing'}, expected {wanted or 'nothing'}"
         )
     # The PLAIN_DELTA values are Delta's defaults and may be unset. The table's own properties must be explicit.
@@ -99,11 +105,11 @@ def _layout_violations(table: Table, detail: Row) -> list[str]:
     for name, (wanted, unless_set) in wanted_properties.items():
         found = detail.properties.get(name, unless_set)
         if found != wanted:
-            complaints.append(
+            violations.append(
                 f"{table.name} has {name} = {found}, expected {wanted} (ALTER TABLE {delta_table(detail.location)} "
                 f"SET TBLPROPERTIES ('{name}' = '{wanted}'))"
             )
-    return complaints
+    return violations
 
 
 def files(store: Store) -> Check:
@@ -111,9 +117,9 @@ def files(store: Store) -> Check:
     damaged = damaged_tables(store)
     if not damaged:
         return ok("files", "all exist with their recorded sizes")
-    complaints = [complaint for each in damaged for complaint in each.complaints()]
-    more = f", and {len(complaints) - 1} more" if len(complaints) > 1 else ""
-    return bad("files", f"{complaints[0]}{more}", f"`commitlake validate --store {store.uri}` lists them all")
+    violations = [violation for each in damaged for violation in each.complaints()]
+    more = f", and {len(violations) - 1} more" if len(violations) > 1 else ""
+    return bad("files", f"{violations[0]}{more}", f"`commitlake validate --store {store.uri}` lists them all")
 
 
 def settings(store: Store) -> Check:
@@ -126,6 +132,22 @@ def settings(store: Store) -> Check:
     return ok(
         "settings",
         f"{found}, of which {len(without_effect)} are stored but ignored" if without_effect else found,
+    )
+
+
+def retention(store: Store) -> Check:
+    """Warn if retention applies to an archive of a broker, which earlier releases configured on import."""
+    snapshot = store.snapshot()
+    subject = "this mirror of a broker" if is_mirror(snapshot) else "this store"
+    if "fileReservedTime" not in store.settings.given:
+        return ok("retention", f"{subject} keeps all messages")
+    found = f"{subject} keeps messages for {store.settings['fileReservedTime']} hours (fileReservedTime)"
+    if not read_floors(snapshot):
+        return ok("retention", found)
+    return warn(
+        "retention",
+        f"{found}, so `maintain` deletes imported history",
+        f"to keep everything, run `commitlake settings --store {store.uri} unset fileReservedTime`",
     )
 
 
@@ -194,4 +216,9 @@ def leftovers(store: Store) -> Check:
     if not runs:
         return ok("leftovers", "none")
     found = f"{plural(len(runs), 'directory', 'directories')} in {staging}, from running or interrupted puts"
-    return warn("leftovers", found, "remove them when no put is running")
+    return warn(
+        "leftovers",
+        found,
+        "repeat interrupted DataFrame puts, which resume from the batch-* directories; "
+        "remove the others when no put is running",
+    )

@@ -27,7 +27,7 @@ from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import SUBSCRIPTION_GROUPS
 
 # Columns that no job reads. They are stored so that an export to a broker preserves them.
-NOT_READ = (
+IGNORED_COLUMNS = (
     "group_retry_policy",
     "notify_consumer_ids_changed_enable",
     "group_sys_flag",
@@ -67,7 +67,7 @@ class SubscriptionGroupConfig:
         (docs/rocketmq/delay-retry-transaction.md 4.6).
         """
         default = SubscriptionGroupConfig(self.group)
-        columns = [name for name in NOT_READ if getattr(self, name) != getattr(default, name)]
+        columns = [name for name in IGNORED_COLUMNS if getattr(self, name) != getattr(default, name)]
         return columns + sorted(self.attributes)
 
 
@@ -154,13 +154,13 @@ def with_group_deleted(groups: Groups, name: str) -> Groups:
 
 def _check_group(config: SubscriptionGroupConfig) -> None:
     name = config.group
-    complaint = group_name_violation(name)
-    if complaint is None and name.startswith(RESERVED_GROUP_PREFIX) and name not in FIRST_GROUPS:
-        complaint = (
+    violation = group_name_violation(name)
+    if violation is None and name.startswith(RESERVED_GROUP_PREFIX) and name not in FIRST_GROUPS:
+        violation = (
             f"group {name} starts with the reserved prefix {RESERVED_GROUP_PREFIX}; choose another name"
         )
-    if complaint is None and name in DEFAULT_GROUPS:
-        complaint = f"group {name} is a client's default name; choose another name"
+    if violation is None and name in DEFAULT_GROUPS:
+        violation = f"group {name} is a client's default name; choose another name"
     for column, at_least in (
         ("retry_queue_nums", 0),
         ("retry_max_times", 0),
@@ -168,15 +168,15 @@ def _check_group(config: SubscriptionGroupConfig) -> None:
         ("which_broker_when_consume_slowly", 0),
         ("consume_timeout_minute", 1),
     ):
-        if complaint is None and not at_least <= getattr(config, column) <= INT_MAX:
-            complaint = f"group {name} has {column} {getattr(config, column)}; expected {at_least} or more"
-    if complaint is None and not _is_retry_policy(config.group_retry_policy):
-        complaint = (
+        if violation is None and not at_least <= getattr(config, column) <= INT_MAX:
+            violation = f"group {name} has {column} {getattr(config, column)}; expected {at_least} or more"
+    if violation is None and not _is_retry_policy(config.group_retry_policy):
+        violation = (
             f"group {name} has retry policy {config.group_retry_policy!r}; "
             'expected JSON with "type" CUSTOMIZED or EXPONENTIAL'
         )
-    if complaint is not None:
-        raise BadInput(complaint, code="INVALID_GROUP")
+    if violation is not None:
+        raise BadInput(violation, code="INVALID_GROUP")
 
 
 def _is_retry_policy(text: str) -> bool:

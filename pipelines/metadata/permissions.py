@@ -26,9 +26,9 @@ def reading_violation(snapshot: Snapshot, topic: str) -> str | None:
 def expect_readable(snapshot: Snapshot, topics: Iterable[str]) -> None:
     """Raise BadInput if any of the topics is not readable."""
     for topic in topics:
-        complaint = reading_violation(snapshot, topic)
-        if complaint is not None:
-            raise BadInput(f"{complaint}. Nothing was read or written", code="NO_PERMISSION")
+        violation = reading_violation(snapshot, topic)
+        if violation is not None:
+            raise BadInput(f"{violation}. Nothing was read or written", code="NO_PERMISSION")
 
 
 def store_writing_violation(settings: Settings) -> str | None:
@@ -39,9 +39,9 @@ def store_writing_violation(settings: Settings) -> str | None:
 
 def expect_store_writable(settings: Settings) -> None:
     """Raise BadInput if `brokerPermission` forbids writes."""
-    complaint = store_writing_violation(settings)
-    if complaint is not None:
-        raise BadInput(f"{complaint}. Nothing was written", code="NO_PERMISSION")
+    violation = store_writing_violation(settings)
+    if violation is not None:
+        raise BadInput(f"{violation}. Nothing was written", code="NO_PERMISSION")
 
 
 def topic_writing_violation(snapshot: Snapshot, topic: str) -> str | None:

@@ -34,7 +34,7 @@ PERM_READ, PERM_WRITE, PERM_INHERIT = 4, 2, 1
 READ_WRITE = PERM_READ | PERM_WRITE
 
 # Queues that a RocketMQ producer requests for an auto-created topic, capped by those of the template topic TBW102.
-QUEUES_MADE_ON_THE_FLY = 4
+AUTO_CREATED_QUEUES = 4
 # One queue per default delay level, regardless of the messageDelayLevel setting.
 SCHEDULE_QUEUES = 18
 
@@ -42,13 +42,13 @@ MULTI_TAG = "MULTI_TAG"
 FILTER_TYPES = ("SINGLE_TAG", MULTI_TAG)
 
 # Allowed values per attribute. FIXED_ATTRIBUTES can be set only at creation.
-ATTRIBUTE_WORDS = {
+ATTRIBUTE_VALUES = {
     "queue.type": ("SimpleCQ", "BatchCQ"),
     "cleanup.policy": ("DELETE", "COMPACTION"),
     "message.type": ("UNSPECIFIED", "NORMAL", "FIFO", "DELAY", "TRANSACTION", "MIXED"),
 }
 FIXED_ATTRIBUTES = ("queue.type", "cleanup.policy")
-DONE_ANYWAY = {"queue.type": "SimpleCQ", "cleanup.policy": "DELETE"}
+IMPLICIT_ATTRIBUTES = {"queue.type": "SimpleCQ", "cleanup.policy": "DELETE"}
 
 
 @dataclass(frozen=True)
@@ -88,7 +88,7 @@ class TopicConfig:
         columns = ["order"] if self.order else []
         columns += ["topic_sys_flag"] if self.topic_sys_flag else []
         return columns + sorted(
-            name for name, value in self.attributes.items() if DONE_ANYWAY.get(name) != value
+            name for name, value in self.attributes.items() if IMPLICIT_ATTRIBUTES.get(name) != value
         )
 
 
@@ -134,7 +134,7 @@ def topic_made_on_the_fly(name: str, default_topic: TopicConfig) -> TopicConfig:
     """Return the configuration of an auto-created topic. Retry and dead-letter topics get one queue."""
     if belongs_to_group(name):
         return TopicConfig(name, 1, 1)
-    queues = min(QUEUES_MADE_ON_THE_FLY, default_topic.write_queue_nums)
+    queues = min(AUTO_CREATED_QUEUES, default_topic.write_queue_nums)
     return TopicConfig(
         name, queues, queues, default_topic.perm & ~PERM_INHERIT, default_topic.topic_filter_type
     )
@@ -214,16 +214,16 @@ def altered_attributes(old: Mapping[str, str] | None, changes: Iterable[str]) ->
 
 
 def _check_attribute(name: str, value: str | None) -> None:
-    if name not in ATTRIBUTE_WORDS and name != "reserve.time":
-        known = ", ".join([*ATTRIBUTE_WORDS, "reserve.time"])
+    if name not in ATTRIBUTE_VALUES and name != "reserve.time":
+        known = ", ".join([*ATTRIBUTE_VALUES, "reserve.time"])
         raise BadInput(
             f'attribute "{name}" is unknown; expected one of {known}', code="INVALID_TOPIC_ATTRIBUTE"
         )
     if value is None:
         return
-    if name in ATTRIBUTE_WORDS and value not in ATTRIBUTE_WORDS[name]:
+    if name in ATTRIBUTE_VALUES and value not in ATTRIBUTE_VALUES[name]:
         raise BadInput(
-            f'attribute {name} is "{value}"; expected one of {", ".join(ATTRIBUTE_WORDS[name])}',
+            f'attribute {name} is "{value}"; expected one of {", ".join(ATTRIBUTE_VALUES[name])}',
             code="INVALID_TOPIC_ATTRIBUTE",
         )
     if name == "reserve.time" and not (re.fullmatch(r"-?[0-9]+", value) and -1 <= int(value) <= LONG_MAX):
@@ -329,22 +329,22 @@ def with_topic_deleted(topics: Topics, name: str, settings: Settings) -> Topics:
 
 
 def _check_topic(config: TopicConfig, settings: Settings) -> None:
-    complaint = topic_name_violation(config.topic)
-    if complaint is None and is_system_topic(config.topic, settings):
-        complaint = f"topic {config.topic} {IS_SYSTEM_TOPIC}"
+    violation = topic_name_violation(config.topic)
+    if violation is None and is_system_topic(config.topic, settings):
+        violation = f"topic {config.topic} {IS_SYSTEM_TOPIC}"
     for kind, queues in (("read", config.read_queue_nums), ("write", config.write_queue_nums)):
-        if complaint is None and queues < 1:
-            complaint = f"topic {config.topic} has {queues} {kind} queues; expected 1 or more"
-        complaint = complaint or queue_count_violation(f"topic {config.topic}", queues, settings)
-    if complaint is None and not 0 <= config.perm <= 7:
-        complaint = f"topic {config.topic} has permission {config.perm}; expected a number from 0 to 7"
-    if complaint is None and config.topic_filter_type not in FILTER_TYPES:
-        complaint = (
+        if violation is None and queues < 1:
+            violation = f"topic {config.topic} has {queues} {kind} queues; expected 1 or more"
+        violation = violation or queue_count_violation(f"topic {config.topic}", queues, settings)
+    if violation is None and not 0 <= config.perm <= 7:
+        violation = f"topic {config.topic} has permission {config.perm}; expected a number from 0 to 7"
+    if violation is None and config.topic_filter_type not in FILTER_TYPES:
+        violation = (
             f'topic {config.topic} has filter type "{config.topic_filter_type}"; '
             f"expected one of {', '.join(FILTER_TYPES)}"
         )
-    if complaint is not None:
-        raise BadInput(complaint, code="INVALID_TOPIC")
+    if violation is not None:
+        raise BadInput(violation, code="INVALID_TOPIC")
 
 
 def queue_count_violation(what: str, queues: int, settings: Settings) -> str | None:
@@ -357,10 +357,10 @@ def queue_count_violation(what: str, queues: int, settings: Settings) -> str | N
 
 def expect_few_retry_queues(group: str, queues: int, settings: Settings) -> None:
     """Raise BadInput if the group's retry topic would exceed maxTopicQueueNums."""
-    complaint = queue_count_violation(f"the retry topic of group {group}", queues, settings)
-    if complaint is not None:
+    violation = queue_count_violation(f"the retry topic of group {group}", queues, settings)
+    if violation is not None:
         raise BadInput(
-            f"{complaint}; reduce them with `topics update-group {group} --retry-queues N`",
+            f"{violation}; reduce them with `topics update-group {group} --retry-queues N`",
             code="INVALID_GROUP",
         )
 

@@ -17,13 +17,13 @@ APPEND_ONLY = Invariant("append_only", "the commit log is append-only", "warning
 def last_append(snapshot: Snapshot) -> InvariantCheck:
     """Check the log's last append and its `delta.appendOnly` property."""
     damage = damage_of(snapshot)
-    complaints = (
+    violations = (
         lost_in_words(snapshot) if damage is None else str(damage),
         None if is_append_only(snapshot) else f"commitlog has {PROPERTY} off",
     )
     rows = frame_of(
         snapshot.store.spark,
-        [(snapshot.number(COMMITLOG), *complaints)],
+        [(snapshot.number(COMMITLOG), *violations)],
         "append_seq long, planned string, append_only string",
     )
     columns = {PLANNED: F.col("planned"), APPEND_ONLY: F.col("append_only")}

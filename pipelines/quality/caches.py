@@ -6,10 +6,11 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.log.unfinished_cut import unfinished
-from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck, check, complaint
+from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck, check, violation
 from commitlake.pipelines.quality.scope import Scope
 from commitlake.pipelines.rocketmq.settings import Settings
 from commitlake.pipelines.spark_internals.arrow import frame_of
+from commitlake.pipelines.store.floors import in_deleted_queue
 from commitlake.pipelines.store.head import (
     LogHead,
     Queue,
@@ -39,7 +40,9 @@ def queue_bounds(snapshot: Snapshot, scope: Scope, settings: Settings) -> Invari
     """Compare `queue_bounds` with the bounds computed from the log as of the same append."""
     as_of = head_as_found(snapshot).bounds_append_seq
     rows = scope.of(snapshot.read(COMMITLOG)).where(F.col("append_seq") <= as_of)
-    told = bounds_of(rows).withColumnsRenamed({"min_offset": "first", "next_offset": "end"})
+    computed = bounds_of(rows, in_deleted_queue(snapshot)).withColumnsRenamed(
+        {"min_offset": "first", "next_offset": "end"}
+    )
     known = snapshot.read(QUEUE_BOUNDS)
     next_offset, end = F.col("next_offset"), F.col("end")
     is_log = (F.col("topic") == LOG_TOPIC) & (F.col("queue_id") == LOG_BOUNDS_QUEUE)
@@ -49,7 +52,7 @@ def queue_bounds(snapshot: Snapshot, scope: Scope, settings: Settings) -> Invari
     if holes_of_log(snapshot):
         # If the last records were lost, the end offsets and the last store time keep their earlier values.
         is_clock = (F.col("topic") == LOG_TOPIC) & ~is_log
-        told = told.join(lost_ends(snapshot), ["topic", "queue_id"], "left")
+        computed = computed.join(lost_ends(snapshot), ["topic", "queue_id"], "left")
         agrees |= (next_offset == F.col("lost_end")) | (is_clock & (next_offset > end))
     queue = (
         F.when(is_log, F.lit("the log"))
@@ -60,12 +63,12 @@ def queue_bounds(snapshot: Snapshot, scope: Scope, settings: Settings) -> Invari
     is_known = F.col("append_seq").isNotNull()
     return check(
         "caches",
-        known.join(told, ["topic", "queue_id"], "full"),
+        known.join(computed, ["topic", "queue_id"], "full"),
         F.col("queue_id"),
         {
             AS_OF: F.when(
                 is_known | next_offset.isNotNull(),
-                complaint(
+                violation(
                     (F.col("append_seq") == as_of) & (F.col("append_seq") <= last),
                     F.format_string(
                         "queue_bounds has %s as of append %d, the table is as of %d and the log's last is %d",
@@ -78,7 +81,7 @@ def queue_bounds(snapshot: Snapshot, scope: Scope, settings: Settings) -> Invari
             ),
             ENDS: F.when(
                 end.isNotNull(),
-                complaint(
+                violation(
                     agrees,
                     F.format_string(
                         "queue_bounds ends %s at %d; its records end at %d", queue, next_offset, end
@@ -87,7 +90,7 @@ def queue_bounds(snapshot: Snapshot, scope: Scope, settings: Settings) -> Invari
             ),
             BEGINS: F.when(
                 F.col("first").isNotNull() & is_known,
-                complaint(
+                violation(
                     F.col("min_offset") <= F.col("first"),
                     F.format_string(
                         "queue_bounds starts %s at %d; it has a record at %d",
@@ -109,10 +112,13 @@ def followers(snapshot: Snapshot) -> InvariantCheck:
         frame_of(snapshot.store.spark, progress_rows(snapshot), PROGRESS.columns),
         F.col("append_seq"),
         {
-            AHEAD: complaint(
+            AHEAD: violation(
                 F.col("append_seq") <= last,
                 F.format_string(
-                    "the watermark of %s is append %d; the log's last is %d", "follower", "append_seq", F.lit(last)
+                    "the watermark of %s is append %d; the log's last is %d",
+                    "follower",
+                    "append_seq",
+                    F.lit(last),
                 ),
             )
         },
@@ -141,7 +147,8 @@ def plan_bounds(snapshot: Snapshot, settings: Settings) -> Plan:
     if offset is not None:
         raise StoreError(
             f"{half_cut(offset)}. queue_bounds was not recomputed; rerun the interrupted `commitlake replicate` or "
-            "`promote` first", code="TRUNCATION_INCOMPLETE"
+            "`promote` first",
+            code="TRUNCATION_INCOMPLETE",
         )
     # Recomputing from an incomplete log would lower the end offsets and erase the evidence of the loss.
     expect_no_rows_lost(snapshot)
@@ -150,28 +157,28 @@ def plan_bounds(snapshot: Snapshot, settings: Settings) -> Plan:
     known = {
         (row.topic, row.queue_id): (row.min_offset, row.next_offset) for row in snapshot.rows(QUEUE_BOUNDS)
     }
-    told = {
+    computed = {
         (row.topic, row.queue_id): (row.min_offset, row.next_offset)
-        for row in bounds_of(snapshot.read(COMMITLOG)).collect()
+        for row in bounds_of(snapshot.read(COMMITLOG), in_deleted_queue(snapshot)).collect()
     }
     if holes_of_log(snapshot):  # one row per affected queue
         for row in lost_ends(snapshot).collect():
             queue = (row.topic, row.queue_id)
-            least, end = told.get(queue, known.get(queue, (row.lost_end, row.lost_end)))
-            told[queue] = least, max(end, row.lost_end)
+            least, end = computed.get(queue, known.get(queue, (row.lost_end, row.lost_end)))
+            computed[queue] = least, max(end, row.lost_end)
         clock_row = (LOG_TOPIC, LOG_CLOCK_QUEUE)
-        told[clock_row] = max(told.get(clock_row, (0, 0)), known.get(clock_row, (0, 0)))
+        computed[clock_row] = max(computed.get(clock_row, (0, 0)), known.get(clock_row, (0, 0)))
     keeps_ends = has_imports(snapshot)
     log, clock = (LOG_TOPIC, LOG_BOUNDS_QUEUE), (LOG_TOPIC, LOG_CLOCK_QUEUE)
-    if log not in told:  # a log without rows
+    if log not in computed:  # a log without rows
         if known.get(log, (0, 0))[0] > 0:
             return Plan()  # all records have expired, so only queue_bounds knows the log end offset
-        told[log] = told[clock] = (0, 0)
+        computed[log] = computed[clock] = (0, 0)
     corrected: dict[Queue, tuple[int, int]] = {
-        queue: _corrected(known.get(queue), told.get(queue), keeps_ends)
-        for queue in known.keys() | told.keys()
+        queue: _corrected(known.get(queue), computed.get(queue), keeps_ends)
+        for queue in known.keys() | computed.keys()
     }
-    first, end = told[log]
+    first, end = computed[log]
     known_end = known[log][1] if log in known else end
     segment_end = end - end % settings.segment_bytes + settings.segment_bytes
     queues = {queue: bounds for queue, bounds in corrected.items() if queue[0] != LOG_TOPIC}
@@ -179,7 +186,7 @@ def plan_bounds(snapshot: Snapshot, settings: Settings) -> Plan:
         append_seq=snapshot.number(COMMITLOG),
         min_offset=min(known[log][0], first) if log in known else first,
         next_offset=known_end if end and known_end == segment_end else end,
-        last_store_timestamp=told[clock][1],
+        last_store_timestamp=computed[clock][1],
         next_queue_offsets={queue: following for queue, (_, following) in queues.items()},
         min_queue_offsets={queue: least for queue, (least, _) in queues.items()},
     )
@@ -187,17 +194,17 @@ def plan_bounds(snapshot: Snapshot, settings: Settings) -> Plan:
 
 
 def _corrected(
-    known: tuple[int, int] | None, told: tuple[int, int] | None, keeps_ends: bool
+    known: tuple[int, int] | None, computed: tuple[int, int] | None, keeps_ends: bool
 ) -> tuple[int, int]:
     """Reconcile a queue's cached (start, end) with the one computed from its records. Without records it is empty.
 
     >>> _corrected((0, 9), None, False), _corrected((0, 9), (2, 7), False), _corrected((3, 9), (2, 7), True)
     ((9, 9), (0, 7), (2, 9))
     """
-    if told is None:
+    if computed is None:
         assert known is not None, "every queue comes from the cache or from the log"
         return known[1], known[1]
     if known is None:
-        return told
-    end = max(known[1], told[1]) if keeps_ends else told[1]
-    return min(known[0], told[0]), end
+        return computed
+    end = max(known[1], computed[1]) if keeps_ends else computed[1]
+    return min(known[0], computed[0]), end

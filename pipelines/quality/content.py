@@ -10,7 +10,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.plugins.loading import describe_exception, load_driver_function
 from commitlake.pipelines.quality.expectations import Validator
-from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck, check, complaint, record
+from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck, check, record, violation
 from commitlake.pipelines.store.plan import Plan
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.views.read import read_view
@@ -57,18 +57,18 @@ def content_check(name: str, given: Any, messages: DataFrame, validator: Validat
     """
     try:
         if isinstance(given, Mapping):
-            complaints = {
-                Invariant(f"promise_{number}", str(sentence), "warning"): complaint(
-                    holds, _told(str(sentence))
+            violations = {
+                Invariant(f"invariant_{number}", str(description), "warning"): violation(
+                    holds, _violation_text(str(description))
                 )
-                for number, (sentence, holds) in enumerate(given.items(), start=1)
+                for number, (description, holds) in enumerate(given.items(), start=1)
             }
         else:
-            complaints = {
-                promise: F.when(is_unexpected, _told(promise.sentence))
-                for promise, is_unexpected in validator.conditions(given, messages).items()
+            violations = {
+                invariant: F.when(is_unexpected, _violation_text(invariant.description))
+                for invariant, is_unexpected in validator.conditions(given, messages).items()
             }
-        return check(name, messages, F.col("physical_offset"), complaints)
+        return check(name, messages, F.col("physical_offset"), violations)
     except AnalysisException as wrong:
         raise BadInput(
             f"{OPTION} {name}: {str(wrong).splitlines()[0]} (columns: {', '.join(messages.columns)})",
@@ -82,13 +82,13 @@ def content_check(name: str, given: Any, messages: DataFrame, validator: Validat
         ) from wrong
 
 
-def _told(sentence: str) -> Column:
-    return F.concat(record(), F.lit(f" violates: {sentence}"))
+def _violation_text(description: str) -> Column:
+    return F.concat(record(), F.lit(f" violates: {description}"))
 
 
 def failed_messages(content: InvariantCheck) -> DataFrame:
     """Return the `physical_offset` of each failed message, with all its violations joined as `reason`."""
-    reasons = [F.col(promise.column) for promise in content.promises]
+    reasons = [F.col(invariant.column) for invariant in content.invariants]
     return content.rows.where(F.coalesce(*reasons).isNotNull()).select(
         F.col("place").alias("physical_offset"), F.concat_ws("; ", *reasons).alias("reason")
     )
@@ -115,4 +115,5 @@ def send_back_requests(failed: DataFrame, dead_letter: bool) -> DataFrame:
         F.lit(None).cast("string").alias("message_id"),
         F.lit(DEAD_LETTER_LEVEL if dead_letter else BACKOFF_LEVEL).alias("delay_level"),
         F.lit(None).cast("int").alias("max_reconsume_times"),
+        F.col("reason").alias("error"),
     )

@@ -51,17 +51,17 @@ WOULD_LOSE = Invariant("would_lose", "--cut-damaged would discard nothing", "inf
 LOST = Invariant("lost", "no part of the log is lost", "info")
 
 # Append-only tables with independent rows, from which a damaged file can simply be dropped.
-ADDED_TO = (CUT_ROWS, REJECTED_MESSAGES)
+INDEPENDENT_ROW_TABLES = (CUT_ROWS, REJECTED_MESSAGES)
 # Maximum number of affected queues listed in a report.
 QUEUES_NAMED = 20
 
 
 def findings_of(damaged: Sequence[DamagedTable]) -> list[Finding]:
     """Return a finding that lists the damaged files, or an empty list if there are none."""
-    complaints = [complaint for each in damaged for complaint in each.complaints()]
-    if not complaints:
+    violations = [violation for each in damaged for violation in each.complaints()]
+    if not violations:
         return []
-    return [Finding(SUITE, FILES, len(complaints), len(complaints), tuple(complaints[:VIOLATIONS_KEPT]))]
+    return [Finding(SUITE, FILES, len(violations), len(violations), tuple(violations[:VIOLATIONS_KEPT]))]
 
 
 def holes_found(snapshot: Snapshot) -> list[Finding]:
@@ -69,11 +69,11 @@ def holes_found(snapshot: Snapshot) -> list[Finding]:
     holes = holes_of_log(snapshot)
     if not holes:
         return []
-    complaints = [
+    violations = [
         f"bytes {row.from_offset} to {row.to_offset} of the log: {row.reason}; recorded on {moment(row.cut_ms)} UTC"
         for row in holes[:VIOLATIONS_KEPT]
     ]
-    return [Finding(SUITE, LOST, len(holes), len(holes), tuple(complaints))]
+    return [Finding(SUITE, LOST, len(holes), len(holes), tuple(violations))]
 
 
 def repair_files(
@@ -86,7 +86,7 @@ def repair_files(
     """
     for each in damaged:
         if each.log:
-            fix = _set_table_aside if each.table in (*DERIVED, PROGRESS) else _repair_log
+            fix = _quarantine_table if each.table in (*DERIVED, PROGRESS) else _repair_log
             under_lock(store.spark, store.uri, partial(fix, context, store, each))
     forget_logs(store.spark)
     gone = [each for each in damaged if each.table in (*DERIVED, PROGRESS) and (each.log or each.is_gone)]
@@ -95,7 +95,7 @@ def repair_files(
     others = [each for each in damaged if each.table not in (*DERIVED, PROGRESS, QUEUE_BOUNDS)]
     if any(each.log or each.is_gone for each in others) or (bounds is not None and bounds.log):
         return
-    if bounds is not None and _log_of(damaged) is not None and _held_before(store, bounds) is None:
+    if bounds is not None and _log_of(damaged) is not None and _last_intact_version(store, bounds) is None:
         # Rebuilding the bounds needs a readable log, so it has to wait for --cut-damaged.
         make_again(store, [table for table in TABLES if table != QUEUE_BOUNDS])
     else:
@@ -117,8 +117,8 @@ def cut_damaged_files(
 ) -> None:
     """Discard unrecoverable data: log records in damaged files, and the latest changes of other damaged tables."""
     store, log = context.store, _log_of(damaged)
-    for each in _given_up(damaged):
-        context.info(_give_up(store, each, is_dry_run=False))
+    for each in _tables_with_losses(damaged):
+        context.info(_discard_damaged(store, each, is_dry_run=False))
         context.wrote = True
     if log is not None and log.data:
         damage = cut_out_last_append(store, log)
@@ -136,17 +136,17 @@ def cut_damaged_files(
 
 def losses_found(store: Store, damaged: Sequence[DamagedTable]) -> list[Finding]:
     """Return a finding that lists the data `--cut-damaged` would discard, without writing."""
-    said = _losses(store, damaged)
-    return [Finding(SUITE, WOULD_LOSE, len(said), len(said), tuple(said))] if said else []
+    losses = _losses(store, damaged)
+    return [Finding(SUITE, WOULD_LOSE, len(losses), len(losses), tuple(losses))] if losses else []
 
 
 def _losses(store: Store, damaged: Sequence[DamagedTable]) -> list[str]:
     log = _log_of(damaged)
-    said = _loss(store, log, damaged) if log is not None and log.data else []
-    return said + [_give_up(store, each, is_dry_run=True) for each in _given_up(damaged)]
+    losses = _loss(store, log, damaged) if log is not None and log.data else []
+    return losses + [_discard_damaged(store, each, is_dry_run=True) for each in _tables_with_losses(damaged)]
 
 
-def _given_up(damaged: Sequence[DamagedTable]) -> list[DamagedTable]:
+def _tables_with_losses(damaged: Sequence[DamagedTable]) -> list[DamagedTable]:
     """Return the tables other than the commit log in which `--cut-damaged` discards data."""
     of_state = [each for each in damaged if each.table not in (*REBUILT, COMMITLOG)]
     return [each for each in of_state if each.data or (each.is_gone and each.table not in NEEDED)]
@@ -171,16 +171,16 @@ def _queues_are_whole(damaged: Sequence[DamagedTable]) -> bool:
 def _loss(store: Store, log: DamagedTable, damaged: Sequence[DamagedTable]) -> list[str]:
     lost = _lost_files(store, log, damaged)
     rows = "an unknown number of" if lost.rows is None else f"{lost.rows}"
-    said = [f"commitlog: {rows} messages are lost: {lost.reason}"]
-    said += [f"commitlog: bytes {begin} to {end} will have no record" for begin, end in lost.ranges]
+    losses = [f"commitlog: {rows} messages are lost: {lost.reason}"]
+    losses += [f"commitlog: bytes {begin} to {end} will have no record" for begin, end in lost.ranges]
     queues = lost.holes(0).where(F.col("topic") != "").orderBy("topic", "queue_id", "from_queue_offset")
     named = queues.limit(QUEUES_NAMED + 1).collect()
-    said += [
+    losses += [
         f"queue {row.topic}:{row.queue_id}: offsets {row.from_queue_offset} to {row.to_queue_offset - 1} will have "
         "no message"
         for row in named[:QUEUES_NAMED]
     ]
-    return said + ["… and further queues"] * (len(named) > QUEUES_NAMED)
+    return losses + ["… and further queues"] * (len(named) > QUEUES_NAMED)
 
 
 def _repair_log(context: JobContext, store: Store, damaged: DamagedTable) -> None:
@@ -191,7 +191,9 @@ def _repair_log(context: JobContext, store: Store, damaged: DamagedTable) -> Non
     for each in damaged.log:
         if each.version is None:
             if not files.can_do_without_checkpoint():
-                context.info(f"{name}: the commits before {each.name} are missing too; restore the table from a backup")
+                context.info(
+                    f"{name}: the commits before {each.name} are missing too; restore the table from a backup"
+                )
                 continue
             files.set_aside(each.name, aside)
             context.info(f"{name}: quarantined {each.name}; the table is read from the earlier commits")
@@ -211,10 +213,12 @@ def _repair_log(context: JobContext, store: Store, damaged: DamagedTable) -> Non
         context.wrote = True
 
 
-def _set_table_aside(context: JobContext, store: Store, damaged: DamagedTable) -> None:
+def _quarantine_table(context: JobContext, store: Store, damaged: DamagedTable) -> None:
     """Quarantine a derived table with an unreadable Delta log, so that it can be recreated."""
     store.move(damaged.name, f"{SET_ASIDE}/{damaged.name}")
-    context.info(f"{damaged.name}: its Delta log cannot be read; the table was moved to {SET_ASIDE} and will be rebuilt")
+    context.info(
+        f"{damaged.name}: its Delta log cannot be read; the table was moved to {SET_ASIDE} and will be rebuilt"
+    )
     context.wrote = True
 
 
@@ -225,7 +229,7 @@ def _repair_bounds(context: JobContext, damaged: DamagedTable, offsets_are_whole
         offsets_are_whole: Whether `consumer_offsets` is readable.
     """
     store = context.store
-    before = _held_before(store, damaged)
+    before = _last_intact_version(store, damaged)
     if before is not None:
         rows = before.read(store.spark).select(*QUEUE_BOUNDS.names)
     elif offsets_are_whole:
@@ -302,11 +306,12 @@ def _expect_not_after(first: int, begins: int) -> None:
     if first > begins:
         raise StoreError(
             "queue_bounds cannot be rebuilt: messages newer than its last intact version have expired, so their queues' "
-            "end offsets are unknown. Restore the table from a backup", code="BACKUP_REQUIRED"
+            "end offsets are unknown. Restore the table from a backup",
+            code="BACKUP_REQUIRED",
         )
 
 
-def _give_up(store: Store, damaged: DamagedTable, is_dry_run: bool) -> str:
+def _discard_damaged(store: Store, damaged: DamagedTable, is_dry_run: bool) -> str:
     """Make a table readable by dropping damaged files, reverting it or recreating it. Returns a description of the loss."""
     table, names = damaged.table, [file.name for file in damaged.data]
     will = "will be" if is_dry_run else "were" if len(names) > 1 else "was"
@@ -314,26 +319,29 @@ def _give_up(store: Store, damaged: DamagedTable, is_dry_run: bool) -> str:
         if not is_dry_run:
             make_again(store, [table])
         return f"{table.name}: the table {will} recreated empty, and its contents are lost: {table.comment}"
-    if table.numbered_by == "nothing" or table in ADDED_TO:
+    if table.numbered_by == "nothing" or table in INDEPENDENT_ROW_TABLES:
         if not is_dry_run:
             application = None if table.numbered_by == "nothing" else app_id(table)
             _take_out(store, table, names, application)
         return f"{table.name}: {', '.join(names)} {will} removed; the table's other rows are kept"
-    before = _held_before(store, damaged)
+    before = _last_intact_version(store, damaged)
     if before is None and table.numbered_by == "group":
         groups = sorted({str(file.partition["group"]) for file in damaged.data})
         if not is_dry_run:
             for group in groups:
                 own = [file.name for file in damaged.data if file.partition["group"] == group]
                 _take_out(store, table, own, app_id(table, group))
-        return f"{table.name}: {', '.join(names)} {will} removed; with no earlier version, rows of {', '.join(groups)} are lost"
+        return (
+            f"{table.name}: {', '.join(names)} {will} removed; the rows of {', '.join(groups)} in it are lost"
+        )
     if before is None:
         raise StoreError(
             f"{table.name}: {', '.join(names)} cannot be discarded, because no earlier version of the table is intact. "
-            "Restore it from a backup", code="BACKUP_REQUIRED"
+            "Restore it from a backup",
+            code="BACKUP_REQUIRED",
         )
     if not is_dry_run:
-        _put_back(store, damaged, before)
+        _restore(store, damaged, before)
     restored = "will be restored" if is_dry_run else "was restored"
     return (
         f"{table.name}: the version of {moment(before.last_commit_written_ms)} UTC {restored} in place of "
@@ -348,21 +356,23 @@ def _take_out(store: Store, table: Table, names: Sequence[str], application: str
         return take_out(store.spark, store.path(table), names, numbered, "damaged files taken out")
 
     if not under_lock(store.spark, store.uri, once):
-        raise StoreError(f"another job committed to {table.name} concurrently; it is safe to retry", code="COMMIT_CONFLICT")
+        raise StoreError(
+            f"another job committed to {table.name} concurrently; it is safe to retry", code="COMMIT_CONFLICT"
+        )
 
 
-def _put_back(store: Store, damaged: DamagedTable, before: DeltaSnapshot) -> None:
+def _restore(store: Store, damaged: DamagedTable, before: DeltaSnapshot) -> None:
     table = damaged.table
     rows = before.read(store.spark).select(*table.names)
     if not table.partition_by:
         commit(store, lambda snapshot: Plan((snapshot.replace(table, rows),)))
         return
     for file in damaged.data:  # a few at most, one per partition
-        is_it = " AND ".join(
+        matches = " AND ".join(
             f"{quoted_name(name)} = {text_literal(str(value))}" for name, value in file.partition.items()
         )
         key = str(file.partition["group"]) if table.numbered_by == "group" else ""
-        write = partial(_replaced, table=table, rows=rows.where(is_it), where=is_it, key=key)
+        write = partial(_replaced, table=table, rows=rows.where(matches), where=matches, key=key)
         commit(store, write)
 
 
@@ -370,7 +380,7 @@ def _replaced(snapshot: Snapshot, table: Table, rows: DataFrame, where: str, key
     return Plan((snapshot.replace(table, rows.coalesce(1), where, key=key),))
 
 
-def _held_before(store: Store, damaged: DamagedTable) -> DeltaSnapshot | None:
+def _last_intact_version(store: Store, damaged: DamagedTable) -> DeltaSnapshot | None:
     """Return the latest earlier version in which the damaged partitions are intact, or None."""
     table = damaged.table
     files = TableFiles(store.spark, store.path(table))
@@ -379,13 +389,13 @@ def _held_before(store: Store, damaged: DamagedTable) -> DeltaSnapshot | None:
         found = store.delta(table).at_version(version)
         if found is None:
             return None
-        is_there = any(file.partition in partitions for file in found.all_files(store.spark))
-        if is_there and not any(file.partition in partitions for file in files.damaged_data(found)):
+        exists = any(file.partition in partitions for file in found.all_files(store.spark))
+        if exists and not any(file.partition in partitions for file in files.damaged_data(found)):
             return found
     return None
 
 
-def damage_left(damaged: Sequence[DamagedTable]) -> str:
+def damage_summary(damaged: Sequence[DamagedTable]) -> str:
     """Return the failure summary for a store that still has damaged files."""
     names = ", ".join(each.name for each in damaged)
     return f"files of {names} are missing or damaged, so no other invariant was checked. See each file's suggested fix"

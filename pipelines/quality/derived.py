@@ -13,6 +13,7 @@ from commitlake.pipelines.log.park import parked_messages
 from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck, Severity, check
 from commitlake.pipelines.quality.scope import Scope
 from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.store.floors import in_deleted_queue
 from commitlake.pipelines.store.head import head_as_found
 from commitlake.pipelines.store.progress import covered, followed_rows
 from commitlake.pipelines.store.snapshot import Snapshot
@@ -20,7 +21,7 @@ from commitlake.schemas import CLAIMS, COMMITLOG, CONSUME_QUEUE, MESSAGE_INDEX, 
 
 
 @dataclass(frozen=True)
-class Derived:
+class DerivedTableSpec:
     """Describes how to validate one derived table.
 
     Attributes:
@@ -38,7 +39,7 @@ class Derived:
     surplus: Invariant
 
 
-def _promises(table: Table, missing: Severity, surplus: Severity) -> tuple[Invariant, Invariant]:
+def _invariants(table: Table, missing: Severity, surplus: Severity) -> tuple[Invariant, Invariant]:
     name = table.name
     return (
         Invariant(f"{name}_misses", f"{name} has every row derived from the log", missing),
@@ -47,38 +48,42 @@ def _promises(table: Table, missing: Severity, surplus: Severity) -> tuple[Invar
 
 
 DERIVED_TABLES = (
-    Derived(
+    DerivedTableSpec(
         "queues",
         CONSUME_QUEUE,
-        lambda snapshot, log, settings: consume_queue_entries(log.where(~in_deleted_queue(snapshot)), settings.delay_levels_ms),
+        lambda snapshot, log, settings: consume_queue_entries(
+            log.where(~in_deleted_queue(snapshot)), settings.delay_levels_ms
+        ),
         ("the entry of %s:%d at offset %d", "topic", "queue_id", "queue_offset"),
-        *_promises(CONSUME_QUEUE, "critical", "critical"),
+        *_invariants(CONSUME_QUEUE, "critical", "critical"),
     ),
-    Derived(
+    DerivedTableSpec(
         "index",
         MESSAGE_INDEX,
         lambda snapshot, log, settings: message_index_entries(log),
         ("the key %s of topic %s", "key", "topic"),
-        *_promises(MESSAGE_INDEX, "warning", "warning"),
+        *_invariants(MESSAGE_INDEX, "warning", "warning"),
     ),
-    Derived(
+    DerivedTableSpec(
         "parked",
         PARKED,
         lambda snapshot, log, settings: parked_messages(log),
         ("the message (%s) due at %d", "kind", "due_ms"),
-        *_promises(PARKED, "critical", "critical"),
+        *_invariants(PARKED, "critical", "critical"),
     ),
-    Derived(
+    DerivedTableSpec(
         "lineage",
         CLAIMS,
         lambda snapshot, log, settings: claims_of(log),
         ("the claim %s on the record at byte %d", "claim", "source_offset"),
-        *_promises(CLAIMS, "critical", "critical"),
+        *_invariants(CLAIMS, "critical", "critical"),
     ),
 )
 
 
-def derived_table(snapshot: Snapshot, scope: Scope, settings: Settings, derived: Derived) -> InvariantCheck:
+def derived_table(
+    snapshot: Snapshot, scope: Scope, settings: Settings, derived: DerivedTableSpec
+) -> InvariantCheck:
     """Compare a derived table with its expected rows, as multisets.
 
     Appends above the table's watermark and leftover rows of expired segments are ignored.
@@ -87,12 +92,12 @@ def derived_table(snapshot: Snapshot, scope: Scope, settings: Settings, derived:
     followed = covered(snapshot, table)
     log_start = head_as_found(snapshot).min_offset
     log = scope.of(snapshot.read(COMMITLOG)).where(F.col("append_seq") <= followed)
-    there = scope.of(followed_rows(snapshot, table)).where(
+    actual = scope.of(followed_rows(snapshot, table)).where(
         F.coalesce(F.col("physical_offset") >= log_start, F.lit(True))
     )
     rows = (
         _counted(derived.entries(snapshot, log, settings), table, in_log=1, in_table=0)
-        .unionByName(_counted(there, table, in_log=0, in_table=1))
+        .unionByName(_counted(actual, table, in_log=0, in_table=1))
         .groupBy(*table.names)
         .agg(F.sum("in_log").alias("in_log"), F.sum("in_table").alias("in_table"))
     )
@@ -141,11 +146,11 @@ def derived_checks(suite: str) -> list[Callable[..., Any]]:
     ]
 
 
-def derived_promises(suite: str) -> list[Invariant]:
+def derived_invariants(suite: str) -> list[Invariant]:
     """Return the invariants of a suite's derived tables."""
     return [
-        promise
+        invariant
         for derived in DERIVED_TABLES
         if derived.suite == suite
-        for promise in (derived.missing, derived.surplus)
+        for invariant in (derived.missing, derived.surplus)
     ]

@@ -28,10 +28,10 @@ class Finding:
     """The result for one invariant: rows checked, rows that violate it, and the first violation messages."""
 
     suite: str
-    promise: Invariant
+    invariant: Invariant
     checked: int
     broken: int
-    complaints: tuple[str, ...] = ()
+    violations: tuple[str, ...] = ()
 
 
 def load() -> None:
@@ -65,13 +65,13 @@ class Validator:
             counts = self._counts(check)
         except RuntimeError:
             # Great Expectations keeps only the text of a Spark exception. Repeat the query to raise the original.
-            check.rows.agg(*(F.count(promise.column) for promise in check.promises)).collect()
+            check.rows.agg(*(F.count(invariant.column) for invariant in check.invariants)).collect()
             raise
-        broken = [promise for promise, (_, count) in counts.items() if count]
-        complaints = first_violations(check, broken) if broken else {}
+        broken = [invariant for invariant, (_, count) in counts.items() if count]
+        violations = first_violations(check, broken) if broken else {}
         return [
-            Finding(check.suite, promise, checked, count, complaints.get(promise.column, ()))
-            for promise, (checked, count) in counts.items()
+            Finding(check.suite, invariant, checked, count, violations.get(invariant.column, ()))
+            for invariant, (checked, count) in counts.items()
         ]
 
     def conditions(self, suite: Any, rows: DataFrame) -> dict[Invariant, Column]:
@@ -83,15 +83,15 @@ class Validator:
         """
         if not isinstance(suite, self._gx.ExpectationSuite):
             raise TypeError("unsupported type")
-        asked = self._context.get_validator(batch=self._batch(rows))
+        validator = self._context.get_validator(batch=self._batch(rows))
         return {
-            Invariant(f"promise_{number}", _sentence_of(each), each.severity.value): self._condition(
-                asked, each
+            Invariant(f"invariant_{number}", _description_of(each), each.severity.value): self._condition(
+                validator, each
             )
             for number, each in enumerate(suite.expectations, start=1)
         }
 
-    def _condition(self, asked: Any, expectation: Any) -> Column:
+    def _condition(self, validator: Any, expectation: Any) -> Column:
         """Return the Spark condition that Great Expectations uses to count unexpected rows."""
         from great_expectations.expectations.expectation import (
             ColumnMapExpectation,
@@ -106,7 +106,8 @@ class Validator:
         if not isinstance(expectation, about_rows) or configuration.kwargs.get("row_condition"):
             raise BadInput(
                 f"expectation {configuration.type} is not row-level; only column value expectations without a "
-                "row_condition are supported", code="INVALID_EXPECTATIONS"
+                "row_condition are supported",
+                code="INVALID_EXPECTATIONS",
             )
         name = f"{expectation.map_metric}.condition"
         named = get_metric_kwargs(
@@ -115,9 +116,11 @@ class Validator:
         domain = {key: value for key, value in named["metric_domain_kwargs"].items() if value is not None}
         metric = MetricConfiguration(name, domain, named["metric_value_kwargs"])
         try:
-            found: Column = asked.get_metric(metric)[0]
+            found: Column = validator.get_metric(metric)[0]
         except self._gx.exceptions.GreatExpectationsError as wrong:
-            raise BadInput(f"expectation {configuration.type} cannot be evaluated: {wrong}", code="INVALID_EXPECTATIONS") from wrong
+            raise BadInput(
+                f"expectation {configuration.type} cannot be evaluated: {wrong}", code="INVALID_EXPECTATIONS"
+            ) from wrong
         return found
 
     def _batch(self, rows: DataFrame) -> Any:
@@ -130,19 +133,19 @@ class Validator:
             name=check.suite,
             expectations=[
                 self._expect(
-                    column=promise.column,
-                    description=promise.sentence,
-                    severity=self._severity(promise.severity),
+                    column=invariant.column,
+                    description=invariant.description,
+                    severity=self._severity(invariant.severity),
                 )
-                for promise in check.promises
+                for invariant in check.invariants
             ],
         )
         validated = self._batch(check.rows).validate(suite)
         by_column = {_column_of(result): result for result in validated.results}
-        return {promise: _count(by_column[promise.column]) for promise in check.promises}
+        return {invariant: _count(by_column[invariant.column]) for invariant in check.invariants}
 
 
-def _sentence_of(expectation: Any) -> str:
+def _description_of(expectation: Any) -> str:
     """Return an expectation's description, defaulting to its type and arguments."""
     kwargs = {key: value for key, value in expectation.configuration.kwargs.items() if key != "batch_id"}
     return str(expectation.description or f"{expectation.configuration.type} {kwargs}")
@@ -168,24 +171,26 @@ def _raised(info: dict[str, Any]) -> str | None:
 
 def first_violations(check: InvariantCheck, broken: Sequence[Invariant]) -> dict[str, tuple[str, ...]]:
     """Fetch the first violation messages of each violated invariant, ordered by `place`, in one Spark job."""
-    told = F.explode(
+    exploded = F.explode(
         F.array(
             *[
-                F.struct(F.lit(promise.column).alias("promise"), F.col(promise.column).alias("complaint"))
-                for promise in broken
+                F.struct(
+                    F.lit(invariant.column).alias("invariant"), F.col(invariant.column).alias("violation")
+                )
+                for invariant in broken
             ]
         )
     )
-    in_order = Window.partitionBy("promise").orderBy("place", "complaint")
+    in_order = Window.partitionBy("invariant").orderBy("place", "violation")
     first = (
-        check.rows.select("place", told.alias("told"))
-        .select("place", "told.*")
-        .where(F.col("complaint").isNotNull())
+        check.rows.select("place", exploded.alias("exploded"))
+        .select("place", "exploded.*")
+        .where(F.col("violation").isNotNull())
         .withColumn("rank", F.row_number().over(in_order))
         .where(F.col("rank") <= VIOLATIONS_KEPT)
-        .orderBy("promise", "rank")
+        .orderBy("invariant", "rank")
     )
-    complaints: dict[str, tuple[str, ...]] = {}
+    violations: dict[str, tuple[str, ...]] = {}
     for row in first.collect():  # at most VIOLATIONS_KEPT per invariant
-        complaints[row.promise] = (*complaints.get(row.promise, ()), row.complaint)
-    return complaints
+        violations[row.invariant] = (*violations.get(row.invariant, ()), row.violation)
+    return violations

@@ -22,12 +22,12 @@ class Invariant:
 
     Attributes:
         column: Name of the violation column.
-        sentence: Description of the condition, stored as `expectation` in `validations`.
+        description: Description of the condition, stored as `expectation` in `validations`.
         severity: `critical` if messages are lost, duplicated or corrupt; `warning` if a query may be wrong; else `info`.
     """
 
     column: str
-    sentence: str
+    description: str
     severity: Severity
 
 
@@ -43,21 +43,23 @@ class InvariantCheck:
 
     suite: str
     rows: DataFrame
-    promises: tuple[Invariant, ...]
+    invariants: tuple[Invariant, ...]
 
 
 def check(
-    suite: str, rows: DataFrame, place: Column, complaints: Mapping[Invariant, Column]
+    suite: str, rows: DataFrame, place: Column, violations: Mapping[Invariant, Column]
 ) -> InvariantCheck:
     """Build a check of `rows` whose violations are reported in the order of `place`."""
-    columns = [complaint.cast("string").alias(promise.column) for promise, complaint in complaints.items()]
+    columns = [
+        violation.cast("string").alias(invariant.column) for invariant, violation in violations.items()
+    ]
     with_place = rows.select(place.cast("long").alias("place"), *columns)
-    return InvariantCheck(suite, with_place, tuple(complaints))
+    return InvariantCheck(suite, with_place, tuple(violations))
 
 
-def complaint(holds: Column, sentence: Column) -> Column:
-    """Return `sentence` for rows in which `holds` is false or NULL, and NULL for the others."""
-    return F.when(~F.coalesce(holds, F.lit(False)), sentence)
+def violation(holds: Column, description: Column) -> Column:
+    """Return `description` for rows in which `holds` is false or NULL, and NULL for the others."""
+    return F.when(~F.coalesce(holds, F.lit(False)), description)
 
 
 def record() -> Column:

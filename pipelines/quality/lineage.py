@@ -8,7 +8,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.log.claims import MARK, SETTLE, lies_in, spans_of
 from commitlake.pipelines.log.park import is_parking_topic, level_delay_ms
-from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck, check, complaint, record
+from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck, check, record, violation
 from commitlake.pipelines.quality.scope import Scope
 from commitlake.pipelines.rocketmq.names import SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.rocketmq.properties import property_value
@@ -23,14 +23,16 @@ from commitlake.schemas import COMMITLOG
 DUE = Invariant("due", "each parked message has a due time", "critical")
 NOT_DUE = Invariant("not_due", "only messages in parking topics have a due time", "warning")
 
-SAID = Invariant("said", "each re-appended message has a source, origin, purpose and claim", "critical")
+HAS_LINEAGE = Invariant(
+    "losses", "each re-appended message has a source, origin, purpose and claim", "critical"
+)
 SOURCE = Invariant("source", "each re-appended message's source is earlier in the log", "critical")
 ORIGIN = Invariant("origin", "each re-appended message has the origin of its source", "warning")
 ONCE = Invariant("once", "each claim on a record is unique", "critical")
 CLAIM_FITS = Invariant("claim_fits", "each claim matches its record's purpose", "warning")
 SETTLES = Invariant("settles", "only parked messages are settled", "warning")
 NOT_EARLY = Invariant("not_early", "no message is delivered before it is due", "warning")
-OF_COPIES = (SAID, SOURCE, ORIGIN, ONCE, CLAIM_FITS, SETTLES, NOT_EARLY)
+OF_COPIES = (HAS_LINEAGE, SOURCE, ORIGIN, ONCE, CLAIM_FITS, SETTLES, NOT_EARLY)
 
 # The claims allowed for each purpose. A trailing colon marks a prefix.
 CLAIMS_OF_PURPOSES = {
@@ -65,9 +67,9 @@ def waiting_records(snapshot: Snapshot, scope: Scope) -> InvariantCheck:
         {
             DUE: F.when(
                 is_parked & ~is_slotless,
-                complaint(has_due, F.format_string("%s has no due time", record())),
+                violation(has_due, F.format_string("%s has no due time", record())),
             ),
-            NOT_DUE: complaint(
+            NOT_DUE: violation(
                 is_parked,
                 F.format_string("%s is due at %d, but is in an ordinary topic", record(), "due_ms"),
             ),
@@ -100,8 +102,8 @@ def copies(snapshot: Snapshot, scope: Scope, settings: Settings) -> InvariantChe
     )
     joined = rows.join(sources, "source_offset", "left").join(claimants, ["source_offset", "claim"], "left")
     is_lost = is_in_a_hole(snapshot, F.col("source_offset"), F.col("source_offset") + 1)
-    complaints = _violations(head_as_found(snapshot).min_offset, is_lost, settings)
-    return check("lineage", joined, F.col("physical_offset"), complaints)
+    violations = _violations(head_as_found(snapshot).min_offset, is_lost, settings)
+    return check("lineage", joined, F.col("physical_offset"), violations)
 
 
 def _violations(log_start: int, is_lost: Column, settings: Settings) -> dict[Invariant, Column]:
@@ -109,25 +111,25 @@ def _violations(log_start: int, is_lost: Column, settings: Settings) -> dict[Inv
     missing = F.filter(
         F.array(*[F.when(F.col(name).isNull(), name) for name in LINEAGE]), lambda name: name.isNotNull()
     )
-    is_there = source.isNotNull()
+    exists = source.isNotNull()
     is_settling = F.col("claim") == SETTLE
     purpose = F.col("purpose")
     return {
-        SAID: complaint(
+        HAS_LINEAGE: violation(
             F.size(missing) == 0, F.concat(record(), F.lit(" has no "), F.array_join(missing, ", "))
         ),
         SOURCE: F.when(
             source_offset.isNotNull(),
             F.coalesce(
-                complaint(
+                violation(
                     source_offset < F.col("physical_offset"),
                     F.format_string(
                         "%s has its source at byte %d, which is not before it", record(), source_offset
                     ),
                 ),
-                complaint(
+                violation(
                     # A source may have expired, or be lost.
-                    is_there | (source_offset < log_start) | is_lost,
+                    exists | (source_offset < log_start) | is_lost,
                     F.format_string(
                         "%s has its source at byte %d, where no record starts", record(), source_offset
                     ),
@@ -135,8 +137,8 @@ def _violations(log_start: int, is_lost: Column, settings: Settings) -> dict[Inv
             ),
         ),
         ORIGIN: F.when(
-            is_there,
-            complaint(
+            exists,
+            violation(
                 F.col("origin_offset") == F.col("source.origin_offset"),
                 F.format_string(
                     "%s has its origin at byte %d; its source has it at %d",
@@ -148,7 +150,7 @@ def _violations(log_start: int, is_lost: Column, settings: Settings) -> dict[Inv
         ),
         ONCE: F.when(
             F.col("claim").isNotNull() & source_offset.isNotNull(),
-            complaint(
+            violation(
                 F.col("physical_offset") == F.col("first_claimant"),
                 F.format_string(
                     "%s repeats the claim %s on the record at byte %d, first made by the record at byte %d",
@@ -161,13 +163,13 @@ def _violations(log_start: int, is_lost: Column, settings: Settings) -> dict[Inv
         ),
         CLAIM_FITS: F.when(
             purpose.isNotNull() & F.col("claim").isNotNull(),
-            complaint(
+            violation(
                 _claim_fits(), F.format_string("%s has purpose %s but claim %s", record(), purpose, "claim")
             ),
         ),
         SETTLES: F.when(
-            is_settling & is_there,
-            complaint(
+            is_settling & exists,
+            violation(
                 F.col("source.due_ms").isNotNull(),
                 F.format_string(
                     "%s settles the record at byte %d, which was never parked", record(), source_offset
@@ -176,7 +178,7 @@ def _violations(log_start: int, is_lost: Column, settings: Settings) -> dict[Inv
         ),
         NOT_EARLY: F.when(
             purpose.isin("deliver", "hop") & F.col("source.due_ms").isNotNull(),
-            complaint(
+            violation(
                 (F.col("store_timestamp") >= F.col("source.due_ms")) | _is_too_far(settings),
                 F.format_string(
                     "%s was stored at %d; its source was due at %d",
@@ -190,11 +192,11 @@ def _violations(log_start: int, is_lost: Column, settings: Settings) -> dict[Inv
 
 
 def _claim_fits() -> Column:
-    def is_it(claim: str) -> Column:
+    def matches(claim: str) -> Column:
         return F.col("claim").startswith(claim) if claim.endswith(":") else F.col("claim") == claim
 
     fitting = [
-        (F.col("purpose") == purpose) & reduce(or_, map(is_it, claims))
+        (F.col("purpose") == purpose) & reduce(or_, map(matches, claims))
         for purpose, claims in CLAIMS_OF_PURPOSES.items()
     ]
     return reduce(or_, fitting)

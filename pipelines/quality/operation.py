@@ -24,7 +24,7 @@ from commitlake.pipelines.quality.content import (
 )
 from commitlake.pipelines.quality.damage import (
     cut_damaged_files,
-    damage_left,
+    damage_summary,
     findings_of,
     holes_found,
     losses_found,
@@ -186,20 +186,20 @@ def _validate_store(
         (finding,) = findings_of(damaged)
         losses = losses_found(context.store, damaged) if dry_run else []
         return ValidateResult(
-            1, 1, damaged_files=finding.broken, findings=(finding, *losses), failure=damage_left(damaged)
+            1, 1, damaged_files=finding.broken, findings=(finding, *losses), failure=damage_summary(damaged)
         )
     if dry_run:
         return ValidateResult(0, 0, damaged_files=0)
     make_tables(context.store)  # a store of an earlier format lacks some
-    suites = {name: [promise.sentence for promise in SUITES[name].promises] for name in names}
+    suites = {name: [invariant.description for invariant in SUITES[name].invariants] for name in names}
     scopes, validator = scopes_of(context.store.snapshot(), suites, after), Validator()
     findings = _run_suites(context, validator, scopes, context.run_id)
-    broken_before = {finding.promise for finding in findings if finding.broken}
+    broken_before = {finding.invariant for finding in findings if finding.broken}
     if repair and repair_broken(context, findings, partial(dispatch, context)):
         scopes = scopes_of(context.store.snapshot(), suites, after)  # a truncation advances append_seq
         findings = _run_suites(context, validator, scopes, f"{context.run_id}:repaired")
     repaired = (
-        len(broken_before - {finding.promise for finding in findings if finding.broken}) + repaired_files
+        len(broken_before - {finding.invariant for finding in findings if finding.broken}) + repaired_files
     )
     findings = [*holes_found(context.store.snapshot()), *findings]
     return _result(findings, scopes, repaired=repaired if repair or repaired_files else None)
@@ -247,8 +247,8 @@ def _validate_content(
     expect_topic(snapshot, topic)
     suite, validator = f"{name} {topic}", Validator()
     # The scope depends on the descriptions: a new expectation is checked against the whole log.
-    promises = content_check(suite, given, messages_of(snapshot, topic), validator).promises
-    scopes = scopes_of(snapshot, {suite: [promise.sentence for promise in promises]}, after)
+    invariants = content_check(suite, given, messages_of(snapshot, topic), validator).invariants
+    scopes = scopes_of(snapshot, {suite: [invariant.description for invariant in invariants]}, after)
     messages = scopes[suite].of(messages_of(snapshot, topic))
     content = content_check(suite, given, messages, validator)
     with spark_faults():  # a user's expression can fail on a message, for example in a cast
@@ -289,9 +289,9 @@ def _result(findings: Sequence[Finding], scopes: Mapping[str, Scope], **counts: 
 
 
 def _failure_summary(findings: Sequence[Finding], fail_on: FailOn) -> str | None:
-    broken = [finding.promise for finding in findings if finding.broken]
-    if not any(promise.severity in at_least(fail_on.value) for promise in broken):
+    broken = [finding.invariant for finding in findings if finding.broken]
+    if not any(invariant.severity in at_least(fail_on.value) for invariant in broken):
         return None
-    listed = [promise.sentence for promise in broken[:MAX_INVARIANTS_IN_SUMMARY]]
+    listed = [invariant.description for invariant in broken[:MAX_INVARIANTS_IN_SUMMARY]]
     more = f"; and {len(broken) - len(listed)} more" if len(broken) > len(listed) else ""
     return f"{len(broken)} of {len(findings)} invariants are violated: {'; '.join(listed)}{more}. See `validations`"

@@ -5,12 +5,13 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.dispatch.entries import consume_queue_entries, has_queue_entry
 from commitlake.pipelines.log.copies import record_bytes
-from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck, check, complaint, record
+from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck, check, record, violation
 from commitlake.pipelines.quality.scope import Scope
 from commitlake.pipelines.rocketmq.flags import BORN_HOST_IPV6, INNER_BATCH, STORE_HOST_IPV6
 from commitlake.pipelines.rocketmq.queue_slots import next_in_queue
 from commitlake.pipelines.rocketmq.record import BLANK_BYTES, ENTRY_HEADER_BYTES, body_crc, is_ipv6
 from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.store.floors import in_deleted_queue
 from commitlake.pipelines.store.head import head_as_found
 from commitlake.pipelines.store.holes import is_in_a_hole, touches_a_hole
 from commitlake.pipelines.store.progress import covered, followed_rows
@@ -31,7 +32,7 @@ APPENDS = Invariant("appends", "append_seq never decreases along the log", "crit
 NO_GAP = Invariant("no_gap", "queue offsets are contiguous within a segment", "critical")
 GOES_ON = Invariant("goes_on", "queue offsets are contiguous across segments", "critical")
 
-PROMISES = (WHOLE, IN_SEGMENT, LENGTH, CRC, FITS, HOSTS, FOLLOWS, ROLLS, CLOCK, APPENDS, NO_GAP, GOES_ON)
+INVARIANTS = (WHOLE, IN_SEGMENT, LENGTH, CRC, FITS, HOSTS, FOLLOWS, ROLLS, CLOCK, APPENDS, NO_GAP, GOES_ON)
 
 # Nullable columns: an ordinary message has no due time or lineage.
 OPTIONAL = ("due_ms", "source_offset", "origin_offset", "purpose", "claim")
@@ -58,22 +59,22 @@ def whole_records(snapshot: Snapshot, scope: Scope, settings: Settings) -> Invar
         scope.of(snapshot.read(COMMITLOG)),
         offset,
         {
-            WHOLE: complaint(
+            WHOLE: violation(
                 F.size(missing) == 0, F.concat(record(), F.lit(" has no "), F.array_join(missing, ", "))
             ),
-            IN_SEGMENT: complaint(
+            IN_SEGMENT: violation(
                 F.col("segment") == own_segment,
                 F.format_string("%s belongs in segment %d, not in %d", record(), own_segment, "segment"),
             ),
-            LENGTH: complaint(
+            LENGTH: violation(
                 size == parts,
                 F.format_string("%s has size_bytes %d; its fields add up to %d", record(), size, parts),
             ),
-            CRC: complaint(
+            CRC: violation(
                 F.col("body_crc") == crc,
                 F.format_string("%s has CRC %d; its body has %d", record(), "body_crc", crc),
             ),
-            FITS: complaint(
+            FITS: violation(
                 left >= BLANK_BYTES,
                 F.format_string(
                     "%s takes %d bytes and leaves %d of its segment; at least %d must stay free",
@@ -83,8 +84,8 @@ def whole_records(snapshot: Snapshot, scope: Scope, settings: Settings) -> Invar
                     F.lit(BLANK_BYTES),
                 ),
             ),
-            HOSTS: complaint(
-                _says(BORN_HOST_IPV6, "born_host") & _says(STORE_HOST_IPV6, "store_host"),
+            HOSTS: violation(
+                _flag_matches(BORN_HOST_IPV6, "born_host") & _flag_matches(STORE_HOST_IPV6, "store_host"),
                 F.format_string(
                     "%s has flag 0x%x, born host %s and store host %s",
                     record(),
@@ -97,7 +98,7 @@ def whole_records(snapshot: Snapshot, scope: Scope, settings: Settings) -> Invar
     )
 
 
-def _says(bit: int, host: str) -> Column:
+def _flag_matches(bit: int, host: str) -> Column:
     return (F.col("sys_flag").bitwiseAND(bit) != 0) == is_ipv6(F.col(host))
 
 
@@ -114,7 +115,7 @@ def records_in_order(snapshot: Snapshot, scope: Scope, settings: Settings) -> In
         "append_seq",
         "append_id",
         next_in_queue().alias("next_in_queue"),
-        has_queue_entry().alias("has_queue_slot"),
+        (has_queue_entry() & ~in_deleted_queue(snapshot)).alias("has_queue_slot"),
     )
     in_segment = Window.partitionBy("segment").orderBy("physical_offset", "append_seq")
     in_queue = Window.partitionBy("segment", "topic", "queue_id", "has_queue_slot").orderBy("physical_offset")
@@ -141,7 +142,7 @@ def records_in_order(snapshot: Snapshot, scope: Scope, settings: Settings) -> In
         offset,
         {
             FOLLOWS: F.when(is_first, _first_violation(snapshot)).otherwise(
-                complaint(
+                violation(
                     gap.isin(0, ENTRY_HEADER_BYTES) | is_after_hole,
                     F.format_string(
                         "%s starts %d bytes %s the end of the previous record, which is at byte %d",
@@ -155,7 +156,7 @@ def records_in_order(snapshot: Snapshot, scope: Scope, settings: Settings) -> In
             # Skip possible batches: a batch is never split, so it can roll the segment although its first record fits.
             ROLLS: F.when(
                 is_first & has_one_before & ~F.coalesce("batch_goes_on", F.lit(False)),
-                complaint(
+                violation(
                     (F.col("size_bytes") + BLANK_BYTES > room)
                     # DLedger always starts a new segment.
                     | (offset - segment == ENTRY_HEADER_BYTES)
@@ -170,7 +171,7 @@ def records_in_order(snapshot: Snapshot, scope: Scope, settings: Settings) -> In
             ),
             CLOCK: F.when(
                 has_one_before,
-                complaint(
+                violation(
                     F.col("store_timestamp") >= F.col("before.store_timestamp"),
                     F.format_string(
                         "%s was stored at %d, the previous record at %d",
@@ -182,7 +183,7 @@ def records_in_order(snapshot: Snapshot, scope: Scope, settings: Settings) -> In
             ),
             APPENDS: F.when(
                 has_one_before,
-                complaint(
+                violation(
                     F.col("append_seq") >= F.col("before.append_seq"),
                     F.format_string(
                         "%s belongs to append %d, but follows a record of append %d",
@@ -194,12 +195,10 @@ def records_in_order(snapshot: Snapshot, scope: Scope, settings: Settings) -> In
             ),
             NO_GAP: F.when(
                 F.col("has_queue_slot") & F.col("queue_goes_on_at").isNotNull(),
-                complaint(
+                violation(
                     (F.col("queue_offset") == F.col("queue_goes_on_at"))
                     | touches_a_hole(snapshot, F.col("queue_left_at"), offset),
-                    F.format_string(
-                        "%s should have queue offset %d", record(), "queue_goes_on_at"
-                    ),
+                    F.format_string("%s should have queue offset %d", record(), "queue_goes_on_at"),
                 ),
             ),
         },
@@ -225,11 +224,11 @@ def _first_violation(snapshot: Snapshot) -> Column:
         head_as_found(snapshot).min_offset,
     )
     return F.coalesce(
-        complaint(
+        violation(
             (offset - segment).isin(0, ENTRY_HEADER_BYTES) | is_in_a_hole(snapshot, segment, offset),
             F.format_string("%s is the first of a segment that starts at byte %d", record(), segment),
         ),
-        complaint(
+        violation(
             (segment == log_start)
             | F.col("before").isNotNull()
             | is_in_a_hole(snapshot, segment - 1, segment),
@@ -252,7 +251,7 @@ def _segment_ends(snapshot: Snapshot, scope: Scope, settings: Settings) -> DataF
 def queues_over_segments(snapshot: Snapshot, scope: Scope) -> InvariantCheck:
     """Check that each queue's first offset in a segment continues from its last offset in earlier segments."""
     followed = covered(snapshot, CONSUME_QUEUE)
-    log = snapshot.read(COMMITLOG).where(has_queue_entry())
+    log = snapshot.read(COMMITLOG).where(has_queue_entry() & ~in_deleted_queue(snapshot))
     by_segment = Window.partitionBy("topic", "queue_id").orderBy("segment")
     parts = (
         scope.of(log)
@@ -287,7 +286,7 @@ def queues_over_segments(snapshot: Snapshot, scope: Scope) -> InvariantCheck:
         {
             GOES_ON: F.when(
                 is_known,
-                complaint(
+                violation(
                     # A queue's first record may be below its start offset (expired but not yet deleted), never above it.
                     (first == goes_on_at)
                     | (is_start & (first < goes_on_at))
@@ -327,7 +326,7 @@ def _with_entries_before(parts: DataFrame, entries: DataFrame) -> DataFrame:
         .distinct()
         .select("topic", "queue_id", (F.col("queue_offset") + 1).alias("found_at"))
     )
-    is_it = F.when(F.col("found_at") == F.col("queue_offset"), F.col("found_at"))
+    matches = F.when(F.col("found_at") == F.col("queue_offset"), F.col("found_at"))
     return parts.join(found, ["topic", "queue_id"], "left").withColumn(
-        "stopped_at", F.coalesce("stopped_at", is_it)
+        "stopped_at", F.coalesce("stopped_at", matches)
     )

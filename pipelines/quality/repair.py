@@ -7,7 +7,7 @@ from commitlake.pipelines.admin.cut import cut_damaged_append, set_append_only
 from commitlake.pipelines.quality.appends import APPEND_ONLY, PLANNED
 from commitlake.pipelines.quality.caches import AHEAD, AS_OF, BEGINS, ENDS, plan_bounds, plan_followers
 from commitlake.pipelines.quality.expectations import Finding
-from commitlake.pipelines.quality.validation import DERIVED_PROMISES
+from commitlake.pipelines.quality.validation import DERIVED_INVARIANTS
 from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.holes import holes_without_rows
 from commitlake.pipelines.store.plan import Plan
@@ -23,7 +23,7 @@ def repair_broken(context: JobContext, findings: Sequence[Finding], dispatch: Ca
     Args:
         dispatch: The dispatch operation, bound to `context`.
     """
-    broken = {finding.promise for finding in findings if finding.broken}
+    broken = {finding.invariant for finding in findings if finding.broken}
     has_cut = _cut(context, dispatch)
     if context.commit(_plan_holes).wrote:
         context.info("holes: removed the entries for log ranges whose files have been restored")
@@ -38,10 +38,10 @@ def repair_broken(context: JobContext, findings: Sequence[Finding], dispatch: Ca
         context.commit(plan_followers)
         dispatch()
         context.info("progress: reset the watermarks that were ahead of the log")
-    if broken & DERIVED_PROMISES:
+    if broken & DERIVED_INVARIANTS:
         dispatch(rebuild=True)
         context.info("consume_queue, message_index, parked, claims: rebuilt from the log")
-    fixable = broken & ({AS_OF, ENDS, BEGINS, AHEAD, PLANNED, APPEND_ONLY} | DERIVED_PROMISES)
+    fixable = broken & ({AS_OF, ENDS, BEGINS, AHEAD, PLANNED, APPEND_ONLY} | DERIVED_INVARIANTS)
     if broken - fixable:
         context.info(
             "some violations are in the log, consumer offsets or settings, which --repair does not modify"

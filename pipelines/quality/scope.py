@@ -50,7 +50,7 @@ def scope_after(snapshot: Snapshot, after_append: int) -> Scope:
     return Scope(after_append, to_append, None if found is None else found[0])
 
 
-def sound_up_to(snapshot: Snapshot, suite: str, expectations: Sequence[str]) -> int:
+def validated_up_to(snapshot: Snapshot, suite: str, expectations: Sequence[str]) -> int:
     """Return the last append up to which all these expectations have passed and none has failed since, or -1.
 
     The ranges of consecutive runs are combined. Violations of severity `info` are ignored.
@@ -118,9 +118,11 @@ def scopes_of(
     """
     last = snapshot.number(COMMITLOG)
     if after_append is not None and after_append > max(last, -1):
-        raise BadInput(f"--since-append-seq is {after_append}; the log's last append is {last}", code="INVALID_OPTION")
+        raise BadInput(
+            f"--since-append-seq is {after_append}; the log's last append is {last}", code="INVALID_OPTION"
+        )
     after = {
-        name: sound_up_to(snapshot, name, expectations) if after_append is None else after_append
+        name: validated_up_to(snapshot, name, expectations) if after_append is None else after_append
         for name, expectations in suites.items()
     }
     scope_of = {append: scope_after(snapshot, append) for append in set(after.values())}

@@ -7,9 +7,10 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck, check, complaint
+from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck, check, violation
 from commitlake.pipelines.rocketmq.settings import Settings
 from commitlake.pipelines.spark_internals.arrow import frame_of
+from commitlake.pipelines.store.floors import in_deleted_queue
 from commitlake.pipelines.store.head import bounds_of, head_as_found
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import (
@@ -56,7 +57,7 @@ def group_offsets(snapshot: Snapshot) -> InvariantCheck:
         snapshot.read(CONSUMER_OFFSETS).join(current_bounds(snapshot), ["topic", "queue_id"], "left"),
         F.col("queue_id"),
         {
-            READ: complaint(
+            READ: violation(
                 (next_offset >= 0) & (next_offset <= F.coalesce("end", F.lit(0))),
                 F.format_string(
                     "%s is at offset %d; the queue ends at %d",
@@ -65,11 +66,9 @@ def group_offsets(snapshot: Snapshot) -> InvariantCheck:
                     F.coalesce("end", F.lit(0)),
                 ),
             ),
-            GONE: complaint(
+            GONE: violation(
                 next_offset >= F.coalesce("start", F.lit(0)),
-                F.format_string(
-                    "%s is at offset %d; the queue begins at %d", queue, next_offset, "start"
-                ),
+                F.format_string("%s is at offset %d; the queue begins at %d", queue, next_offset, "start"),
             ),
         },
     )
@@ -83,7 +82,7 @@ def in_flight(snapshot: Snapshot) -> InvariantCheck:
         snapshot.read(IN_FLIGHT).join(current_bounds(snapshot), ["topic", "queue_id"], "left"),
         F.col("queue_id"),
         {
-            IN_WORK: complaint(
+            IN_WORK: violation(
                 # An expired message is allowed: the group drops the entry on its next run.
                 (offset >= 0) & (offset < F.col("end")),
                 F.format_string(
@@ -105,7 +104,7 @@ def current_bounds(snapshot: Snapshot) -> DataFrame:
     known = snapshot.read(QUEUE_BOUNDS).select("topic", "queue_id", "min_offset", "next_offset")
     since = snapshot.read_after(COMMITLOG, head_as_found(snapshot).bounds_append_seq)
     return (
-        known.unionByName(bounds_of(since))
+        known.unionByName(bounds_of(since, in_deleted_queue(snapshot)))
         .groupBy("topic", "queue_id")
         .agg(F.min("min_offset").alias("start"), F.max("next_offset").alias("end"))
     )
@@ -141,4 +140,4 @@ def keys_of_state(snapshot: Snapshot) -> InvariantCheck:
     rows = reduce(DataFrame.unionAll, [keys(table.name, table.key, snapshot.read(table)) for table in KEYED])
     twice = F.format_string("%s has %d rows with the key %s", "table", "count", "key")
     counts = rows.groupBy("table", "key").count()
-    return check("settings", counts, F.lit(0), {KEYS: complaint(F.col("count") == 1, twice)})
+    return check("settings", counts, F.lit(0), {KEYS: violation(F.col("count") == 1, twice)})

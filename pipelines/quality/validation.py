@@ -24,18 +24,18 @@ from commitlake.schemas import (
 )
 
 # Pinned in this order, so that no table is ahead of the tables that it derives from.
-FOLLOWING_THE_LOG = (CONSUMER_OFFSETS, IN_FLIGHT, PROGRESS, *DERIVED, QUEUE_BOUNDS, COMMITLOG)
+PIN_ORDER = (CONSUMER_OFFSETS, IN_FLIGHT, PROGRESS, *DERIVED, QUEUE_BOUNDS, COMMITLOG)
 
-DERIVED_PROMISES = frozenset(
-    promise for derived in DERIVED_TABLES for promise in (derived.missing, derived.surplus)
+DERIVED_INVARIANTS = frozenset(
+    invariant for derived in DERIVED_TABLES for invariant in (derived.missing, derived.surplus)
 )
 
 
 def validate_suites(
-    validator: Validator, snapshot: Snapshot, scopes: Mapping[str, Scope], looked: Callable[[int], None]
+    validator: Validator, snapshot: Snapshot, scopes: Mapping[str, Scope], advance: Callable[[int], None]
 ) -> list[Finding]:
     """Return one finding per invariant of the suites in `scopes`, reporting progress after each check."""
-    for table in FOLLOWING_THE_LOG:
+    for table in PIN_ORDER:
         snapshot.version(table)
     settings = usable_settings({row.name: row.value for row in snapshot.rows(STORE_SETTINGS)})
 
@@ -43,7 +43,7 @@ def validate_suites(
         for name, scope in scopes.items():
             for make_check in SUITES[name].checks:
                 yield from validator.findings(make_check(snapshot, scope, settings))
-                looked(1)
+                advance(1)
 
     return list(found())
 
@@ -59,13 +59,13 @@ def plan_record(
             run_id,
             checked_ms,
             finding.suite,
-            finding.promise.sentence,
-            finding.promise.severity,
+            finding.invariant.description,
+            finding.invariant.severity,
             scopes[finding.suite].after_append,
             scopes[finding.suite].to_append,
             finding.checked,
             finding.broken,
-            list(finding.complaints),
+            list(finding.violations),
         )
         for finding in findings
     ]

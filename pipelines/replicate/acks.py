@@ -86,7 +86,7 @@ def plan_ack(
     in_sync = is_whole and is_in_sync(snapshot, acked_offset, head_as_found(snapshot).next_offset)
     now = Replica(replica_id, uri, SLAVE, acked_offset, in_sync, now_ms)
     others = {name: each for name, each in known.items() if not is_same_directory(each.uri, uri)}
-    return Plan(_write_news(snapshot, known, {**others, replica_id: now}))
+    return Plan(_write_changes(snapshot, known, {**others, replica_id: now}))
 
 
 def plan_first_ack(snapshot: Snapshot, replica_id: str, uri: str, now_ms: int, has_log: bool) -> Plan:
@@ -107,7 +107,7 @@ def plan_first_ack(snapshot: Snapshot, replica_id: str, uri: str, now_ms: int, h
     return Plan(write_if_changed(snapshot, REPLICAS, known, {**others, replica_id: new}))
 
 
-def before_the_role(snapshot: Snapshot, now_ms: int) -> tuple[Write, ...]:
+def demotion_writes(snapshot: Snapshot, now_ms: int) -> tuple[Write, ...]:
     """Return the write, if needed, that resets has_followed() before a store takes the slave role.
 
     It preserves the confirm offset and a demoted master's `brokerRole`, which is restored if the store is promoted again
@@ -135,16 +135,16 @@ def plan_set(snapshot: Snapshot, master: Snapshot, now_ms: int) -> Plan:
     confirmed = confirm_offset(master, read_head(master).next_offset)
     role = str(settings_now(master)["brokerRole"])
     itself = Replica(MASTERS_ID, master.store.uri, role, confirmed, True, now_ms)
-    writes = _write_news(snapshot, read_replicas(snapshot), {**read_replicas(master), MASTERS_ID: itself})
+    writes = _write_changes(snapshot, read_replicas(snapshot), {**read_replicas(master), MASTERS_ID: itself})
     return Plan(writes, follows_master=master.store.uri)
 
 
-def _write_news(
+def _write_changes(
     snapshot: Snapshot, before: Mapping[str, Replica], after: Mapping[str, Replica]
 ) -> tuple[Write, ...]:
     """Return the write of `after`, or none if only timestamps changed and by less than HEARTBEAT_MS."""
 
-    def said(replicas: Mapping[str, Replica]) -> list[dict[str, Any]]:
+    def without_times(replicas: Mapping[str, Replica]) -> list[dict[str, Any]]:
         return [asdict(replicas[name]) | {"updated_timestamp": 0} for name in sorted(replicas)]
 
     is_recent = all(
@@ -152,6 +152,6 @@ def _write_news(
         for name, each in before.items()
         if name in after
     )
-    if is_recent and said(before) == said(after):
+    if is_recent and without_times(before) == without_times(after):
         return ()
     return write_if_changed(snapshot, REPLICAS, before, after)

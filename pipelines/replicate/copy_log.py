@@ -24,7 +24,7 @@ from commitlake.pipelines.rocketmq.flags import INNER_BATCH
 from commitlake.pipelines.rocketmq.queue_slots import has_queue_slot
 from commitlake.pipelines.rocketmq.record import body_crc
 from commitlake.pipelines.rocketmq.times import LAST_MS
-from commitlake.pipelines.store.floors import IMPORT_PREFIX
+from commitlake.pipelines.store.floors import IMPORT_PREFIX, in_deleted_queue
 from commitlake.pipelines.store.head import LogHead, Queue, bounds_of, bounds_write, has_begun, read_head
 from commitlake.pipelines.store.holes import holes_of_log
 from commitlake.pipelines.store.plan import Plan, PlannedContents
@@ -36,7 +36,7 @@ from commitlake.schemas.queue_bounds import LOG_TOPIC
 PART_BYTES = 1024 * 1024 * 1024
 
 # Prefix of the error that Spark raises for a corrupt record, used to recognize that failure on the driver.
-NOT_WHOLE = "the master's record at byte"
+CORRUPT_RECORD = "the master's record at byte"
 
 
 @dataclass(frozen=True)
@@ -74,7 +74,7 @@ class BatchSummary:
     end_offset: int
     clock: int
     has_imports: bool
-    stretches: Sequence[SegmentSpan]
+    spans: Sequence[SegmentSpan]
     queues: Mapping[Queue, QueueRows]
 
 
@@ -134,11 +134,11 @@ def plan_copy(
     if part is None:
         return _plan_end(snapshot, head, master)
     found = part.survey
-    _expect_going_on(head, found, master)
+    _expect_contiguous(head, found, master)
     after = _head_after(head, found)
     if part.is_last:
         _expect_no_lost_end(found.end_offset, master)
-        after = _as_the_master(after, master)
+        after = _with_master_bounds(after, master)
     rows = copied_rows(part.rows, after.append_seq)
     planned = PlannedContents(found.rows, found.first_offset, found.last_offset, after.next_offset)
     append = snapshot.append(COMMITLOG, rows, planned=planned)
@@ -159,15 +159,15 @@ def next_part(master: Master, start: int, part_bytes: int) -> ReplicationBatch |
         if to_append is None:
             return None
         rows, is_last = rows.where(F.col("append_seq") <= to_append), to_append == master.head.append_seq
-    found = survey(rows)
+    found = survey(rows, in_deleted_queue(master.snapshot))
     return None if found is None else ReplicationBatch(start, rows, is_last, found)
 
 
-def survey(part: DataFrame) -> BatchSummary | None:
+def survey(part: DataFrame, is_deleted: Column) -> BatchSummary | None:
     """Summarize log rows, or return None if there are none. Reads no bodies, and properties only for inner batches."""
     start, size = F.col("physical_offset"), F.col("size_bytes")
     end = start + size
-    slot = F.when(has_queue_slot(), F.col("queue_offset"))
+    slot = F.when(has_queue_slot() & ~is_deleted, F.col("queue_offset"))
     groups = (
         part.groupBy("segment", "topic", "queue_id")
         .agg(
@@ -202,7 +202,7 @@ def survey(part: DataFrame) -> BatchSummary | None:
             (row.topic, row.queue_id): QueueRows(
                 row.min_offset, row.next_offset, row.next_offset - row.min_offset
             )
-            for row in bounds_of(part).collect()
+            for row in bounds_of(part, is_deleted).collect()
             if row.topic != LOG_TOPIC
         }
     return BatchSummary(
@@ -212,7 +212,7 @@ def survey(part: DataFrame) -> BatchSummary | None:
         end_offset=max(group.end_offset for group in groups),
         clock=max(group.clock or 0 for group in groups),
         has_imports=any(group.has_imports for group in groups),
-        stretches=_stretches(groups),
+        spans=_segment_spans(groups),
         queues=queues,
     )
 
@@ -233,9 +233,9 @@ def _queues(groups: Sequence[Any]) -> dict[Queue, QueueRows]:
     return queues
 
 
-def _stretches(groups: Sequence[Any]) -> list[SegmentSpan]:
+def _segment_spans(groups: Sequence[Any]) -> list[SegmentSpan]:
     """Combine per-queue aggregates into one span per segment."""
-    stretches = []
+    spans = []
     for segment in sorted({group.segment for group in groups}):
         mine = [group for group in groups if group.segment == segment]
         first = min(mine, key=lambda group: group.first_offset)
@@ -245,11 +245,11 @@ def _stretches(groups: Sequence[Any]) -> list[SegmentSpan]:
             chain ^= group.chain
         size = sum(group.size_bytes for group in mine)
         is_chain = chain == first.first_hash ^ last.end_hash and size == last.end_offset - first.first_offset
-        stretches.append(SegmentSpan(segment, first.first_offset, last.end_offset, size, is_chain))
-    return stretches
+        spans.append(SegmentSpan(segment, first.first_offset, last.end_offset, size, is_chain))
+    return spans
 
 
-def _expect_going_on(head: LogHead, found: BatchSummary, master: Master) -> None:
+def _expect_contiguous(head: LogHead, found: BatchSummary, master: Master) -> None:
     """Raise StoreError unless the batch is contiguous and continues the slave's log.
 
     Gaps imported from a broker are accepted, but not records that the master has lost since.
@@ -257,7 +257,7 @@ def _expect_going_on(head: LogHead, found: BatchSummary, master: Master) -> None
     gap = _first_gap(head, found, master.store.settings.segment_bytes)
     if gap is None:
         return
-    holes = holes_of_log(master.at)
+    holes = holes_of_log(master.snapshot)
     if found.has_imports and not any(
         hole.from_offset < found.end_offset and head.next_offset < hole.to_offset for hole in holes
     ):
@@ -273,13 +273,13 @@ def _expect_going_on(head: LogHead, found: BatchSummary, master: Master) -> None
 
 def _expect_no_lost_end(end: int, master: Master) -> None:
     """Raise StoreError if the master's log ends with a hole after the offset `end`."""
-    if any(hole.from_offset < master.end and end < hole.to_offset for hole in holes_of_log(master.at)):
+    if any(hole.from_offset < master.end and end < hole.to_offset for hole in holes_of_log(master.snapshot)):
         raise _lost(master, f"has no record from byte {end} on")
 
 
 def _expect_ends_at_a_record(end: int, master: Master) -> None:
     """Raise StoreError if the slave's log end offset is inside the master's last record, which would be skipped."""
-    last = last_row(master.at, master.end) if end < master.end else None
+    last = last_row(master.snapshot, master.end) if end < master.end else None
     if last is not None and last.physical_offset < end < last.physical_offset + last.size_bytes:
         raise StoreError(
             f"the slave's log ends at byte {end}, inside the master's record at byte {last.physical_offset}, so its "
@@ -301,17 +301,17 @@ def _lost(master: Master, what: str) -> StoreError:
 def _first_gap(head: LogHead, found: BatchSummary, segment_bytes: int) -> str | None:
     """Describe the first discontinuity in physical or queue offsets, or return None if there is none."""
     ends_at = head.next_offset
-    for stretch in found.stretches:
+    for span in found.spans:
         # A record that does not fit starts the next segment, and the rest of the previous one is padding.
-        opens_next = stretch.first_offset == stretch.segment and 0 < stretch.segment - ends_at < segment_bytes
-        if stretch.first_offset != ends_at and not opens_next:
-            return f"has no record from byte {ends_at} to byte {stretch.first_offset}"
-        if not stretch.is_chain:
+        opens_next = span.first_offset == span.segment and 0 < span.segment - ends_at < segment_bytes
+        if span.first_offset != ends_at and not opens_next:
+            return f"has no record from byte {ends_at} to byte {span.first_offset}"
+        if not span.is_chain:
             return (
-                f"has records of {stretch.size_bytes} bytes from byte {stretch.first_offset} to byte {stretch.end_offset} "
+                f"has records of {span.size_bytes} bytes from byte {span.first_offset} to byte {span.end_offset} "
                 "that are not contiguous"
             )
-        ends_at = stretch.end_offset
+        ends_at = span.end_offset
     for (topic, queue_id), rows in found.queues.items():
         goes_on_at = head.next_of(topic, queue_id)
         if rows.first_offset != goes_on_at or not rows.has_no_gap:
@@ -337,7 +337,7 @@ def _head_after(head: LogHead, found: BatchSummary) -> LogHead:
     return replace(after, bounds_append_seq=after.append_seq)
 
 
-def _as_the_master(head: LogHead, master: Master) -> LogHead:
+def _with_master_bounds(head: LogHead, master: Master) -> LogHead:
     """Complete a caught-up slave's bounds with the master's trailing padding and its empty queues."""
     masters = master.head
     following = {
@@ -370,7 +370,7 @@ def _plan_end(snapshot: Snapshot, head: LogHead, master: Master) -> Plan:
         )
     _expect_no_lost_end(head.next_offset, master)
     _expect_ends_at_a_record(head.next_offset, master)
-    after = _as_the_master(head, master)
+    after = _with_master_bounds(head, master)
     if replace(after, bounds_append_seq=head.bounds_append_seq) == head:
         return Plan((), result)
     write = bounds_write(snapshot, after)
@@ -389,24 +389,24 @@ def copied_rows(part: DataFrame, append_seq: int) -> DataFrame:
     is_whole = F.coalesce((size == parts) & (crc == body_crc(F.col("body"))), F.lit(False))
     is_imported = F.coalesce(F.col("append_id").startswith(IMPORT_PREFIX), F.lit(False))
     checked: Column = F.when(is_whole | is_imported, crc).otherwise(
-        F.raise_error(F.format_string(f"{NOT_WHOLE} %d.", F.col("physical_offset"))).cast("int")
+        F.raise_error(F.format_string(f"{CORRUPT_RECORD} %d.", F.col("physical_offset"))).cast("int")
     )
     own = append_columns(append_seq, "")
     return part.withColumns({"append_seq": own["append_seq"], "body_crc": checked}).select(*COMMITLOG.names)
 
 
 @contextmanager
-def as_the_master_has_it(master: Master) -> Iterator[None]:
+def corrupt_record_errors(master: Master) -> Iterator[None]:
     """Convert the Spark failure that copied_rows raises for a corrupt record into a StoreError."""
     try:
         yield
     except Exception as failure:
-        _, found, after = str(failure).partition(NOT_WHOLE)
+        _, found, after = str(failure).partition(CORRUPT_RECORD)
         if not found or isinstance(failure, StoreError):
             raise
         offset = after.partition(".")[0].strip()
         raise StoreError(
-            f"{NOT_WHOLE} {offset} has a wrong length or CRC. Its append was not copied; diagnose it with "
+            f"{CORRUPT_RECORD} {offset} has a wrong length or CRC. Its append was not copied; diagnose it with "
             f"`commitlake validate --store {master.uri}`",
             code="MASTER_DAMAGED",
         ) from failure

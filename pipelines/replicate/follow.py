@@ -1,7 +1,7 @@
 """Run one round of replication: register with the master, truncate diverging records, copy new ones and acknowledge."""
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -10,7 +10,7 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.replicate import copy_log
 from commitlake.pipelines.replicate.acks import plan_ack, plan_first_ack, plan_set, replica_id_of
 from commitlake.pipelines.replicate.copy_log import (
-    as_the_master_has_it,
+    corrupt_record_errors,
     next_part,
     plan_copy,
     plan_start,
@@ -18,6 +18,7 @@ from commitlake.pipelines.replicate.copy_log import (
 )
 from commitlake.pipelines.replicate.fence import plan_fence_of_whole
 from commitlake.pipelines.replicate.join import expect_joins, plan_role, settings_of_slave
+from commitlake.pipelines.replicate.journals import ingestion_writes, plan_failures
 from commitlake.pipelines.replicate.master import Master, open_master
 from commitlake.pipelines.replicate.metadata import offset_planners, plan_epochs, plan_metadata
 from commitlake.pipelines.replicate.truncate import cut_not_reported, finish_truncation, truncate
@@ -76,7 +77,7 @@ def join_master(slave: Store, options: ReplicationOptions, now_ms: int) -> Repli
         _expect_no_half_promotion(slave.snapshot(), named.snapshot())
     master = Master.read(named)
     broker_id = slave.settings["brokerId"] if exists else 0
-    replica_id = replica_id_of(master.at, slave, options.replica_id, broker_id)
+    replica_id = replica_id_of(master.snapshot, slave, options.replica_id, broker_id)
     first_ack = partial(plan_first_ack, replica_id=replica_id, uri=slave.uri, now_ms=now_ms)
     if not exists:
         make_store(slave, settings_of_slave(master, replica_id))
@@ -135,7 +136,7 @@ def follow(context: JobContext, joined: ReplicationLink, from_last_file: bool) -
         context.commit(lambda snapshot: _plan_before_rows(snapshot, master, from_last_file))
     with (
         context.progress("copying", max(0, master.end - start), "bytes") as advance,
-        as_the_master_has_it(master),
+        corrupt_record_errors(master),
     ):
         ahead, reached = first_part.result(), start
 
@@ -146,10 +147,13 @@ def follow(context: JobContext, joined: ReplicationLink, from_last_file: bool) -
 
         result = commit_in_parts(
             context.commit,
-            lambda snapshot, _: plan_copy(snapshot, master, part_bytes, ahead),
+            lambda snapshot, _: _with_journal(
+                snapshot, master, plan_copy(snapshot, master, part_bytes, ahead)
+            ),
             ("copied",),
             after_each=count,
         )
+    context.commit(partial(plan_failures, master=master))
     for planner in offset_planners(slave.snapshot(), master):
         context.commit(planner)
     ack = partial(
@@ -158,7 +162,7 @@ def follow(context: JobContext, joined: ReplicationLink, from_last_file: bool) -
         uri=slave.uri,
         acked_offset=result["reached"],
         now_ms=context.now_ms,
-        is_whole=not _lost_here(context, master),
+        is_whole=not _has_local_hole(context, master),
     )
     commit(master.store, ack)
     context.commit(partial(plan_set, master=master.store.snapshot(), now_ms=context.now_ms))
@@ -169,9 +173,15 @@ def follow(context: JobContext, joined: ReplicationLink, from_last_file: bool) -
     }
 
 
-def _lost_here(context: JobContext, master: Master) -> bool:
+def _with_journal(snapshot: Snapshot, master: Master, plan: Plan) -> Plan:
+    """Prepend the copy of the ingestion journal to a plan that copies log records."""
+    writes = ingestion_writes(snapshot, master)
+    return replace(plan, writes=(*writes, *plan.writes), follows_master=master.uri) if writes else plan
+
+
+def _has_local_hole(context: JobContext, master: Master) -> bool:
     """Warn and return True if the slave's log has a hole in a range that the master still has."""
-    masters = joined([(row.from_offset, row.to_offset) for row in holes_of_log(master.at)])
+    masters = joined([(row.from_offset, row.to_offset) for row in holes_of_log(master.snapshot)])
     own = [
         (row.from_offset, row.to_offset)
         for row in holes_of_log(context.store.snapshot())
@@ -225,8 +235,10 @@ def _cut_to_master(context: JobContext, master: Master, made_before: int | None)
     return cut_from
 
 
-def settings_apart(slave: Store, master: Master) -> list[str]:
+def setting_differences(slave: Store, master: Master) -> list[str]:
     """Describe the settings that differ between slave and master, except those that identify a broker."""
     own = settings_now(slave.snapshot())
     of_a_broker = ("broker", "haMasterAddress", "storeHost", "listenPort")
-    return [each for each in own.differences(settings_now(master.at)) if not each.startswith(of_a_broker)]
+    return [
+        each for each in own.differences(settings_now(master.snapshot)) if not each.startswith(of_a_broker)
+    ]

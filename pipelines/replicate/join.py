@@ -7,7 +7,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.log.one_row import begin_apart, last_row, record_apart
-from commitlake.pipelines.replicate.acks import before_the_role
+from commitlake.pipelines.replicate.acks import demotion_writes
 from commitlake.pipelines.replicate.master import Master, queues_from, rows_from
 from commitlake.pipelines.rocketmq.settings import LONG_MAX, Settings
 from commitlake.pipelines.store.epochs import LOG_BEGINS, Epoch, Epochs, consistent_point, read_epochs
@@ -66,7 +66,7 @@ def plan_role(snapshot: Snapshot, master: Master, replica_id: str, known: Settin
     if all(own.given.get(name) == value for name, value in wanted.items()):
         return Plan()
     role = whole_table_write(snapshot, STORE_SETTINGS, sorted({**own.given, **wanted}.items()))
-    return Plan((*before_the_role(snapshot, now_ms), role))
+    return Plan((*demotion_writes(snapshot, now_ms), role))
 
 
 def expect_joins(snapshot: Snapshot, master: Master) -> int:
@@ -80,19 +80,19 @@ def expect_joins(snapshot: Snapshot, master: Master) -> int:
     master = master.reaching(head.next_offset)
     point = joining_point(snapshot, master)
     if point < head.next_offset:
-        _expect_nothing_owed(snapshot, point, master)
+        _expect_no_expired_claims(snapshot, point, master)
     return point
 
 
-def _expect_nothing_owed(snapshot: Snapshot, point: int, master: Master) -> None:
+def _expect_no_expired_claims(snapshot: Snapshot, point: int, master: Master) -> None:
     """Raise BadInput if truncating would make a message pending again that only the slave has already expired."""
     begins, masters = head_as_found(snapshot).min_offset, master.head.min_offset
     source = F.col("source_offset")
-    is_owed = F.col("claim").isNotNull() & (source >= masters) & (source < begins)
-    owed = rows_from(snapshot, point).where(is_owed).agg(F.min(source).alias("first")).first()
-    if owed is not None and owed["first"] is not None:
+    is_pending = F.col("claim").isNotNull() & (source >= masters) & (source < begins)
+    pending = rows_from(snapshot, point).where(is_pending).agg(F.min(source).alias("first")).first()
+    if pending is not None and pending["first"] is not None:
         raise BadInput(
-            f"the store at {snapshot.store.uri} cannot be truncated at byte {point}: the message at byte {owed['first']} "
+            f"the store at {snapshot.store.uri} cannot be truncated at byte {point}: the message at byte {pending['first']} "
             f"would be pending again, as it is on the master at {master.uri}, but it has expired here. {_new_slave()}",
             code="REPLICA_OUT_OF_RANGE",
         )
@@ -113,7 +113,7 @@ def joining_point(snapshot: Snapshot, master: Master) -> int:
         point = _where_both_were_promoted(snapshot, point, master, difference)
     if point < head.min_offset:
         raise BadInput(
-            f"{_them(snapshot, master)} diverge at byte {point}, before the start of the slave's log at "
+            f"{_both_logs(snapshot, master)} diverge at byte {point}, before the start of the slave's log at "
             f"{head.min_offset}. {_new_slave()}",
             code="REPLICA_OUT_OF_RANGE",
         )
@@ -126,10 +126,10 @@ def _difference(snapshot: Snapshot, point: int, master: Master) -> str | None:
     own = last_row(snapshot, point)
     if own is not None and own.physical_offset + own.size_bytes > point:
         return (
-            f"{_them(snapshot, master)} diverge at byte {point}, inside the record at byte {own.physical_offset}, so one "
-            f"of them does not match its epochs. {_new_slave()}"
+            f"{_both_logs(snapshot, master)} diverge at byte {point}, inside the record at byte {own.physical_offset}, "
+            f"so one of them does not match its epochs. {_new_slave()}"
         )
-    apart = record_apart(snapshot, point, master.at)
+    apart = record_apart(snapshot, point, master.snapshot)
     if apart is None:
         return None
     return (
@@ -184,7 +184,7 @@ def _is_blank(snapshot: Snapshot, end: int, master: Master) -> bool:
 
     This holds if the gap is shorter than a segment and no queue offset is skipped across it.
     """
-    begins, segment_bytes = master.head.min_offset, settings_now(master.at).segment_bytes
+    begins, segment_bytes = master.head.min_offset, settings_now(master.snapshot).segment_bytes
     if begins % segment_bytes or begins - end >= segment_bytes:
         return False
     own, masters = queues_from(snapshot, head_as_found(snapshot), end), master.queues_from(begins)
@@ -197,8 +197,8 @@ def _point(snapshot: Snapshot, own_end: int, master: Master) -> int:
     point = consistent_point(epochs, own_end, masters, master.end)
     if point is None:
         raise BadInput(
-            f"{_them(snapshot, master)} are unrelated: they share no epoch (slave: {_in_words(epochs)}; master: "
-            f"{_in_words(masters)}). {_new_slave()}",
+            f"{_both_logs(snapshot, master)} are unrelated: they share no epoch (slave: {_format_epochs(epochs)}; master: "
+            f"{_format_epochs(masters)}). {_new_slave()}",
             code="LOG_DIVERGED",
         )
     if max(masters).epoch < max(epochs).epoch:
@@ -245,7 +245,7 @@ def expect_compared(snapshot: Snapshot, point: int, master: Master) -> None:
 
 def _both_promoted(snapshot: Snapshot, own: Epoch, master: Master, masters: Epoch) -> BadInput:
     return BadInput(
-        f"{_them(snapshot, master)} diverged because both stores were promoted: epoch {own.epoch} starts at byte "
+        f"{_both_logs(snapshot, master)} diverged because both stores were promoted: epoch {own.epoch} starts at byte "
         f"{own.start_offset} here and at byte {masters.start_offset} there. Nothing was changed. Give the store to keep "
         f"a higher epoch, for example `commitlake promote --store {master.uri} --epoch {own.epoch + 1}`, then replicate "
         "it to the other one, whose extra records will move to cut_rows",
@@ -260,12 +260,14 @@ def _cuts_of(snapshot: Snapshot, own_end: int, master: Master) -> list[int]:
     Truncations before the start of either log cannot be compared; the check of the slave's last record covers those.
     """
     begins = max(head_as_found(snapshot).min_offset, master.head.min_offset)
-    cuts = [row.physical_offset for row in master.at.rows(CUTS) if begins <= row.physical_offset < own_end]
-    return [cut for cut in cuts if begin_apart(snapshot, cut, master.at)]
+    cuts = [
+        row.physical_offset for row in master.snapshot.rows(CUTS) if begins <= row.physical_offset < own_end
+    ]
+    return [cut for cut in cuts if begin_apart(snapshot, cut, master.snapshot)]
 
 
 def _expect_same_segments(snapshot: Snapshot, master: Master) -> None:
-    own, theirs = settings_now(snapshot).segment_bytes, settings_now(master.at).segment_bytes
+    own, theirs = settings_now(snapshot).segment_bytes, settings_now(master.snapshot).segment_bytes
     if own != theirs:
         raise BadInput(
             f"the slave's segments have {own} bytes (mappedFileSizeCommitLog), the master's {theirs}, so record offsets "
@@ -274,11 +276,11 @@ def _expect_same_segments(snapshot: Snapshot, master: Master) -> None:
         )
 
 
-def _them(snapshot: Snapshot, master: Master) -> str:
+def _both_logs(snapshot: Snapshot, master: Master) -> str:
     return f"the logs of {snapshot.store.uri} and of the master at {master.uri}"
 
 
-def _in_words(epochs: Epochs) -> str:
+def _format_epochs(epochs: Epochs) -> str:
     return ", ".join(f"{each.epoch} from byte {each.start_offset}" for each in epochs)
 
 

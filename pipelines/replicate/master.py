@@ -8,6 +8,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.store.epochs import Epochs, read_epochs
+from commitlake.pipelines.store.floors import in_deleted_queue
 from commitlake.pipelines.store.head import LogHead, Queue, bounds_of, read_head
 from commitlake.pipelines.store.lock import is_inside, is_same_directory
 from commitlake.pipelines.store.role import is_slave, master_of, settings_now
@@ -27,7 +28,7 @@ class Master:
     """
 
     store: Store
-    at: Snapshot
+    snapshot: Snapshot
     head: LogHead
     epochs: Epochs
 
@@ -70,11 +71,11 @@ class Master:
 
     def rows_from(self, offset: int) -> DataFrame:
         """Return the master's log rows from a physical offset onward."""
-        return rows_from(self.at, offset)
+        return rows_from(self.snapshot, offset)
 
     def queues_from(self, offset: int) -> Mapping[Queue, int]:
         """Return each queue's first offset in the master's log from a physical offset onward."""
-        return queues_from(self.at, self.head, offset)
+        return queues_from(self.snapshot, self.head, offset)
 
 
 def rows_from(snapshot: Snapshot, offset: int) -> DataFrame:
@@ -87,7 +88,7 @@ def rows_from(snapshot: Snapshot, offset: int) -> DataFrame:
 
 def queues_from(snapshot: Snapshot, head: LogHead, offset: int) -> Mapping[Queue, int]:
     """Return each queue's first offset from a physical offset onward, or its end offset if it has no message there."""
-    found = bounds_of(rows_from(snapshot, offset)).collect()  # one row per queue
+    found = bounds_of(rows_from(snapshot, offset), in_deleted_queue(snapshot)).collect()
     begins = {(row.topic, row.queue_id): row.min_offset for row in found if row.topic != LOG_TOPIC}
     return {**head.next_queue_offsets, **begins}
 

@@ -28,7 +28,7 @@ from commitlake.schemas import (
     Table,
 )
 
-LIKE_THE_MASTER = (TOPICS, SUBSCRIPTION_GROUPS, SUBSCRIPTIONS, FILTER_CLASSES, FLOORS)
+METADATA_TABLES = (TOPICS, SUBSCRIPTION_GROUPS, SUBSCRIPTIONS, FILTER_CLASSES, FLOORS)
 
 
 def plan_metadata(snapshot: Snapshot, master: Master) -> Plan:
@@ -37,8 +37,8 @@ def plan_metadata(snapshot: Snapshot, master: Master) -> Plan:
     The master's snapshot pins these tables after its log, so the topic of every copied message is known.
     """
     writes: list[Write] = []
-    for table in LIKE_THE_MASTER:
-        writes += write_if_changed(snapshot, table, _by_key(snapshot, table), _by_key(master.at, table))
+    for table in METADATA_TABLES:
+        writes += write_if_changed(snapshot, table, _by_key(snapshot, table), _by_key(master.snapshot, table))
     return Plan(tuple(writes), follows_master=master.uri)
 
 
@@ -61,7 +61,7 @@ Offsets = Mapping[Key, Row]
 def groups_behind(snapshot: Snapshot, master: Master) -> dict[str, Offsets]:
     """Return the master's offsets of each group whose offsets differ on the slave."""
     own = _offsets_by_group(snapshot.read(CONSUMER_OFFSETS).collect())  # one row per group, queue and client
-    masters = _offsets_by_group(master.at.read(CONSUMER_OFFSETS).collect())
+    masters = _offsets_by_group(master.snapshot.read(CONSUMER_OFFSETS).collect())
     return {
         group: offsets for group, offsets in sorted(masters.items()) if _differ(own.get(group, {}), offsets)
     }

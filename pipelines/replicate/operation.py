@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.replicate.follow import ReplicationOptions, follow, join_master, settings_apart
+from commitlake.pipelines.replicate.follow import ReplicationOptions, follow, join_master, setting_differences
 from commitlake.pipelines.replicate.promote import promote_slave
 from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.result import OperationResult
@@ -60,7 +60,7 @@ def replicate(
     """
     slave = Store(context.spark, context.store_uri)
     link = join_master(slave, ReplicationOptions(master, replica_id, from_last_file), context.now_ms)
-    for difference in settings_apart(slave, link.master):
+    for difference in setting_differences(slave, link.master):
         context.info(f"the slave keeps its own settings: {difference} at the master")
     return ReplicateResult(**follow(context, link, from_last_file))
 

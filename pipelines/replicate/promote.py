@@ -18,7 +18,7 @@ from commitlake.pipelines.admin.cut import cut_damaged_append
 from commitlake.pipelines.election.replicas import open_copy
 from commitlake.pipelines.errors import BadInput, describe_failure
 from commitlake.pipelines.log.one_row import last_row, record_apart
-from commitlake.pipelines.replicate.acks import before_the_role
+from commitlake.pipelines.replicate.acks import demotion_writes
 from commitlake.pipelines.replicate.fence import plan_fence_of_whole
 from commitlake.pipelines.replicate.join import expect_compared, joining_point
 from commitlake.pipelines.replicate.master import Master
@@ -78,7 +78,7 @@ def promote_slave(context: JobContext, epoch: int | None, old: Store | None) -> 
             context.warn(
                 f"the store at {store.uri} was already a master; started epoch {epoch} and changed nothing else"
             )
-            return _promoted(store.snapshot())
+            return _current_epoch(store.snapshot())
         return _promoted_before(snapshot, epoch, old)
     _finish_truncation(context)
     snapshot = store.snapshot()
@@ -112,7 +112,7 @@ def promote_slave(context: JobContext, epoch: int | None, old: Store | None) -> 
     context.commit(_plan_no_master)
     if old is None:
         _warn_of_old_master(context, snapshot)
-    return _promoted(store.snapshot())
+    return _current_epoch(store.snapshot())
 
 
 def _expect_room_after(epoch: int | None) -> None:
@@ -181,7 +181,7 @@ def _finish_truncation(context: JobContext) -> None:
         )
 
 
-def _promoted(snapshot: Snapshot) -> Epoch:
+def _current_epoch(snapshot: Snapshot) -> Epoch:
     return max(read_epochs(snapshot))
 
 
@@ -191,7 +191,7 @@ def _promoted_before(snapshot: Snapshot, epoch: int | None, old: Store | None) -
     is_fenced = old is not None and follows(old.snapshot(), snapshot.store.uri)
     is_of_this_number = epoch == last.epoch or (epoch is None and is_fenced)
     if is_of_this_number and (old is None or is_fenced):
-        return _promoted(snapshot)
+        return _current_epoch(snapshot)
     to_do = "promote one of its slaves"
     if old is not None and not is_fenced:
         to_do += (
@@ -229,12 +229,12 @@ def _expect_one_log(context: JobContext, new: Master, old: Store) -> None:
     before = old.snapshot()
     if follows(before, new.uri):  # resuming an interrupted promotion
         return
-    if master_of(new.at) is None:
+    if master_of(new.snapshot) is None:
         _expect_would_follow(before, new)
-    elif has_followed(new.at, old.uri):
-        _expect_gone_no_other_way(context, new.at, before)
+    elif has_followed(new.snapshot, old.uri):
+        _expect_not_diverged(context, new.snapshot, before)
     else:
-        _expect_has_joined(new.at, Master(old, before, head_as_found(before), read_epochs(before)))
+        _expect_has_joined(new.snapshot, Master(old, before, head_as_found(before), read_epochs(before)))
 
 
 def _expect_would_follow(old: Snapshot, new: Master) -> None:
@@ -249,7 +249,7 @@ def _expect_would_follow(old: Snapshot, new: Master) -> None:
         ) from refusal
 
 
-def _expect_gone_no_other_way(context: JobContext, snapshot: Snapshot, old: Snapshot) -> None:
+def _expect_not_diverged(context: JobContext, snapshot: Snapshot, old: Snapshot) -> None:
     """Raise BadInput if the old master was restored from a backup and has accepted different messages since.
 
     A restored master without new messages is merely shorter and can catch up. An unreadable one is still fenced.
@@ -326,7 +326,7 @@ def _plan_demotion(snapshot: Snapshot, new_uri: str, broker_id: int, now_ms: int
     if is_slave(snapshot):
         return Plan()
     role = _settings(snapshot, {"brokerRole": SLAVE, "haMasterAddress": new_uri, "brokerId": str(broker_id)})
-    return Plan((*before_the_role(snapshot, now_ms), *role.writes))
+    return Plan((*demotion_writes(snapshot, now_ms), *role.writes))
 
 
 def _plan_letting_go(snapshot: Snapshot) -> Plan:

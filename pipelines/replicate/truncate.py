@@ -27,6 +27,7 @@ from commitlake.pipelines.replicate.master import Master
 from commitlake.pipelines.rocketmq.queue_slots import has_queue_slot
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.epochs import epochs_before, read_epochs
+from commitlake.pipelines.store.floors import in_deleted_queue
 from commitlake.pipelines.store.head import LogHead, Queue, bounds_write, head_as_found
 from commitlake.pipelines.store.holes import ends_in_holes, holes_before
 from commitlake.pipelines.store.plan import Plan, Write
@@ -37,6 +38,7 @@ from commitlake.pipelines.store.small_tables import whole_table_write, write_if_
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.store.store import Store
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, CUTS, DERIVED, EPOCHS, HOLES, IN_FLIGHT, REPLICAS
+from commitlake.schemas.failures import FAILURES
 
 # Stored as the time of the last replication to mark a truncation that the user has not been told about. The next
 # successful run overwrites it.
@@ -120,6 +122,7 @@ def _make_cut(store: Store, offset: int, master: Master | None) -> None:
     )
     commit(store, lambda snapshot: _plan_epochs(snapshot, offset))
     commit(store, lambda snapshot: _plan_holes(snapshot, offset))
+    commit(store, lambda snapshot: _plan_failures(snapshot, offset))
     take_out(store, lambda snapshot: _plan_cut(snapshot, offset))
     # If another commit took the version, the bounds stopped blocking and a dispatch may have run in between.
     commit(store, partial(plan_invalidate_progress, tables=DERIVED))
@@ -161,7 +164,7 @@ def _plan_bounds(snapshot: Snapshot, offset: int, master: Master | None = None) 
         return Plan()
     cut_off = (
         _rows_from(snapshot, offset)
-        .where(has_queue_slot())
+        .where(has_queue_slot() & ~in_deleted_queue(snapshot))
         .groupBy("topic", "queue_id")
         .agg(F.min("queue_offset").alias("next_offset"))
         .collect()  # one row per queue
@@ -182,7 +185,7 @@ def _plan_bounds(snapshot: Snapshot, offset: int, master: Master | None = None) 
             queue: min(least, ends.get(queue, least)) for queue, least in head.min_queue_offsets.items()
         },
     )
-    return Plan((_surely(bounds_write(snapshot, after)),))
+    return Plan((_mandatory(bounds_write(snapshot, after)),))
 
 
 def _ends_without_rows(snapshot: Snapshot, offset: int, master: Master | None) -> Mapping[Queue, int]:
@@ -190,7 +193,7 @@ def _ends_without_rows(snapshot: Snapshot, offset: int, master: Master | None) -
 
     The master knows them for all queues. The fallback, the `holes` table, knows only some.
     """
-    if master is None or offset > master.end or record_apart(snapshot, offset, master.at) is not None:
+    if master is None or offset > master.end or record_apart(snapshot, offset, master.snapshot) is not None:
         return ends_in_holes(snapshot, offset)
     ends = master.queues_from(offset)
     return {
@@ -198,7 +201,7 @@ def _ends_without_rows(snapshot: Snapshot, offset: int, master: Master | None) -
     }
 
 
-def _surely(write: Write) -> Write:
+def _mandatory(write: Write) -> Write:
     """Make a cache write mandatory, so that it is retried after a conflict instead of skipped."""
     return replace(write, may_lose=False)
 
@@ -257,6 +260,13 @@ def _plan_holes(snapshot: Snapshot, offset: int) -> Plan:
         return Plan()
     kept = holes_before(snapshot, offset)
     return Plan() if kept is None else Plan((snapshot.replace(HOLES, kept),))
+
+
+def _plan_failures(snapshot: Snapshot, offset: int) -> Plan:
+    """Plan deleting the failures of truncated messages, which would otherwise apply to new ones at the same offsets."""
+    if snapshot.is_empty(FAILURES) or unfinished(snapshot) != offset:
+        return Plan()
+    return Plan((snapshot.replace(FAILURES, snapshot.read(FAILURES).limit(0), f"source_offset >= {offset}"),))
 
 
 def _plan_cut(snapshot: Snapshot, offset: int) -> Plan:

@@ -14,9 +14,9 @@ from commitlake.pipelines.admin.cut import is_append_only, take_out
 from commitlake.pipelines.dispatch.follow import plan_dispatch
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.expiry import expire
-from commitlake.pipelines.expiry.expire import plan_expiry, plan_leave_log
+from commitlake.pipelines.expiry.expire import plan_delete_segments, plan_expiry
 from commitlake.pipelines.expiry.operation import hours_kept
-from commitlake.pipelines.expiry.pending import next_owed, rolled_copies
+from commitlake.pipelines.expiry.pending import next_pending, rolled_copies
 from commitlake.pipelines.log import append
 from commitlake.pipelines.log.park import parked_rows
 from commitlake.pipelines.produce import counted_input, put, put_input
@@ -339,7 +339,7 @@ def test_a_page_of_rows_that_the_log_does_not_have_hides_nothing_that_is_owed(
         return rows.unionByName(rows.withColumns(moved))
 
     with mock.patch("commitlake.pipelines.expiry.pending.parked_rows", ahead_of_the_log):
-        found = next_owed(one.store.snapshot(), SEGMENT, limit=2)
+        found = next_pending(one.store.snapshot(), SEGMENT, limit=2)
     assert found.column("source_offset").to_pylist() == [timer.physical_offset]
 
 
@@ -464,7 +464,7 @@ def test_an_append_comes_between_each_plan_and_its_commit(life: Callable[..., Li
         ),
     ):
         done = maintain(one)
-    assert put_by == ["expiry", "plan_leave_log"]
+    assert put_by == ["expiry", "plan_delete_segments"]
     # The timer was to be rolled, and was delivered first.
     assert (done["rolled"], done["segments_expired"] > 1) == (0, True)
     assert [body for body in one.bodies() if body in put_by] == put_by
@@ -514,7 +514,7 @@ def test_a_put_that_began_before_an_expiry_does_not_put_the_logs_start_back(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("step", ["take_out", pytest.param("plan_leave_derived", marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("step", ["take_out", pytest.param("plan_delete_derived", marks=pytest.mark.nightly)])
 def test_a_run_that_is_cut_short_is_finished_by_the_next_one_at_any_hour(
     life: Callable[..., Life], step: str
 ) -> None:
@@ -581,7 +581,7 @@ def test_an_append_that_is_not_as_planned_stops_expiry(life: Callable[..., Life]
         mock.patch.object(expire, "expect_whole", side_effect=not_as_planned),
         pytest.raises(RuntimeError, match="not as planned"),
     ):
-        take_out(one.store, plan_leave_log)
+        take_out(one.store, plan_delete_segments)
     assert len(one.rows()) == 21
     assert is_append_only(one.store.snapshot())
 

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from commitlake.jobs.launch.spark_settings import CLASSES
 from commitlake.pipelines.admin.create import make_tables
 from commitlake.pipelines.health import machine
-from commitlake.pipelines.health.check import Verdict, looked_at
+from commitlake.pipelines.health.check import Verdict, run_checks
 from commitlake.pipelines.health.session import class_archive
 from commitlake.pipelines.health.store import dispatch, job_runs, leftovers, tables, writing
+from commitlake.pipelines.runtime.resources import CLASS_ARCHIVE
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.lock import under_lock
 from commitlake.pipelines.store.plan import Plan
@@ -133,7 +133,7 @@ def test_a_look_that_fails_is_a_bad_check_and_the_others_go_on():
     def fails():
         raise OSError("the wire is cut\nand more")
 
-    checks = list(looked_at([("wire", fails), ("cores", machine.cores)]))
+    checks = list(run_checks([("wire", fails), ("cores", machine.cores)]))
     assert [check.name for check in checks] == ["wire", "cores"]
     assert checks[0].verdict == Verdict.bad
     assert checks[0].found == "it could not be checked: the wire is cut"
@@ -151,7 +151,7 @@ def test_the_archive_of_classes_is_one_that_java_uses(spark, tmp_path):
     assert class_archive(spark, other).verdict == Verdict.warn
     assert "Java does not use" in class_archive(spark, other).found
     # The session of the tests has been started with the project's archive.
-    assert class_archive(spark, CLASSES).verdict == Verdict.ok
+    assert class_archive(spark, CLASS_ARCHIVE).verdict == Verdict.ok
 
 
 @pytest.mark.slow

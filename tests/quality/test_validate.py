@@ -1,4 +1,4 @@
-"""Validate: a sound store keeps every promise; a broken one is found, told in a sentence, and mended where it can be."""
+"""Validate: a sound store keeps every invariant; a broken one is found, told in a sentence, and mended where it can be."""
 
 import json
 import re
@@ -23,7 +23,7 @@ from commitlake.pipelines.quality.expectations import Finding
 from commitlake.pipelines.quality.invariant import Invariant, at_least
 from commitlake.pipelines.quality.scope import Scope, joined, sound_after, sound_up_to
 from commitlake.pipelines.quality.suites import SUITES, chosen_suites
-from commitlake.pipelines.quality.validation import DERIVED_PROMISES, plan_record
+from commitlake.pipelines.quality.validation import DERIVED_INVARIANTS, plan_record
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.store import Store
 from tests.conftest import PROJECT, JobRun, run_job
@@ -32,11 +32,11 @@ from tests.quality.broken import break_derived, break_log, break_state
 
 
 def validate(store: Store, *arguments: Any, exit_status: int = 0) -> tuple[dict[str, Any], dict[str, Any]]:
-    """(the result line, what is said of each promise)."""
+    """(the result line, what is said of each invariant)."""
     given = ["validate", "--store", store.uri, "--now", B, "--quiet", "--output", "json", *arguments]
     run = run_job([str(argument) for argument in given])
     assert run.exit_status == exit_status, run.stderr
-    assert ("promises do not hold: " in run.stderr) == (exit_status == 3)
+    assert ("invariants do not hold: " in run.stderr) == (exit_status == 3)
     return run.result, {found["expectation"]: found for found in map(json.loads, run.lines)}
 
 
@@ -66,7 +66,9 @@ def test_a_sound_store_keeps_every_promise_and_is_looked_at_once(sound: Store, a
     assert sorted(map(tuple, kept.collect())) == [(-1, 3), (3, 4)]
     for name, suite in SUITES.items():
         recorded = a_copy.validations.where(F.col("suite") == name).select("expectation").distinct().collect()
-        assert {row.expectation for row in recorded} == {promise.sentence for promise in suite.promises}
+        assert {row.expectation for row in recorded} == {
+            invariant.description for invariant in suite.invariants
+        }
 
 
 SAID = {
@@ -108,16 +110,16 @@ OF_STATE = {
 }
 
 
-PROMISES = {
-    promise
+INVARIANTS = {
+    invariant
     for module in (appends, caches, lineage, records, state)
-    for promise in vars(module).values()
-    if isinstance(promise, Invariant)
-} | DERIVED_PROMISES
+    for invariant in vars(module).values()
+    if isinstance(invariant, Invariant)
+} | DERIVED_INVARIANTS
 
 
 def sentence_of(column: str) -> str:
-    return next(promise.sentence for promise in PROMISES if promise.column == column)
+    return next(invariant.description for invariant in INVARIANTS if invariant.column == column)
 
 
 @pytest.mark.slow
@@ -137,14 +139,14 @@ def test_every_broken_promise_is_found_and_what_is_derived_is_mended(a_copy: Sto
         assert any(said in complaint for complaint in named), (column, complaints)
     for sentence, said in OF_STATE.items():
         assert any(said in complaint for complaint in findings[sentence]["complaints"]), findings[sentence]
-    for promise in DERIVED_PROMISES:
-        assert findings[promise.sentence]["broken"] in (1, 2), findings[promise.sentence]
+    for invariant in DERIVED_INVARIANTS:
+        assert findings[invariant.description]["broken"] in (1, 2), findings[invariant.description]
 
     # A repair needs settings that can be read.
     a_copy.spark.sql(f"DELETE FROM delta.`{a_copy.path_of('store_settings')}` WHERE name = 'maxMesageSize'")
     truth = a_copy.commitlog.count()
     mended, left = validate(a_copy, "--full", "--repair", exit_status=3)
-    derived = {promise.sentence for promise in DERIVED_PROMISES}
+    derived = {invariant.description for invariant in DERIVED_INVARIANTS}
     assert broken(left) & derived == set()
     assert not any("queue_bounds" in sentence or "follower" in sentence for sentence in broken(left))
     assert mended["repaired"] >= len(derived) + 4
@@ -171,8 +173,8 @@ def test_a_broken_promise_fails_from_the_severity_asked_for(a_copy: Store) -> No
 def test_a_start_of_ones_own_and_nothing_since(a_copy: Store) -> None:
     result, findings = validate(a_copy, "--suite", "log", "--since-append-seq", 3)
     of_any_start = {"the last append holds what was planned", "rows are added to the log and never taken out"}
-    assert {found["checked"] for promise, found in findings.items() if promise not in of_any_start} == {0}
-    assert {findings[promise]["checked"] for promise in of_any_start} == {1}
+    assert {found["checked"] for invariant, found in findings.items() if invariant not in of_any_start} == {0}
+    assert {findings[invariant]["checked"] for invariant in of_any_start} == {1}
     assert result["to_append_seq"] == 3
     # What nobody has looked at is not sound: the next run begins at the log's start.
     validate(a_copy, "--suite", "log")
@@ -248,9 +250,9 @@ def test_a_run_that_failed_takes_back_what_was_sound() -> None:
 
 def test_runs_count_in_their_order_where_the_clocks_of_machines_differ(store: Store) -> None:
     scopes = {"log": Scope(-1, 4, None)}
-    sound = [Finding("log", promise, 9, 0, ()) for promise in SUITES["log"].promises]
+    sound = [Finding("log", invariant, 9, 0, ()) for invariant in SUITES["log"].invariants]
     failed = [replace(finding, broken=1) for finding in sound]
-    sentences = [finding.promise.sentence for finding in sound]
+    sentences = [finding.invariant.description for finding in sound]
     in_order = ((sound, B + 3_600_000, 4), (failed, B, -1), (sound, B - 3_600_000, 4))
     for number, (findings, now_ms, sound_up_to_append) in enumerate(in_order):
         record = partial(plan_record, findings=findings, scopes=scopes, run_id=f"run{number}", now_ms=now_ms)
@@ -260,8 +262,8 @@ def test_runs_count_in_their_order_where_the_clocks_of_machines_differ(store: St
 
 @pytest.mark.quick
 def test_each_suite_lists_its_promises() -> None:
-    listed = [promise for suite in SUITES.values() for promise in suite.promises]
-    assert (len(listed), set(listed)) == (len(PROMISES), PROMISES)
+    listed = [invariant for suite in SUITES.values() for invariant in suite.invariants]
+    assert (len(listed), set(listed)) == (len(INVARIANTS), INVARIANTS)
 
 
 @pytest.mark.quick
@@ -269,5 +271,5 @@ def test_the_page_of_promises_lists_them_all() -> None:
     page = (PROJECT / "docs" / "quality.md").read_text(encoding="utf-8")
     row = r"^\| \w+ \| (.+?)(?: \(listed only where .+\))? \| (critical|warning|info) \|$"
     listed = re.findall(row, page, re.MULTILINE)
-    promises = [*PROMISES, FILES, LOST]
-    assert sorted(listed) == sorted((promise.sentence, promise.severity) for promise in promises)
+    invariants = [*INVARIANTS, FILES, LOST]
+    assert sorted(listed) == sorted((invariant.description, invariant.severity) for invariant in invariants)
