@@ -5,6 +5,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.spark_internals.conflicts import is_conflict
 from commitlake.pipelines.spark_internals.files import hadoop_path
+from commitlake.pipelines.spark_internals.sessions import cloned
 from commitlake.pipelines.store.lock import under_lock
 from commitlake.pipelines.store.sql_text import delta_table
 from commitlake.pipelines.store.store import Store
@@ -38,7 +39,8 @@ def pack(store: Store, table: Table, dry_run: bool = False) -> int:
     packed = small_files(store, table)
     if dry_run or not packed:
         return packed
-    session = store.spark.newSession()
+    store.expect_writable()
+    session = cloned(store.spark)
     session.conf.set("spark.databricks.delta.optimize.minFileSize", str(SMALL_FILE_BYTES))
     session.conf.set("spark.databricks.delta.optimize.maxFileSize", str(PACKED_FILE_BYTES))
     try:
@@ -68,6 +70,7 @@ def _checkpoint(store: Store, table: Table) -> bool:
     newest = store.delta(table).update()
     if newest.version - max(newest.checkpoint()[0], 0) < COMMITS_READ:
         return False
+    store.expect_writable()
     newest.write_checkpoint()
     return True
 
@@ -84,6 +87,7 @@ def vacuum(store: Store, table: Table, dry_run: bool, now_ms: int) -> int:
     if dry_run:
         leftovers = store.spark.sql(f"{statement} DRY RUN").collect()
         return sum(_length(store, row[0]) for row in leftovers)
+    store.expect_writable()
     before = _data_length(store, path)
     under_lock(store.spark, store.uri, lambda: store.spark.sql(statement))
     return max(0, before - _data_length(store, path))

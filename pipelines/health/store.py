@@ -29,6 +29,7 @@ from commitlake.schemas import COMMITLOG, DERIVED, JOB_RUNS, PROGRESS, TABLES, T
 from commitlake.schemas.job_runs import WRITE_ELSEWHERE, is_missed
 
 STAGING = "_staging"
+TRANSACTION_RETENTION = "delta.setTransactionRetentionDuration"
 
 
 def store_checks(store: Store, now_ms: int) -> list[tuple[str, Look]]:
@@ -98,6 +99,11 @@ def _layout_violations(table: Table, detail: Row) -> list[str]:
         there, wanted = ", ".join(detail.partitionColumns), ", ".join(table.partition_by)
         violations.append(
             f"{table.name} is partitioned by {there or 'nothing'}, expected {wanted or 'nothing'}"
+        )
+    if TRANSACTION_RETENTION in detail.properties:
+        violations.append(
+            f"{table.name} has {TRANSACTION_RETENTION} set, which expires the transaction versions that prevent duplicate "
+            f"commits (ALTER TABLE {delta_table(detail.location)} UNSET TBLPROPERTIES ('{TRANSACTION_RETENTION}'))"
         )
     # The PLAIN_DELTA values are Delta's defaults and may be unset. The table's own properties must be explicit.
     wanted_properties = {name: (value, value) for name, value in PLAIN_DELTA.items()}

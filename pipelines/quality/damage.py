@@ -84,6 +84,7 @@ def repair_files(
     Args:
         store: Used instead of `context.store`, which cannot be opened while `store_settings` is damaged.
     """
+    store.expect_writable()
     for each in damaged:
         if each.log:
             fix = _quarantine_table if each.table in (*DERIVED, PROGRESS) else _repair_log
@@ -355,6 +356,7 @@ def _take_out(store: Store, table: Table, names: Sequence[str], application: str
         numbered = None if application is None or last is None else (application, last + 1)
         return take_out(store.spark, store.path(table), names, numbered, "damaged files taken out")
 
+    store.expect_writable()
     if not under_lock(store.spark, store.uri, once):
         raise StoreError(
             f"another job committed to {table.name} concurrently; it is safe to retry", code="COMMIT_CONFLICT"
