@@ -1,15 +1,15 @@
-"""What the DAGs share: the operator for a job, the params of every run, and the assets that trigger other DAGs.
+"""The operator, params and assets that all commitlake DAGs share.
 
-A DAG knows jobs by name and arguments only, so nothing here loads Spark. A run takes its arguments from its params, else
-from the Airflow Variable `commitlake`, a JSON object with the same names:
+DAGs refer to jobs by name, so Airflow needs neither commitlake nor Spark in its own environment. A run takes its arguments
+from its params, falling back to the Airflow Variable `commitlake`, a JSON object with the same keys:
 
     airflow variables set commitlake '{"store": "hdfs:///stores/orders", "profile": "conf/orders.conf"}'
 """
 
 import json
-import os
 import re
 import shlex
+import subprocess
 from collections.abc import Iterable
 from contextlib import chdir
 from datetime import UTC, datetime, timedelta
@@ -19,73 +19,68 @@ from typing import Any
 
 from airflow.providers.apache.spark.operators.spark_submit import SparkSubmitOperator
 from airflow.sdk import Asset, AssetAlias, Param
-from airflow.sdk.exceptions import AirflowException, AirflowFailException, AirflowSkipException
 
-# Where jobs/ and spark-conf/ are. The files of dags/ may lie elsewhere: an Airflow may read all DAGs from one folder.
-PROJECT = Path(os.environ.get("COMMITLAKE_HOME", Path(__file__).resolve().parent.parent))
+from commitlake_compat import DOUBLING_BACKOFF, AirflowException, AirflowFailException, AirflowSkipException
+from commitlake_location import Installation, locate
 
-# The exit statuses of a job after which a retry cannot help, and what to do instead.
-WILL_NOT_HELP = {
-    2: "wrong arguments or input, nothing was written; fix them, then run it again",
-    3: "a promise of the store does not hold, and will not by itself; see the report, then docs/quality.md",
+# Exit statuses that a retry cannot fix, with advice for the operator.
+PERMANENT_FAILURES = {
+    2: "invalid arguments or input; fix them before retrying",
+    3: "an invariant of the store is violated; see the report",
 }
 
-# Growth of the log and the queues is reported through aliases: a plain outlet would get an event from every successful
-# run, also from the many that found nothing to do.
+# Events are emitted through aliases, because a plain outlet would also fire for every idle run.
 LOG, LOG_GREW = Asset("commitlake-log"), AssetAlias("commitlake-log-grew")
 QUEUES, QUEUES_GREW = Asset("commitlake-queues"), AssetAlias("commitlake-queues-grew")
-TOLD_OF = {
+ASSET_TRIGGERS = {
     LOG_GREW.name: (
         LOG,
         ("appended", "messages", "delivered", "committed", "rolled_back", "checked", "discarded",
-         "sent_back", "dead_lettered", "redriven", "rolled"),
+         "sent_back", "dead_lettered", "redriven", "rolled", "revived"),
     ),
-    QUEUES_GREW.name: (QUEUES, ("queue_entries",)),
+    QUEUES_GREW.name: (QUEUES, ("queue_entries", "messages")),  # a mirror dispatches the messages that it imports
 }  # fmt: skip
 
 
 def text(description: str, **more: Any) -> Param:
-    """A param for a line of text, empty unless the run has it: any other default would hide the Variable's entry."""
+    """Return a string param. Its default is empty, because any other value would override the Variable."""
     return Param("", type="string", description=description, **more)
 
 
 SHARED_PARAMS = {
-    "store": text("The store, a path or URI; else that of the Variable commitlake."),
+    "store": text("Path or URI of the store. Default: from the Variable commitlake."),
     "profile": text(
-        "Spark's settings: a file of spark-conf/, or one the Variable allows; else that of the Variable."
+        "Spark profile: spark-conf/NAME.conf, or a file that the Variable allows. Default: from the Variable."
     ),
-    "connection": text(
-        "The Spark connection, which names the cluster; else the Variable's, else spark_default."
-    ),
-    "more": text("Further arguments of the job, as typed at a terminal."),
+    "connection": text("Id of the Spark connection. Default: from the Variable, or spark_default."),
+    "more": text("Additional command-line arguments for the job."),
 }
 
 EVERY_DAG: dict[str, Any] = {
     "start_date": datetime(2026, 1, 1, tzinfo=UTC),
-    # A run does all the work there is, so runs for missed minutes would find nothing.
+    # Each run processes the whole backlog, so catch-up runs would be idle.
     "catchup": False,
-    # Two runs at once are safe, see the pool; but the second would only repeat the work of the first.
+    # Concurrent runs are safe, but would only compete for the same work.
     "max_active_runs": 1,
     "tags": ["commitlake"],
     "default_args": {
-        # Jobs may overlap: every commit is a compare and swap, and each row is claimed once. The pool exists because each
-        # task is a Spark driver, and a machine has room for a few.
+        # The pool limits memory use, since each task is a Spark driver. Correctness does not depend on it.
         "pool": "commitlake",
         "retries": 2,
         "retry_delay": timedelta(seconds=30),
-        "retry_exponential_backoff": 2,
+        "retry_exponential_backoff": DOUBLING_BACKOFF,
         "max_retry_delay": timedelta(minutes=10),
     },
 }
 
 
 def given(name: str, default: str = "") -> str:
-    """A template: the run's param, else the entry of the Variable `commitlake`, else the default."""
+    """Return a template for the run's param, falling back to the Variable `commitlake` and then to `default`."""
     variable = f"var.json.get('commitlake', {{}}).get('{name}', '{default}')"
     return f"{{{{ params.get('{name}') or {variable} }}}}"
 
 
-# JSON: the profiles that the Variable allows beside the project's own.
+# Renders as a JSON list of the profiles that the Variable allows in addition to the bundled ones.
 PROFILES = (
     "{% set known = var.json.get('commitlake', {}) %}"
     "{{ (([known['profile']] if known.get('profile') else []) + known.get('profiles', [])) | tojson }}"
@@ -93,18 +88,21 @@ PROFILES = (
 
 
 class Job(SparkSubmitOperator):
-    """Runs jobs/JOB.py by spark-submit. The task returns the job's result, or fails with the job's own sentence.
+    """Runs a commitlake job with spark-submit, and returns its result line as a dictionary.
 
-    job        the job's name, also the task's
-    options    its options; one whose rendered value is empty is left out
-    only_with  a template; the task is skipped when its value is empty
-    outlets    LOG_GREW or QUEUES_GREW: gets an event when the job's counts show growth
+    Args:
+        job: The job's name, which is also the default task id.
+        options: Templated option values. Those that render empty are omitted.
+        flags: Options without a value. Each is passed if its value is, or renders as, True.
+        only_with: A template. The task is skipped if it renders empty.
+        outlets: LOG_GREW or QUEUES_GREW, which receive an event if the result shows new rows.
     """
 
     template_fields = (
         *SparkSubmitOperator.template_fields,
         "store",
         "options",
+        "flags",
         "more",
         "only_with",
         "profiles",
@@ -118,6 +116,7 @@ class Job(SparkSubmitOperator):
         job: str,
         task_id: str | None = None,
         options: dict[str, str] | None = None,
+        flags: dict[str, str | bool] | None = None,
         only_with: str = "always",
         store: str = given("store"),
         profile: str = given("profile", "spark-conf/local.conf"),
@@ -125,20 +124,18 @@ class Job(SparkSubmitOperator):
         more: str = given("more"),
         **kwargs: Any,
     ) -> None:
-        project_spark = PROJECT / ".venv" / "bin" / "spark-submit"
         super().__init__(
             task_id=task_id or job,
             name=f"commitlake {job}",
-            application=str(PROJECT / "jobs" / f"{job}.py"),
             properties_file=profile,
             conn_id=connection,
-            # The Spark these jobs are tested with, if `make setup` has installed it; else that of the connection.
-            spark_binary=str(project_spark) if project_spark.exists() else None,
-            # The driver runs here: its exit status and its result file are needed, and it holds only a few bytes a row.
+            # The task needs the driver's exit status and result file. The driver itself holds little data.
             deploy_mode="client",
             **kwargs,
         )
+        self.job = job
         self.store = store
+        self.flags = flags or {}
         self.options = options or {}
         self.more = more
         self.only_with = only_with
@@ -146,56 +143,69 @@ class Job(SparkSubmitOperator):
 
     def execute(self, context: Any) -> dict[str, Any]:
         if not self.only_with:
-            raise AirflowSkipException("the run was not given what this is for")
+            raise AirflowSkipException("the param that this task needs is not set")
         expect_profile(self.properties_file, json.loads(self.profiles))
         if not self.store:
             raise AirflowFailException(
-                "no store; give the run the param `store`, or set it for all: airflow variables set commitlake "
+                "no store; set the param `store`, or a default for all runs: airflow variables set commitlake "
                 """'{"store": "hdfs:///stores/orders"}'"""
             )
-        # Paths of a profile are relative to the project.
-        with TemporaryDirectory() as directory, chdir(PROJECT):
+        target = {"store": self.store, "profile": self.properties_file, "connection": self._conn_id}
+        installation = locate()
+        with TemporaryDirectory() as directory, chdir(installation.working_directory):
             result_file = Path(directory, "result.json")
-            self.application_args = [*self.arguments(), "--result-path", str(result_file)]
+            self._prepare_submission(installation, [*self.arguments(), "--result-path", str(result_file)])
             try:
                 super().execute(context)
             except AirflowException as failure:
-                # A job that ran and found something broken has written its counts too.
+                # A failed job also writes a result line, with its counts or error code.
                 if result_file.exists():
                     context["ti"].xcom_push(
                         "return_value", json.loads(result_file.read_text(encoding="utf-8"))
                     )
                 raise explained(failure) from failure
             result: dict[str, Any] = json.loads(result_file.read_text(encoding="utf-8"))
-        self._tell(context, result)
+        self._emit_events(context, result, target)
         return result
 
+    def _prepare_submission(self, installation: Installation, arguments: list[str]) -> None:
+        """Point the operator at the job's script, Spark and jars. This runs on the worker, never during DAG parsing."""
+        try:
+            submission = installation.submission(self.job, arguments, self.properties_file)
+        except subprocess.CalledProcessError as failure:
+            raise task_failure(failure.stderr, failure.returncode) from failure
+        self.application, self.application_args = submission["application"], submission["arguments"]
+        self.properties_file = submission["properties_file"]
+        self._spark_binary = self._spark_binary or submission["spark_submit"]
+        self.conf = {**submission["conf"], **(self.conf or {})}
+        self.env_vars = {**submission["env"], **(self.env_vars or {})}
+
     def arguments(self) -> list[str]:
-        """The job's arguments, except the path of its result."""
+        """Return the job's arguments, except --result-path."""
         options = [(name, value) for name, value in self.options.items() if value]
         return [
             "--store",
             self.store,
             *(word for option in options for word in option),
+            *(flag for flag, enabled in self.flags.items() if str(enabled) == "True"),
             *shlex.split(self.more),
         ]
 
-    def _tell(self, context: Any, result: dict[str, Any]) -> None:
-        where = {"store": self.store, "profile": self.properties_file, "connection": self._conn_id}
-        # A cycle has the counts of each step apart.
+    def _emit_events(self, context: Any, result: dict[str, Any], target: dict[str, Any]) -> None:
+        # run_cycle nests the counts of each step.
         steps = [result, *(counts for counts in result.values() if isinstance(counts, dict))]
         for alias in self.outlets:
-            asset, counts = TOLD_OF[alias.name]
+            asset, counts = ASSET_TRIGGERS[alias.name]
             if any(step.get(count) for step in steps for count in counts):
-                context["outlet_events"][alias].add(asset, extra=where)
+                context["outlet_events"][alias].add(asset, extra=target)
 
 
-# The entries of an asset's event that say where a job works. Users may create events with other entries: they are ignored.
-WHERE = ("store", "profile", "connection")
+# The only event keys that are passed to a job. Users can create events, so other keys must not become arguments.
+EVENT_KEYS = ("store", "profile", "connection")
 
 
 def stores_of(events: Iterable[Any]) -> list[dict[str, str]]:
-    """The stores that events name, each once: of each event only the entries of WHERE that are texts.
+    """Return the distinct targets of asset events, keeping only the string values of EVENT_KEYS.
 
     >>> from types import SimpleNamespace as Event
     >>> by_hand = Event(extra={"store": "/a", "more": "--listener os:abort"})
@@ -204,7 +214,7 @@ def stores_of(events: Iterable[Any]) -> list[dict[str, str]]:
     """
     extras = [event.extra if isinstance(event.extra, dict) else {} for event in events]
     found = [
-        {name: extra[name] for name in WHERE if isinstance(extra.get(name), str) and extra[name]}
+        {name: extra[name] for name in EVENT_KEYS if isinstance(extra.get(name), str) and extra[name]}
         for extra in extras
     ]
     grown = {json.dumps(where, sort_keys=True) for where in found if "store" in where}
@@ -212,32 +222,36 @@ def stores_of(events: Iterable[Any]) -> list[dict[str, str]]:
 
 
 def expect_profile(profile: str, allowed: Iterable[str]) -> None:
-    """Raises for a profile, which decides what a JVM runs, that is neither the project's own nor allowed by the Variable.
+    """Reject a profile that is neither bundled nor allowed by the Variable, because a profile can run arbitrary code.
 
     >>> expect_profile("spark-conf/local.conf", []), expect_profile("/etc/mine.conf", ["/etc/mine.conf"])
     (None, None)
     """
-    own = [f"spark-conf/{file.name}" for file in sorted((PROJECT / "spark-conf").glob("*.conf"))]
+    own = [f"spark-conf/{file.name}" for file in sorted((locate().home / "spark-conf").glob("*.conf"))]
     if profile not in (*own, *allowed):
         raise AirflowFailException(
-            f"profile is {profile!r}; expected one of {', '.join([*own, *allowed])}. The Variable commitlake allows more: "
-            """'{"profile": "the one for all", "profiles": ["others", …]}'"""
+            f"profile is {profile!r}; expected one of {', '.join([*own, *allowed])}. Allow others in the Variable: "
+            """'{"profile": "default.conf", "profiles": ["other.conf"]}'"""
         )
 
 
 def explained(failure: AirflowException) -> AirflowException:
-    """The error of a failed spark-submit, with the job's own sentence; without retries where they would fail too.
+    """Convert a spark-submit failure to the job's own error. Older Spark providers include only the exit status.
 
     >>> explained(AirflowException("Cannot execute: … Error code is: 2.\\nLast spark-submit output:\\nerror: no such topic"))
-    AirflowFailException('no such topic (wrong arguments or input, nothing was written; fix them, then run it again)')
+    AirflowFailException('no such topic (invalid arguments or input; fix them before retrying)')
+    >>> explained(AirflowException("Cannot execute: … Error code is: 1."))
+    AirflowException('Cannot execute: … Error code is: 1.')
     """
-    said = str(failure)
-    sentences = re.findall(r"^error: (.*?)(?=^\{|\Z)", said, re.MULTILINE | re.DOTALL)
-    status = re.search(r"Error code is: (\d+)", said)
-    sentence = (
-        sentences[-1].strip() if sentences else said.partition("Last spark-submit output:\n")[2] or said
-    )
-    advice = WILL_NOT_HELP.get(int(status[1])) if status else None
-    if advice is not None:
-        return AirflowFailException(f"{sentence} ({advice})")
-    return AirflowException(sentence)
+    status = re.search(r"Error code is: (\d+)", str(failure))
+    output = str(failure).partition("Last spark-submit output:\n")[2] or str(failure)
+    return task_failure(output, int(status[1]) if status else 1)
+
+
+def task_failure(output: str, exit_status: int) -> AirflowException:
+    """Return an exception with the last error in a command's output. It disables retries if they cannot succeed."""
+    errors = re.findall(r"^error: (.*?)(?=^\{|\Z)", output, re.MULTILINE | re.DOTALL)
+    message = errors[-1].strip() if errors else output
+    if exit_status in PERMANENT_FAILURES:
+        return AirflowFailException(f"{message} ({PERMANENT_FAILURES[exit_status]})")
+    return AirflowException(message)

@@ -1,12 +1,12 @@
 """
-**deliver** brings delayed and timed messages back to their topics when they are due, and failed ones that are to be
-tried again. It runs every minute, so a message comes at most about a minute and a job's start after its time.
+**deliver** moves delayed messages, timed messages and retries to their topics when they are due. It runs every minute, so
+a message arrives up to a minute plus Spark's start-up time after its due time.
 
-**Late or missed?** Messages come late, none is lost: the next run delivers all that is due by then, in the order of
-their due times. A run that takes longer than a minute is not a failure; the next starts after it.
+**Late or missed?** Nothing is lost: the next run delivers everything that is due, in due-time order. A run may take longer
+than a minute; the next one waits for it.
 
-**Failed?** The next minute's run does the same work, so wait for it. Or run it again, always, also beside another: each
-message is delivered once. If every run fails, the last one's log gives the reason in a sentence.
+**Failed?** The next run does the same work. It is also safe to retry, even concurrently, because each message is delivered
+exactly once. If every run fails, the task log has the cause.
 """
 
 from datetime import timedelta
@@ -17,7 +17,7 @@ from commitlake_jobs import EVERY_DAG, LOG_GREW, SHARED_PARAMS, Job
 
 with DAG(
     dag_id="deliver",
-    description="Delayed and timed messages back to their topics when they are due",
+    description="Deliver scheduled messages and retries that are due",
     schedule="* * * * *",
     doc_md=__doc__,
     params=SHARED_PARAMS,
@@ -28,6 +28,6 @@ with DAG(
         outlets=[LOG_GREW],
         # The next minute's run is the retry.
         retries=0,
-        # One run at a time: one that hangs must not hold back all that follow.
+        # Runs are sequential, so a hung run would block all later ones.
         execution_timeout=timedelta(minutes=30),
     )

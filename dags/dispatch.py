@@ -1,12 +1,12 @@
 """
-**dispatch** builds the consume queues, the key index and the other derived tables from the log's new appends. It runs
-whenever a job has appended, once for all appends that came meanwhile.
+**dispatch** updates the consume queues, the key index and the other derived tables from the commit log. It is triggered
+whenever a job has appended messages.
 
-**Late?** Messages are safe in the log, but groups do not see them yet, and queries of queues say `complete: false`.
-Lookups by id and by key see them already.
+**Late?** New messages are durable and can be looked up by id or key, but consumers do not see them yet, and queue queries
+report `complete: false`.
 
-**Failed?** Run it again, always: it goes on after what it has written, also beside another dispatch. When the derived
-tables themselves were lost, run it with `more` set to `--rebuild`; that rebuilds them from the log.
+**Failed?** It is idempotent and safe to retry, even concurrently. If the derived tables were lost, trigger it with `more`
+set to `--rebuild`.
 """
 
 from typing import Any
@@ -17,7 +17,7 @@ from commitlake_jobs import EVERY_DAG, LOG, QUEUES_GREW, SHARED_PARAMS, Job, sto
 
 with DAG(
     dag_id="dispatch",
-    description="The log's new appends into queues and index, whenever a job has appended",
+    description="Update the consume queues and key index after each append",
     schedule=[LOG],
     doc_md=__doc__,
     params=SHARED_PARAMS,
@@ -26,7 +26,7 @@ with DAG(
 
     @task
     def stores(triggering_asset_events: Any = None) -> list[dict[str, str]]:
-        """The stores that have grown, each once; for a run started by hand, the store of its params."""
+        """Return the distinct stores in the triggering events. A manual run uses its params instead."""
         return stores_of((triggering_asset_events or {}).get(LOG, [])) or [{}]
 
     Job.partial(task_id="dispatch", job="dispatch", outlets=[QUEUES_GREW]).expand_kwargs(stores())

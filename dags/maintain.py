@@ -1,13 +1,13 @@
 """
-**maintain** keeps a store's files few and its directory clean: it has segments expire that are older than fileReservedTime
-(where the store was made with it), compacts small files, and removes those that no version needs any more. Once a day.
+**maintain** deletes segments older than `fileReservedTime` (if that is set), compacts small files and vacuums. It is
+scheduled hourly, but a scheduled run does its work only during the store's `deleteWhen` hours (default 04) in the store's
+`timeZone` (default UTC). A manual run compacts and vacuums at any hour.
 
-**Late or missed?** Queries get slower and the directory larger, nothing else; the next run catches up. Segments expire
-only at an hour of the store's deleteWhen (04) in its timeZone (UTC): keep this schedule at such an hour. A run that starts
-an hour late compacts, and leaves expiry to the next day.
+Retention does not wait for consumers. The task's warnings and its `group_losses` result list what each group lost.
 
-**Failed?** Run it again, always, also while other jobs write: what it has done stays done, and it removes nothing that
-a job or a reader still needs.
+**Late or missed?** Queries get slower and the store grows until the next `deleteWhen` hour.
+
+**Failed?** It is safe to retry, even while other jobs write. An interrupted run resumes.
 """
 
 from airflow.sdk import DAG
@@ -16,11 +16,11 @@ from commitlake_jobs import EVERY_DAG, LOG_GREW, SHARED_PARAMS, Job
 
 with DAG(
     dag_id="maintain",
-    description="Old segments expire, small files joined, old ones removed",
-    # Four in the morning, as RocketMQ's deleteWhen.
-    schedule="0 4 * * *",
+    description="Apply retention, compact and vacuum",
+    # Hourly, because only the job can read the store's deleteWhen and timeZone.
+    schedule="0 * * * *",
     doc_md=__doc__,
     params=SHARED_PARAMS,
     **EVERY_DAG,
 ):
-    Job(job="maintain", outlets=[LOG_GREW])
+    Job(job="maintain", flags={"--scheduled": "{{ dag_run.run_type == 'scheduled' }}"}, outlets=[LOG_GREW])

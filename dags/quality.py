@@ -1,32 +1,27 @@
 """
-**quality** checks every promise of a store, and then makes the report page, also when a promise is broken: the page
-shows what is wrong. Once a day, after maintain.
+**quality** validates the store's invariants once a day, then writes the HTML report, even if validation failed.
 
-**validate failed with *a promise does not hold*** (exit status 3)? It is not retried, because a retry would find the
-same. The task's log names the promises and the first rows that break them. When they are about the log, stop writing to
-the store until the cause is known; derived tables can be rebuilt (**dispatch** with `more` set to `--rebuild`).
+**Invariant violated (exit status 3)?** The task is not retried, because the result would be the same. Its log lists the
+invariants and the first offending rows. If they concern the commit log, stop writing until you know the cause. Derived
+tables can be rebuilt: trigger **dispatch** with `more` set to `--rebuild`.
 
-**Failed otherwise, or late?** Only the page gets older. Run it again, always: it changes no message, and writes what it
-finds to the table `validations`.
+**Late, or failed for another reason?** Only the report is out of date. It is safe to retry: validation changes no
+messages and only appends to the `validations` table.
 """
 
 from airflow.providers.standard.operators.empty import EmptyOperator
-from airflow.sdk import DAG, TriggerRule
+from airflow.sdk import DAG
 
 from commitlake_jobs import EVERY_DAG, SHARED_PARAMS, Job, given, text
 
 with DAG(
     dag_id="quality",
-    description="Every promise checked, then the report page",
-    # After maintain, so that its work is checked too.
+    description="Validate the store and write the HTML report",
+    # After the default deleteWhen hour, so that the result of maintenance is checked too.
     schedule="0 5 * * *",
     doc_md=__doc__,
     params=SHARED_PARAMS
-    | {
-        "out": text(
-            "Where the page goes; else that of the Variable, else commitlake-report.html in the project."
-        )
-    },
+    | {"out": text("Path of the report. Default: commitlake-report.html in the jobs' working directory.")},
     **EVERY_DAG,
 ):
     validate = Job(job="validate")
@@ -35,8 +30,8 @@ with DAG(
         options={"--out": given("out", "commitlake-report.html")},
         # `more` is for validate.
         more="",
-        trigger_rule=TriggerRule.ALL_DONE,
+        trigger_rule="all_done",
     )
     validate >> report
-    # A DAG run has the state of its last tasks: without this one, a successful report would hide a broken promise.
+    # A DAG run takes the state of its leaf tasks. Without this one, a successful report would hide a failed validation.
     [validate, report] >> EmptyOperator(task_id="all_promises_hold")

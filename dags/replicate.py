@@ -1,12 +1,12 @@
 """
-**replicate** has a slave follow its master: the store `slave` takes over what is new in `store`, then builds its queues and
-index from it. It runs every minute, so the slave lacks at most about a minute.
+**replicate** copies new messages and metadata from the master (`store`) to `slave` every minute, then dispatches on the
+slave.
 
-**Late or missed?** The slave lags; the master's table `replicas` says how far. Nothing is lost while the master lives: the
-next run takes over all there is. A slave that lacks much of the log should not be promoted.
+**Late or missed?** The slave lags, as the master's `replicas` table shows, and the next run catches up. Promoting a lagging
+slave loses the messages that it has not copied.
 
-**Failed?** The next minute's run does the same work, so wait for it. Or run it again, always: it goes on where the slave's
-log ends. A run that is refused says how the two logs differ; docs/operations.md has what to do after a failover.
+**Failed?** The next run does the same work. It is also safe to retry, because it resumes from the slave's log end offset.
+If the logs have diverged, for example after a failover, the error explains how to proceed.
 """
 
 from datetime import timedelta
@@ -17,13 +17,13 @@ from commitlake_jobs import EVERY_DAG, SHARED_PARAMS, Job, given, text
 
 with DAG(
     dag_id="replicate",
-    description="A slave takes over what its master has",
+    description="Replicate a master to a slave",
     schedule="* * * * *",
     doc_md=__doc__,
     params={
         **SHARED_PARAMS,
-        "slave": text("The store that follows; none: nothing to do."),
-        "replica_id": text("Its id among the master's slaves; else the one it has."),
+        "slave": text("URI of the slave. If empty, the tasks are skipped."),
+        "replica_id": text("The slave's replica id. Default: its current id."),
     },
     **EVERY_DAG,
 ):

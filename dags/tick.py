@@ -1,13 +1,12 @@
 """
-**tick** does what `dispatch`, `deliver` and the checks of `transactions` do, every few seconds, in one Spark session that
-lives for ten minutes: a message comes a second or so after its time, not a job's start later. Use it in place of these
-three DAGs, for a store whose messages must be on time; it takes a place of the pool all the time.
+**tick** dispatches, delivers and checks transactions every few seconds, in one Spark session that lasts ten minutes. Use it
+instead of **dispatch**, **deliver** and the checks of **transactions** if latency matters. It permanently occupies one
+pool slot, and triggers consumer DAGs only when a run ends.
 
-**Late or missed?** Messages come late, none is lost: the next run goes on. Groups' DAGs hear of new messages when a run
-ends.
+**Late or missed?** Messages arrive late, but none is lost.
 
-**Failed?** The next run, at most ten minutes later, does the same work; or run it again, always, also beside another: each
-message is delivered once. If every run fails, the last one's log gives the reason in a sentence.
+**Failed?** The next run starts within ten minutes and does the same work. It is also safe to retry, even concurrently,
+because each message is delivered exactly once. If every run fails, the task log has the cause.
 """
 
 from datetime import timedelta
@@ -23,12 +22,10 @@ with DAG(
     doc_md=__doc__,
     params=SHARED_PARAMS
     | {
-        "every": text("Seconds from one round to the next; 5 unless given."),
-        "lasting": text(
-            "Seconds after which no round begins; 585 unless given, so that the next run is on time."
-        ),
-        "checker": text("MODULE:NAME, called for half messages that have not been ended."),
-        "outcomes": text("Instead of a checker, a file of states: unique_key and state."),
+        "every": text("Interval between rounds, in seconds. Default: 5."),
+        "lasting": text("Duration of a run, in seconds. Default: 585, so that the next run starts on time."),
+        "checker": text("MODULE:NAME of the function that resolves open transactions."),
+        "outcomes": text("A file with unique_key and state columns, used instead of a checker."),
     },
     **EVERY_DAG,
 ):

@@ -1,31 +1,30 @@
 """
-**transactions** settles half messages: it commits or rolls back those that `ends` names, then checks those that
-have waited longer than `transactionTimeOut` with a `checker` (MODULE:NAME) or a file of `outcomes`. It skips a step
-without its param; give a scheduled run its checker or files by the Variable `commitlake`.
+**transactions** commits or rolls back the half messages listed in `ends`, then resolves those older than
+`transactionTimeOut` with a `checker` or an `outcomes` file. A step without its param is skipped. Scheduled runs take
+these params from the Variable `commitlake`.
 
-**Late?** Messages of a transaction are not visible until it is committed. A check comes later, but it is not lost; the
-number of checks before a half is given up (`transactionCheckMax`) counts runs, at most one each `transactionCheckInterval`.
+**Late?** A transaction's message stays invisible until it is committed. Missed runs do not count towards
+`transactionCheckMax`, and a message is checked at most once per `transactionCheckInterval`.
 
-**Failed?** Run it again, always: an end that was carried out has no effect the second time, and a half is committed or
-rolled back once. A checker may be called again for a message when its run was killed; its state goes into the log once.
-*Wrong arguments or input* (exit status 2) is not retried: fix the file that the log names.
+**Failed?** It is safe to retry: each transaction ends exactly once, although the checker may be called again. Invalid input
+(exit status 2) is not retried automatically; fix the file named in the task log.
 """
 
-from airflow.sdk import DAG, TriggerRule
+from airflow.sdk import DAG
 
 from commitlake_jobs import EVERY_DAG, LOG_GREW, SHARED_PARAMS, Job, given, text
 
 with DAG(
     dag_id="transactions",
-    description="Half messages committed or rolled back: by their producers' requests, else by checks",
-    # A RocketMQ broker checks every 30 s, in a thread; the start of a Spark job takes a good part of that.
+    description="Commit, roll back and check transactions",
+    # A RocketMQ broker checks every 30 s, but starting a Spark job that often would be wasteful.
     schedule="*/5 * * * *",
     doc_md=__doc__,
     params=SHARED_PARAMS
     | {
-        "ends": text("A file: producer_group, message_id and state of each half message to end."),
-        "checker": text("MODULE:NAME, called for half messages that have not been ended."),
-        "outcomes": text("Instead of a checker, a file of states: unique_key and state."),
+        "ends": text("A file with the producer_group, message_id and state of each transaction to end."),
+        "checker": text("MODULE:NAME of the function that resolves open transactions."),
+        "outcomes": text("A file with unique_key and state columns, used instead of a checker."),
     },
     **EVERY_DAG,
 ):
@@ -40,7 +39,7 @@ with DAG(
         options={"--checker": given("checker"), "--outcomes": given("outcomes")},
         only_with=given("checker") + given("outcomes"),
         outlets=[LOG_GREW],
-        # Also when there was nothing to end.
-        trigger_rule=TriggerRule.NONE_FAILED,
+        # Run even if end_transactions was skipped.
+        trigger_rule="none_failed",
     )
     end >> check

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Airflow's own command, set up for this project: scripts/airflow.sh dags list
+# Run the Airflow CLI with this checkout's DAGs: scripts/airflow.sh dags list
 #
-# Everything it keeps is in .airflow/: the database, logs, the password. What is set outside wins.
+# The database, logs and password are stored in .airflow/. Environment variables override the defaults below.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -14,15 +14,15 @@ export AIRFLOW_HOME=${AIRFLOW_HOME:-$PWD/.airflow}
 # These DAGs, and none of Airflow's examples.
 export AIRFLOW__CORE__DAGS_FOLDER=$PWD/dags
 export AIRFLOW__CORE__LOAD_EXAMPLES=False
-# Who gives the machines: this one. As JSON, because the URI spark://local[*] silently becomes yarn.
+# Run Spark locally. The connection is JSON, because the URI spark://local[*] silently becomes yarn.
 export AIRFLOW_CONN_SPARK_DEFAULT=${AIRFLOW_CONN_SPARK_DEFAULT:-'{"conn_type": "spark", "host": "local[*]"}'}
-# Nobody but this machine.
+# Listen on loopback only.
 export AIRFLOW__API__HOST=${AIRFLOW__API__HOST:-127.0.0.1}
-# A few tasks at once: each is a Spark driver.
+# Limit parallelism, because each task is a Spark driver.
 export AIRFLOW__CORE__PARALLELISM=${AIRFLOW__CORE__PARALLELISM:-4}
 # A new or changed DAG is seen within seconds.
 export AIRFLOW__DAG_PROCESSOR__REFRESH_INTERVAL=${AIRFLOW__DAG_PROCESSOR__REFRESH_INTERVAL:-15}
-# Airflow starts itself by name.
+# Airflow starts its subprocesses through PATH.
 export PATH=$PWD/.airflow/venv/bin:$PATH
 
 exec .airflow/venv/bin/airflow "$@"

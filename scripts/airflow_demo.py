@@ -1,6 +1,6 @@
-"""`make airflow-demo`: Airflow on this machine, with the DAGs at work on a real broker's store.
+"""`make airflow-demo`: run the DAGs on the sample broker store in a local Airflow.
 
-It runs in Airflow's own Python, starts Airflow's three parts, ingests a broker's directory, waits for the DAG runs that
+It runs in Airflow's own Python, starts Airflow's services, ingests a broker's directory, waits for the DAG runs that
 follow from that, and shows their results. On a terminal, or with --keep, Airflow stays up until Ctrl-C.
 """
 
@@ -63,20 +63,18 @@ def lay_out_the_broker() -> None:
 def tour(api: httpx.Client) -> bool:
     """Trigger the DAGs and show their results; returns whether all runs succeeded."""
     seen = Seen(api)
-    say("\n# A broker's directory goes in; dispatch follows by itself, because the log has grown.")
+    say("\n# Import a broker's directory. The append triggers dispatch.")
     seen.trigger("ingest", {"import_from": "demo/airflow/broker/store"})
     seen.next_run("dispatch")
-    say("\n# Messages of one's own, and dispatch again.")
+    say("\n# Ingest a message file, which triggers dispatch again.")
     seen.trigger("ingest", {"input": "tests/data/messages.jsonl"})
     seen.next_run("dispatch")
-    say(
-        "\n# deliver runs every minute: this is its next run. It brings back what is due, and dispatch follows."
-    )
+    say("\n# Wait for the next scheduled deliver run, which appends due messages and triggers dispatch.")
     unpause(api, "deliver")
     seen.next_run("deliver")
     pause(api, "deliver")
     seen.next_run("dispatch")
-    say("\n# Every promise is checked, and the report page made.")
+    say("\n# Validate the store and write the report.")
     seen.trigger("quality", {"out": "demo/airflow/report.html"})
     say(f"\nThe store is in {STORE}, the page in demo/airflow/report.html.")
     return all(state == "success" for state in seen.runs.values())
@@ -84,7 +82,7 @@ def tour(api: httpx.Client) -> bool:
 
 @contextmanager
 def airflow(port: int) -> Iterator[httpx.Client]:
-    """Airflow's three parts, up and answering on this machine only; stopped at the end."""
+    """Run Airflow's API server, scheduler and DAG processor on loopback for the duration of the block."""
     url = f"http://127.0.0.1:{port}"
     env = {
         **os.environ,
@@ -122,7 +120,7 @@ def airflow(port: int) -> Iterator[httpx.Client]:
 
 
 def signed_in(url: str, parts: list[subprocess.Popen[bytes]], log: Path) -> httpx.Client:
-    """A client of the API once Airflow is up and has read the DAGs."""
+    """Wait until Airflow has started and parsed the DAGs, and return an API client."""
     api = httpx.Client(base_url=url, timeout=30)
 
     def is_up() -> bool:
@@ -215,7 +213,7 @@ class Seen:
 
 
 def wait(what: str, look: Callable[[], Any]) -> Any:
-    """What `look` finds, once it finds something."""
+    """Poll `look` until it returns a value."""
     deadline = time.monotonic() + PATIENCE_SECONDS
     while not (found := look()):
         if time.monotonic() > deadline:

@@ -1,8 +1,13 @@
 #!/usr/bin/env bash
-# Make .airflow/venv what requirements-airflow.txt says. Run by `make airflow`, after `make setup`.
+# Install the pinned Airflow into .airflow/venv, or with the argument `oldest`, the oldest supported one into .airflow/oldest.
 #
-# An environment of its own: the Spark provider brings pyspark-client, which writes over pyspark's own folder. Spark is not
-# run from here; the DAGs call .venv/bin/spark-submit. Safe to run again and to kill, as setup.sh is.
+# Airflow needs its own environment, because its Spark provider installs pyspark-client, which overwrites pyspark's files.
+# Like setup.sh, this script is idempotent and safe to interrupt.
+#
+# To regenerate requirements-airflow-oldest.txt (the DAGs never import pyspark, so it is left out):
+#     printf 'apache-airflow==3.0.0\napache-airflow-providers-apache-spark==5.2.1\nsetuptools\n' | uv pip compile - \
+#         --python-version 3.11 --exclude-newer 2025-04-30 --no-emit-package pyspark --no-emit-package py4j \
+#         --generate-hashes --no-annotate --no-header -o requirements-airflow-oldest.txt
 set -euo pipefail
 source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
 
@@ -10,19 +15,24 @@ main_airflow() {
     mkdir -p .setup .airflow
     wait_for_other_setup
     find_python
-    install_airflow
+    if [ "${1:-}" = oldest ]; then
+        PIP_NO_DEPS=1 install_airflow airflow-oldest .airflow/oldest
+    else
+        install_airflow airflow .airflow/venv
+    fi
     [ "${did_something:-no}" = yes ] && say "Airflow is set up; try: make airflow-demo" || say "nothing to do for Airflow"
 }
 
+# install_airflow NAME DIRECTORY
 install_airflow() {
-    local wanted
-    wanted=$(digest requirements-airflow.txt requirements-setup.txt)
-    is_done airflow "$wanted" && [ -x .airflow/venv/bin/airflow ] && return
-    rm -f .setup/airflow
-    make_environment .airflow/venv
-    say "installing the pinned packages of requirements-airflow.txt (two thirds of a gigabyte, a minute or two)"
-    install_pinned .airflow/venv requirements-airflow.txt
-    done_with airflow "$wanted"
+    local wanted requirements="requirements-$1.txt"
+    wanted=$(digest "$requirements" requirements-setup.txt)
+    is_done "$1" "$wanted" && [ -x "$2/bin/airflow" ] && return
+    rm -f ".setup/$1"
+    make_environment "$2"
+    say "installing $requirements (up to 700 MB, a minute or two)"
+    install_pinned "$2" "$requirements"
+    done_with "$1" "$wanted"
 }
 
-main_airflow
+main_airflow "$@"

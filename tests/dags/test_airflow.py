@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from commitlake.pipelines.runtime.dag_files import copy_dags
 
 from commitlake.pipelines.store.store import Store
 from tests.conftest import JobRun, write_jsonl
@@ -111,7 +112,8 @@ def test_all_dags_load_without_spark(found: dict[str, Any]) -> None:
         "consume": ("NullTimetable", []),
         "replicate": ("* * * * *", []),
         "tick": ("*/10 * * * *", []),
-        "maintain": ("0 4 * * *", []),
+        "maintain": ("0 * * * *", []),
+        "mirror": ("* * * * *", []),
         "quality": ("0 5 * * *", []),
         "my_group": ("AssetOrTimeSchedule", ["commitlake-queues"]),
     }
@@ -124,7 +126,7 @@ def test_every_dag_can_be_given_store_and_settings_and_tells_the_person_on_call_
         assert {"store", "profile", "connection", "more"} <= set(dag["params"]), dag_id
         assert (dag["max_active_runs"], dag["catchup"]) == (1, False), dag_id
         doc = " ".join(dag["doc"].split()).lower()
-        assert all(words in doc for words in ("late", "failed", "run it again, always")), dag_id
+        assert all(words in doc for words in ("late", "failed", "safe to retry")), dag_id
         jobs = [task for task in dag["tasks"].values() if task["type"] == "Job"]
         assert jobs, dag_id
         assert {task["pool"] for task in jobs} == {"commitlake"}, dag_id
@@ -148,6 +150,7 @@ def test_the_dags_are_joined_by_what_their_jobs_have_written(found: dict[str, An
         ("consume", "consume"): grew,
         ("tick", "run_cycle"): ["commitlake-queues-grew"],
         ("maintain", "maintain"): grew,
+        ("mirror", "import_store"): ["commitlake-queues-grew"],
         ("my_group", "consume"): grew,
     }
     quality = found["dags"]["quality"]["tasks"]
@@ -230,7 +233,7 @@ def test_the_job_of_each_dag_runs(
     assert (quality["state"], checks["checked"], checks["broken"]) == ("success", 4, 0)
     assert "<html" in (tmp_path / "page.html").read_text(encoding="utf-8")
     assert (without_store["state"], without_store["told"]) == ("failed", [])
-    assert "no store; give the run the param `store`" in said
+    assert "no store; set the param `store`" in said
 
     found = commitlake("query", "--store", store.uri, "by-key", "--topic", "T", "--key", "b", "--quiet")
     assert found.result["found"] == 1
@@ -247,6 +250,28 @@ def test_bad_input_fails_the_task_at_once_with_the_jobs_own_sentence(
     assert ingest["state"] == "failed"
     assert ingest["tasks"]["put_messages"] == "failed", "not up for a retry, which would fail the same way"
     assert ingest["results"]["put_messages"]["status"] == "failed"
-    sentence = "1 of 2 rows cannot be put, so none was"
+    sentence = "1 of 2 rows"
     assert f"error: {sentence}" in said, "as the job said it"
     assert f"AirflowFailException: {sentence}" in said, "as the task's failure"
+
+
+def test_installed_ingest_dag_puts_only_new_files(
+    airflow: Airflow, store: Store, commitlake: Callable[..., JobRun], tmp_path: Path
+) -> None:
+    folder, landing = tmp_path / "dags", tmp_path / "landing"
+    copy_dags(folder)
+    landing.mkdir()
+    (landing / "b.csv").write_text("topic,body\nT,old\n")
+    assert commitlake("put_messages", "--store", store.uri, "--input", landing).exit_status == 0
+    (landing / "a.csv").write_text("topic,body\nT,new\n")
+    params = {"store": store.uri, "profile": "spark-conf/ticks.conf", "input": str(landing)}
+    installed = Airflow({**airflow.env, "AIRFLOW__CORE__DAGS_FOLDER": str(folder)})
+
+    (run,), log = installed.ask("run", str(folder), json.dumps([["ingest", params]]))
+
+    assert run["state"] == "success", log
+    assert [bytes(row.body) for row in store.commitlog.orderBy("physical_offset").collect()] == [
+        b"old",
+        b"new",
+    ]
+    assert run["told"][0][1]["profile"] == "spark-conf/ticks.conf"

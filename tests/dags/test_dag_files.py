@@ -2,6 +2,7 @@
 
 import ast
 import runpy
+import shutil
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
@@ -27,9 +28,8 @@ def jobs_of(file: Path) -> Iterator[tuple[str, list[str]]]:
     for call in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
         if isinstance(call, ast.Call) and ast.unparse(call.func) in ("Job", "Job.partial"):
             given = {keyword.arg: keyword.value for keyword in call.keywords}
-            options = given.get("options", ast.Dict([], []))
-            assert isinstance(options, ast.Dict)
-            yield ast.literal_eval(given["job"]), [ast.literal_eval(name) for name in options.keys if name]
+            names = [name for kind in ("options", "flags") if kind in given for name in given[kind].keys]
+            yield ast.literal_eval(given["job"]), [ast.literal_eval(name) for name in names]
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.name)
@@ -40,7 +40,7 @@ def test_a_dag_file_knows_jobs_by_name_only(file: Path) -> None:
             imported |= {alias.name.split(".")[0] for alias in statement.names}
         if isinstance(statement, ast.ImportFrom):
             imported.add((statement.module or "").split(".")[0])
-    assert not imported & {"pyspark", "delta", "pipelines", "jobs", "schemas"}
+    assert not imported & {"commitlake", "pyspark", "delta", "pipelines", "jobs", "schemas"}
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,20 @@ def test_a_job_and_its_options_are_there(job: str, options: list[str]) -> None:
 
 def test_every_dag_file_runs_a_job() -> None:
     without = [file.name for file in FILES if not list(jobs_of(file))]
-    assert without == ["commitlake_jobs.py"]
+    assert without == ["commitlake_compat.py", "commitlake_jobs.py", "commitlake_location.py"]
+
+
+def test_commitlake_home_takes_precedence(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    locate = runpy.run_path(shutil.copy(DAGS / "commitlake_location.py", tmp_path))["locate"]
+    monkeypatch.delenv("COMMITLAKE_HOME", raising=False)
+    with pytest.raises(FileNotFoundError, match="install_dags"):
+        locate()
+    (tmp_path / "commitlake_install.json").write_text('{"python": "/env/python", "home": "/env/commitlake"}')
+    assert locate().python == "/env/python"
+    monkeypatch.setenv("COMMITLAKE_HOME", str(DAGS.parent))
+    submission = locate().submission("deliver", [], "spark-conf/local.conf")
+    assert submission["application"] == str(DAGS.parent / "jobs" / "deliver.py")
+    assert locate().working_directory == DAGS.parent
 
 
 class Ingest:
@@ -120,7 +133,7 @@ class _Before:
     def __rshift__(self, tasks: object) -> None: ...
 
 
-DEFAULTS = {"--format": "jsonl", "--on-bad": "reject"}
+DEFAULTS = {"--on-bad": "reject"}
 
 
 @pytest.mark.parametrize(
