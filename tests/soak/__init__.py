@@ -1,0 +1,1 @@
+"""A seeded simulation of months of unattended operation. Run it with `make soak`."""
