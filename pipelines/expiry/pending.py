@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from functools import partial
 
 import pyarrow as pa
-from commitlake.pipelines.delay.imported import roll_times
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
@@ -20,6 +19,7 @@ from commitlake.pipelines.delay.deliver import (
     to_settle,
     with_rules,
 )
+from commitlake.pipelines.delay.imported import roll_times
 from commitlake.pipelines.log.claims import SETTLE, Span, lies_in, spans_of, spans_of_offsets, unclaimed
 from commitlake.pipelines.log.copies import CopyPlan, copies_of, plan_copies
 from commitlake.pipelines.log.park import parked_rows

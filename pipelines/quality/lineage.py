@@ -24,7 +24,7 @@ DUE = Invariant("due", "each parked message has a due time", "critical")
 NOT_DUE = Invariant("not_due", "only messages in parking topics have a due time", "warning")
 
 HAS_LINEAGE = Invariant(
-    "losses", "each re-appended message has a source, origin, purpose and claim", "critical"
+    "has_lineage", "each re-appended message has a source, origin, purpose and claim", "critical"
 )
 SOURCE = Invariant("source", "each re-appended message's source is earlier in the log", "critical")
 ORIGIN = Invariant("origin", "each re-appended message has the origin of its source", "warning")

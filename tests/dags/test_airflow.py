@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from commitlake.pipelines.runtime.dag_files import copy_dags
 
+from commitlake.pipelines.runtime.dag_files import copy_dags
 from commitlake.pipelines.store.store import Store
 from tests.conftest import JobRun, write_jsonl
 

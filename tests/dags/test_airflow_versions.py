@@ -6,8 +6,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from commitlake.pipelines.runtime.dag_files import copy_dags
 
+from commitlake.pipelines.runtime.dag_files import copy_dags
 from tests.conftest import PROJECT
 
 

@@ -183,7 +183,7 @@ def test_readers_below_the_start_go_to_the_start(life: Callable[..., Life]) -> N
     one = old_store(life, *messages(30))
     read = ("consume", B + 1, "--group", "g", "--topic", "T", "--listener", "tests.consume.odd_listeners:ok")
     assert one.job(*read, "--max-messages", 4).result["consumed"] == 4
-    assert "messages have expired that g had not read" in one.job("maintain", FOUR).stderr
+    assert "unread messages of group g" in one.job("maintain", FOUR).stderr
     start, end = [
         one.store.topic_status.where("topic = 'T' AND queue_id = 0").select(name).first()[0]
         for name in ("min_offset", "max_offset")
@@ -370,7 +370,7 @@ def test_when_segments_expire(
     ]
     assert by_hand[0] == by_hand[1] > by_hand[2] == 0
     far = one.run("maintain", FOUR * 10, "--dry-run")
-    assert (far.exit_status, "add --force if it is right" in far.stderr) == (2, True)
+    assert (far.exit_status, far.result["error_code"] == "CLOCK_AHEAD") == (2, True)
     one.put(FOUR, *messages(10))  # some segments more, which dispatch has not followed
     only_followed = maintain(one, FOUR + 100 * HOUR, "--dry-run", "--force")["segments_expired"]
     assert only_followed == by_hand[0]

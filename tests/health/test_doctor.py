@@ -14,13 +14,13 @@ from commitlake.pipelines.admin.create import make_tables
 from commitlake.pipelines.health import machine
 from commitlake.pipelines.health.check import Verdict, run_checks
 from commitlake.pipelines.health.session import class_archive
-from commitlake.pipelines.health.store import dispatch, job_runs, leftovers, tables, writing
+from commitlake.pipelines.health.store import dispatch, job_runs, leftovers, retention, tables, writing
 from commitlake.pipelines.runtime.resources import CLASS_ARCHIVE
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.lock import under_lock
 from commitlake.pipelines.store.plan import Plan
 from commitlake.pipelines.store.store import Store
-from commitlake.schemas import CLAIMS, COMMITLOG, EPOCHS, JOB_RUNS, TOPICS
+from commitlake.schemas import CLAIMS, COMMITLOG, EPOCHS, FAILURES, JOB_RUNS, TOPICS
 from tests.conftest import JobRun, run_job
 from tests.life import B, Life
 
@@ -34,7 +34,7 @@ def test_without_java_it_says_so_and_how_to_fix_it(monkeypatch, tmp_path):
     assert (run.result["status"], run.result["store"], run.result["bad"]) == ("failed", None, 2)
     assert "bad  java" in run.stderr
     assert "install Java 17 or newer" in run.stderr
-    assert "not tried: it needs Java" in run.stderr
+    assert "Java is unavailable" in run.stderr
     assert "ok   python" in run.stderr  # what needs no Java was looked at all the same
 
 
@@ -136,7 +136,7 @@ def test_a_look_that_fails_is_a_bad_check_and_the_others_go_on():
     checks = list(run_checks([("wire", fails), ("cores", machine.cores)]))
     assert [check.name for check in checks] == ["wire", "cores"]
     assert checks[0].verdict == Verdict.bad
-    assert checks[0].found == "it could not be checked: the wire is cut"
+    assert checks[0].found == "the check failed: the wire is cut"
 
 
 @pytest.mark.quick
@@ -190,7 +190,7 @@ def test_a_store_that_is_well_and_then_is_not(spark, commitlake, store: Store, t
     # A query that failed is nobody's work to do again.
     assert (
         job_runs(store, now_ms).found
-        == "deliver failed at 2023-11-14 22:13:20 UTC, and no good run of it is recorded since"
+        == "deliver failed at 2023-11-14 22:13:20 UTC, with no successful run recorded since"
     )
     lately = [("backup", "now", yesterday + 2 * 3_600_000, 1.0, "failed", "{}")]
     failed = spark.createDataFrame(lately, JOB_RUNS.columns)
@@ -220,3 +220,22 @@ def test_a_place_without_a_store_is_bad_and_stays_as_it_is(commitlake, tmp_path)
     assert run.exit_status == 1
     assert "no store at" in run.stderr
     assert not (tmp_path / "none").exists()
+
+
+def test_retention_of_an_archive_is_a_warning(life):
+    archive = life(fileReservedTime="48")
+    assert retention(archive.store).verdict == Verdict.ok
+    archive.write_floors(timer=1)
+    check = retention(archive.store)
+    assert check.verdict == Verdict.warn
+    assert "unset fileReservedTime" in check.remedy
+
+
+@pytest.mark.slow
+def test_tables_check_allows_absent_optional_table_but_not_transaction_retention(spark, store: Store):
+    shutil.rmtree(store.path(FAILURES))
+    setting = "'delta.setTransactionRetentionDuration' = 'interval 7 days'"
+    spark.sql(f"ALTER TABLE delta.`{store.path(TOPICS)}` SET TBLPROPERTIES ({setting})")
+    check = tables(store)
+    assert check.verdict == Verdict.bad
+    assert check.found.startswith("topics has delta.setTransactionRetentionDuration")

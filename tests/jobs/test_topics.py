@@ -27,7 +27,7 @@ def test_a_topics_life(topics, store):
         "+message.type=FIFO",
     )
     assert (made.exit_status, made.result["topics"]) == (0, 1)
-    assert made.stderr.strip() == "kept, but without effect here: message.type (orders)"
+    assert made.stderr.strip() == "stored but ignored: message.type (orders)"
     row = store.topics.where("topic = 'orders'").first()
     assert (row.read_queue_nums, row.write_queue_nums, row.perm) == (8, 4, 6)
     assert row.attributes == {"message.type": "FIFO"}
@@ -35,15 +35,15 @@ def test_a_topics_life(topics, store):
         "create", "orders", "--queues", 8, "--write-queues", 4, "--attributes", "+message.type=FIFO"
     )
     assert (again.exit_status, again.result["topics"]) == (0, 0)
-    assert again.stderr.strip() == "orders is like that already"
+    assert again.stderr.strip() == "topic orders already has this configuration"
     changed = topics("update", "orders", "--perm", 4, "--attributes", "-message.type", "--order")
     assert changed.result["topics"] == 1
-    assert changed.stderr.strip() == "kept, but without effect here: order (orders)"
-    assert topics("list").stderr.strip().endswith("kept, but without effect here: order (orders)")
+    assert changed.stderr.strip() == "stored but ignored: order (orders)"
+    assert topics("list").stderr.strip().endswith("stored but ignored: order (orders)")
     row = store.topics.where("topic = 'orders'").first()
     assert (row.read_queue_nums, row.perm, row.order, row.attributes) == (8, 4, True, {})
     assert topics("delete", "orders").result["topics"] == 1
-    assert topics("delete", "orders").stderr.strip() == "there is no orders; nothing to delete"
+    assert topics("delete", "orders").stderr.strip() == "topic orders does not exist"
     assert store.topics.where("topic = 'orders'").count() == 0
 
 
@@ -51,7 +51,7 @@ def test_queues_with_messages_that_are_read_no_more_are_named(life: Callable[...
     store = life()
     store.put(B, *({"topic": "T", "queue_id": queue_id} for queue_id in range(4)))
     update = ("topics", B, "update", "T")
-    assert "not read of queues 2, 3 stays unread" in store.job(*update, "--queues", 2).stderr
+    assert "unread messages in queues 2, 3 " in store.job(*update, "--queues", 2).stderr
     assert "unread" not in store.job(*update, "--read-queues", 4).stderr
 
 
@@ -64,7 +64,7 @@ def test_a_groups_life(topics, store):
     policy = '{"type":"EXPONENTIAL"}'
     updated = topics("update-group", "pay", "--retry-queues", 2, "--retry-policy", policy)
     assert updated.result["topics"] == 1
-    told = "kept, but without effect here: group_retry_policy (pay)"
+    told = "stored but ignored: group_retry_policy (pay)"
     assert updated.stderr.strip() == told
     assert topics("list-groups").stderr.strip().endswith(told)
     row = store.subscription_groups.where("`group` = 'pay'").first()
@@ -88,33 +88,41 @@ def test_a_list_for_programs_and_one_for_people(topics):
     assert "RW-" in shown.stderr
 
 
-TOPIC_OPTIONS = "--queues, --read-queues, --write-queues, --perm, --order, --filter-type, --attributes"
-GROUP_OPTIONS = (
-    "--retry-queues, --retry-max-times, --consume-enable, --broadcast-enable, --from-min-enable, --orderly, "
-    "--consume-timeout, --retry-policy, --broker-id, --which-broker-when-consume-slowly"
-)
-
-
 @pytest.mark.parametrize(
-    ("arguments", "sentence"),
+    ("arguments", "code", "named"),
     [
-        (["create"], "create needs the name of a topic: topics create NAME"),
-        (["create-group"], "create-group needs the name of a group: topics create-group NAME"),
-        (["list", "orders"], "list takes no name, found orders; it lists all"),
-        (["create", "TBW102"], "topic TBW102 is the store's own; it cannot be created, updated or deleted"),
-        (["create", "orders", "--perm", "9"],
-         'permission is "9"; expected letters of RWX or a number from 0 to 7'),
-        (["update", "orders", "--perm", "6"], "there is no topic orders; create it first"),
-        (["update", "orders"], f"update changes nothing of orders; name what to change ({TOPIC_OPTIONS})"),
-        (["delete", "orders", "--queues", "8"], f"delete takes no options of a topic ({TOPIC_OPTIONS})"),
-        (["create", "orders", "--retry-max-times", "3"],
-         f"create takes no options of a group ({GROUP_OPTIONS})"),
+        (["create"], "MISSING_OPTION", "name of a topic"),
+        (["create-group"], "MISSING_OPTION", "name of a group"),
+        (["list", "orders"], "CONFLICTING_OPTIONS", "orders"),
+        (["create", "TBW102"], "INVALID_TOPIC", "TBW102"),
+        (["create", "orders", "--perm", "9"], "INVALID_TOPIC", '"9"'),
+        (["update", "orders", "--perm", "6"], "TOPIC_NOT_FOUND", "orders"),
+        (["update", "orders"], "MISSING_OPTION", "orders"),
+        (["delete", "orders", "--queues", "8"], "CONFLICTING_OPTIONS", "--queues"),
+        (["create", "orders", "--retry-max-times", "3"], "CONFLICTING_OPTIONS", "--retry-max-times"),
     ],
-)  # fmt: skip
-def test_what_a_user_reads_when_it_is_refused(topics, arguments, sentence):
+)
+def test_invalid_request_is_rejected(topics, arguments, code, named):
     run = topics(*arguments)
-    assert (run.exit_status, run.result["status"]) == (2, "failed")
-    assert run.stderr.strip() == f"error: {sentence}"
+    assert (run.exit_status, run.result["status"], run.result["error_code"]) == (2, "failed", code)
+    assert named in run.stderr
+
+
+@pytest.mark.slow
+def test_shrink_and_delete_warn_about_pending_messages(life: Callable[..., Life]) -> None:
+    store = life()
+    store.job("topics", B, "create", "T", "--queues", 8)
+    store.put(
+        B,
+        {"topic": "T", "queue_id": 0, "delay_level": 3},
+        {"topic": "T", "queue_id": 3, "delay_ms": 60_000},
+        {"topic": "T", "queue_id": 2, "transaction": True, "producer_group": "p"},
+        {"topic": "other", "queue_id": 3, "delay_level": 3},
+    )
+    assert store.job("topics", B, "update", "T", "--queues", 4).stderr == ""
+    shrunk = store.job("topics", B, "update", "T", "--queues", 2).stderr
+    assert all(text in shrunk for text in ("1 scheduled message ", "--read-queues 4", "1 half message "))
+    assert "2 scheduled messages" in store.job("topics", B, "delete", "T").stderr
 
 
 def test_an_action_that_does_not_exist(topics):
@@ -126,5 +134,5 @@ def test_an_action_that_does_not_exist(topics):
 def test_a_store_that_is_not_there(commitlake, tmp_path):
     run = commitlake("topics", "--store", tmp_path / "none", "list")
     assert run.exit_status == 2
-    assert "no store at" in run.stderr
+    assert run.result["error_code"] == "STORE_NOT_FOUND"
     assert "create_store" in run.stderr

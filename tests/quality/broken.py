@@ -99,7 +99,7 @@ def break_log(store: Store) -> dict[str, int]:
     records.copy(waits)
     at["once"] = records.copy(waits)
     at["not_early"] = records.copy(late)
-    at["said"] = records.copy(plain, purpose=None, claim="group:g#0")
+    at["has_lineage"] = records.copy(plain, purpose=None, claim="group:g#0")
     at["source"] = records.copy(plain + 1, claim="group:h#0", purpose="retry")
     at["origin"] = records.copy(plain, claim="group:i#0", purpose="retry", origin_offset=3)
     at["claim_fits"] = records.copy(plain, claim="redrive:x")

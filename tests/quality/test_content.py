@@ -25,7 +25,7 @@ def test_messages_that_fail_are_kept_aside_once(a_copy: Store) -> None:
     found = findings["an order has a body"]
     assert (found["checked"], found["broken"], found["severity"]) == (20, 1, "warning")
     assert found["complaints"] == [
-        "the record at byte 0 (orders 0:0) does not keep: an order has a body",
+        "the record at byte 0 (orders 0:0) violates: an order has a body",
     ]
     assert content(a_copy, "columns", "--failed-to", "quarantine")[0]["quarantined"] == 0
     (kept,) = a_copy.rejected_messages.collect()
@@ -84,10 +84,10 @@ def test_a_new_expectation_is_asked_of_all_messages_and_a_broken_one_again(
     ("arguments", "sentence"),
     [
         (("--expectations", f"{EXPECTED}:columns"), "--expectations needs --topic"),
-        (("--topic", "orders"), "go with --expectations"),
+        (("--topic", "orders"), "require --expectations"),
         (("--expectations", f"{EXPECTED}:columns", "--topic", "ordres"), "no topic 'ordres'"),
         (("--expectations", f"{EXPECTED}:nothing", "--topic", "orders"), "gives int; expected sentences"),
-        (("--expectations", f"{EXPECTED}:of_a_table", "--topic", "orders"), "is not about single rows"),
+        (("--expectations", f"{EXPECTED}:of_a_table", "--topic", "orders"), "is not row-level"),
         (("--expectations", f"{EXPECTED}:misspelt", "--topic", "orders"), "body_txt"),
         (("--expectations", f"{EXPECTED}:of_numbers", "--topic", "orders"), "CAST_INVALID_INPUT"),
         (

@@ -277,7 +277,7 @@ def test_bounds_that_are_gone_with_a_file_of_the_log_are_written_again_when_it_i
     validate(store, "--repair", exit_status=3)
     assert not (store / "queue_bounds").exists()
     would = validate(store, "--cut-damaged", "--dry-run", exit_status=3)
-    assert "8 messages are lost" in str(would["nothing is given up by --cut-damaged"])
+    assert "8 messages are lost" in str(would["--cut-damaged would discard nothing"])
     assert [*validate(store, "--repair", "--cut-damaged")] == ["no part of the log is lost"]
     found, before = (read_head(Store(spark, str(each)).snapshot()) for each in (store, whole))
     kept = ("min_offset", "next_offset", "min_queue_offsets", "next_queue_offsets", "last_store_timestamp")
@@ -345,7 +345,7 @@ def test_bounds_do_not_go_back_before_messages_that_have_expired(
 
     store = damaged(expire_and_lose)
     refused = job(store, "validate", "--repair", exit_status=1)
-    assert "messages that came after its newest version that is whole have expired" in refused.stderr
+    assert refused.result["error_code"] == "BACKUP_REQUIRED"
     assert complaints(store)
 
 
@@ -368,7 +368,7 @@ def test_messages_whose_file_is_lost_are_cut_out_and_the_rest_is_read(
     assert complaints(store, "--repair") == [told]  # nothing can tell what was in it
 
     dry = validate(store, "--cut-damaged", "--dry-run", exit_status=3)
-    said = dry["nothing is given up by --cut-damaged"]
+    said = dry["--cut-damaged would discard nothing"]
     assert said[0].startswith("commitlog: 8 messages are lost")
     assert f"queue orders:0: offsets {offsets[0]} to {offsets[-1]} will have no message" in said
     assert complaints(store) == [told]  # it was only a try
@@ -466,10 +466,8 @@ def test_a_table_of_state_that_is_gone_is_not_made_again_unless_it_is_given_up(
         assert "consumer_offsets" in said
         assert "commitlake validate --store" in said
     dry = validate(store, "--cut-damaged", "--dry-run", exit_status=3)
-    (would,) = dry["nothing is given up by --cut-damaged"]
-    assert would.startswith(
-        "consumer_offsets: the table will be made again without rows, and all it held is lost"
-    )
+    (would,) = dry["--cut-damaged would discard nothing"]
+    assert would.startswith("consumer_offsets: the table will be recreated empty")
     assert complaints(store) == [told]
     assert validate(store, "--cut-damaged") == {}
     assert Store(spark, str(store)).consumer_offsets.isEmpty()

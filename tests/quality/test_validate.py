@@ -36,7 +36,7 @@ def validate(store: Store, *arguments: Any, exit_status: int = 0) -> tuple[dict[
     given = ["validate", "--store", store.uri, "--now", B, "--quiet", "--output", "json", *arguments]
     run = run_job([str(argument) for argument in given])
     assert run.exit_status == exit_status, run.stderr
-    assert ("invariants do not hold: " in run.stderr) == (exit_status == 3)
+    assert ("invariants are violated: " in run.stderr) == (exit_status == 3)
     return run.result, {found["expectation"]: found for found in map(json.loads, run.lines)}
 
 
@@ -50,8 +50,8 @@ def test_a_sound_store_keeps_every_promise_and_is_looked_at_once(sound: Store, a
     assert (result["broken"], broken(findings)) == (0, set())
     assert result["checked"] == len(findings) == 40
     looked_at = {sentence: found["checked"] for sentence, found in findings.items()}
-    assert looked_at["each record starts where the one before ends"] == a_copy.commitlog.count()
-    assert looked_at["nothing of a record is claimed twice"] == 5
+    assert looked_at["physical offsets are contiguous"] == a_copy.commitlog.count()
+    assert looked_at["each claim on a record is unique"] == 5
     assert all(looked_at[sentence] for sentence in looked_at if "in flight" not in sentence)
 
     # Two more messages: only the last segment is looked at, and queues go on where the consume queue says they stopped.
@@ -61,7 +61,7 @@ def test_a_sound_store_keeps_every_promise_and_is_looked_at_once(sound: Store, a
     life.put(B + 20_000, {"topic": "orders"}, {"topic": "orders"})
     _, again = validate(a_copy, "--suite", "log", "--suite", "queues")
     assert broken(again) == set()
-    assert 2 <= again["each record starts where the one before ends"]["checked"] < a_copy.commitlog.count()
+    assert 2 <= again["physical offsets are contiguous"]["checked"] < a_copy.commitlog.count()
     kept = a_copy.validations.where("suite = 'log'").select("from_append_seq", "to_append_seq").distinct()
     assert sorted(map(tuple, kept.collect())) == [(-1, 3), (3, 4)]
     for name, suite in SUITES.items():
@@ -73,40 +73,40 @@ def test_a_sound_store_keeps_every_promise_and_is_looked_at_once(sound: Store, a
 
 SAID = {
     "crc": "has CRC 7; its body has",
-    "length": "says it has 140 bytes; its parts have",
+    "length": "has size_bytes 140; its fields add up to",
     "whole": "has no born_host",
     "hosts": "has flag 0x10, born host 10.0.0.1:1",
-    "follows": "starts 10 bytes after the end of the record before",
+    "follows": "starts 10 bytes after the end of the previous record",
     "clock": "was stored at",
-    "appends": "is of append 0, but lies after a record of append",
-    "no_gap": "comes where its queue goes on at offset 1",
-    "due": "does not say when it is due",
-    "not_due": "but lies in an ordinary topic",
-    "once": "claims settle of the record at byte",
+    "appends": "belongs to append 0, but follows a record of append",
+    "no_gap": "should have queue offset 1",
+    "due": "has no due time",
+    "not_due": "but is in an ordinary topic",
+    "once": "repeats the claim settle on the record at byte",
     "not_early": "; its source was due at",
-    "said": "has no purpose",
+    "has_lineage": "has no purpose",
     "source": "where no record starts",
     "origin": "has its origin at byte 3; its source has it at",
-    "claim_fits": "was made for deliver and claims redrive:x",
-    "settles": "which never waited",
-    "rolls": "were left in the one before",
-    "goes_on": "queue far:0 goes on at offset 1, but",
+    "claim_fits": "has purpose deliver but claim redrive:x",
+    "settles": "was never parked",
+    "rolls": "were free in the previous one",
+    "goes_on": "queue far:0 should continue at offset 1, but",
     "fits": "of its segment; at least 8 stay free",
-    "in_segment": "lies in segment",
+    "in_segment": "belongs in segment",
 }
 
 OF_STATE = {
-    "queue_bounds ends each queue where its messages end": "queue_bounds says queue orders:0 goes on at",
-    "queue_bounds is as of one append, which the log has": "queue_bounds has queue orders:1 as of append",
-    "queue_bounds begins no queue after a message it has": "queue_bounds says queue orders:2 begins at 1",
-    "no follower is ahead of the log": "deliver has followed append 999",
-    "no group has read further than its queue goes": "group g in queue orders:1 goes on at offset 1000",
-    "no group waits at messages that have expired": "group g in queue orders:2 goes on at offset 0",
-    "messages in flight lie in their queue": "group g tries offset 4000 of queue orders:3",
-    "each setting is known and has a value it may have": 'setting "maxMesageSize" is not known',
-    "no key comes twice in a table of state": "topics has 2 rows with the key orders",
-    "the last append holds what was planned": "holds 1 rows, the first at byte",
-    "rows are added to the log and never taken out": "commitlog has delta.appendOnly off",
+    "the end offsets in queue_bounds match the log": "queue_bounds ends queue orders:0 at",
+    "all rows of queue_bounds refer to the same existing append": "queue_bounds has queue orders:1 as of append",
+    "no start offset in queue_bounds is above a stored message": "queue_bounds starts queue orders:2 at 1",
+    "no watermark in progress is ahead of the log": "deliver is append 999",
+    "no consumer offset is beyond the end of its queue": "group g in queue orders:1 is at offset 1000",
+    "no consumer offset points to an expired message": "group g in queue orders:2 is at offset 0",
+    "in-flight messages are within their queue's bounds": "group g is retrying offset 4000 of queue orders:3",
+    "each setting is known and has a valid value": 'setting "maxMesageSize" is not known',
+    "keys are unique in each metadata table": "topics has 2 rows with the key orders",
+    "the last append matches its plan": "holds 1 rows, the first at byte",
+    "the commit log is append-only": "commitlog has delta.appendOnly off",
 }
 
 
@@ -166,13 +166,13 @@ def test_a_broken_promise_fails_from_the_severity_asked_for(a_copy: Store) -> No
     assert [row.status for row in runs] == ["ok", "ok"]
     kept = a_copy.validations.where("broken > 0").collect()
     assert len(kept) == 2
-    assert "group g in queue orders:0 goes on at offset 1000; the queue ends at" in kept[0].complaints[0]
+    assert "group g in queue orders:0 is at offset 1000; the queue ends at" in kept[0].complaints[0]
 
 
 @pytest.mark.nightly
 def test_a_start_of_ones_own_and_nothing_since(a_copy: Store) -> None:
     result, findings = validate(a_copy, "--suite", "log", "--since-append-seq", 3)
-    of_any_start = {"the last append holds what was planned", "rows are added to the log and never taken out"}
+    of_any_start = {"the last append matches its plan", "the commit log is append-only"}
     assert {found["checked"] for invariant, found in findings.items() if invariant not in of_any_start} == {0}
     assert {findings[invariant]["checked"] for invariant in of_any_start} == {1}
     assert result["to_append_seq"] == 3
@@ -185,7 +185,7 @@ def test_a_start_of_ones_own_and_nothing_since(a_copy: Store) -> None:
 @pytest.mark.parametrize(
     ("arguments", "sentence"),
     [
-        (("--suite", "smell"), "--suite is 'smell'; there are log: the records themselves"),
+        (("--suite", "smell"), "--suite is 'smell'; expected one of log: "),
         (("--full", "--since-append-seq", "1"), "expected one of them"),
         (("--since-append-seq", "99"), "--since-append-seq is 99; the log's last append is 3"),
     ],

@@ -193,7 +193,7 @@ def test_of_a_queue_that_has_lost_messages_on_both_sides_of_a_cut_the_master_say
     new = went_another_way(old, tmp_path / "new", [message("own", "Q")], message("new", "Q"), lost)
     followed = replicate(old.store.uri, new.store.uri)
     assert followed.result["copied"] == 1
-    assert "does not count as a copy in sync" in followed.stderr
+    assert "not an in-sync replica" in followed.stderr
     assert (
         read_head(old.store.snapshot()).next_queue_offsets
         == read_head(new.store.snapshot()).next_queue_offsets
@@ -227,7 +227,7 @@ def test_bounds_that_a_repair_puts_back_beside_a_cut_hide_nothing(
     monkeypatch.setattr(truncate, "take_out", after_a_repair)
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 2
     assert repaired[0].exit_status == 1
-    assert "queue_bounds was not put right" in repaired[0].stderr
+    assert repaired[0].result["error_code"] == "TRUNCATION_INCOMPLETE"
     expect_one_log(old, new)
 
 
@@ -241,7 +241,7 @@ def test_a_slave_that_ends_inside_a_record_of_its_master_is_refused(
     head = read_head(slave.store.snapshot())
     commit(slave.store, lambda at: Plan((bounds_write(at, replace(head, next_offset=head.next_offset + 1)),)))
     refused = replicate(slave.store.uri, master.store.uri, exit_status=1)
-    assert f"ends at byte {head.next_offset + 1}, which is inside the master's record" in refused.stderr
+    assert f"ends at byte {head.next_offset + 1}, inside the master's record" in refused.stderr
     slave.job("validate", B, "--repair")
     assert replicate(slave.store.uri, master.store.uri).result["copied"] == 1
 
@@ -263,7 +263,7 @@ def test_a_rolled_message_expires_once_all_copies_have_its_roll(
     maintain = ("maintain", "--store", master.store.uri, "--now", B + 10 * HOUR_MS, "--retention-hours", 1)
     kept = master.commitlake(*maintain)
     assert (kept.result["rolled"], kept.result["segments_expired"]) == (1, 0)
-    assert "a slave does not have the record" in kept.stderr
+    assert "a slave has not replicated the record" in kept.stderr
     # The master dies now, and takes messages of the promoted slave later: the message that waits comes once.
     dies = master.copied("dies"), slave.copied("promoted")
     dies[1].job("promote", B + 11 * HOUR_MS)
@@ -285,7 +285,7 @@ def test_what_has_expired_here_and_is_owed_at_the_new_master_is_not_cut_off(
     ]
     slave.job("promote", later)
     refused = replicate(master.store.uri, slave.store.uri, now=later, exit_status=2)
-    assert "has expired here and which the master" in refused.stderr
+    assert refused.result["error_code"] == "REPLICA_OUT_OF_RANGE"
     assert "waits" in master.bodies()
 
 
@@ -334,7 +334,7 @@ def test_a_queue_that_was_quiet_over_an_older_loss_goes_on_where_the_master_has_
     new.job("promote", B, "--old-master", old.store.uri)
     new.put(B + 1, message("new", "Q"))
     followed = replicate(old.store.uri, new.store.uri)
-    assert (followed.result["copied"], "in sync" in followed.stderr) == (1, False)
+    assert (followed.result["copied"], "in-sync" in followed.stderr) == (1, False)
     assert log_of(old.store) == log_of(new.store)
 
 
@@ -369,14 +369,14 @@ def test_a_slave_that_has_lost_what_its_master_has_is_no_copy_in_sync(
     replicate(slave.store.uri, master.store.uri)
     assert [row.in_sync for row in master.store.replicas.collect()] == [True]
     give_up(slave, "b")
-    assert "does not count as a copy in sync" in replicate(slave.store.uri, master.store.uri).stderr
+    assert "not an in-sync replica" in replicate(slave.store.uri, master.store.uri).stderr
     assert [row.in_sync for row in master.store.replicas.collect()] == [False]
     # Both have lost it by now, and the master more next to it: nothing that the master has is missing.
     master.put(B, message("c"))
     replicate(slave.store.uri, master.store.uri)
     give_up(master, "b")
     give_up(master, "c")
-    assert "in sync" not in replicate(slave.store.uri, master.store.uri).stderr
+    assert "in-sync" not in replicate(slave.store.uri, master.store.uri).stderr
     assert [row.in_sync for row in master.store.replicas.collect()] == [True]
     assert "has lost bytes" in slave.job("promote", B).stderr
 
@@ -409,10 +409,10 @@ def test_a_slave_of_a_store_whose_promotion_was_stopped_is_not_taken_for_its_old
     with killed_at(monkeypatch, promote, "_plan_epoch"):
         store.job("promote", B, exit_status=9)
     refused = replicate(its_slave.store.uri, store.store.uri, exit_status=2)
-    assert f"`commitlake promote --store {store.store.uri}` ends it" in refused.stderr
+    assert f"`commitlake promote --store {store.store.uri}`" in refused.stderr
 
 
 def test_a_path_in_which_delta_makes_no_table_is_refused(life: Callable[..., Life], tmp_path: Path) -> None:
     made = run_job(["create_store", "--store", str(tmp_path / "a`b" / "store")])
-    assert (made.exit_status, "without a backtick" in made.stderr) == (2, True)
+    assert (made.exit_status, "backtick" in made.stderr) == (2, True)
     assert not (tmp_path / "a`b").exists()

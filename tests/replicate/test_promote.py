@@ -125,13 +125,13 @@ def test_who_is_promoted_second_follows_who_was_first(life: Callable[..., Life],
     promote(first, "--old-master", old.store.uri)
     refused = second.run("promote", B, "--old-master", old.store.uri)
     assert refused.exit_status == 2
-    assert f"follows {first.store.uri} now" in refused.stderr
+    assert f"now follows {first.store.uri}" in refused.stderr
     for slave, arguments, reason in (
-        (first, (), "is a master already"),
+        (first, (), "is already a master"),
         (second, ("--old-master", second.store.uri), "which is the store to be promoted"),
         (second, ("--old-master", first.store.uri), f"follows {old.store.uri}"),
         (second, ("--old-master", str(tmp_path / "nowhere")), "there is no store"),
-        (second, (), f"follows {first.store.uri} now"),
+        (second, (), f"now follows {first.store.uri}"),
     ):
         said = slave.run("promote", B, *arguments)
         assert said.exit_status == 2
@@ -262,7 +262,7 @@ def test_an_old_master_follows_a_slave_that_was_promoted_before_it_had_a_message
     new.put(B, {"topic": "T", "body": "new"})
     assert epochs(new.store) == [(1, 0), (2, 0)]
     refused = replicate(unrelated.store.uri, new.store.uri, exit_status=2)
-    assert "may never have been one log" in refused.stderr
+    assert "may be unrelated" in refused.stderr
     # An earlier version has recorded the second epoch alone.
     commit(new.store, lambda at: Plan((whole_table_write(at, EPOCHS, [(2, 0)]),)))
     rejoined = replicate(old.store.uri, new.store.uri).result
@@ -299,7 +299,7 @@ def test_a_promotion_of_an_ordinary_master_says_that_it_was_one(life: Callable[.
     master = life()
     promoted = master.run("promote", B, "--epoch", 2)
     assert (promoted.exit_status, promoted.result["epoch"]) == (0, 2)
-    assert "was a master already" in promoted.stderr
+    assert "was already a master" in promoted.stderr
 
 
 @pytest.mark.slow
@@ -410,7 +410,7 @@ def test_a_store_whose_promotion_was_killed_names_it_where_its_master_is_to_be_r
         killed.setattr("commitlake.pipelines.replicate.promote._plan_letting_go", lambda *_: sys.exit(9))
         new.job(*promotion, exit_status=9)
     refused = new.job("query", B, "topic-status", "--replica", "master", exit_status=2)
-    assert f"Run `commitlake promote --store {new.store.uri} --old-master {old.store.uri}`" in refused.stderr
+    assert f"`commitlake promote --store {new.store.uri} --old-master {old.store.uri}`" in refused.stderr
     new.job(*promotion)
     new.job("query", B, "topic-status", "--replica", "master")
 
@@ -431,7 +431,7 @@ def test_an_old_master_that_was_put_back_and_has_gone_on_is_not_fenced(
     gone_on.put(B, {"topic": "T", "body": "other"})
     refused = new.run("promote", B, "--old-master", old.store.uri)
     assert refused.exit_status == 2
-    assert "was put back as it was earlier, or its log was cut" in refused.stderr
+    assert refused.result["error_code"] == "LOG_DIVERGED"
     assert is_slave(new.store.snapshot())
     assert not is_slave(gone_on.store.snapshot())
     shutil.rmtree(old.store.uri)
@@ -492,6 +492,6 @@ def test_a_store_of_another_set_is_not_cut_to_a_master_whose_log_begins_with_its
     expired = new.job("maintain", B + 2 * HOUR_MS, "--retention-hours", 1, "--force").result
     assert expired["segments_expired"] == 1
     refused = replicate(unrelated.store.uri, new.store.uri, exit_status=2)
-    assert "may never have been one log" in refused.stderr
+    assert "may be unrelated" in refused.stderr
     assert len(unrelated.rows()) == 3
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 1

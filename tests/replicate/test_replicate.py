@@ -170,9 +170,9 @@ def test_what_a_repair_will_cut_off_is_not_copied(
 @pytest.mark.parametrize(
     ("broken", "reason"),
     [
-        ({"body_crc": "7"}, "does not have the length or the CRC of its parts"),
-        ({"size_bytes": "size_bytes + 1"}, "do not lie one after the other"),
-        ({"queue_offset": "queue_offset + 1"}, "the slave's queue goes on at 1"),
+        ({"body_crc": "7"}, "wrong length or CRC"),
+        ({"size_bytes": "size_bytes + 1"}, "not contiguous"),
+        ({"queue_offset": "queue_offset + 1"}, "consecutive offsets from 1"),
     ],
     ids=["crc", "length", "queue"],
 )
@@ -225,11 +225,14 @@ def test_what_a_master_has_lost_is_not_passed_over(
     whole = slave_of(master, tmp_path / "whole")
     at_the_end = master.copied("at-the-end")
     lose_an_append(at_the_end, 1)
-    assert "has given up there" in replicate(lacking.store.uri, at_the_end.store.uri, exit_status=1).stderr
+    assert (
+        replicate(lacking.store.uri, at_the_end.store.uri, exit_status=1).result["error_code"]
+        == "MASTER_LOG_HOLE"
+    )
     master.append({"append_id": append_id})
     lose_an_append(master, 1)
     for store in (lacking.store.uri, str(tmp_path / "new")):
-        assert "has given up there" in replicate(store, master.store.uri, exit_status=1).stderr
+        assert replicate(store, master.store.uri, exit_status=1).result["error_code"] == "MASTER_LOG_HOLE"
     assert len(lacking.rows()) == 1
     # One that has what its master has lost keeps it, and goes on.
     assert replicate(whole.store.uri, master.store.uri).result["copied"] == 1
@@ -269,28 +272,28 @@ def test_it_follows_no_store_that_is_not_its_master(
     )
     for store, of, reason in (
         (str(tmp_path / "new"), "", "--master is empty"),
-        (f"{master}/inside", master, "lies in the master's directory"),
-        (f"{link}/inside", master, "lies in the master's directory"),
+        (f"{master}/inside", master, "inside the master's directory"),
+        (f"{link}/inside", master, "inside the master's directory"),
         (master, master, "is the slave's own directory"),
         (master, str(link), "is the slave's own directory"),
-        (str(tmp_path / "new"), str(tmp_path / "nowhere"), "where there is no store"),
+        (str(tmp_path / "new"), str(tmp_path / "nowhere"), "there is no store"),
         (str(tmp_path / "new"), slave, f"is a slave itself (of {master})"),
         (master, slave, "is a slave itself"),
-        (own.uri, master, "no promotion or cut says why"),
+        (own.uri, master, "without a promotion or truncation"),
         (slave, own.uri, "has a log of its own"),
         (new_store(mappedFileSizeCommitLog="4096").uri, master, "mappedFileSizeCommitLog"),
     ):
         assert reason in replicate(store, of, exit_status=2).stderr
     assert not (tmp_path / "new").exists()
     taken = replicate(str(tmp_path / "new"), master, "--replica-id", "1", exit_status=2)
-    assert "the replica id 1 is that of" in taken.stderr
+    assert taken.result["error_code"] == "REPLICA_ID_IN_USE"
     assert own.settings["brokerRole"] == "ASYNC_MASTER"
 
 
 def test_an_id_is_not_one_that_means_something_else(followed: tuple[str, str], tmp_path: Path) -> None:
     for name in ("0", "00", "01", " ", "master", "auto"):
         refused = replicate(str(tmp_path / "new"), followed[0], "--replica-id", name, exit_status=2)
-        assert f"--replica-id is {name!r}; expected a number from 1" in refused.stderr
+        assert refused.result["error_code"] == "INVALID_REPLICA_ID"
     assert not (tmp_path / "new").exists()
 
 
@@ -311,7 +314,7 @@ def test_of_two_slaves_that_were_given_one_id_the_second_is_told_before_it_copie
 
     monkeypatch.setattr(replication, "replica_id_of", beside_the_first)
     refused = replicate(two.uri, master.store.uri, exit_status=2)
-    assert f"the replica id 1 is that of the store at {one.uri}" in refused.stderr
+    assert f"the replica id 1 belongs to the store at {one.uri}" in refused.stderr
     assert two.commitlog.count() == 0
     replicate(two.uri, master.store.uri, "--replica-id", "2")
     assert {row.replica_id: row.uri for row in master.store.replicas.collect()} == {
@@ -347,7 +350,7 @@ def test_a_slave_without_messages_is_told_that_what_it_lacks_has_expired(
     # Its messages have expired.
     commit(empty, lambda at: Plan((bounds_write(at, LogHead(0, 50, 50, 0)),)))
     later = dataclasses.replace(known, head=dataclasses.replace(known.head, min_offset=100))
-    with pytest.raises(BadInput, match="the master's begins at 100: what lies between has expired there"):
+    with pytest.raises(BadInput, match="the master's starts at 100: the records in between have expired"):
         expect_joins(empty.snapshot(), later)
 
 
@@ -403,7 +406,7 @@ def test_the_rest_of_a_segment_is_not_taken_for_messages_that_have_expired(
     expired = master.job("maintain", B + 2 * HOUR_MS, "--retention-hours", 1, "--force").result
     assert (expired["segments_expired"], read_head(master.store.snapshot()).min_offset) == (1, 1024)
     refused = replicate(lacking.store.uri, master.store.uri, exit_status=2)
-    assert "what lies between has expired there" in refused.stderr
+    assert refused.result["error_code"] == "REPLICA_OUT_OF_RANGE"
     assert replicate(whole.store.uri, master.store.uri).result["copied"] == 1
     whole.job("dispatch", B)
     whole.expect_promises()

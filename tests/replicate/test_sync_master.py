@@ -142,7 +142,7 @@ def test_consumers_see_what_all_copies_in_sync_have(
     replicate(two.store.uri, master.store.uri)
     assert read_by(master, "g", listeners) == 0
     refused = master.job("maintain", B, "--forget-replica", "7", exit_status=2)
-    assert "the slaves of this store are 1, 2" in refused.stderr
+    assert "slaves: 1, 2" in refused.stderr
     master.job("maintain", B, "--forget-replica", "1", "--dry-run")
     assert read_by(master, "g", listeners) == 0
     master.job("maintain", B, "--forget-replica", "1")

@@ -193,7 +193,7 @@ def test_a_store_that_is_promoted_while_it_joins_stays_a_master(
 
     monkeypatch.setattr(follow, "expect_joins", then_promoted)
     refused = replicate(new.store.uri, old.store.uri, exit_status=1)
-    assert "was promoted or follows another master since this began" in refused.stderr
+    assert refused.result["error_code"] == "ROLE_CHANGED"
     new.put(B, {"topic": "T", "body": "new"})
 
 
@@ -244,7 +244,7 @@ def test_a_master_that_was_put_back_as_it_was_earlier_cuts_nothing_off(
     master.put(B, {"topic": "T", "body": "three"})
     replicate(slave.store.uri, master.store.uri)
     refused = replicate(slave.store.uri, earlier.store.uri, exit_status=2)
-    assert "was put back as it was earlier" in refused.stderr
+    assert refused.result["error_code"] == "SLAVE_AHEAD"
     assert len(slave.rows()) == 3
 
 
@@ -463,7 +463,7 @@ def test_a_slave_that_begins_after_what_it_shares_with_its_master_keeps_its_rows
         ["replicate", "--store", str(tmp_path / "last"), "--master", lagging.store.uri, "--now", str(B)]
     )
     assert refused.exit_status == 2
-    assert "it has nothing of what they share" in refused.stderr
+    assert refused.result["error_code"] == "REPLICA_OUT_OF_RANGE"
     assert Store(old.store.spark, str(tmp_path / "last")).commitlog.count() == 1
 
 
@@ -538,7 +538,7 @@ def test_a_promotion_says_which_cut_it_has_made(split: Split) -> None:
     commit(old.store, lambda at: truncate._plan_record(at, offset))
     promoted = run_job(["promote", "--store", old.store.uri, "--now", str(B), "--quiet"])
     assert promoted.exit_status == 0, promoted.stderr
-    assert f"cut the log at byte {offset}" in promoted.stderr
+    assert f"truncation of the log at byte {offset}" in promoted.stderr
     assert cut_rows(old) == ["old-0", "old-1"]
 
 

@@ -19,10 +19,21 @@ def main() -> int:
         ("retention_days", "retention period, at least 1"),
         ("kills", "SIGKILLs, in addition to the jobs aborted at a commit"),
     ):
-        parser.add_argument(f"--{name.replace('_', '-')}", type=int, default=getattr(SoakOptions, name), help=f"{meaning} (default: %(default)s)")
-    parser.add_argument("--store", metavar="URI", help="location of a new store; its slave is created at URI-replica")
-    parser.add_argument("--conf", metavar="NAME=VALUE", action="append", default=[], help="a Spark setting; repeatable")
-    parser.add_argument("--directory", type=Path, help="new directory for inputs, logs and daily measurements")
+        parser.add_argument(
+            f"--{name.replace('_', '-')}",
+            type=int,
+            default=getattr(SoakOptions, name),
+            help=f"{meaning} (default: %(default)s)",
+        )
+    parser.add_argument(
+        "--store", metavar="URI", help="location of a new store; its slave is created at URI-replica"
+    )
+    parser.add_argument(
+        "--conf", metavar="NAME=VALUE", action="append", default=[], help="a Spark setting; repeatable"
+    )
+    parser.add_argument(
+        "--directory", type=Path, help="new directory for inputs, logs and daily measurements"
+    )
     arguments = vars(parser.parse_args())
     if arguments["days"] < 3 or arguments["retention_days"] < 1:
         parser.error("--days must be at least 3, and --retention-days at least 1")

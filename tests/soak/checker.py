@@ -77,19 +77,27 @@ def _message_violations(planned: Sequence[PlannedMessage], evidence: Evidence) -
         stored_ms[row["topic"], row["body"]].append(row["store_timestamp"])
     puts = Counter(row["body"] for row in history if row["source_offset"] is None)
     settled = {row["source_offset"] for row in history}
-    pending = Counter((row["body"], row["due_ms"]) for row in evidence.final_log if row["physical_offset"] not in settled)
+    pending = Counter(
+        (row["body"], row["due_ms"]) for row in evidence.final_log if row["physical_offset"] not in settled
+    )
     for body in puts.keys() - {message.body for message in planned}:
         yield f"unexpected: {body} was never sent"
     for message in planned:
         body, is_due = message.body, message.due_ms <= end_ms
         times = stored_ms[TOPIC, body]
         # A retry is consumed on the day after the first attempt, and a second failure is final.
-        is_retried = message.handling != "ok" and any(time <= cycle_time_ms(len(evidence.daily_logs) - 2) for time in times)
+        is_retried = message.handling != "ok" and any(
+            time <= cycle_time_ms(len(evidence.daily_logs) - 2) for time in times
+        )
         counts = [
             ("put", puts[body], True),
             ("delivered", len(times), is_due and message.kind != "rollback"),
             ("retried", len(stored_ms[f"%RETRY%{DAILY_GROUP}", body]), is_retried),
-            ("dead-lettered", len(stored_ms[f"%DLQ%{DAILY_GROUP}", body]), is_retried and message.handling == "poison"),
+            (
+                "dead-lettered",
+                len(stored_ms[f"%DLQ%{DAILY_GROUP}", body]),
+                is_retried and message.handling == "poison",
+            ),
         ]
         if not is_due:
             waiting = sum(pending[body, due_ms] for due_ms in _slots(message))

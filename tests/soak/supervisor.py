@@ -65,13 +65,18 @@ def _report(options: SoakOptions, directory: Path) -> dict[str, Any]:
     )
     measured = [step["result"] for step in steps if step["step"] == "measure"]
     series = {
-        "cycle_seconds": [sum(step["seconds"] for step in steps if step["day"] == day and step["step"] in DAILY_CYCLE) for day in days],
+        "cycle_seconds": [
+            sum(step["seconds"] for step in steps if step["day"] == day and step["step"] in DAILY_CYCLE)
+            for day in days
+        ],
         "heap_mb": [values["heap_mb"] for values in measured],
         "files": [values["files"] for values in measured],
     }
     found = violations(planned, evidence)
     if options.days >= MIN_DAYS_TO_LEVEL_OFF:
-        found += [f"growth: {name} does not level off" for name, values in series.items() if not levels_off(values)]
+        found += [
+            f"growth: {name} does not level off" for name, values in series.items() if not levels_off(values)
+        ]
     return {
         "seed": options.seed,
         "days": options.days,
@@ -80,6 +85,8 @@ def _report(options: SoakOptions, directory: Path) -> dict[str, Any]:
         "listener_calls": len(evidence.calls),
         "records_expired": len(evidence.history) - len(evidence.final_log),
         "crashes": Counter(crash["kind"] for crash in crashes),
-        "median_by_third": {name: [round(value, 1) for value in thirds(values)] for name, values in series.items()},
+        "median_by_third": {
+            name: [round(value, 1) for value in thirds(values)] for name, values in series.items()
+        },
         "violations": found,
     }

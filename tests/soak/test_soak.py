@@ -15,7 +15,13 @@ PARKED = {
     "physical_offset": 0, "topic": "timers", "queue_id": 0, "queue_offset": 0, "store_timestamp": START_MS,
     "due_ms": TIMER.due_ms, "source_offset": None, "reconsume_times": 0, "body": TIMER.body,
 }  # fmt: skip
-DELIVERED = PARKED | {"physical_offset": 100, "topic": TOPIC, "store_timestamp": TIMER.due_ms, "due_ms": None, "source_offset": 0}
+DELIVERED = PARKED | {
+    "physical_offset": 100,
+    "topic": TOPIC,
+    "store_timestamp": TIMER.due_ms,
+    "due_ms": None,
+    "source_offset": 0,
+}
 CALL = {"group": DAILY_GROUP, "body": TIMER.body, "attempt": 0}
 
 

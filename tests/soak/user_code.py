@@ -16,7 +16,9 @@ def listen(message: Message, context: Any) -> ConsumeStatus:
         body.endswith(":poison") or (body.endswith(":flaky") and message.reconsume_times == 0)
     )
     with Path(os.environ["SOAK_DIRECTORY"], "calls.jsonl").open("a") as calls:
-        calls.write(json.dumps({"group": context.group, "body": body, "attempt": message.reconsume_times}) + "\n")
+        calls.write(
+            json.dumps({"group": context.group, "body": body, "attempt": message.reconsume_times}) + "\n"
+        )
     if fails:
         raise RuntimeError("simulated listener failure")
     return ConsumeStatus.CONSUME_SUCCESS

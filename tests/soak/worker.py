@@ -20,7 +20,13 @@ from commitlake.pipelines.store import commit as committing
 from commitlake.schemas import QUEUE_LOCKS, TABLES
 from tests.soak.checker import read_lines
 from tests.soak.workload import (
-    TIME_ZONE, TOPIC, SoakOptions, cycle_time_ms, groups_of_day, messages_of_day, put_time_ms,
+    TIME_ZONE,
+    TOPIC,
+    SoakOptions,
+    cycle_time_ms,
+    groups_of_day,
+    messages_of_day,
+    put_time_ms,
 )
 
 ABORT_PROBABILITY = 0.12
@@ -43,9 +49,13 @@ class Simulation:
         self.spark = spark_session("commitlake soak", self.options.conf)
 
     def run(self) -> None:
-        steps = [(day, name, step) for day in range(self.options.days) for name, step in self.steps_of_day(day)]
+        steps = [
+            (day, name, step) for day in range(self.options.days) for name, step in self.steps_of_day(day)
+        ]
         # SIGKILLs fall in the first third, so that one JVM lives long enough to reveal a leak.
-        targets = [(day, name) for day, name, _ in steps if name.startswith(("put", "cycle", "consume", "maintain"))]
+        targets = [
+            (day, name) for day, name, _ in steps if name.startswith(("put", "cycle", "consume", "maintain"))
+        ]
         early = targets[: len(targets) // 3]
         kills = self.options.random("kills").sample(early, min(self.options.kills, len(early)))
         crashed = {(crash["day"], crash["step"]) for crash in read_lines(self.directory / "crashes.jsonl")}
@@ -63,17 +73,33 @@ class Simulation:
         self.save_log(self.replica, "replica")
 
     def steps_of_day(self, day: int) -> Iterator[tuple[str, Callable[[], Any]]]:
-        def job(*arguments: str, store: str = self.store, now_ms: int = cycle_time_ms(day)) -> Callable[[], Any]:
+        def job(
+            *arguments: str, store: str = self.store, now_ms: int = cycle_time_ms(day)
+        ) -> Callable[[], Any]:
             return partial(_command, *arguments, "--store", store, "--now", str(now_ms))
 
         is_last = day == self.options.days - 1
         if day == 0:
-            settings = ("mappedFileSizeCommitLog=8192", f"timeZone={TIME_ZONE}", f"fileReservedTime={24 * self.options.retention_days}")
+            settings = (
+                "mappedFileSizeCommitLog=8192",
+                f"timeZone={TIME_ZONE}",
+                f"fileReservedTime={24 * self.options.retention_days}",
+            )
             yield "create", job("create_store", *(f"--set={setting}" for setting in settings))
         yield "arrive", partial(self.write_files, day)
-        yield "put", job("put_messages", "--input", (self.directory / "landing").as_uri(), now_ms=put_time_ms(day))
+        yield (
+            "put",
+            job("put_messages", "--input", (self.directory / "landing").as_uri(), now_ms=put_time_ms(day)),
+        )
         yield "cycle", job("run_cycle", "--checker", "tests.soak.user_code:check", "--producer-group", "shop")
-        listener = ("--listener", "tests.soak.user_code:listen", "--from", "first", "--max-reconsume-times", "1")
+        listener = (
+            "--listener",
+            "tests.soak.user_code:listen",
+            "--from",
+            "first",
+            "--max-reconsume-times",
+            "1",
+        )
         for group in groups_of_day(self.options, day):
             yield f"consume {group}", job("consume", "--group", group, "--topic", TOPIC, *listener)
         yield "observe", partial(self.save_log, self.store, str(day))

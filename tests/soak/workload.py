@@ -52,7 +52,12 @@ class PlannedMessage:
 
     def as_input(self) -> dict[str, Any]:
         half = {"transaction": True, "producer_group": "shop"}
-        extras = {"level": {"delay_level": 18}, "timer": {"deliver_at_ms": self.due_ms}, "commit": half, "rollback": half}
+        extras = {
+            "level": {"delay_level": 18},
+            "timer": {"deliver_at_ms": self.due_ms},
+            "commit": half,
+            "rollback": half,
+        }
         return {"topic": TOPIC, "body": self.body, **extras.get(self.kind, {})}
 
 

@@ -3,10 +3,10 @@
 from collections.abc import Callable
 from unittest import mock
 
-import commitlake.pipelines.quality.operation as validate_job
 import pytest
 from pyspark.sql import DataFrame
 
+import commitlake.pipelines.quality.operation as validate_job
 import commitlake.pipelines.store.commit as committing
 import commitlake.pipelines.store.head as log_head
 from commitlake.pipelines.admin.cut import (

@@ -115,14 +115,14 @@ def test_attributes_are_added_changed_and_removed():
 @pytest.mark.parametrize(
     ("old", "change", "complaint"),
     [
-        ({}, "reserve.time=1", 'attribute "reserve.time=1" is not understood; expected +name=value or -name'),
-        ({}, "+colour=red", 'attribute "colour" is not known; known are queue.type, cleanup.policy, '
+        ({}, "reserve.time=1", 'attribute "reserve.time=1" is malformed; expected +name=value or -name'),
+        ({}, "+colour=red", 'attribute "colour" is unknown; expected one of queue.type, cleanup.policy, '
          "message.type, reserve.time"),
         ({}, "+cleanup.policy=x", 'attribute cleanup.policy is "x"; expected one of DELETE, COMPACTION'),
-        ({}, "+reserve.time=-2", 'attribute reserve.time is "-2"; expected a whole number, -1 or more'),
+        ({}, "+reserve.time=-2", 'attribute reserve.time is "-2"; expected an integer, -1 or more'),
         ({}, "-message.type", "attribute message.type is not set, so it cannot be removed"),
-        ({}, "+queue.type=BatchCQ", "attribute queue.type is fixed when the topic is made; "
-         "delete and create the topic to change it"),
+        ({}, "+queue.type=BatchCQ", "attribute queue.type is fixed at creation; "
+         "delete and recreate the topic to change it"),
         ({}, "+reserve.time=1,+reserve.time=2", "attribute reserve.time is changed twice; change it once"),
     ],
 )  # fmt: skip
@@ -168,12 +168,12 @@ def test_topics_that_are_refused():
     def update(name, **changes):
         return lambda: with_topic_updated(topics, name, changes, (), settings)
 
-    own = "is the store's own; it cannot be created, updated or deleted"
+    own = "is a system topic; it cannot be created, updated or deleted"
     refused = {
         "topic orders exists with read_queue_nums 8, not 16; use update to change it": create(
             "orders", 16, 8
         ),
-        "there is no topic order; did you mean orders?; create it first": update("order", perm=4),
+        "there is no topic order; did you mean orders?": update("order", perm=4),
         f"topic TBW102 {own}": create("TBW102", 8, 8, 7),
         f"topic SCHEDULE_TOPIC_XXXX {own}": update("SCHEDULE_TOPIC_XXXX", perm=4),
         f"topic rmq_sys_wheel_timer {own}": lambda: with_topic_deleted(
@@ -216,8 +216,8 @@ def test_groups_that_are_refused():
         "group pay exists with retry_max_times 16, not 3; use update-group to change it": create(
             "pay", retry_max_times=3
         ),
-        "there is no group pays; did you mean pay?; create it first": update("pays", retry_max_times=3),
-        "group CID_RMQ_SYS_X starts with CID_RMQ_SYS_, which is the store's own; choose another name": create(
+        "there is no group pays; did you mean pay?": update("pays", retry_max_times=3),
+        "group CID_RMQ_SYS_X starts with the reserved prefix CID_RMQ_SYS_; choose another name": create(
             "CID_RMQ_SYS_X"
         ),
         "group DEFAULT_CONSUMER is a client's default name; choose another name": create("DEFAULT_CONSUMER"),
@@ -225,7 +225,7 @@ def test_groups_that_are_refused():
         "group pay has retry policy 'often'; expected JSON with \"type\" CUSTOMIZED or EXPONENTIAL": update(
             "pay", group_retry_policy="often"
         ),
-        "group CID_RMQ_SYS_TRANS is the store's own; it cannot be deleted": lambda: with_group_deleted(
+        "group CID_RMQ_SYS_TRANS is a system group and cannot be deleted": lambda: with_group_deleted(
             groups, "CID_RMQ_SYS_TRANS"
         ),
     }
