@@ -30,6 +30,9 @@ MANY_ROWS = 200_000
 # A Delta checkpoint triggered by such a commit also uses Parquet v2.
 PARQUET_OF_MANY_ROWS = {
     "parquet.writer.version": "v2",
+    # Parquet's defaults. Derived rows have no bodies, so they need no frequent size checks.
+    "parquet.page.size.row.check.min": "100",
+    "parquet.page.size.row.check.max": "10000",
     **{
         f"parquet.enable.dictionary#{column}": "false"
         for column in ("key", "key_hash", "physical_offset", "queue_offset", "store_timestamp")

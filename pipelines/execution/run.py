@@ -4,11 +4,13 @@ import time
 import uuid
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.execution.settings import shrink_batches
 from commitlake.pipelines.rocketmq.times import FIRST_MS, LAST_MS
 from commitlake.pipelines.store.commit import CommitResult, commit
 from commitlake.pipelines.store.plan import Plan
@@ -41,11 +43,18 @@ class BaseRun(ABC):
     def store(self) -> Store:
         if self._store is None:
             self._store = Store.open(self.spark, self.store_uri)
+            self._fit_batches(self._store)
         return self._store
 
     @store.setter
     def store(self, store: Store) -> None:
         self._store = store
+        self._fit_batches(store)
+
+    def _fit_batches(self, store: Store) -> None:
+        # `validate` must open stores whose settings are invalid or damaged. Other jobs fail when they first read them.
+        with suppress(Exception):
+            shrink_batches(self.spark, store.settings["maxMessageSize"])
 
     @property
     def now_ms(self) -> int:

@@ -5,6 +5,22 @@ from contextlib import contextmanager, suppress
 
 from pyspark.sql import SparkSession
 
+# Spark and Parquet size their buffers by row count: 4,096 rows per read batch, and up to 10,000 rows between two checks
+# of the page and row group sizes. Large bodies would exhaust the heap, so both counts are derived from this byte limit.
+MAX_BATCH_BYTES = 128 * 1024**2
+DEFAULT_MAX_MESSAGE_BYTES = 4 * 1024**2
+
+
+def batch_settings(max_message_bytes: int) -> dict[str, str]:
+    """Return the settings that keep the uncompressed bodies of a read batch or Parquet page within MAX_BATCH_BYTES."""
+    rows = str(max(1, MAX_BATCH_BYTES // max_message_bytes))
+    return {
+        "spark.sql.parquet.columnarReaderBatchSize": rows,
+        "parquet.page.size.row.check.min": "1",
+        "parquet.page.size.row.check.max": rows,
+    }
+
+
 # Results depend on these, so they override the caller's values.
 REQUIRED = {
     # A missing or corrupt file must fail the job instead of dropping its rows.
@@ -26,8 +42,9 @@ REQUIRED = {
     "spark.databricks.delta.autoCompact.enabled": "false",
 }
 
-# Only speed and file size depend on these, so the caller's values win. spark-conf/local.conf gives the reasons.
+# Only speed, memory use and file size depend on these, so the caller's values win. See also spark-conf/local.conf.
 PREFERRED = {
+    **batch_settings(DEFAULT_MAX_MESSAGE_BYTES),
     "spark.databricks.delta.snapshotPartitions": "2",
     "spark.sql.execution.arrow.localRelationThreshold": "1MB",
     "spark.sql.maxConcurrentOutputFileWriters": "64",
@@ -40,6 +57,14 @@ def engine_overrides(configured: Mapping[str, str]) -> dict[str, str]:
     """Return the settings to change in a session whose explicit settings are `configured`."""
     wanted = {**PREFERRED, **configured, **REQUIRED}
     return {name: value for name, value in wanted.items() if configured.get(name) != value}
+
+
+def shrink_batches(spark: SparkSession, max_message_bytes: int) -> None:
+    """Lower the default batch sizes for a store that accepts larger messages than the default."""
+    if max_message_bytes > DEFAULT_MAX_MESSAGE_BYTES:
+        for name, value in batch_settings(max_message_bytes).items():
+            if spark.conf.get(name, None) == PREFERRED[name]:
+                spark.conf.set(name, value)
 
 
 def configured_settings(spark: SparkSession) -> dict[str, str]:

@@ -7,6 +7,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from commitlake.api.run import LibraryRun
+from commitlake.pipelines.store.store import Store
 from tests.life import B, Life
 
 
@@ -43,3 +45,10 @@ def test_large_bodies_fit_the_heap(
     assert store.job("validate", B, "--suite", "log").result["broken"] == 0
     replicated = store.commitlake("replicate", "--store", tmp_path / "slave", "--master", store.store.uri)
     assert replicated.result["copied"] == 2 * count + 1_000
+
+
+@pytest.mark.parametrize(("size_mib", "rows"), [(1, "32"), (64, "2")])
+def test_batch_size_follows_max_message_size(new_store: Callable[..., Store], size_mib: int, rows: str) -> None:
+    store = new_store(maxMessageSize=str(size_mib * 1024**2))
+    opened = LibraryRun("dispatch", store.uri, caller=store.spark).store
+    assert opened.spark.conf.get("spark.sql.parquet.columnarReaderBatchSize") == rows
