@@ -48,7 +48,9 @@ def test_large_bodies_fit_the_heap(
 
 
 @pytest.mark.parametrize(("size_mib", "rows"), [(1, "32"), (64, "2")])
-def test_batch_size_follows_max_message_size(new_store: Callable[..., Store], size_mib: int, rows: str) -> None:
+def test_batch_size_follows_max_message_size(
+    new_store: Callable[..., Store], size_mib: int, rows: str
+) -> None:
     store = new_store(maxMessageSize=str(size_mib * 1024**2))
     opened = LibraryRun("dispatch", store.uri, caller=store.spark).store
     assert opened.spark.conf.get("spark.sql.parquet.columnarReaderBatchSize") == rows
