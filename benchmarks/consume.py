@@ -2,9 +2,8 @@
 
     .venv/bin/python benchmarks/consume.py [--messages 2000000] [--rounds 7] [--warm-ups 3]
 
-Messages of 300 bytes in 20 topics of 8 queues. A group reads one topic: all of it, the hundredth with a tag, and what a
-SQL92 expression selects; compared with a plain scan of the same columns. All in one session;
-rounds that warm up do not count.
+The log has 300-byte messages in 20 topics of 8 queues. A group consumes one topic unfiltered, by a tag that matches 1%, and
+by a SQL92 expression, which is compared with a plain scan. Everything runs in one session, after warm-up rounds.
 """
 
 import argparse
@@ -39,11 +38,10 @@ def main() -> None:
     options.add_argument("--warm-ups", type=int, default=3)
     asked = options.parse_args()
 
-    from commitlake.jobs.consume import consume_as
     from commitlake.jobs.launch.run import Run
     from commitlake.jobs.launch.session import session
     from commitlake.pipelines.admin.create import make_store
-    from commitlake.pipelines.consume.options import ConsumeOptions
+    from commitlake.pipelines.consume import operation
     from commitlake.pipelines.consume.subscriptions import Selection, Subscription, plan_subscribe
     from commitlake.pipelines.dispatch.operation import dispatch
     from commitlake.pipelines.metadata.topics import TopicConfig, plan_create_topic
@@ -89,15 +87,20 @@ def main() -> None:
             commit(store, lambda at: plan_subscribe(at, Subscription(group, "topic-00", kind, expression)))
 
             def work() -> None:
-                how = ConsumeOptions(group, "topic-00", f"bench_listener:{listener}", batch_size=batch_size)
-                result = consume_as(run(), how)
+                result = operation.consume(
+                    run(),
+                    group=group,
+                    topic="topic-00",
+                    listener=f"bench_listener:{listener}",
+                    batch_size=batch_size,
+                ).as_dict()
                 if (result["consumed"] != consumed and consumed is not None) or not result["consumed"]:
-                    raise AssertionError(f"{consumed} were to be consumed: {result}")
+                    raise AssertionError(f"expected {consumed} consumed messages: {result}")
 
             return work
 
         print(f"{in_topic:,} messages of one topic, of {asked.messages:,}; {tagged:,} with the tag")
-        # Groups and their subscriptions are made before the rounds, as they are for any run but the first.
+        # Groups and their subscriptions are created up front, because only a group's first run pays for that.
         first = [
             ("all, the first of a session", consume("*", "accept", 32, in_topic)),
             ("all, one message at a time", consume("*", "accept", 1, in_topic)),
@@ -129,7 +132,7 @@ def main() -> None:
         plain = store.commitlog.where("topic = 'topic-00'").select(
             "topic", "queue_offset", "physical_offset", "properties"
         )
-        selection = Selection(Subscription("g", "topic-00", "SQL92", EXPRESSION), "%RETRY%g")
+        selection = Selection(Subscription("g", "topic-00", "SQL92", EXPRESSION), ("%RETRY%g",))
         scans, filtered = [], []
         for number in range(2 + asked.rounds):
             scan = line("plain scan of the columns SQL92 needs", lambda: _unwritten(plain))

@@ -1,23 +1,13 @@
-"""Redrive dead letters, or any rows of the log, back to a topic."""
+"""The `redrive` command."""
 
-import re
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
-from pyspark.sql import functions as F
 
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.output import show
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.log.claims import unclaimed
-from commitlake.pipelines.metadata.topics import plan_make_topics
-from commitlake.pipelines.retry.redrive import id_of, matched, plan_redrive, still_parked
-from commitlake.pipelines.retry.redrive_topics import expect_no_own_topic, topics_of
-from commitlake.pipelines.store.commit_in_parts import commit_in_parts
-from commitlake.pipelines.store.role import expect_master
-from commitlake.pipelines.views.answer import MOST_ROWS
-from commitlake.pipelines.views.read_only_sql import spark_faults
+from commitlake.pipelines.retry import redrive_operation
 
 SAMPLE_ROWS = 10
 
@@ -25,71 +15,49 @@ SAMPLE_ROWS = 10
 @job
 def redrive(
     run: Run,
-    where: Annotated[str, typer.Option(metavar="SQL", help="Which rows of the view messages.")],
-    to_topic: Annotated[str | None, typer.Option(help="Where to; else where each row came from.")] = None,
+    where: Annotated[
+        str,
+        typer.Option(
+            metavar="SQL", help="Predicate over the view messages, such as topic = '%DLQ%shipping'."
+        ),
+    ],
+    group_only: Annotated[
+        bool,
+        typer.Option(
+            "--group-only",
+            help="Deliver each dead letter only to the group that failed on it. Otherwise every group on the topic gets it.",
+        ),
+    ] = False,
+    to_topic: Annotated[
+        str | None, typer.Option(help="Target topic. Default: each message's original topic.")
+    ] = None,
     redrive_id: Annotated[
-        str | None, typer.Option(help="A row goes once under this id; else one is made from the options.")
+        str | None,
+        typer.Option(
+            help="Idempotency key: a message is redriven once per id. Default: derived from the options."
+        ),
     ] = None,
     limit: Annotated[
-        int | None, typer.Option(min=1, help="At most N rows, the oldest that are not redriven yet.")
+        int | None,
+        typer.Option(
+            min=1, help="Redrive at most this many messages, oldest first. The next run resumes after them."
+        ),
     ] = None,
-    dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Report what would be done, and do nothing.")
-    ] = False,
-) -> dict[str, Any]:
-    """Put dead letters, or any rows of the log, back into a topic."""
-    if redrive_id is not None and not re.fullmatch(r"[\w.:@/+-]{1,200}", redrive_id):
-        raise BadInput(f"--redrive-id is {redrive_id!r}; expected 1 to 200 letters, digits and _ . : @ / + -")
-    name = redrive_id or id_of(where, to_topic)
-    snapshot = run.store.snapshot()
-    expect_master(snapshot)
-    with spark_faults():  # a predicate may also fail on a value
-        rows = matched(snapshot, where, name, to_topic)
-        if limit is not None:
-            rows = unclaimed(snapshot, rows).orderBy("source_offset").limit(min(limit, MOST_ROWS))
-        waiting = [row.source_offset for row in still_parked(snapshot, rows).limit(3).collect()]
-        targets = {row.target for row in rows.select("target").distinct().collect()}  # a row a topic
-        found = rows.count()
-    if waiting:
-        raise BadInput(
-            f"rows still parked match, at {', '.join(map(str, waiting))}…: they will be delivered or ended by themselves; "
-            "leave their topics out of --where"
-        )
-    expect_no_own_topic(targets)
-    if redrive_id is None:
-        run.info(f"redrive id {name}")
-    # What the run itself would refuse, its dry run does.
-    topics, made = topics_of(run.store.snapshot(), targets)
-    if dry_run:
-        _show(run, rows)
-        return {
-            "matched": found,
-            "redriven": 0,
-            "already": found - unclaimed(snapshot, rows).count(),
-            "redrive_id": name,
-        }
-    if made:
-        run.commit(lambda snapshot: plan_make_topics(snapshot, made))
-    redriven = 0
-    if found:
-        redriven = commit_in_parts(
-            run.commit,
-            lambda snapshot, _: plan_redrive(snapshot, rows, topics, run.now_ms, run.run_id),
-            ("redriven",),
-        )["redriven"]
-    return {"matched": found, "redriven": redriven, "already": found - redriven, "redrive_id": name}
-
-
-def _show(run: Run, rows: Any) -> None:
-    """Print what a dry run found: the rows by topic, and the first of them."""
-    by_topic = rows.groupBy("topic", "target").agg(F.count("*").alias("rows")).orderBy("topic", "target")
-    for each in by_topic.limit(50).collect():
-        run.info(f"{each.rows:,} rows of {each.topic} would go to {each.target}")
-    sample = (
-        rows.orderBy("source_offset").limit(SAMPLE_ROWS).select("message_id", "topic", "queue_id", "target")
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Validate and report without writing.")] = False,
+) -> redrive_operation.RedriveResult:
+    """Publish dead letters, or any other messages in the log, again."""
+    result = redrive_operation.redrive(
+        run,
+        where,
+        group_only=group_only,
+        to_topic=to_topic,
+        redrive_id=redrive_id,
+        limit=limit,
+        dry_run=dry_run,
     )
-    if not run.quiet:
-        show(sample, "table")
+    if dry_run and not run.quiet:
+        show(result.selection.limit(SAMPLE_ROWS), "table")
+    return result
 
 
 if __name__ == "__main__":

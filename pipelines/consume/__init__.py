@@ -1,4 +1,4 @@
-"""Reading as a consumer group: who reads which queue, what a listener says, how far each has come."""
+"""Consumer groups: queue allocation, delivery to listeners, and offsets."""
 
 from commitlake.pipelines.consume.allocation import allocate
 from commitlake.pipelines.consume.status import ConsumeStatus

@@ -1,7 +1,7 @@
-"""Which client of a group reads which queue of a topic (docs/rocketmq/consume-filter-ha.md 2.4).
+"""RocketMQ's strategies for allocating a topic's queues to clients (docs/rocketmq/consume-filter-ha.md 2.4).
 
-Every client computes this on its own, so all must come to the same result: queues and clients are sorted first, names by
-their UTF-16 units, as Java compares strings.
+Each client computes the allocation independently, so it must be deterministic. Queues and clients are sorted first, by
+UTF-16 code units as in Java.
 """
 
 import hashlib
@@ -28,20 +28,22 @@ def allocate(
     rooms: Collection[str] | Mapping[str, str] | None = None,
     config: Mapping[str, Collection[str]] | None = None,
 ) -> Allocation:
-    """The queues of each client, clients in order; a client without queues has an empty list.
+    """Return the queues of each client, in client order. A client without queues gets an empty list.
 
-    strategy  AVG, AVG_BY_CIRCLE or CONSISTENT_HASH; MACHINE_ROOM_NEARBY, which shares by AVG inside a room, or
-              MACHINE_ROOM_NEARBY-AVG_BY_CIRCLE and so on; MACHINE_ROOM; CONFIG
-    queues    all of one topic, as "broker:id"
-    clients   the ids of all the group's clients
-    topic     the queues' topic, which CONSISTENT_HASH hashes
-    rooms     MACHINE_ROOM: the rooms to read from (consumeridcs), ["room1", …]; a broker "room1@name" is in room1.
-              MACHINE_ROOM_NEARBY: the room of every broker and every client, {name: room}
-    config    CONFIG: each client's queues, taken unchecked; a client it does not name gets none
+    Every queue goes to exactly one client, except with MACHINE_ROOM, which omits other rooms, and CONFIG.
 
-    Every queue goes to exactly one client, but for MACHINE_ROOM, which leaves out other rooms, and CONFIG.
-    Raises BadInput for a strategy not named here, text that is not a valid queue, a name given twice, no client, or a
-    topic, room or config that the strategy needs and does not have.
+    Args:
+        strategy: AVG, AVG_BY_CIRCLE, CONSISTENT_HASH, MACHINE_ROOM, CONFIG or MACHINE_ROOM_NEARBY. The last uses AVG within
+            a room, unless it has a suffix as in MACHINE_ROOM_NEARBY-AVG_BY_CIRCLE.
+        queues: All queues of one topic, as "broker:id".
+        clients: The ids of all clients in the group.
+        topic: The topic name, which CONSISTENT_HASH requires.
+        rooms: For MACHINE_ROOM, the rooms to read from (consumeridcs); broker "room1@name" is in room1. For
+            MACHINE_ROOM_NEARBY, a mapping from every broker and client to its room.
+        config: For CONFIG, each client's queues. They are not validated.
+
+    Raises:
+        BadInput: If the strategy is unknown or lacks its argument, a name is malformed or repeated, or there is no client.
 
     >>> allocate("AVG", ["broker-a:10", "broker-a:9", "broker-b:0"], ["10.0.0.2@c2", "10.0.0.1@c1"])
     {'10.0.0.1@c1': ['broker-a:9', 'broker-a:10'], '10.0.0.2@c2': ['broker-b:0']}
@@ -49,7 +51,7 @@ def allocate(
     _check_names("queue", queues)
     _check_names("client", clients)
     if not clients:
-        raise BadInput("there is no client to give queues to; expected the id of at least one")
+        raise _invalid("There is no client to allocate queues to; expected at least one client id.")
     queues = sorted(queues, key=_queue_order)
     clients = sorted(clients, key=_utf16_units)
     if strategy in SHARES:
@@ -60,35 +62,37 @@ def allocate(
         return _by_machine_room(queues, clients, rooms)
     if strategy == "CONFIG":
         if config is None:
-            raise BadInput("CONFIG has no config; expected each client's queues, {client: [broker:id, …]}")
+            raise _invalid("CONFIG has no config; expected each client's queues, {client: [broker:id, …]}")
         return {client: list(config.get(client, ())) for client in clients}
     known = ", ".join([*SHARES, *NEARBY_SHARES, "MACHINE_ROOM", "CONFIG"])
-    raise BadInput(f'"{strategy}" is not a valid strategy of allocation; expected one of {known}')
+    raise _invalid(f'"{strategy}" is not a valid strategy; expected one of {known}')
+
+
+def _invalid(text: str) -> BadInput:
+    return BadInput(text, code="INVALID_ALLOCATION")
 
 
 def _averagely(queues: list[str], clients: list[str], topic: str | None) -> Allocation:
-    """Each client gets neighbouring queues; the first clients get one more where the queues do not divide evenly."""
+    """Give each client a contiguous range of queues. The first clients share the remainder."""
     each, left_over = divmod(len(queues), len(clients))
     allocation, start = {}, 0
-    for place, client in enumerate(clients):
-        end = start + each + (1 if place < left_over else 0)
+    for index, client in enumerate(clients):
+        end = start + each + (1 if index < left_over else 0)
         allocation[client] = queues[start:end]
         start = end
     return allocation
 
 
 def _by_circle(queues: list[str], clients: list[str], topic: str | None) -> Allocation:
-    """Clients get the queues in turn, one queue a client a round."""
-    return {client: queues[place :: len(clients)] for place, client in enumerate(clients)}
+    """Assign queues round-robin."""
+    return {client: queues[index :: len(clients)] for index, client in enumerate(clients)}
 
 
 def _by_consistent_hash(queues: list[str], clients: list[str], topic: str | None) -> Allocation:
-    """A queue goes to the client of the first node at or after its hash on the ring: few move as clients come and go."""
+    """Give each queue to the next virtual node on a hash ring, so that few queues move when the clients change."""
     if topic is None:
-        raise BadInput(
-            "CONSISTENT_HASH has no topic; expected the name of the queues' topic, which it hashes"
-        )
-    # Of two nodes with the same hash the later client's stays.
+        raise _invalid("CONSISTENT_HASH has no topic; expected the topic name, which is part of the hash")
+    # On a hash collision the later client wins.
     ring = {_ring_hash(f"{client}-{node}"): client for client in clients for node in range(VIRTUAL_NODES)}
     node_hashes = sorted(ring)
     allocation: Allocation = {client: [] for client in clients}
@@ -108,21 +112,21 @@ def _ring_hash(key: str) -> int:
 def _by_machine_room(
     queues: list[str], clients: list[str], rooms: Collection[str] | Mapping[str, str] | None
 ) -> Allocation:
-    """Each client gets as many queues of these rooms; the remaining ones go one by one to the first clients."""
+    """Split the queues in these rooms evenly. The remaining queues go to the first clients, one each."""
     if rooms is None or isinstance(rooms, str | Mapping):
-        raise BadInput(f'MACHINE_ROOM has rooms {rooms}; expected the rooms to read from, ["room1", …]')
+        raise _invalid(f'MACHINE_ROOM has rooms {rooms}; expected the rooms to read from, ["room1", …]')
     near = [queue for queue in queues if _room_in_name(queue) in rooms]
     each = len(near) // len(clients)
     left_over = near[each * len(clients) :]
     return {
-        client: near[each * place : each * (place + 1)] + left_over[place : place + 1]
-        for place, client in enumerate(clients)
+        client: near[each * index : each * (index + 1)] + left_over[index : index + 1]
+        for index, client in enumerate(clients)
     }
 
 
 def _room_in_name(queue: str) -> str | None:
     broker, _ = _parts(queue)
-    # Java's split, which RocketMQ uses, forgets empty parts at the end.
+    # RocketMQ uses Java's split, which drops trailing empty strings.
     parts = broker.rstrip("@").split("@")
     return parts[0] if len(parts) == 2 else None
 
@@ -134,9 +138,9 @@ def _nearby(
     topic: str | None,
     rooms: Collection[str] | Mapping[str, str] | None,
 ) -> Allocation:
-    """The clients of a room share its queues; where a room has queues and no client, all clients share them."""
+    """Allocate each room's queues to its own clients, or to all clients if it has none."""
     if not isinstance(rooms, Mapping):
-        raise BadInput(
+        raise _invalid(
             f"MACHINE_ROOM_NEARBY has rooms {rooms}; expected the room of every broker and client, {{name: room}}"
         )
     queues_in, clients_in = defaultdict(list), defaultdict(list)
@@ -157,15 +161,15 @@ def _nearby(
 def _room_of(kind: str, name: str, rooms: Mapping[str, str]) -> str:
     room = rooms.get(name)
     if not room:
-        raise BadInput(f'{kind} "{name}" has no room; expected one in rooms, {{"{name}": room}}')
+        raise _invalid(f'{kind} "{name}" has no room; add it to rooms, {{"{name}": room}}')
     return room
 
 
 def _parts(queue: str) -> tuple[str, int]:
-    """The broker name and queue id of "broker:id". Raises BadInput for other text."""
+    """Split "broker:id" into broker name and queue id. Raises BadInput for other text."""
     found = _QUEUE.fullmatch(queue)
     if found is None:
-        raise BadInput(f'"{queue}" is not a valid queue; expected "broker:id", as in "broker-a:0"')
+        raise _invalid(f'"{queue}" is not a valid queue; expected "broker:id", as in "broker-a:0"')
     return found[1], int(found[2])
 
 
@@ -182,7 +186,7 @@ def _check_names(kind: str, names: Collection[str]) -> None:
     for name, count in Counter(names).items():
         if count > 1 or not name:
             found = f'"{name}" {count} times' if name else "an empty one"
-            raise BadInput(f"expected each {kind} once, by its name; found {found}")
+            raise _invalid(f"Each {kind} needs a unique, non-empty name; found {found}")
 
 
 # Each of these allocates every queue to exactly one client.

@@ -1,10 +1,10 @@
-"""How a run joins a group: it finds the group's config and its subscriptions, or makes them."""
+"""Resolve the group and subscriptions of a consumer run, and create them if they are new."""
 
-import dataclasses
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
-from commitlake.pipelines.consume.class_pages import find_class_filter
-from commitlake.pipelines.consume.options import ConsumeOptions
+from commitlake.pipelines.consume.class_filtering import find_class_filter
+from commitlake.pipelines.consume.options import SubscriptionOptions
 from commitlake.pipelines.consume.subscriptions import (
     CLASS,
     TAG,
@@ -20,96 +20,86 @@ from commitlake.pipelines.metadata.permissions import expect_readable
 from commitlake.pipelines.query.queues import expect_topic
 from commitlake.pipelines.retry.send_back import expect_retries_writable, group_config, plan_group
 from commitlake.pipelines.rocketmq.names import retry_topic
-from commitlake.pipelines.rocketmq.settings import INT_MAX
 from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.role import is_slave
 from commitlake.pipelines.store.snapshot import Snapshot
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclass(frozen=True)
 class GroupMembership:
-    """The group and subscriptions of a run; new ones are not written before `record`.
+    """The group and subscriptions of a run. Nothing is written until `commit`.
 
-    subscriptions  what the run reads
-    made           the one of them that the command line defines and `record` writes; None without
-    class_filters  the class filters, by subscription
+    Attributes:
+        new_subscription: The subscription that the run's options define, if any.
     """
 
     group: SubscriptionGroupConfig
     subscriptions: Sequence[Subscription]
-    made: Subscription | None
+    new_subscription: Subscription | None
     class_filters: Mapping[Subscription, ClassFilter]
 
-    def record(self, context: JobContext) -> None:
-        """Commit the group where the store does not have it yet, and the new subscription.
-
-        At a slave a group reads by what its master has, or by its command line alone: only its offsets are recorded.
-        """
+    def commit(self, context: JobContext) -> None:
+        """Store the group and subscription if they are new. Does nothing on a slave, whose metadata is the master's."""
         if is_slave(context.store.snapshot()):
             return
         if self.group.group not in read_groups(context.store.snapshot()):
             context.commit(lambda snapshot: plan_group(snapshot, self.group.group))
-        if self.made is not None:
-            made = self.made
-            context.commit(lambda snapshot: plan_subscribe(snapshot, made))
+        if (subscription := self.new_subscription) is not None:
+            context.commit(lambda snapshot: plan_subscribe(snapshot, subscription))
 
 
-def join(snapshot: Snapshot, options: ConsumeOptions, now_ms: int) -> GroupMembership:
-    """What a run reads as a group: the subscription of its command line, else those that are recorded.
+def join(
+    snapshot: Snapshot, group: str, options: SubscriptionOptions, is_broadcasting: bool, now_ms: int
+) -> GroupMembership:
+    """Resolve the subscription in `options`, or else the group's stored subscriptions.
 
-    Raises BadInput for a group that may not be made or may not read like this, for a subscription that is refused, and where
-    permissions do not allow to read the topics or to write the group's retries.
+    Raises:
+        BadInput: If the group cannot be created or may not consume in this mode, if the subscription is invalid, or if
+            permissions deny reading the topics or writing retries.
     """
-    group = _group_of(snapshot, options)
-    known = [one for one in read_subscriptions(snapshot) if one.group == options.group]
-    made = None
-    if options.topic is None:
-        if options.filter is not None:
-            raise BadInput("--filter needs --topic: what it selects from")
-        if not known:
-            raise BadInput(
-                f"group {options.group} has subscribed nothing; give --topic, or run `subscribe` first"
-            )
-    else:
+    config = _enabled_group(snapshot, group, is_broadcasting)
+    subscriptions = [
+        each
+        for each in read_subscriptions(snapshot)
+        if each.group == group and options.topic in (None, each.topic)
+    ]
+    new = None
+    if options.topic is not None:
         expect_topic(snapshot, options.topic)
-        known = [one for one in known if one.topic == options.topic]
-        if options.filter is not None or not known:
-            made = _subscription(snapshot, options, options.topic, now_ms)
-            known = [made]
-    read = [one.topic for one in known]
-    if options.is_broadcasting:
-        expect_readable(snapshot, read)
+        if options.filter is not None or not subscriptions:
+            expression = "*" if options.filter is None else options.filter
+            new = Subscription(group, options.topic, (options.filter_type or TAG).upper(), expression, now_ms)
+            expect_subscription(new, snapshot.store.settings)
+            subscriptions = [new]
+    elif not subscriptions:
+        raise BadInput(
+            f"Group {group} has no subscription. Pass --topic, or run `subscribe` first.",
+            code="SUBSCRIPTION_NOT_FOUND",
+        )
+    topics = [each.topic for each in subscriptions]
+    if is_broadcasting:
+        expect_readable(snapshot, topics)
     else:
-        expect_readable(snapshot, [*read, retry_topic(group.group)])
-        expect_retries_writable(snapshot, group)
+        expect_readable(snapshot, [*topics, retry_topic(group)])
+        expect_retries_writable(snapshot, config)
     filters = {
-        one: find_class_filter(snapshot, one.group, one.topic, one.expression)
-        for one in known
-        if one.expression_type == CLASS
+        each: find_class_filter(snapshot, group, each.topic, each.expression)
+        for each in subscriptions
+        if each.expression_type == CLASS
     }
-    return GroupMembership(group, known, made, filters)
+    return GroupMembership(config, subscriptions, new, filters)
 
 
-def _group_of(snapshot: Snapshot, options: ConsumeOptions) -> SubscriptionGroupConfig:
-    group = group_config(snapshot, options.group)
-    if not group.consume_enable:
+def _enabled_group(snapshot: Snapshot, group: str, is_broadcasting: bool) -> SubscriptionGroupConfig:
+    config = group_config(snapshot, group)
+    if not config.consume_enable:
         raise BadInput(
-            f"group {options.group} may not consume; `topics update-group {options.group} --consume-enable` allows it"
+            f"Consumption is disabled for group {group}. Enable it with `topics update-group {group} --consume-enable`.",
+            code="CONSUME_DISABLED",
         )
-    if options.is_broadcasting and not group.consume_broadcast_enable:
+    if is_broadcasting and not config.consume_broadcast_enable:
         raise BadInput(
-            f"group {options.group} may not broadcast; `topics update-group {options.group} --broadcast-enable` allows it"
+            f"Broadcasting is disabled for group {group}. Enable it with `topics update-group {group} --broadcast-enable`.",
+            code="BROADCAST_DISABLED",
         )
-    limit = options.max_reconsume_times
-    if limit is None:
-        # In order, RocketMQ gives no message up by itself (docs/rocketmq/delay-retry-transaction.md 4.7).
-        limit = INT_MAX if options.of_group(group).orderly else group.retry_max_times
-    return dataclasses.replace(group, retry_max_times=limit)
-
-
-def _subscription(snapshot: Snapshot, options: ConsumeOptions, topic: str, now_ms: int) -> Subscription:
-    filter_type = (options.filter_type or TAG).upper()
-    expression = "*" if options.filter is None else options.filter
-    made = Subscription(options.group, topic, filter_type, expression, now_ms)
-    expect_subscription(made, snapshot.store.settings)
-    return made
+    return config

@@ -1,4 +1,4 @@
-"""A consumer beside a cut of the log: what it has read is not recorded, as other messages come to those offsets."""
+"""Detect a log truncation during a consumer run. Its offsets must not be committed, because new messages reuse them."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -13,36 +13,37 @@ from commitlake.schemas import COMMITLOG, CUTS
 
 @dataclass(frozen=True)
 class KnownCuts:
-    """The cuts that were made before a run read the log.
+    """The truncations that were complete before a run read the log.
 
-    at    the snapshot that the run reads
-    rows  (commit number, physical offset) of each
+    Attributes:
+        snapshot: The snapshot that the run reads.
+        rows: The transaction version and physical offset of each truncation.
     """
 
-    at: Snapshot
+    snapshot: Snapshot
     rows: frozenset[Row]
 
     @classmethod
     def before(cls, snapshot: Snapshot) -> "KnownCuts":
-        """Those of a snapshot whose log has not been read yet."""
+        """Read the truncations from a snapshot that has not pinned the log yet."""
         recorded = _recorded(snapshot)
-        # A cut is recorded before it is made: one that is still to be made is not known.
-        to_come = Snapshot(snapshot.store).number(COMMITLOG) + 1 if recorded else None
-        return cls(snapshot, frozenset(row for row in recorded if row.append_seq != to_come))
+        # A truncation is recorded before it is applied, so exclude one that is still pending.
+        pending = Snapshot(snapshot.store).number(COMMITLOG) + 1 if recorded else None
+        return cls(snapshot, frozenset(row for row in recorded if row.append_seq != pending))
 
     def expect_no_other(self, now: Snapshot, group: str) -> None:
-        """Raises StoreError where the log that was read has been cut since."""
+        """Raise StoreError if a later truncation affects the part of the log that the run has read."""
         others = frozenset(_recorded(now)) - self.rows
-        if others and min(cut.physical_offset for cut in others) < head_as_found(self.at).next_offset:
+        if others and min(cut.physical_offset for cut in others) < head_as_found(self.snapshot).next_offset:
             raise StoreError(
-                f"the log of {now.store.uri} was cut while group {group} read it, or a run of `replicate` is still to cut "
-                "it. What the group has read is not recorded, as other messages come to those offsets. End that run, then "
-                "run this again"
+                f"The log of {now.store.uri} was truncated while group {group} was reading it, or a truncation is "
+                "pending, so the offsets were not committed. Run `replicate` to completion, then consume again.",
+                code="LOG_TRUNCATED_DURING_CONSUME",
             )
 
 
 def _recorded(snapshot: Snapshot) -> Sequence[Row]:
     try:
         return snapshot.rows(CUTS)
-    except TableMissingError:  # nothing can be recorded there before it is made again
+    except TableMissingError:  # no truncation can happen until the table is recreated
         return ()

@@ -1,11 +1,9 @@
-"""A broadcasting client's own offsets: the file `offsets.json` and its `.bak` (docs/rocketmq/consume-filter-ha.md 3.1).
+"""Read and write a broadcasting client's `offsets.json` and its `.bak` (docs/rocketmq/consume-filter-ha.md 3.1).
 
-RocketMQ's clients and these functions read each other's files. The keys of the table are objects, which only fastjson
-allows in JSON:
+The files are local to the client and interchangeable with those of RocketMQ's clients. They use objects as map keys, which
+is a fastjson extension to JSON:
 
     {"offsetTable":{{"brokerName":"broker-a","queueId":0,"topic":"T"}:12}}
-
-The files lie on the client's machine, so paths are local.
 """
 
 import json
@@ -21,7 +19,7 @@ from commitlake.pipelines.errors import BadInput, describe_failure
 # (topic, broker name, queue id)
 MessageQueue = tuple[str, str, int]
 
-# Strings are matched first, so that a brace inside a string does not count as one of an object.
+# Strings are matched first, so that braces inside them are ignored.
 _STRING = r'"(?:[^"\\]|\\.)*"'
 _STRING_OR_OBJECT_KEY = re.compile(rf'({_STRING})|(\{{(?:{_STRING}|[^"{{}}])*\}})(\s*:)', re.DOTALL)
 _URI = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:/.*", re.DOTALL)
@@ -29,10 +27,12 @@ _FILE_URI = re.compile(r"file:(?://)?(/(?!/).*)", re.DOTALL)
 
 
 def read_offsets(path: str | Path) -> dict[MessageQueue, int]:
-    """The next offset of each queue (topic, broker name, queue id): of the file, else of its .bak; empty without either.
+    """Read the next offset of each queue from the file, falling back to its .bak. Empty if neither exists.
 
-    An empty file counts as none, as it does in RocketMQ. While a file is being written, these are the old offsets or the
-    new. Raises BadInput where there is a file and neither can be read, and for a URI that is not of a local file.
+    As in RocketMQ, an empty file counts as missing. During a concurrent write this returns either the old or new offsets.
+
+    Raises:
+        BadInput: If a file exists but neither is readable, or if the path is not local.
     """
     file = _local_file(path)
     failures = []
@@ -47,26 +47,44 @@ def read_offsets(path: str | Path) -> dict[MessageQueue, int]:
             failures.append(f"{candidate} ({describe_failure(failure)})")
     if failures:
         raise BadInput(
-            f"cannot read {' nor '.join(failures)}; expected the offsets of a RocketMQ client. Restore the file or its "
-            ".bak, or move both away to begin without offsets"
+            f"Cannot read {' or '.join(failures)}; expected the offsets of a RocketMQ client. Restore the file or its "
+            ".bak, or remove both to start without offsets.",
+            code="OFFSETS_FILE_UNREADABLE",
         )
     return {}
 
 
 def write_offsets(path: str | Path, offsets: Mapping[MessageQueue, int]) -> None:
-    """Set the next offsets of these queues, also to lower ones; other queues keep theirs, as from RocketMQ 5.2 on.
+    """Set the offsets of these queues, forwards or backwards. Other queues keep theirs, as in RocketMQ 5.2 and later.
 
-    The offsets before stay as .bak. A write that is killed leaves the old offsets or the new ones, and at most a temporary
-    file beside them. Two writers at once leave a whole file, which may lack the offsets of one of them.
-    Raises BadInput, and changes nothing, where `read_offsets` does; OSError where the write fails.
+    The previous offsets are kept as .bak. The write is atomic, though a crash may leave a temporary file. Of two concurrent
+    writers, one's update may be lost.
+
+    Raises:
+        BadInput: If `read_offsets` does. Nothing is changed.
+        OSError: If the write fails.
     """
     file = _local_file(path)
     before = read_offsets(file)
     file.parent.mkdir(parents=True, exist_ok=True)
     if before:
-        # The offsets that were read, not a copy of the file: a damaged file must not replace the .bak they came from.
+        # Write the parsed offsets instead of copying the file, so that a corrupt file cannot overwrite a good .bak.
         _replace(_backup(file), _text(before))
     _replace(file, _text({**before, **offsets}))
+
+
+def read_broker_offsets(path: str, broker: str) -> dict[tuple[str, int], int]:
+    """Read one broker's offsets, keyed by topic and queue id."""
+    return {
+        (topic, queue_id): offset
+        for (topic, name, queue_id), offset in read_offsets(path).items()
+        if name == broker
+    }
+
+
+def write_broker_offsets(path: str, broker: str, offsets: Mapping[tuple[str, int], int]) -> None:
+    """Set one broker's offsets, keyed by topic and queue id."""
+    write_offsets(path, {(topic, broker, queue_id): offset for (topic, queue_id), offset in offsets.items()})
 
 
 def _backup(file: Path) -> Path:
@@ -80,7 +98,7 @@ def _local_file(path: str | Path) -> Path:
     found = _FILE_URI.fullmatch(text)
     if found is None:
         raise BadInput(
-            f"offsets of a broadcasting client are kept on its own machine; expected a path or file:/…, found {text}"
+            f"The offsets file must be local; expected a path or file:/…, found {text}", code="INVALID_PATH"
         )
     return Path(found[1])
 
@@ -111,7 +129,7 @@ def _text(offsets: Mapping[MessageQueue, int]) -> str:
 
 
 def _replace(file: Path, text: str) -> None:
-    """Replace the content of a file atomically, and force it to the disk."""
+    """Replace a file atomically and durably."""
     with tempfile.NamedTemporaryFile(
         "w", encoding="utf-8", dir=file.parent, prefix=f"{file.name}.", suffix=".new", delete=False
     ) as out:
@@ -119,12 +137,12 @@ def _replace(file: Path, text: str) -> None:
             out.write(text)
             out.flush()
             os.fsync(out.fileno())
-            os.chmod(out.name, 0o644)  # as other files: only its owner can read a temporary one
+            os.chmod(out.name, 0o644)  # temporary files are created with mode 0600
             os.replace(out.name, file)
         except BaseException:
             os.unlink(out.name)
             raise
-    # The new name is on the disk only after the directory is forced to it too.
+    # The rename is durable only after the directory is synced.
     directory = os.open(file.parent, os.O_RDONLY)
     try:
         os.fsync(directory)

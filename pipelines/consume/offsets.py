@@ -1,8 +1,7 @@
-"""Consumer offsets: how far a group has read each queue (docs/rocketmq/consume-filter-ha.md 2.2, 3).
+"""Read, commit and reset consumer offsets (docs/rocketmq/consume-filter-ha.md 2.2, 3).
 
-All offsets of a group are one key: one commit moves them together, and of two writers at once the second plans again. A
-reset raises the generation of a queue: a run that read the queue before it does not change its offset, and claims of an
-earlier generation do not count.
+A group's offsets share one transaction version, so a commit moves them atomically and concurrent writers conflict. A reset
+increases a queue's generation. That fences runs which read the queue earlier, and voids earlier send-back claims.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -14,33 +13,47 @@ from pyspark.sql import Row
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.log.claims import claims_taken
+from commitlake.pipelines.metadata.topics import read_topics
 from commitlake.pipelines.retry.send_back import claim_prefix
 from commitlake.pipelines.spark_internals.arrow import frame_of
+from commitlake.pipelines.store.floors import read_floors
 from commitlake.pipelines.store.plan import Plan, Write
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import CONSUMER_OFFSETS, IN_FLIGHT, Table
 
 Queue = tuple[str, int]  # (topic, queue_id)
-Waiting = tuple[int, int, int]  # queue offset of a message, how often it has been tried, due time (epoch ms)
-# What a queue waits at: the messages of the group of messages that failed together, ascending. Each counts its own tries.
+Waiting = tuple[int, int, int]  # queue offset, failed attempts, time of the next attempt (epoch ms)
+# The messages of the failed listener call that blocks an orderly queue, in offset order. Each counts its own attempts.
 Waits = tuple[Waiting, ...]
 
 
 @dataclass(frozen=True)
 class Offset:
-    """The offset at which a group reads a queue on, and how often the queue has been reset."""
+    """A committed offset.
+
+    Attributes:
+        generation: Increased by each reset.
+        is_preset: Set by a reset of only some queues before the group's first run. `--from` still applies to the others.
+    """
 
     next_offset: int
     generation: int = 0
+    is_preset: bool = False
+
+
+def has_started(topic: str, offsets: Mapping[Queue, Offset]) -> bool:
+    """Return whether a consumer has started on a topic. If so, a queue without an offset was added later."""
+    return any(name == topic and not offset.is_preset for (name, _), offset in offsets.items())
 
 
 @dataclass(frozen=True)
 class OffsetAdvance:
-    """How far a run has read a queue, in the generation it found.
+    """A run's request to commit an offset, valid in the generation that it read.
 
-    was        the offset that was recorded when the run read the queue; for a queue without one, where the run began it
-    is_alone   no other run may read the queue: an offset other than `was` is from a run that has taken the queue over
-    goes_back  the offset may decrease as long as it still is `was`; else it only increases
+    Attributes:
+        was: The committed offset that the run read, or its start position if there was none.
+        is_alone: The run has exclusive access, so an offset other than `was` means that another run took the queue over.
+        goes_back: The offset may decrease if it still equals `was`.
     """
 
     queue: Queue
@@ -51,37 +64,39 @@ class OffsetAdvance:
     goes_back: bool = False
 
     def is_reset(self, found: Offset | None) -> bool:
-        """Whether the queue has been reset since it was read."""
+        """Return whether the queue was reset after the run read it."""
         return found is not None and found.generation != self.generation
 
     def is_taken(self, found: Offset | None) -> bool:
-        """Whether another run has moved the offset of a queue that this run reads alone."""
+        """Return whether another run has moved the offset despite this run's exclusive access."""
         return self.is_alone and found is not None and found.next_offset not in (self.was, self.next_offset)
 
     def moves(self, found: Offset | None) -> bool:
-        """Whether the recorded offset is to change: forward, or back where `goes_back` allows it."""
+        """Return whether the committed offset must change."""
         if found is None or self.next_offset > found.next_offset:
             return True
         return self.goes_back and found.next_offset == self.was and self.next_offset < self.was
 
 
 def read_offsets(snapshot: Snapshot, group: str, client_id: str = "") -> dict[Queue, Offset]:
-    """The offsets of a group, or of one of its broadcasting clients."""
+    """Read the offsets of a group, or of one of its broadcasting clients."""
     return _offsets_of(client_id, _read_rows(snapshot, group))
 
 
 def _read_rows(snapshot: Snapshot, group: str) -> Sequence[Row]:
-    """All offset rows of a group: one a queue and client."""
+    """Read a group's offset rows, one per queue and client."""
 
     def find() -> Sequence[Row]:
-        return snapshot.rows(CONSUMER_OFFSETS, group=group)  # a row a queue and client
+        return snapshot.rows(CONSUMER_OFFSETS, group=group)
 
     return snapshot.cached(f"offsets of {group}", (CONSUMER_OFFSETS,), find)
 
 
 def _offsets_of(client_id: str, rows: Sequence[Row]) -> dict[Queue, Offset]:
     return {
-        (row.topic, row.queue_id): Offset(row.next_offset, row.generation or 0)
+        (row.topic, row.queue_id): Offset(
+            row.next_offset, row.generation or 0, row.committed_timestamp is None
+        )
         for row in rows
         if row.client_id == client_id
     }
@@ -90,10 +105,9 @@ def _offsets_of(client_id: str, rows: Sequence[Row]) -> dict[Queue, Offset]:
 def plan_commit(
     snapshot: Snapshot, group: str, client_id: str, reached: Iterable[OffsetAdvance], now_ms: int
 ) -> Plan:
-    """A plan that records how far a run has read its queues, except those changed by others; empty without a change.
+    """Plan to commit a run's offsets, except for queues that were reset or taken over. Empty if nothing changes.
 
-    Its result: `reset` and `taken`, the queues that have been reset or that another run has read on; `recorded`, the
-    offset of each other queue.
+    The result lists those queues as `reset` and `taken`, and has the offsets of the others as `recorded`.
     """
     rows = _read_rows(snapshot, group)
     known = _offsets_of(client_id, rows)
@@ -112,35 +126,43 @@ def plan_commit(
             now = changed.get(each.queue) or found
             assert now is not None, "a queue without an offset gets one"
             recorded[each.queue] = now.next_offset
-    writes = _offset_writes(snapshot, group, client_id, changed, rows, now_ms)
+    writes = _offset_writes(snapshot, group, {client_id: changed}, rows, now_ms)
     return Plan(writes, {"reset": reset, "taken": taken, "recorded": recorded})
 
 
+def clients_of(snapshot: Snapshot, group: str, topic: str) -> list[str]:
+    """Return the client ids under which a group reads a topic. The empty id stands for clustering mode, the default."""
+    return sorted({row.client_id for row in _read_rows(snapshot, group) if row.topic == topic}) or [""]
+
+
 def plan_reset(snapshot: Snapshot, group: str, targets: Mapping[Queue, int], now_ms: int) -> Plan:
-    """A plan that sets offsets of a group, forward or back, and raises the generation of their queues.
+    """Plan to set the offsets of a group and its broadcasting clients, and to unblock those orderly queues.
 
-    The queues no longer wait at messages. Its result: `queues`, how many are set.
-
-    No generation is given twice, also where the table has lost the last ones, as one that was restored has: with an old
-    one, messages that the group failed on in it would not be handed over again.
+    The new generation is higher than any that has a claim, even if the table was restored to an older version. Reusing one
+    would skip the messages that were sent back in it. The result counts the `queues`.
     """
     rows = _read_rows(snapshot, group)
-    known = _offsets_of("", rows)
     claimed = claimed_generation(snapshot, group) or 0
-    changed = {
-        queue: Offset(target, max(known[queue].generation if queue in known else 0, claimed) + 1)
-        for queue, target in targets.items()
-    }
-    writes = [*_offset_writes(snapshot, group, "", changed, rows, now_ms)]
-    waiting = read_in_flight(snapshot, group)
-    let_go: dict[Queue, Waits] = {queue: () for queue in waiting if queue in targets}
-    if let_go:
-        writes += _in_flight_writes(snapshot, group, let_go)
-    return Plan(tuple(writes), {"queues": len(changed)})
+    changed: dict[str, dict[Queue, Offset]] = {}
+    for topic, of_topic in groupby(sorted(targets), key=lambda queue: queue[0]):
+        queues, config = list(of_topic), read_topics(snapshot).get(topic)
+        others = {(topic, queue_id) for queue_id in range(config.read_queue_nums if config else 0)} - set(
+            queues
+        )
+        for client_id in clients_of(snapshot, group, topic):
+            known = _offsets_of(client_id, rows)
+            is_preset = not has_started(topic, known) and not others <= known.keys()
+            for queue in queues:
+                generation = max(known[queue].generation if queue in known else 0, claimed) + 1
+                changed.setdefault(client_id, {})[queue] = Offset(targets[queue], generation, is_preset)
+    writes = _offset_writes(snapshot, group, changed, rows, now_ms)
+    return Plan(
+        (*writes, *_in_flight_writes(snapshot, group, dict.fromkeys(targets, ()))), {"queues": len(targets)}
+    )
 
 
 def claimed_generation(snapshot: Snapshot, group: str) -> int | None:
-    """The greatest generation in which a failure of a group was sent back; None where none was."""
+    """Return the highest generation in which the group sent a message back, or None if it never did."""
     prefix, claim = claim_prefix(group), F.col("claim")
     generation = F.substr(claim, F.lit(len(prefix) + 1)).try_cast("long")
     found = (
@@ -152,7 +174,7 @@ def claimed_generation(snapshot: Snapshot, group: str) -> int | None:
 
 
 def plan_import_offsets(snapshot: Snapshot, group: str, offsets: Mapping[Queue, int], now_ms: int) -> Plan:
-    """A plan that records a broker's offsets of a group where they are further on; queues reset here keep theirs."""
+    """Plan to adopt a broker's offsets if they are further ahead. Queues that were reset locally keep theirs."""
     rows = _read_rows(snapshot, group)
     known = _offsets_of("", rows)
     changed = {
@@ -160,40 +182,50 @@ def plan_import_offsets(snapshot: Snapshot, group: str, offsets: Mapping[Queue, 
         for queue, offset in offsets.items()
         if queue not in known or (known[queue].generation == 0 and known[queue].next_offset < offset)
     }
-    return Plan(_offset_writes(snapshot, group, "", changed, rows, now_ms))
+    return Plan(_offset_writes(snapshot, group, {"": changed}, rows, now_ms))
 
 
 def _offset_writes(
     snapshot: Snapshot,
     group: str,
-    client_id: str,
-    changed: Mapping[Queue, Offset],
+    changed: Mapping[str, Mapping[Queue, Offset]],
     known: Sequence[Row],
     now_ms: int,
 ) -> tuple[Write, ...]:
-    """A write of the changed offsets and of the unchanged ones of the same topics; none without a change.
+    """Rewrite the partitions of the topics that have changed offsets.
 
-    known  all rows of the group
+    Args:
+        changed: The new offsets by client id.
+        known: All current rows of the group.
     """
-    if not changed:
-        return ()
-    topics = sorted({topic for topic, _ in changed})
-    kept = [row for row in known if row.topic in topics]
-    left = [
-        tuple(row)
-        for row in kept
-        if not (row.client_id == client_id and (row.topic, row.queue_id) in changed)
-    ]
     new = [
-        (group, topic, queue_id, client_id, offset.next_offset, offset.generation, now_ms)
-        for (topic, queue_id), offset in changed.items()
+        (
+            group,
+            topic,
+            queue_id,
+            client_id,
+            offset.next_offset,
+            offset.generation,
+            None if offset.is_preset else now_ms,
+        )
+        for client_id, offsets in changed.items()
+        for (topic, queue_id), offset in offsets.items()
     ]
-    return (keyed_write(snapshot, CONSUMER_OFFSETS, left + new, group, topics, is_first=not kept),)
+    if not new:
+        return ()
+    topics = sorted({row[1] for row in new})
+    replaced = [row for row in known if row.topic in topics]
+    unchanged = [
+        tuple(row) for row in replaced if (row.topic, row.queue_id) not in changed.get(row.client_id, ())
+    ]
+    # An import writes all groups without their transaction versions, so an append could duplicate its rows.
+    is_first = not replaced and not read_floors(snapshot)
+    return (keyed_write(snapshot, CONSUMER_OFFSETS, unchanged + new, group, topics, is_first),)
 
 
 def read_in_flight(snapshot: Snapshot, group: str) -> dict[Queue, Waits]:
-    """The messages that queues of a group wait at."""
-    # At most --batch-size rows a queue.
+    """Read the failed messages that block a group's orderly queues."""
+    # At most --batch-size rows per queue.
     rows = sorted(
         (row.topic, row.queue_id, row.queue_offset, row.tries, row.due_ms)
         for row in snapshot.rows(IN_FLIGHT, group=group)
@@ -207,7 +239,7 @@ def read_in_flight(snapshot: Snapshot, group: str) -> dict[Queue, Waits]:
 def plan_in_flight(
     snapshot: Snapshot, group: str, changes: Mapping[Queue, Waits], reached: Iterable[OffsetAdvance]
 ) -> Plan:
-    """A plan that records which messages queues wait at, which may be none; queues changed by others keep theirs."""
+    """Plan to replace the blocking messages of queues, except of those that were reset or taken over."""
     known = read_offsets(snapshot, group)
     lost = {
         each.queue
@@ -241,9 +273,10 @@ def keyed_write(
     topics: Sequence[str] | None,
     is_first: bool,
 ) -> Write:
-    """A write that replaces all rows of a group, or its rows of some topics, by rows of the same.
+    """Build a write that replaces a group's rows, or only those of `topics`.
 
-    is_first  there are none to replace: so the write is an append, which takes less time
+    Args:
+        is_first: There are no rows to replace, so a faster append is used.
     """
     written = frame_of(snapshot.store.spark, rows, table.columns).coalesce(1)
     if is_first:

@@ -1,14 +1,23 @@
-"""How a group reads in one run: the options of `consume`, as one value."""
+"""The options of `consume`, grouped by the module that uses them. Each group validates itself."""
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from enum import StrEnum
+from os import PathLike
 from pathlib import Path
+from typing import TypeVar
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig
-from commitlake.pipelines.rocketmq.names import TRACE_TOPIC
+from commitlake.pipelines.rocketmq.settings import INT_MAX
+
+Choice = TypeVar("Choice", bound=StrEnum)
+Rooms = Sequence[str] | Mapping[str, str]
+QueueConfig = Mapping[str, Sequence[str]]
+
+# The limit of consumeThreadMax in RocketMQ's client.
+MAX_THREADS = 1_000
 
 
 class Model(StrEnum):
@@ -29,133 +38,204 @@ class ReadFrom(StrEnum):
 
 
 @dataclass(frozen=True)
-class ConsumeOptions:
-    """How a group reads: the arguments of the command line.
+class SubscriptionOptions:
+    """The topic and filter to consume. Without a topic, the group's stored subscriptions apply."""
 
-    listener, hook     MODULE:NAME
-    clients, strategy  the clients that share the queues, and how; rooms and config are arguments of some strategies
-    from_              where a queue begins that the group has not read; None: at the first message, where the group may
-    timestamp          the store time at which `from_` begins, epoch milliseconds
-    max_seconds        no further page begins after this long
-    batch_size         messages of one call to the listener, at most
-    orderly            None: as the group is configured
-    consume_timeout    limit of one call, minutes; None: as the group is configured
-    """
-
-    group: str
     topic: str | None = None
-    listener: str = ""
     filter_type: str | None = None
     filter: str | None = None
-    model: Model = Model.clustering
+
+    def __post_init__(self) -> None:
+        if self.filter_type is not None and self.filter is None:
+            raise conflict(f"--filter-type {self.filter_type} needs --filter.")
+        if self.filter is not None and self.topic is None:
+            raise conflict("--filter needs --topic.")
+
+
+@dataclass(frozen=True)
+class ClientOptions:
+    """The identity of this client, and how the group's clients share queues. See `allocate`."""
+
+    is_broadcasting: bool = False
     client_id: str | None = None
     clients: Sequence[str] = ()
     strategy: str = "AVG"
-    rooms: Sequence[str] | Mapping[str, str] | None = None
-    config: Mapping[str, Sequence[str]] | None = None
-    from_: From | None = None
-    timestamp: int | None = None
-    max_messages: int | None = None
-    max_bytes: int | None = None
-    max_seconds: float | None = None
-    batch_size: int = 1
-    orderly: bool | None = None
-    consume_timeout: float | None = None
-    max_reconsume_times: int | None = None
-    hook: str | None = None
-    offsets_file: str | None = None
-    read_from: ReadFrom = ReadFrom.both
-    trace: bool = False
+    rooms: Rooms | None = None
+    config: QueueConfig | None = None
 
-    def of_group(self, group: SubscriptionGroupConfig) -> "ConsumeOptions":
-        """The same with what the group's config says where a command says nothing.
-
-        A broadcasting client is never orderly. Raises BadInput for a group that may not begin at the first message.
-        """
-        if self.from_ == From.first and not group.consume_from_min_enable:
-            raise BadInput(
-                f"group {group.group} may not begin at the first message; say --from last, or `topics update-group "
-                f"{group.group} --from-min-enable` allows it"
-            )
-        is_orderly = group.consume_message_orderly and not self.is_broadcasting
-        return replace(
-            self,
-            from_=self.from_ or (From.first if group.consume_from_min_enable else From.last),
-            orderly=is_orderly if self.orderly is None else self.orderly,
-            consume_timeout=group.consume_timeout_minute
-            if self.consume_timeout is None
-            else self.consume_timeout,
-        )
-
-    @property
-    def is_broadcasting(self) -> bool:
-        return self.model == Model.broadcasting
-
-    @property
-    def reads_alone(self) -> bool:
-        """Whether no other run of the group may read a queue meanwhile.
-
-        A client among --clients already has queues of its own. With --orderly a queue is locked, as it is in RocketMQ.
-        """
-        is_one_of_clients = bool(self.clients) and self.client_id is not None
-        return not self.is_broadcasting and (bool(self.orderly) or not is_one_of_clients)
-
-    def expect_sense(self) -> None:
-        """Raises BadInput for options that contradict each other."""
+    def __post_init__(self) -> None:
         if self.is_broadcasting and self.client_id is None:
-            raise BadInput("--model broadcasting needs --client-id: each client has offsets of its own")
+            raise conflict("--model broadcasting needs --client-id, because each client has its own offsets.")
         if self.client_id is not None and not self.client_id.strip():
-            raise BadInput("--client-id is empty; expected the name of a client")
-        if self.offsets_file is not None and not self.is_broadcasting:
-            raise BadInput(
-                "--offsets-file is a broadcasting client's; a clustering group's offsets are the store's: leave it out, or "
-                "give --model broadcasting"
-            )
-        if (self.from_ == From.timestamp) != (self.timestamp is not None):
-            raise BadInput("--from timestamp and --timestamp MS go together; give both or neither")
-        if self.is_broadcasting and self.orderly:
-            raise BadInput(
-                "--orderly is for clustering; a broadcasting client reads its queues on its own: leave out one of the two"
-            )
+            raise BadInput("--client-id is empty; expected a client name.", code="INVALID_ARGUMENT")
         if self.clients and self.client_id is not None and self.client_id not in self.clients:
+            raise conflict(f"--client-id {self.client_id} is not one of --clients {', '.join(self.clients)}.")
+
+    @property
+    def offsets_id(self) -> str:
+        """The client id under which offsets are stored; empty in clustering mode."""
+        return (self.client_id or "") if self.is_broadcasting else ""
+
+    def needs_locks(self, orderly: bool) -> bool:
+        """Return whether the run must lock its queues.
+
+        A client among `clients` already has its own queues, but an orderly one locks them anyway, as in RocketMQ.
+        """
+        has_own_queues = bool(self.clients) and self.client_id is not None
+        return not self.is_broadcasting and (orderly or not has_own_queues)
+
+
+@dataclass(frozen=True)
+class StartOptions:
+    """Where to start a queue that has no committed offset, or every queue if `ignores_offsets`."""
+
+    from_: From
+    timestamp_ms: int | None = None
+    ignores_offsets: bool = False
+
+    @classmethod
+    def for_group(
+        cls,
+        group: SubscriptionGroupConfig,
+        from_: str | None = None,
+        timestamp_ms: int | None = None,
+        read_from: str = ReadFrom.both,
+    ) -> "StartOptions":
+        """Validate the options, and take the default start from the group's configuration."""
+        default = From.first if group.consume_from_min_enable else From.last
+        start = default if from_ is None else parse_choice("--from", from_, From)
+        if (start == From.timestamp) != (timestamp_ms is not None):
+            raise conflict("--from timestamp and --timestamp must be used together.")
+        if start == From.first and not group.consume_from_min_enable:
             raise BadInput(
-                f"--client-id {self.client_id} is none of --clients {', '.join(self.clients)}; it would own no "
-                "queue: name one of them"
+                f"Group {group.group} is not allowed to start at the first message. Use --from last, or run "
+                f"`topics update-group {group.group} --from-min-enable`.",
+                code="CONSUME_FROM_FIRST_DISABLED",
             )
-        if self.trace and self.topic == TRACE_TOPIC:
-            raise BadInput(f"--trace of {TRACE_TOPIC} would trace itself; read it without")
-        if self.filter_type is not None and self.filter is None:
-            raise BadInput(f"--filter-type {self.filter_type} needs --filter")
+        return cls(start, timestamp_ms, parse_choice("--read-from", read_from, ReadFrom) == ReadFrom.memory)
 
 
-def rooms_of(text: str | None) -> list[str] | dict[str, str] | None:
-    """The value of --rooms: names of rooms, or the room of each name. Raises BadInput where it is neither."""
-    if text is None:
-        return None
-    words = [word.strip() for word in text.split(",") if word.strip()]
-    if not any("=" in word for word in words):
-        return words
-    pairs = [word.partition("=") for word in words]
-    wrong = next((name for name, equals, room in pairs if not (name and equals and room)), None)
-    if wrong is not None:
+@dataclass(frozen=True)
+class CallOptions:
+    """How the listener is called.
+
+    Attributes:
+        batch_size: Maximum messages per call. Above 1, the listener takes a list.
+        threads: Concurrent calls per Spark task.
+        timeout_seconds: Time limit per call.
+        max_reconsume_times: Retries before a message is dead-lettered.
+    """
+
+    batch_size: int = 1
+    threads: int = 1
+    orderly: bool = False
+    timeout_seconds: float = 900.0
+    max_reconsume_times: int = INT_MAX
+
+    @classmethod
+    def for_group(
+        cls,
+        group: SubscriptionGroupConfig,
+        *,
+        is_broadcasting: bool = False,
+        batch_size: int = 1,
+        threads: int = 1,
+        orderly: bool | None = None,
+        timeout_minutes: float | None = None,
+        max_reconsume_times: int | None = None,
+    ) -> "CallOptions":
+        """Validate the options, and take those that are None from the group's configuration."""
+        expect_number("--batch-size", batch_size, 1)
+        expect_number("--consume-threads", threads, 1, MAX_THREADS)
+        expect_number("--consume-timeout", timeout_minutes, 0.0)
+        expect_number("--max-reconsume-times", max_reconsume_times, 0)
+        if is_broadcasting and orderly:
+            raise conflict("--orderly cannot be combined with --model broadcasting.")
+        if orderly is None:
+            orderly = group.consume_message_orderly and not is_broadcasting
+        if timeout_minutes is None:
+            timeout_minutes = group.consume_timeout_minute
+        if max_reconsume_times is None:
+            # RocketMQ retries orderly messages forever by default (docs/rocketmq/delay-retry-transaction.md 4.7).
+            max_reconsume_times = INT_MAX if orderly else group.retry_max_times
+        return cls(min(batch_size, INT_MAX), threads, orderly, timeout_minutes * 60, max_reconsume_times)
+
+
+@dataclass(frozen=True)
+class RunLimits:
+    """When a run stops before its queues are drained. None means no limit."""
+
+    messages: int | None = None
+    size_bytes: int | None = None
+    seconds: float | None = None
+
+    def __post_init__(self) -> None:
+        expect_number("--max-messages", self.messages, 1)
+        expect_number("--max-bytes", self.size_bytes, 1)
+        expect_number("--max-seconds", self.seconds, 0.0)
+
+
+def conflict(text: str) -> BadInput:
+    """Build the error for options that contradict or require each other."""
+    return BadInput(text, code="CONFLICTING_OPTIONS")
+
+
+def expect_number(option: str, value: float | None, minimum: float, maximum: int | None = None) -> None:
+    """Raise BadInput unless the value is None or within the bounds. If `minimum` is an int, the value must be one too."""
+    if value is None:
+        return
+    if not (isinstance(value, int | type(minimum)) and minimum <= value <= (maximum or value)):
+        kind = "an integer" if isinstance(minimum, int) else "a number"
+        bounds = f"of at least {minimum:g}" if maximum is None else f"from {minimum} to {maximum}"
+        raise BadInput(f"{option} is {value!r}; expected {kind} {bounds}.", code="INVALID_ARGUMENT")
+
+
+def parse_choice(option: str, value: str, choices: type[Choice]) -> Choice:
+    """Convert a string to an enum member. Raises BadInput if there is none."""
+    try:
+        return choices(value)
+    except ValueError:
         raise BadInput(
-            f"--rooms is {text!r}; expected rooms A,B or the room of each name, NAME=ROOM,NAME=ROOM"
+            f"{option} is {value!r}; expected one of {', '.join(choices)}.", code="INVALID_ARGUMENT"
+        ) from None
+
+
+def parse_names(names: str | Sequence[str]) -> list[str]:
+    """Accept names as a sequence or as comma-separated text."""
+    return (
+        [name.strip() for name in names.split(",") if name.strip()] if isinstance(names, str) else list(names)
+    )
+
+
+def parse_rooms(rooms: str | Rooms | None) -> Rooms | None:
+    """Parse `A,B` into a list or `NAME=ROOM,...` into a mapping. Other values pass through."""
+    if not isinstance(rooms, str):
+        return rooms
+    if "=" not in rooms:
+        return parse_names(rooms)
+    pairs = [word.partition("=") for word in parse_names(rooms)]
+    if not all(name and room for name, _, room in pairs):
+        raise BadInput(
+            f"--rooms is {rooms!r}; expected A,B or NAME=ROOM,NAME=ROOM.", code="INVALID_ALLOCATION"
         )
     return {name: room for name, _, room in pairs}
 
 
-def configured_queues(path: str | None) -> dict[str, list[str]] | None:
-    """The queues of each client, from the file of --config. Raises BadInput where it cannot be read."""
-    if path is None:
+def read_queue_config(config: str | PathLike[str] | QueueConfig | None) -> QueueConfig | None:
+    """Return each client's queues, from a mapping or a JSON file. Raises BadInput if it is unreadable or malformed."""
+    if config is None:
         return None
     try:
-        given = json.loads(Path(path).read_text(encoding="utf-8"))
+        given = config if isinstance(config, Mapping) else json.loads(Path(config).read_bytes())
     except (OSError, ValueError, RecursionError) as failure:
-        raise BadInput(f"--config {path} cannot be read: {failure}") from failure
-    is_config = isinstance(given, dict) and all(
-        isinstance(queues, list) and all(isinstance(queue, str) for queue in queues)
+        raise BadInput(f"--config {config} cannot be read: {failure}", code="INVALID_ALLOCATION") from failure
+    is_valid = isinstance(given, Mapping) and all(
+        isinstance(queues, list | tuple) and all(isinstance(queue, str) for queue in queues)
         for queues in given.values()
     )
-    if not is_config:
-        raise BadInput(f'--config {path}: expected the queues of each client, {{"client": ["broker:0", …]}}')
-    return dict(given)
+    if not is_valid:
+        raise BadInput(
+            f'--config {config}: expected the queues of each client, {{"client": ["broker:0", …]}}',
+            code="INVALID_ALLOCATION",
+        )
+    return given

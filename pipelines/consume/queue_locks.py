@@ -1,12 +1,10 @@
-"""Queue locks: rows that let one run at a time read a queue of a group (docs/rocketmq/consume-filter-ha.md 2.4).
+"""Leases that give one run of a group exclusive access to a queue (docs/rocketmq/consume-filter-ha.md 2.4).
 
-RocketMQ's brokers lock a queue for the client that reads it in order, and a lock that is not renewed ends. Here a run locks
-its queues in one commit and unlocks them in another. In between it renews the locks with an empty file whose name is the
-new end (epoch milliseconds): a commit would need a Spark task, and the listener may keep all task slots busy for longer
-than a lock lasts.
+A run locks its queues in one commit and unlocks them in another. It renews the locks by creating an empty file named after
+the new expiry time. A commit would need a Spark task, and the listener may occupy every task slot until the lock expires.
 
-A lock counts until a minute after its end, so that clocks may be a minute apart. It ends at once when its holder was a JVM
-that read on this machine alone and is gone.
+A lock is honoured for a minute after it expires, to allow for clock skew. It is released immediately if its holder was a
+local-mode JVM on this machine that has exited.
 """
 
 from collections.abc import Callable, Collection, Mapping
@@ -20,13 +18,13 @@ from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.store.store import Store
 from commitlake.schemas import QUEUE_LOCKS
 
-# A lock lasts as long as a broker's (rebalance.lockMaxLiveTime) and is renewed as often as by a client (lockInterval).
+# RocketMQ's defaults for rebalance.lockMaxLiveTime and lockInterval.
 LOCK_MS = 60_000
 RENEWED_AFTER_SECONDS = 20.0
-# How far the clocks of two machines may be apart.
+# The tolerated clock skew between machines.
 CLOCKS_APART_MS = 60_000
 
-# The directory of the store that holds the renewals: a directory for each holder, in it a file named after the new end.
+# Renewals are stored as RENEWALS/HOLDER/EXPIRES_MS under the store.
 RENEWALS = "_queue_locks"
 
 
@@ -34,9 +32,10 @@ RENEWALS = "_queue_locks"
 class Lock:
     """A row of `queue_locks`, without its group and queue.
 
-    holder      id of the run that holds it
-    process     the JVM of a run that reads on one machine alone; None for another
-    expires_ms  its end when it was taken, epoch milliseconds
+    Attributes:
+        holder: The run id.
+        process: Identifies the holder's JVM in local mode; None on a cluster.
+        expires_ms: The expiry time before any renewal.
     """
 
     holder: str
@@ -44,7 +43,7 @@ class Lock:
     expires_ms: int
 
     def has_ended(self, now_ms: int) -> bool:
-        """Whether the lock counts no more by this clock: it ended, or its end was written by a clock too far ahead."""
+        """Return whether the lock has expired, or was written by a clock that is too far ahead."""
         return not -CLOCKS_APART_MS <= self.expires_ms - now_ms <= LOCK_MS + CLOCKS_APART_MS
 
 
@@ -52,10 +51,10 @@ Locks = Mapping[Queue, Lock]
 
 
 def read_locks(snapshot: Snapshot, group: str) -> Locks:
-    """The locks of a group, also those that have ended."""
+    """Read a group's locks, including expired ones."""
 
     def find() -> Locks:
-        rows = snapshot.rows(QUEUE_LOCKS, group=group)  # a row a queue that is being read
+        rows = snapshot.rows(QUEUE_LOCKS, group=group)  # one row per locked queue
         return {(row.topic, row.queue_id): Lock(row.holder, row.process, row.expires_ms) for row in rows}
 
     return snapshot.cached(f"locks of {group}", (QUEUE_LOCKS,), find)
@@ -64,11 +63,9 @@ def read_locks(snapshot: Snapshot, group: str) -> Locks:
 def plan_lock(
     snapshot: Snapshot, group: str, queues: Collection[Queue], mine: Lock, is_held: Callable[[Lock], bool]
 ) -> Plan:
-    """A plan that locks those of the queues that no other run holds.
+    """Plan to lock the queues for which no other run has a lock that `is_held`.
 
-    is_held  whether a lock still counts
-
-    Its result: `held`, the queues that it locks; `left`, the others with their locks.
+    The result has `held`, the queues locked, and `left`, the other queues with their locks.
     """
     known = read_locks(snapshot, group)
     others = {queue: lock for queue, lock in known.items() if lock.holder != mine.holder and is_held(lock)}
@@ -81,7 +78,7 @@ def plan_lock(
 
 
 def plan_unlock(snapshot: Snapshot, group: str, holder: str) -> Plan:
-    """A plan that removes the locks of a run."""
+    """Plan to release a run's locks."""
     known = read_locks(snapshot, group)
     return _plan(
         snapshot, group, known, {queue: lock for queue, lock in known.items() if lock.holder != holder}, {}
@@ -99,7 +96,7 @@ def _plan(snapshot: Snapshot, group: str, known: Locks, after: Locks, result: Ma
 
 
 def is_held(store: Store, lock: Lock, now_ms: int) -> bool:
-    """Whether a lock still counts, by its row or its last renewal."""
+    """Return whether a lock is still valid, taking renewals into account."""
     if lock.process is not None and is_gone(lock.process):
         return False
     if not lock.has_ended(now_ms):
@@ -109,7 +106,7 @@ def is_held(store: Store, lock: Lock, now_ms: int) -> bool:
 
 
 def renew(store: Store, holder: str, until_ms: int) -> None:
-    """Move the end of all locks of a run to `until_ms`: a file of this name is created, then those before it removed."""
+    """Extend all locks of a run. The new marker file is created before the older ones are deleted."""
     path = f"{store.path_of(RENEWALS)}/{holder}"
     target, files = hadoop_path(store.spark, f"{path}/{until_ms}")
     before = [name for name in _names(store, path) if name != str(until_ms)]
@@ -119,13 +116,13 @@ def renew(store: Store, holder: str, until_ms: int) -> None:
 
 
 def renewed_until(store: Store, holder: str) -> int | None:
-    """The end of a run's locks by its last renewal, epoch milliseconds; None for a run that has not renewed."""
+    """Return the expiry time of a run's last renewal in epoch milliseconds, or None if it has not renewed."""
     ends = [int(name) for name in _names(store, f"{store.path_of(RENEWALS)}/{holder}") if name.isdigit()]
     return max(ends, default=None)
 
 
 def forget_renewals(store: Store, holder: str) -> None:
-    """Remove the renewals of a run."""
+    """Delete a run's renewal markers."""
     store.remove(f"{store.path_of(RENEWALS)}/{holder}")
 
 

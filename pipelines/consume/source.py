@@ -1,7 +1,7 @@
-"""From which copy of a store a group reads its messages (docs/rocketmq/consume-filter-ha.md 5.6).
+"""Choose the replica that a group reads messages from (docs/rocketmq/consume-filter-ha.md 5.6).
 
-Offsets and failures always go to the master: it has the messages at the same offsets. Only where the master cannot be
-reached a group's offsets are the slave's own.
+Offsets and retries go to the master, which has the same messages at the same offsets. A slave stores the offsets itself
+only if the master is unreachable.
 """
 
 import os
@@ -31,39 +31,42 @@ from commitlake.schemas import CONSUME_QUEUE
 
 
 @dataclass(frozen=True)
-class Copies:
-    """The stores of a run of a group.
+class ConsumerStores:
+    """The stores that one consumer run uses.
 
-    home    has its offsets and takes its failures
-    source  has the messages it reads
+    Attributes:
+        home: Stores the offsets and retries.
+        source: Serves the messages.
     """
 
     home: Store
     source: Store
 
 
-def copies_for(store: Store, replica: str | None, group: str, topic: str | None) -> Copies:
-    """The stores that a group reads from and reports to; without --replica both are the store itself.
+def consumer_stores(store: Store, replica: str | None, group: str, topic: str | None) -> ConsumerStores:
+    """Resolve `--replica`. Without it, both stores are `store`.
 
-    Raises BadInput for a replica that is not there, and for a slave that consumers may not read from.
+    Raises:
+        BadInput: If the replica does not exist or does not serve consumers.
     """
     if replica is None:
-        return Copies(store, store)
+        return ConsumerStores(store, store)
     if replica == AUTO:
         home = master_store(store) or store
-        return Copies(home, _suggested(home, group, topic))
+        return ConsumerStores(home, _suggested(home, group, topic))
     source = named_copy(store, replica)
     master = master_store(source) or source
     if not allows_consumers(source, master.uri):
         raise BadInput(
-            f"--replica is {replica}, and the slave at {source.uri} serves no consumers (slaveReadEnable is false there); "
-            "`settings set slaveReadEnable=true` there allows it"
+            f"--replica is {replica}, but the slave at {source.uri} does not serve consumers (slaveReadEnable is false). "
+            "Run `settings set slaveReadEnable=true` on it.",
+            code="SLAVE_READ_DISABLED",
         )
-    return Copies(master, source)
+    return ConsumerStores(master, source)
 
 
 def _suggested(home: Store, group: str, topic: str | None) -> Store:
-    """The copy that a master suggests to a group: a slave where the group lags far, if slaves serve (5.6, 1 and 2)."""
+    """Return the replica that a master would suggest: a readable slave if the group lags far behind (5.6, 1 and 2)."""
     snapshot = home.snapshot()
     settings = settings_now(snapshot)
     if not settings["slaveReadEnable"]:
@@ -74,15 +77,15 @@ def _suggested(home: Store, group: str, topic: str | None) -> Store:
     is_slow = lag > memory_bytes() * settings["accessMessageInMemoryMaxRatio"] / 100
     wanted = config.which_broker_when_consume_slowly if is_slow else config.broker_id
     slaves = read_slaves(snapshot)
-    uris = (slaves[name].uri for name in _in_turn(str(wanted), slaves))
-    # A slave that began later lacks what the group has still to read.
+    uris = (slaves[name].uri for name in _by_preference(str(wanted), slaves))
+    # A slave whose log starts after `position` lacks messages that the group needs.
     return first_that_serves(home.spark, uris, home.uri, position) or home
 
 
-def _in_turn(wanted: str, slaves: Mapping[str, Replica]) -> list[str]:
-    """Ids of slaves to ask, the wanted one first, then the next number, then any (5.6, 4); none for the master's id.
+def _by_preference(wanted: str, slaves: Mapping[str, Replica]) -> list[str]:
+    """Order slave ids by preference: the wanted id, the next number, then the rest (5.6, 4). Empty for the master's id.
 
-    >>> _in_turn("1", dict.fromkeys(["7", "2", "x"])), _in_turn("0", dict.fromkeys(["1"]))
+    >>> _by_preference("1", dict.fromkeys(["7", "2", "x"])), _by_preference("0", dict.fromkeys(["1"]))
     (['2', '7', 'x'], [])
     """
     if wanted == MASTERS_ID:
@@ -92,9 +95,9 @@ def _in_turn(wanted: str, slaves: Mapping[str, Replica]) -> list[str]:
 
 
 def position_of(snapshot: Snapshot, group: str, topic: str | None) -> int:
-    """The physical offset of the first message that a group has still to read; where the log begins without offsets.
+    """Return the physical offset of a group's oldest unread message, or the log start if it has no offsets.
 
-    With a topic: of that one, and of those that are sent back to the group. A queue that is read to its end does not count.
+    If `topic` is given, only that topic and the group's retry topic are considered.
     """
     head = head_as_found(snapshot)
     offsets = {
@@ -126,5 +129,5 @@ def position_of(snapshot: Snapshot, group: str, topic: str | None) -> int:
 
 
 def memory_bytes() -> int:
-    """The memory of this machine, bytes."""
+    """Return this machine's physical memory."""
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")

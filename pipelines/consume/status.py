@@ -1,15 +1,15 @@
-"""The status that a listener returns for messages, and the contexts that listeners and hooks get with them."""
+"""The status that a listener returns, and the contexts passed to listeners and hooks."""
 
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any
 
-# RocketMQ's default of ackIndex: all messages of the batch succeeded.
+# RocketMQ's default ackIndex, which acknowledges every message of a call.
 ALL = 2**31 - 1
 
 
 class ConsumeStatus(Enum):
-    """What a listener returns. The last two are for orderly ones: done, or the queue waits and the batch comes again."""
+    """A listener's result. SUCCESS and SUSPEND_CURRENT_QUEUE_A_MOMENT are RocketMQ's orderly names for the first two."""
 
     CONSUME_SUCCESS = "CONSUME_SUCCESS"
     RECONSUME_LATER = "RECONSUME_LATER"
@@ -23,11 +23,11 @@ class ConsumeStatus(Enum):
 
 @dataclass
 class ConsumeContext:
-    """What a listener gets with a batch, and may change (docs/rocketmq/consume-filter-ha.md 2.6).
+    """A listener's optional second argument. The listener may set the two attributes below.
 
-    ack_index                      the last message of the batch that succeeded, counted from 0; those after it failed
-    delay_level_when_next_consume  of failed messages: -1 dead letter, 0 the level by their number of retries, above 0
-                                   that level
+    Attributes:
+        ack_index: Index of the last message in the list that succeeded. Later ones are retried.
+        delay_level_when_next_consume: For failed messages: -1 to dead-letter them, 0 for the backoff schedule, or a level.
     """
 
     group: str
@@ -39,11 +39,12 @@ class ConsumeContext:
 
 @dataclass
 class ConsumeMessageContext:
-    """What a hook gets before and after each call of the listener (docs/rocketmq/consume-filter-ha.md 2.6).
+    """The argument of a hook's `consume_message_before` and `consume_message_after`.
 
-    status       the listener's status, by name; None before
-    return_type  SUCCESS, TIME_OUT, EXCEPTION, RETURNNULL or FAILED; None before
-    props        the hook's own, kept from before to after
+    Attributes:
+        status: The name of the listener's status; None before the call.
+        return_type: SUCCESS, TIME_OUT, EXCEPTION, RETURNNULL or FAILED; None before the call.
+        props: Values that the hook wants to pass from before the call to after it.
     """
 
     group: str

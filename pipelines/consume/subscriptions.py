@@ -1,7 +1,4 @@
-"""Subscriptions: the filter of a group on a topic, and the rows it selects.
-
-docs/rocketmq/consume-filter-ha.md 2.1 and 4.
-"""
+"""Store subscriptions and translate their filters to Spark conditions (docs/rocketmq/consume-filter-ha.md 2.1, 4)."""
 
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -27,7 +24,7 @@ TYPES = (TAG, SQL92, CLASS)
 
 @dataclass(frozen=True)
 class Subscription:
-    """A row of the table: the filter of one group on one topic."""
+    """A row of `subscriptions`: one group's filter on one topic."""
 
     group: str
     topic: str
@@ -37,17 +34,14 @@ class Subscription:
 
 
 def read_subscriptions(snapshot: Snapshot) -> list[Subscription]:
-    """All subscriptions; one a group and topic."""
+    """Read all subscriptions. There is at most one per group and topic."""
     return [
         Subscription(*(row[name] for name in SUBSCRIPTIONS.names)) for row in snapshot.rows(SUBSCRIPTIONS)
     ]
 
 
 def plan_subscribe(snapshot: Snapshot, subscription: Subscription) -> Plan:
-    """A plan that replaces the subscription of a group to a topic; it writes nothing when it is the same.
-
-    Its result: `subscriptions`, how many the group has.
-    """
+    """Plan to create or replace a subscription, unless it is unchanged. The result counts the group's `subscriptions`."""
     known = {(one.group, one.topic): one for one in read_subscriptions(snapshot)}
     before = known.get((subscription.group, subscription.topic))
     if before is not None and replace(before, sub_version=subscription.sub_version) == subscription:
@@ -58,36 +52,42 @@ def plan_subscribe(snapshot: Snapshot, subscription: Subscription) -> Plan:
 
 
 def expect_subscription(subscription: Subscription, settings: Settings) -> None:
-    """Raises BadInput for a subscription that a broker with these settings refuses."""
+    """Raise BadInput if a broker with these settings would reject the subscription."""
     kind = subscription.expression_type
     if kind not in TYPES:
-        raise BadInput(f"--filter-type is {kind}; expected one of {', '.join(TYPES)}")
+        raise BadInput(
+            f"--filter-type is {kind}; expected one of {', '.join(TYPES)}", code="INVALID_ARGUMENT"
+        )
     if kind == SQL92 and not settings["enablePropertyFilter"]:
         raise BadInput(
-            "SQL92 filters are off in this store (enablePropertyFilter is false); select by tags, or make a store with "
-            "enablePropertyFilter=true"
+            "SQL92 filters are disabled (enablePropertyFilter is false). Filter by tag, or run "
+            "`commitlake settings set enablePropertyFilter=true`.",
+            code="SQL92_DISABLED",
         )
-    Selection(subscription, "")
+    Selection(subscription)
 
 
 @dataclass(frozen=True)
 class Selection:
-    """Which rows a subscription selects; it selects all rows of the retry topic (4.1).
+    """The conditions that a subscription's filter puts on rows. Retries are never filtered (4.1).
 
-    Raises BadInput for an expression that RocketMQ refuses. Here a class filter selects all: it runs in class_pages.py.
+    A class filter selects everything here and is applied later, by `apply_class_filter`.
+
+    Raises:
+        BadInput: If RocketMQ would reject the expression.
     """
 
     subscription: Subscription
-    retry_topic: str
+    retry_topics: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         try:
             _ = self._tags, self._parsed
-        except FilterSyntaxError as wrong:
-            one = self.subscription
+        except FilterSyntaxError as failure:
+            kind, expression = self.subscription.expression_type, self.subscription.expression
             raise BadInput(
-                f"the {one.expression_type} filter {one.expression!r} is refused: {wrong}"
-            ) from wrong
+                f"The {kind} filter {expression!r} is invalid: {failure}", code="INVALID_FILTER"
+            ) from failure
 
     @cached_property
     def _tags(self) -> TagFilter | None:
@@ -101,21 +101,21 @@ class Selection:
 
     @property
     def is_all(self) -> bool:
-        """Whether all rows are selected, by the tags *."""
+        """Whether the filter is the tag wildcard `*`."""
         return self._tags is not None and self._tags.matches_all
 
     @property
     def has_codes(self) -> bool:
-        """Whether the filter is a list of tags, so that the hashes in the consume queue rule out most other rows."""
+        """Whether the filter is a list of tags, so that the tag hashes in the consume queue can prefilter rows."""
         return self._tags is not None and not self._tags.matches_all
 
     def of_entry(self) -> Column:
-        """Whether an entry of the consume queue may be selected."""
+        """Return the prefilter on consume queue entries. Hash collisions can cause false positives."""
         assert self._tags is not None, "the consume queue holds the hashes of tags only"
         return self._is_retry() | self._tags.matches_code(F.col("tags_code"))
 
     def of_row(self) -> Column:
-        """Whether a row of the log is selected."""
+        """Return the exact condition on commit log rows."""
         if self._parsed is not None:
             condition = condition_of(self._parsed, lambda name: property_value(F.col("properties"), name))
             return self._is_retry() | F.coalesce(condition, F.lit(False))
@@ -125,4 +125,4 @@ class Selection:
         return F.lit(True)
 
     def _is_retry(self) -> Column:
-        return F.col("topic") == self.retry_topic
+        return F.col("topic").isin(*self.retry_topics)

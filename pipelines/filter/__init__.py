@@ -1,4 +1,4 @@
-"""Which messages a group selects: by tag, by SQL92 over properties, by a Python class of the user."""
+"""Message filters of subscriptions: tags, SQL92 over properties, and user-defined classes."""
 
 from commitlake.pipelines.filter.errors import FilterSyntaxError
 from commitlake.pipelines.filter.sql92 import sql92_condition

@@ -74,7 +74,7 @@ class UploadedClass:
         try:
             # The CRC in the name keeps different sources in different modules.
             module = import_source(
-                f"uploaded_class_filter_{self.crc}", self.source, f"<class filter {self.class_name}>"
+                f"uploaded_class_filter_{self.crc}", self.source, f"class filter {self.class_name}"
             )
         except Exception as failure:
             raise BadInput(

@@ -1,4 +1,4 @@
-"""A message as the user's Python code gets it: selectors, filters, checkers, and the listeners of a group."""
+"""The message object passed to listeners, selectors, filters, checkers and hooks."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
@@ -16,9 +16,9 @@ from commitlake.pipelines.rocketmq.settings import INT_MAX, MAX_UNPACKED_BYTES
 
 @dataclass(frozen=True)
 class Message:
-    """Fields named as the commit log's columns, and `tags`, `keys`, `properties` (a dict), `message_id`, `unique_key`.
+    """A message, with the commit log's columns plus `tags`, `keys`, `message_id` and `unique_key`.
 
-    A field that a message does not have yet is None: before it is put it has no offsets.
+    `properties` is a dict and `body` is decompressed. Before a message is put, fields such as its offsets are None.
     """
 
     topic: str
@@ -51,16 +51,17 @@ class Message:
     claim: str | None = None
 
 
-# Columns of the log that a stored message is made of, in the order of `message_columns`.
+# The log columns that StoredMessage exposes unchanged, in the order of `message_columns`.
 STORED = (
     "topic", "queue_id", "queue_offset", "physical_offset", "size_bytes", "flag", "sys_flag", "born_timestamp",
     "born_host", "store_timestamp", "store_host", "reconsume_times", "prepared_transaction_offset", "segment",
     "body_crc", "append_seq", "append_id", "due_ms", "source_offset", "origin_offset", "purpose", "claim",
 )  # fmt: skip
+_BACKING_COLUMNS = (*STORED, "stored_body", "stored_properties", "max_unpacked_bytes")
 
 
 class _Column:
-    """A value of a row, looked up when the message's attribute is first read, and kept."""
+    """A descriptor that reads an attribute from the message's batch on first access and caches it."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -72,9 +73,9 @@ class _Column:
 
 
 class StoredMessage(Message):
-    """A message of the log, as a client gets it: a compressed body is unpacked.
+    """A message backed by one row of a columnar batch.
 
-    Attributes are looked up and parsed when they are first read: most code reads a body or a key, not all of them.
+    Attributes are converted, parsed and decompressed lazily, because most user code reads only a few.
     """
 
     stored_body: bytes
@@ -83,17 +84,21 @@ class StoredMessage(Message):
 
     @classmethod
     def of(cls, columns: Mapping[str, Sequence[Any]], row: int) -> "StoredMessage":
-        """The message at `row` of columns by name: STORED, `stored_body`, `stored_properties` (as they lie in the log).
+        """Wrap one row of the columns that `message_columns` selects.
 
-        The column `max_unpacked_bytes` is a limit: `body` raises BodyTooLarge for a compressed body with more bytes.
+        Reading `body` raises BodyTooLarge if it decompresses to more than the row's `max_unpacked_bytes`.
         """
         message = cls.__new__(cls)
         values = message.__dict__
         values["columns"], values["row"] = columns, row
         return message
 
+    def as_columns(self) -> dict[str, list[Any]]:
+        """Return one-row columns from which `of` can rebuild the message, without decompressing its body."""
+        return {name: [getattr(self, name)] for name in _BACKING_COLUMNS}
+
     def __reduce__(self) -> tuple[Any, ...]:
-        """It is pickled as a plain Message: its columns are those of a whole batch."""
+        """Pickle as a plain Message, to avoid serializing the whole batch."""
         return Message, tuple(getattr(self, each.name) for each in fields(Message))
 
     def _with(self, **changes: Any) -> "StoredMessage":
@@ -102,15 +107,15 @@ class StoredMessage(Message):
         return changed
 
     def placed(self, topic: str, queue_id: int) -> "StoredMessage":
-        """The same message in another topic and queue: those it was sent to, or failed in."""
+        """Return a copy that shows another topic and queue, such as the original ones of a retry or half message."""
         return self._with(topic=topic, queue_id=queue_id)
 
     def tried(self, times: int) -> "StoredMessage":
-        """The same message after `times` more tries."""
+        """Return a copy with `times` added to `reconsume_times`."""
         return self._with(reconsume_times=min(self.reconsume_times + times, INT_MAX))
 
     def start_consuming(self, now_ms: int) -> None:
-        """Note when a listener gets it, as RocketMQ's client does: it is the property CONSUME_START_TIME from now on."""
+        """Set the CONSUME_START_TIME property, as RocketMQ's client does before it calls a listener."""
         values = self.__dict__
         values["consume_start_ms"] = now_ms
         values.pop("properties", None)
@@ -143,12 +148,12 @@ class StoredMessage(Message):
         return message_id_of(self.store_host or "", self.physical_offset or 0)
 
 
-for _name in (*STORED, "stored_body", "stored_properties", "max_unpacked_bytes"):
+for _name in _BACKING_COLUMNS:
     setattr(StoredMessage, _name, _Column(_name))
 
 
 class Columns(dict[str, list[Any]]):
-    """Columns of a batch as lists, each made when it is first read."""
+    """The columns of an Arrow batch, each converted to a list on first access."""
 
     def __init__(self, batch: pa.RecordBatch) -> None:
         self._batch = batch
@@ -160,7 +165,7 @@ class Columns(dict[str, list[Any]]):
 
 
 def message_columns(max_unpacked_bytes: int = MAX_UNPACKED_BYTES) -> list[Column]:
-    """The columns of log rows from which `messages_of` makes messages."""
+    """Select the log columns that `messages_of` needs."""
     return [
         *[F.col(name) for name in STORED],
         F.col("body").alias("stored_body"),
@@ -170,14 +175,14 @@ def message_columns(max_unpacked_bytes: int = MAX_UNPACKED_BYTES) -> list[Column
 
 
 def messages_of(batch: pa.RecordBatch) -> Iterator[StoredMessage]:
-    """A message for each row of a batch that has message_columns()."""
+    """Yield a message per row of a batch that has `message_columns`."""
     columns = Columns(batch)
     for row in range(batch.num_rows):
         yield StoredMessage.of(columns, row)
 
 
 def read_properties(text: str) -> dict[str, str]:
-    r"""The properties of a properties string; of a name that comes twice, the last (docs/rocketmq/store.md 1.8).
+    r"""Parse a properties string. If a name is repeated, the last value wins (docs/rocketmq/store.md 1.8).
 
     >>> read_properties("TAGS\x01a=b\x02KEYS\x01\x02\x01x\x02k\x011\x012")
     {'TAGS': 'a=b', 'k': '1\x012'}

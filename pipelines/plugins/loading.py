@@ -78,6 +78,15 @@ def load_hook(target: Any) -> Any:
     return None if target is None else load_object("--hook", target)
 
 
+def call_hook(method: Callable[[Any], Any] | None, context: Any) -> None:
+    """Call a hook method if there is one, ignoring its exceptions as RocketMQ does."""
+    if method is not None:
+        try:
+            method(context)
+        except BaseException as failure:
+            expect_no_control_c(failure)
+
+
 def expect_no_control_c(failure: BaseException) -> None:
     """Re-raise KeyboardInterrupt. Any other exception from user code, even SystemExit, fails only that call."""
     if isinstance(failure, KeyboardInterrupt):

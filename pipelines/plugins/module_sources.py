@@ -16,6 +16,8 @@ from importlib.util import module_from_spec, resolve_name
 from pathlib import Path
 from types import CodeType, ModuleType
 
+from commitlake.pipelines.runtime.legacy_imports import compile_stored_source
+
 # Top-level packages that every worker already has.
 RUNTIME_PACKAGES = sys.stdlib_module_names | {"__main__", "commitlake", "delta", "py4j", "pyspark"}
 
@@ -104,9 +106,9 @@ def _imports(code: bytes, package: str) -> Iterator[str]:
 
 
 def import_source(name: str, text: str, label: str) -> ModuleType:
-    """Import source text as a module that `collect_sources` can find. Tracebacks show `label` as its file."""
-    loader = _MemoryLoader(name, label, text.encode())
-    module = sys.modules[name] = module_from_spec(ModuleSpec(name, loader, origin=label))
+    """Import source text from a store as a module that `collect_sources` can find. Tracebacks show `<label>`."""
+    loader = _MemoryLoader(name, f"<{label}>", text.encode())
+    module = sys.modules[name] = module_from_spec(ModuleSpec(name, loader, origin=loader.path))
     loader.exec_module(module)
     return module
 
@@ -127,12 +129,19 @@ def install_sources(sources: Mapping[str, ModuleSource]) -> None:
     _FINDER.sources.update(sources)
 
 
+def forget_shipped_modules() -> list[ModuleType]:
+    """Unload and return the shipped modules, so that a forked process imports them again and opens its own connections."""
+    return [sys.modules.pop(name) for name in _FINDER.sources if name in sys.modules]
+
+
 class _MemoryLoader(SourceFileLoader):
     def __init__(self, name: str, path: str, code: bytes) -> None:
         super().__init__(name, path)
         self.code = code
 
     def get_code(self, fullname: str) -> CodeType:
+        if self.path.startswith("<"):  # from `import_source`
+            return compile_stored_source(self.code.decode(), self.path)
         return compile(self.code, self.path, "exec", dont_inherit=True)
 
 

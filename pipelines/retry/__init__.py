@@ -1,1 +1,1 @@
-"""Messages a group failed on: sent back to wait, given up as dead letters, redriven."""
+"""Retries, dead letters and redrive of messages that a consumer group failed to process."""

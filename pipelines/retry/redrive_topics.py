@@ -1,4 +1,4 @@
-"""The topics that redriven rows go to."""
+"""Validate the target topics of a redrive."""
 
 from collections.abc import Set
 
@@ -11,48 +11,48 @@ from commitlake.pipelines.metadata.topics import (
     read_topics,
     topic_made_on_the_fly,
 )
-from commitlake.pipelines.rocketmq.names import SEND_FORBIDDEN, topic_name_violation
+from commitlake.pipelines.rocketmq.names import RETRY_PREFIX, SEND_FORBIDDEN, topic_name_violation
 from commitlake.pipelines.store.snapshot import Snapshot
 
-
-def expect_no_own_topic(names: Set[str]) -> None:
-    """Raises BadInput where rows would go to a topic of the store's own, in which they would wait for ever."""
-    own = sorted(names & SEND_FORBIDDEN)
-    if own:
-        raise BadInput(
-            f"rows would go to {own[0]}, which is the store's own: no message may be sent to it. Say where they are to go "
-            "with --to-topic, or leave them out of --where"
-        )
+_REMEDY = "Choose another topic with --to-topic, or exclude these messages with --where."
 
 
-def topics_of(snapshot: Snapshot, names: Set[str]) -> tuple[dict[str, TopicConfig], list[TopicConfig]]:
-    """The topics by name, and those of them that are missing: they are made on the fly where a put would make them.
+def target_topics(snapshot: Snapshot, names: Set[str]) -> tuple[dict[str, TopicConfig], list[TopicConfig]]:
+    """Return the configuration of each target, and the targets that must be created first, as a put would create them.
 
-    Raises BadInput for a topic that may not be made or written to, and where the store may not be written to.
+    Raises:
+        BadInput: If a target is internal, read-only or cannot be created, or if the store is read-only.
     """
+    if internal := sorted(names & SEND_FORBIDDEN):  # messages would stay there forever
+        raise BadInput(
+            f"Cannot redrive to the internal topic {internal[0]}. {_REMEDY}", code="REDRIVE_TARGET_INVALID"
+        )
     settings = snapshot.store.settings
     expect_store_writable(settings)
     topics = read_topics(snapshot)
-    missing = sorted(names - set(topics))
-    if missing and not settings["autoCreateTopicEnable"]:
-        raise BadInput(
-            f"topic {missing[0]} does not exist and autoCreateTopicEnable is false; create it first"
-        )
-    for name in missing:
-        complaint = topic_name_violation(name)
-        if complaint is not None:
+    missing = []
+    for name in sorted(names - set(topics)):
+        if (violation := topic_name_violation(name)) is not None:
+            raise BadInput(f"{violation}. {_REMEDY}", code="REDRIVE_TARGET_INVALID")
+        if name.startswith(RETRY_PREFIX):
+            missing.append(TopicConfig(name, 1, 1))
+        elif settings["autoCreateTopicEnable"]:
+            missing.append(topic_made_on_the_fly(name, default_topic(topics, settings)))
+        else:
             raise BadInput(
-                f"{complaint}. Say where the rows are to go with --to-topic, or leave them out of --where"
+                f"Topic {name} does not exist and autoCreateTopicEnable is false. Create it with `topics create`.",
+                code="TOPIC_NOT_FOUND",
             )
-    default = default_topic(topics, settings)
-    made = [topic_made_on_the_fly(name, default) for name in missing]
-    targets = {name: topics[name] for name in names & set(topics)} | {config.topic: config for config in made}
+    targets = {name: topics[name] for name in names & set(topics)} | {
+        config.topic: config for config in missing
+    }
     for config in targets.values():
         if not config.is_writable:
             raise BadInput(
-                f"topic {config.topic} is not writable (perm {config.perm}); `topics update {config.topic} --perm RW` "
-                "allows it, or name another with --to-topic"
+                f"Topic {config.topic} is not writable (perm {config.perm}). Run `topics update {config.topic} --perm RW`, "
+                "or choose another with --to-topic.",
+                code="TOPIC_NOT_WRITABLE",
             )
         if config.write_queue_nums < 1:
-            raise BadInput(no_queues_violation(config))
-    return targets, made
+            raise BadInput(no_queues_violation(config), code="TOPIC_NOT_WRITABLE")
+    return targets, missing

@@ -1,24 +1,23 @@
-"""Send back: a message a group failed on comes again later, or is given up as a dead letter.
+"""Plan send-backs: append a failed message as a delayed retry or as a dead letter.
 
-docs/rocketmq/delay-retry-transaction.md 4.3, columns R and Q of 0.5. One failure of a group is sent back once: the claim
-names the group and the generation of the queue, which a reset raises, so that the same message may fail again after it.
+See docs/rocketmq/delay-retry-transaction.md 4.3, and columns R and Q of 0.5. A send-back is idempotent: its claim names the
+group and the queue's generation. An offset reset increases the generation, so the same message can fail again.
 
-How long a retry waits is decided here and kept in `due_ms`: its level is one of retryDelayLevel, the ladder of retries, so
-that a table made for other delays does not change it (3.5, defect 7). DELAY and the queue of the schedule topic are those of
-RocketMQ all the same, within messageDelayLevel (1.2).
+The backoff comes from retryDelayLevel and is stored in `due_ms`, so a custom messageDelayLevel does not affect it (3.5,
+defect 7). The DELAY property and the schedule queue still follow messageDelayLevel, as in RocketMQ (1.2).
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
-from typing import Any
+from dataclasses import replace
 
 import pyarrow as pa
+import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.log.claims import spans_of, unclaimed
-from commitlake.pipelines.log.copies import COPIES_OF_AN_APPEND, copies_of, plan_copies, warn_of_no_copy
+from commitlake.pipelines.log.copies import COPIES_OF_AN_APPEND, copies_of, plan_copies
 from commitlake.pipelines.log.park import clamped_level, delayed_properties, level_delay_ms
 from commitlake.pipelines.metadata.groups import (
     SubscriptionGroupConfig,
@@ -28,34 +27,36 @@ from commitlake.pipelines.metadata.groups import (
 )
 from commitlake.pipelines.metadata.permissions import store_writing_violation, topic_writing_violation
 from commitlake.pipelines.metadata.topics import plan_retry_topics, read_topics
+from commitlake.pipelines.retry.failures import failure_writes
 from commitlake.pipelines.rocketmq.message_ids import message_id
 from commitlake.pipelines.rocketmq.names import SCHEDULE_TOPIC, dead_letter_topic, retry_topic
-from commitlake.pipelines.rocketmq.properties import property_value, without
-from commitlake.pipelines.rocketmq.record import property_pair, with_store_host_bit
+from commitlake.pipelines.rocketmq.properties import LONGEST, property_value, without
+from commitlake.pipelines.rocketmq.record import BLANK_BYTES, property_pair, with_store_host_bit
 from commitlake.pipelines.rocketmq.settings import INT_MAX, Settings
-from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.plan import Plan
 from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.views.retries import OVERSIZED
 from commitlake.schemas import CONSUMER_OFFSETS
 
-RETRY, DEAD_LETTER = "retry", "dead_letter"
-# The first retry waits as level 3 of the ladder does, the next as level 4, and so on (4.5).
+RETRY, DEAD_LETTER, DROPPED = "retry", "dead_letter", "dropped"
+# The first retry uses level 3 of the backoff schedule, the second level 4, and so on (4.5).
 FIRST_RETRY_LEVEL = 3
 
-# Counts of plan_send_back's result: what became of failed messages.
-SENT_BACK_COUNTS = ("sent_back", "dead_lettered", "dropped")
+# The counts in the result of `plan_send_back`.
+SENT_BACK_COUNTS = ("sent_back", "dead_lettered", "dropped", "oversized")
 
-# Columns of a request to send a message back, and their types.
+# The columns of a send-back request, with their types.
 REQUEST_COLUMNS: Mapping[str, str] = {
     "physical_offset": "long",
     "message_id": "string",
     "delay_level": "int",
     "max_reconsume_times": "int",
+    "error": "string",
 }
 
 
 def claim_prefix(group: str) -> str:
-    """The prefix of every claim of a group; the generation follows."""
+    """Return the prefix of a group's claims, which the generation follows."""
     return f"group:{group}#"
 
 
@@ -64,17 +65,18 @@ def claim_of(group: str, generation: Column) -> Column:
 
 
 def group_config(snapshot: Snapshot, group: str) -> SubscriptionGroupConfig:
-    """A group's config, or the one that `plan_group` makes. Raises BadInput for a group that may not be made."""
+    """Return a group's configuration, or the default for a new group. Raises BadInput if it cannot be created."""
     groups = read_groups(snapshot)
     if group not in groups and not snapshot.store.settings["autoCreateSubscriptionGroup"]:
         raise BadInput(
-            f"group {group} does not exist and autoCreateSubscriptionGroup is false; create it with `topics create-group`"
+            f"Group {group} does not exist and autoCreateSubscriptionGroup is false. Create it with `topics create-group`.",
+            code="GROUP_NOT_FOUND",
         )
     return groups.get(group) or with_group_created(groups, SubscriptionGroupConfig(group))[group]
 
 
 def plan_group(snapshot: Snapshot, group: str) -> Plan:
-    """The plan that makes a missing group, as a consumer that connects does. Raises BadInput as `group_config`."""
+    """Plan the automatic creation of a missing group. Raises BadInput if it cannot be created."""
     return (
         Plan()
         if group in read_groups(snapshot)
@@ -82,73 +84,56 @@ def plan_group(snapshot: Snapshot, group: str) -> Plan:
     )
 
 
-def sending_back_violation(snapshot: Snapshot, group: SubscriptionGroupConfig) -> str | None:
-    """Why nothing may be sent back for a group (4.3-3 to 6); None when it may."""
-    return store_writing_violation(snapshot.store.settings) or _retries_violation(snapshot, group)
-
-
 def _retries_violation(snapshot: Snapshot, group: SubscriptionGroupConfig) -> str | None:
-    """Why the group's retry topic may not be written to; None if it may, or if the group has no retry queues (4.3-4)."""
+    """Return why the retry topic is not writable. A group without retry queues never writes to it (4.3-4)."""
     return topic_writing_violation(snapshot, retry_topic(group.group)) if group.retry_queue_nums > 0 else None
 
 
-def expect_sending_back(snapshot: Snapshot, group: SubscriptionGroupConfig) -> None:
-    """Raises BadInput where nothing may be sent back for a group."""
-    complaint = sending_back_violation(snapshot, group)
-    if complaint is not None:
-        raise BadInput(
-            f"failures of group {group.group} cannot be sent back: {complaint}. Nothing was written"
-        )
+def _denied(error: type[StoreError], group: SubscriptionGroupConfig, violation: str) -> StoreError:
+    return error(
+        f"Failed messages of group {group.group} cannot be sent back: {violation}",
+        code="SEND_BACK_NOT_PERMITTED",
+    )
+
+
+def expect_sending_back(
+    snapshot: Snapshot, group: SubscriptionGroupConfig, error: type[StoreError] = BadInput
+) -> None:
+    """Raise `error` unless permissions allow send-backs (4.3-3 to 6). Pass StoreError once the run may have written."""
+    violation = store_writing_violation(snapshot.store.settings) or _retries_violation(snapshot, group)
+    if violation is not None:
+        raise _denied(error, group, violation)
 
 
 def expect_retries_writable(snapshot: Snapshot, group: SubscriptionGroupConfig) -> None:
-    """Raises BadInput where the group's retry topic may not be written to.
+    """Raise BadInput if the group's retry topic is not writable.
 
-    A store that may only be read is no reason: brokers are drained like that. Its group reads until a message fails.
+    A read-only store passes, because that is how a broker is drained. Its groups can consume until a message fails.
     """
-    complaint = _retries_violation(snapshot, group)
-    if complaint is not None:
-        raise BadInput(
-            f"what group {group.group} fails on could not be sent back: {complaint}. Nothing was read or written"
-        )
-
-
-def _expect_still_allowed(snapshot: Snapshot, group: SubscriptionGroupConfig) -> None:
-    """Raises StoreError where nothing may be sent back any more: what a run did before stays."""
-    complaint = sending_back_violation(snapshot, group)
-    if complaint is not None:
-        raise StoreError(
-            f"failures of group {group.group} cannot be sent back: {complaint}. Nothing was written of them; run again once "
-            "it is allowed"
-        )
+    violation = _retries_violation(snapshot, group)
+    if violation is not None:
+        raise _denied(BadInput, group, violation)
 
 
 def plan_group_topics(snapshot: Snapshot, group: SubscriptionGroupConfig) -> Plan:
-    """The plan that makes the group's retry and dead letter topics, where they do not exist or have too few queues.
-
-    Raises StoreError where nothing may be sent back.
-    """
-    _expect_still_allowed(snapshot, group)
+    """Plan to create or extend a group's retry and dead-letter topics. Raises StoreError if send-backs are denied."""
+    expect_sending_back(snapshot, group, StoreError)
     return plan_retry_topics(snapshot, group.group, group.retry_queue_nums)
 
 
 def failures_of(snapshot: Snapshot, requests: DataFrame, group: SubscriptionGroupConfig) -> DataFrame:
-    """One row a failed message: its claim and the decision about it.
-
-    requests  `request` and the slim columns of the message, as with_rows returns them; of several for one, the first counts
-    adds      `claim`, `purpose`, `level` (int, not clamped)
-    """
+    """Convert requests, as returned by `with_rows`, to the rows of `decide_retries`. The first request per message wins."""
     first = (
         requests.groupBy("source_offset")
-        .agg(F.min_by(F.struct("*"), "request").alias("asked"))
-        .select("asked.*")
+        .agg(F.min_by(F.struct("*"), "request").alias("first"))
+        .select("first.*")
     )
     generations = (
         snapshot.read(CONSUMER_OFFSETS, group=group.group)
         .where(F.col("client_id") == "")
         .select("topic", "queue_id", "generation")
     )
-    return decided(
+    return decide_retries(
         first.join(F.broadcast(generations), ["topic", "queue_id"], "left")
         .withColumn("generation", F.coalesce("generation", F.lit(0)))
         .withColumn("order", F.col("request")),
@@ -156,17 +141,20 @@ def failures_of(snapshot: Snapshot, requests: DataFrame, group: SubscriptionGrou
     )
 
 
-def _raised(times: Column, by: int) -> Column:
-    """`times` + `by`, int; an imported count may be the largest int, and stays so."""
-    return F.coalesce(F.try_add(times, F.lit(by)), F.lit(INT_MAX))
+def _saturating_add(times: Column, increment: int) -> Column:
+    """Add without overflowing: an imported retry count may already be the largest int."""
+    return F.coalesce(F.try_add(times, F.lit(increment)), F.lit(INT_MAX))
 
 
-def decided(failures: DataFrame, group: SubscriptionGroupConfig) -> DataFrame:
-    """What becomes of failed messages (4.3-9 to 12): `segment`, `source_offset`, `claim`, `purpose`, `level`,
-    `reconsume_times`, `order`.
+def decide_retries(failures: DataFrame, group: SubscriptionGroupConfig) -> DataFrame:
+    """Choose between a retry and a dead letter for each failure, and choose the backoff level (4.3-9 to 12).
 
-    failures  `segment`, `source_offset`, `reconsume_times` (those of the log, and tries in order after them), `generation`,
-              `delay_level` (null: by the retries), `order`; `max_reconsume_times` where it is not the group's
+    Args:
+        failures: `segment`, `source_offset`, `reconsume_times` (including orderly attempts), `generation`, `delay_level`
+            and `max_reconsume_times` (null for the defaults), a unique `order`, and optionally `error`.
+
+    Returns:
+        `segment`, `source_offset`, `claim`, `purpose`, `level` (not clamped), `reconsume_times`, `order` and `error`.
     """
     times, requested = F.col("reconsume_times"), F.coalesce("delay_level", F.lit(0))
     limit = F.coalesce("max_reconsume_times", F.lit(group.retry_max_times))
@@ -176,17 +164,11 @@ def decided(failures: DataFrame, group: SubscriptionGroupConfig) -> DataFrame:
         "source_offset",
         claim_of(group.group, F.col("generation")).alias("claim"),
         F.when(is_dead, DEAD_LETTER).otherwise(RETRY).alias("purpose"),
-        F.when(requested > 0, requested).otherwise(_raised(times, FIRST_RETRY_LEVEL)).alias("level"),
+        F.when(requested > 0, requested).otherwise(_saturating_add(times, FIRST_RETRY_LEVEL)).alias("level"),
         times.alias("reconsume_times"),
         "order",
+        "error" if "error" in failures.columns else F.lit(None).cast("string").alias("error"),
     )
-
-
-@dataclass(frozen=True)
-class SentTo:
-    """How far an append of a job run has come: failures up to this `order` are sent back or given up."""
-
-    order: int
 
 
 def plan_send_back(
@@ -195,79 +177,88 @@ def plan_send_back(
     group: SubscriptionGroupConfig,
     now_ms: int,
     append_id: str,
-    after: SentTo | None = None,
+    from_order: int | None = None,
     limit: int = COPIES_OF_AN_APPEND,
 ) -> Plan:
-    """The plan that appends the copies of failures that are not claimed yet, at most `limit` of them.
+    """Plan one append of at most `limit` failures that were not sent back before, and record their reasons.
 
-    failures  as decided returns them; each has an `order` of its own
-    after     how far an earlier append of the same job run has come
+    A retry is larger than its source. If it does not fit a record, the source itself becomes the dead letter: it is
+    recorded in `failures` as oversized, and nothing is appended.
 
-    The result: `sent_back`, `dead_lettered`, `dropped` (of a group without retry queues, or `too_large`), `too_large` (as
-    of CopyPlan: a copy that fits no segment never will, and all other failures would wait for it), `more` (how far this
-    append has come; None when nothing is left). Raises StoreError where nothing may be sent back.
+    Args:
+        failures: Rows from `decide_retries`.
+        from_order: The `more` value of this run's previous append.
+
+    Returns:
+        A plan whose result has SENT_BACK_COUNTS, `outcomes` (the chosen rows with an `outcome` column, or None) and
+        `more` (the `order` to resume from, or None).
+
+    Raises:
+        StoreError: If permissions do not allow send-backs.
     """
-    _expect_still_allowed(snapshot, group)
-    if after is not None:
-        failures = failures.where(F.col("order") > after.order)
+    expect_sending_back(snapshot, group, StoreError)
+    if from_order is not None:
+        failures = failures.where(F.col("order") >= from_order)
     spans = spans_of(failures)
     chosen = (
         unclaimed(snapshot, failures, spans).drop("segment").orderBy("order").limit(limit + 1).toArrow()
         if spans
         else None
     )
-    nothing = {"sent_back": 0, "dead_lettered": 0, "dropped": 0, "too_large": (), "more": None}
+    result = {**dict.fromkeys(SENT_BACK_COUNTS, 0), "outcomes": None, "more": None}
     if chosen is None or not chosen.num_rows:
-        return Plan((), nothing)
-    if group.retry_queue_nums <= 0:  # RocketMQ answers SUCCESS and stores nothing (4.3-4)
-        return Plan((), {**nothing, "dropped": chosen.num_rows})
-    is_last, chosen = chosen.num_rows <= limit, _first(chosen, limit)
-    settings = snapshot.store.settings
-    known_topic = read_topics(snapshot).get(retry_topic(group.group))
-    if known_topic is not None:
-        # A queue that the topic does not have is never chosen: no consumer would read it.
-        group = replace(group, retry_queue_nums=min(group.retry_queue_nums, known_topic.write_queue_nums))
+        return Plan((), result)
+    if chosen.num_rows > limit:
+        chosen = chosen.sort_by("order")
+        result["more"], chosen = chosen.column("order")[limit].as_py(), chosen.slice(0, limit)
+    if group.retry_queue_nums <= 0:  # RocketMQ reports success and stores nothing (4.3-4)
+        outcomes = chosen.append_column("outcome", pa.repeat(DROPPED, chosen.num_rows))
+        return Plan(
+            failure_writes(snapshot, group.group, outcomes, now_ms), {**result, "dropped": chosen.num_rows}
+        )
+    settings, topic = snapshot.store.settings, retry_topic(group.group)
+    topic_config = read_topics(snapshot).get(topic)
+    if topic_config is not None:
+        # No consumer would read a queue that the topic does not have.
+        group = replace(group, retry_queue_nums=min(group.retry_queue_nums, topic_config.write_queue_nums))
+    # On delivery the retry topic replaces the schedule topic, and that record must fit too.
+    growth_bytes = F.when(F.col("purpose") == RETRY, max(len(topic) - len(SCHEDULE_TOPIC), 0)).otherwise(0)
     planned = plan_copies(
         snapshot,
-        chosen,
-        lambda rows: sent_back_copies(rows, group, settings),
+        chosen.drop_columns("error"),
+        lambda rows: with_oversized_marked(sent_back_copies(rows, group, settings), settings, growth_bytes),
         now_ms,
         append_id,
         leaves_out_too_large=True,
     )
-    counts = planned.rows_by_purpose
+    oversized = pa.array([offset for offset, _ in planned.too_large], pa.int64())
+    is_oversized = pc.is_in(chosen.column("source_offset"), oversized)
+    outcomes = chosen.append_column("outcome", pc.if_else(is_oversized, OVERSIZED, chosen.column("purpose")))
     return Plan(
-        planned.writes,
+        (*failure_writes(snapshot, group.group, outcomes, now_ms), *planned.writes),
         {
-            "sent_back": counts.get(RETRY, 0),
-            "dead_lettered": counts.get(DEAD_LETTER, 0),
-            "dropped": len(planned.too_large),
-            "too_large": planned.too_large,
-            "more": None if is_last else SentTo(chosen.column("order")[-1].as_py()),
+            **result,
+            "sent_back": planned.rows_by_purpose.get(RETRY, 0),
+            "dead_lettered": planned.rows_by_purpose.get(DEAD_LETTER, 0) + len(oversized),
+            "oversized": len(oversized),
+            "outcomes": outcomes,
         },
     )
 
 
-def warn_of_given_up(context: JobContext, group: str, part: Mapping[str, Any]) -> None:
-    """Warn of failures that an append has given up because their copies do not fit a segment.
-
-    part  the result of plan_send_back
-    """
-    warn_of_no_copy(
-        context, f"group {group} failed on a message that cannot be sent back, and it is given up", part
-    )
-
-
-def _first(chosen: pa.Table, limit: int) -> pa.Table:
-    return chosen.sort_by("order").slice(0, limit)
+def with_oversized_marked(copies: DataFrame, settings: Settings, growth_bytes: Column | int = 0) -> DataFrame:
+    """Give the maximum size to copies that a broker could not store, so that `plan_copies` reports them as too large."""
+    fits_segment = F.col("size_bytes") <= settings.segment_bytes - BLANK_BYTES - growth_bytes
+    fits = fits_segment & (F.octet_length("properties") <= LONGEST)
+    return copies.withColumn("size_bytes", F.when(fits, F.col("size_bytes")).otherwise(INT_MAX))
 
 
 def sent_back_copies(rows: DataFrame, group: SubscriptionGroupConfig, settings: Settings) -> DataFrame:
-    """Copies as columns R (retry) and Q (dead letter) of 0.5; R is delayed by level before the group's retry topic (1.2)."""
+    """Build retries and dead letters (columns R and Q of 0.5). A retry first waits in the schedule topic (1.2)."""
     levels = settings.delay_levels_ms
     is_dead = F.col("purpose") == DEAD_LETTER
     properties = F.col("properties")
-    # A column of its own: what is made of it names it 26 times, and as an expression made one of ten thousand parts.
+    # A separate column: it is referenced 26 times below, and inlining it creates a plan with ten thousand nodes.
     rows = rows.withColumn(
         "named",
         F.concat(
@@ -282,7 +273,7 @@ def sent_back_copies(rows: DataFrame, group: SubscriptionGroupConfig, settings: 
         ),
     )
     named = F.col("named")
-    # The queue depends on the row and its claim alone: a plan made again chooses the same.
+    # A hash rather than a random number, so that planning again chooses the same queue.
     retry_queue = F.pmod(F.xxhash64("physical_offset", "claim"), F.lit(max(group.retry_queue_nums, 1))).cast(
         "int"
     )
@@ -295,7 +286,7 @@ def sent_back_copies(rows: DataFrame, group: SubscriptionGroupConfig, settings: 
             "topic": F.when(is_dead, dead_letter_topic(group.group)).otherwise(F.lit(SCHEDULE_TOPIC)),
             "queue_id": F.when(is_dead, F.lit(0)).otherwise(level - 1),
             "properties": F.when(is_dead, dead).otherwise(delayed),
-            "reconsume_times": _raised(F.col("reconsume_times"), 1),
+            "reconsume_times": _saturating_add(F.col("reconsume_times"), 1),
             "store_host": F.lit(settings.store_host),
             "sys_flag": with_store_host_bit(F.col("sys_flag"), settings.store_host),
             "due_after_ms": F.when(~is_dead, level_delay_ms(F.col("level"), settings.retry_levels_ms)),

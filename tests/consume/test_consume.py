@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from pyspark.sql import Row
 
-from commitlake.pipelines.consume import group_run, reader
-from commitlake.pipelines.consume.pages import FetchBatch
+from commitlake.pipelines.consume import pacing, reader
+from commitlake.pipelines.consume.delivery import ListenerDelivery
 from commitlake.pipelines.query.consumers import consumer_status
 from commitlake.schemas import CONSUMER_OFFSETS
 from tests.consume.listeners import Listeners
@@ -70,7 +70,7 @@ def test_each_message_is_handed_over_once_and_progress_is_kept(
     assert listeners.handed() == [["T", 0, 2, "d", 0]]
     # What dispatch has not seen is not there yet.
     store.put(B, {"topic": "T"})
-    consume(store, B, listeners.name("accept"))
+    assert consume(store, B, listeners.name("accept"))["awaiting_dispatch"] == 1
     # Another group begins where it says.
     consume(store, B, listeners.name("accept"), "--from", "last", group="g2")
     assert offsets(store, "g2")["T", 0] == 3
@@ -194,19 +194,15 @@ def test_a_run_begins_no_further_page_after_its_seconds(
     store = life()
     store.put(B, *[{"topic": "T", "queue_id": 0, "body": str(n)} for n in range(5)])
     store.job("dispatch", B)
-    call_listener, pages = reader.Reader._call_listener, list[Any]()
+    deliver, pages = ListenerDelivery.deliver, list[Any]()
 
-    def counted(self: reader.Reader, page: FetchBatch, waiting: Any) -> Any:
-        outcomes = call_listener(self, page, waiting)
-        pages.append(page)
-        return outcomes
+    def counted(*arguments: Any) -> Any:
+        pages.append(deliver(*arguments))
+        return pages[-1]
 
-    monkeypatch.setattr(reader.Reader, "_call_listener", counted)
-    for module in (reader, group_run):
-        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: 10.0 * len(pages)))
-    for size in ("ENTRIES_OF_A_PAGE", "MESSAGES_OF_A_PAGE"):
-        monkeypatch.setattr(reader, size, 1)
-    monkeypatch.setattr(reader, "size_after", lambda *_: 1)
+    monkeypatch.setattr(ListenerDelivery, "deliver", counted)
+    monkeypatch.setattr(reader, "time", SimpleNamespace(monotonic=lambda: 10.0 * len(pages)))
+    monkeypatch.setattr(pacing.Pace, "entries", lambda *_: 1)
     consume(store, B, listeners.name("accept"), "--max-seconds", 0)
     consume(store, B, listeners.name("accept"), "--max-seconds", 15, consumed=2)
     assert offsets(store)["T", 0] == 2
@@ -274,7 +270,7 @@ def test_a_listener_that_hangs_or_answers_wrongly_holds_nobody_up(
     run = store.job(
         "consume", B, "--group", "g", "--topic", "T", "--listener", listeners.name("by_body"), exit_status=1
     )
-    assert "the listener returned 'yes'; expected ConsumeStatus.CONSUME_SUCCESS" in run.stderr
+    assert (run.result["error_code"], "'yes'" in run.stderr) == ("LISTENER_RESULT_INVALID", True)
     assert offsets(store) == before
 
 
@@ -429,9 +425,14 @@ def test_a_table_listener_says_what_became_of_each_row(
     store = life()
     fill(store, "ok", "later", "silent", "ok")
     table = ("--group", "g", "--topic", "T", "--listener", listeners.name("as_table"))
-    assert "gets a page at once" in store.job("consume", B, *table, "--orderly", exit_status=2).stderr
+    assert (
+        store.job("consume", B, *table, "--orderly", exit_status=2).result["error_code"]
+        == "CONFLICTING_OPTIONS"
+    )
     consume(store, B, listeners.name("as_table"), consumed=2, failed=2, sent_back=2)
     assert {bytes(row.body) for row in store.rows() if row.purpose == "retry"} == {b"later", b"silent"}
+    errors = {row.error for row in store.store.failures.collect()}
+    assert errors == {"listener returned RECONSUME_LATER", "listener returned no status"}
 
 
 @pytest.mark.slow
@@ -443,7 +444,7 @@ def test_a_table_listener_that_says_two_things_of_a_message_is_refused(
     at = store.rows()[1].physical_offset
     table = ("--group", "g", "--topic", "T", "--listener", listeners.name("as_table_twice"))
     run = store.job("consume", B, *table, exit_status=1)
-    assert f"the listener returned 2 rows for the message at {at}; expected one row a message" in run.stderr
+    assert f"2 rows for the message at {at};" in run.stderr
     assert len(store.rows()) == 3
     assert offsets(store) == {}
 
@@ -483,16 +484,16 @@ def test_filters_select_and_collisions_are_told_apart(
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (("--filter-type", "SQL92", "--filter", "n >"), "the SQL92 filter 'n >' is refused"),
+        (("--filter-type", "SQL92", "--filter", "n >"), "SQL92 filter 'n >'"),
         (
             ("--filter-type", "REGEX", "--filter", "x"),
             "--filter-type is REGEX; expected one of TAG, SQL92, CLASS",
         ),
         (("--model", "broadcasting"), "needs --client-id"),
         (("--model", "broadcasting", "--client-id", " "), "--client-id is empty"),
-        (("--from", "timestamp"), "--from timestamp and --timestamp MS go together"),
-        (("--clients", "a,b", "--client-id", "c"), "--client-id c is none of --clients a, b"),
-        (("--offsets-file", "x.json"), "--offsets-file is a broadcasting client's"),
+        (("--from", "timestamp"), "--from timestamp and --timestamp"),
+        (("--clients", "a,b", "--client-id", "c"), "--client-id c is not one of --clients a, b"),
+        (("--offsets-file", "x.json"), "--offsets-file needs --model broadcasting"),
         (("--topic", "TT"), "no topic 'TT' in this store; did you mean T?"),
     ],
 )
@@ -531,12 +532,12 @@ def test_a_reset_lets_the_group_read_again_and_fail_again(
     wrong = store.job("reset_offsets", B, "--group", "g", "--topic", "T", "--to-offset", 9, exit_status=2)
     assert "queue 0 of T has offsets 0 to 2" in wrong.stderr
     both = store.job("reset_offsets", B, "--group", "g", "--topic", "T", exit_status=2)
-    assert "give one of --to-timestamp, --to-offset" in both.stderr
+    assert "one of --to-timestamp, --to-offset" in both.stderr
     store.expect_promises()
 
 
 @pytest.mark.slow
-def test_a_failure_whose_copy_fits_no_segment_is_given_up_alone(
+def test_failure_too_large_for_a_segment_is_a_dead_letter(
     life: Callable[..., Life], listeners: Listeners
 ) -> None:
     store = life(mappedFileSizeCommitLog=4096)
@@ -548,14 +549,16 @@ def test_a_failure_whose_copy_fits_no_segment_is_given_up_alone(
     arguments = ("--group", "g", "--topic", "T", "--listener", listeners.name("by_body"))
     run = store.job("consume", B, *arguments)
     counts = {name: count for name, count in run.result.items() if name in COUNTED and count}
-    assert counts == {"consumed": 1, "failed": 2, "sent_back": 1, "dropped": 1}
-    assert "given up: the message at offset 0 of queue 0 of T (byte 0)" in run.stderr
-    assert "at most 4088 fit a segment" in run.stderr
+    assert counts == {"consumed": 1, "failed": 2, "sent_back": 1, "dead_lettered": 1}
+    assert run.result["oversized"] == 1
+    assert "physical offset 0" in run.stderr
+    assert "4088" in run.stderr
     assert offsets(store)["T", 0] == 3
     request = store.input({"physical_offset": 0})
     again = store.job("send_back", B, "--group", "g", "--input", request)
-    assert (again.result["dropped"], again.result["sent_back"], again.result["already"]) == (1, 0, 0)
-    assert "cannot be sent back, and it is given up" in again.stderr
+    assert (again.result["dead_lettered"], again.result["sent_back"], again.result["already"]) == (0, 0, 1)
+    assert store.job("redrive", B, "--where", "topic = '%DLQ%g'").result["redriven"] == 1
+    assert (store.rows()[-1].topic, store.bodies()[-1]) == ("T", large)
     store.expect_promises()
 
 

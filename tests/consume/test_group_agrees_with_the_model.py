@@ -13,10 +13,10 @@ from unittest.mock import patch
 
 import pytest
 
-from commitlake.pipelines.consume import allocate
-from commitlake.pipelines.consume.failures import plan_send_back
-from commitlake.pipelines.consume.reader import Reader
+from commitlake.pipelines.consume import allocate, reader
+from commitlake.pipelines.consume.offset_tracker import OffsetTracker
 from commitlake.pipelines.delay.deliver import plan_deliver
+from commitlake.pipelines.retry.send_back import plan_send_back
 from tests.consume.listeners import Listeners
 from tests.life import B, Life
 from tests.model.group import LADDER_MS, RETRY, GroupModel
@@ -25,7 +25,7 @@ QUEUES = [("T", number) for number in range(4)]
 STEPS = 30
 
 # When others come first: before a reader's failures are in the log, and before its offsets are recorded.
-FAILURES, OFFSETS = "send_back", "record"
+FAILURES, OFFSETS = "send_back_failures", "commit"
 # What is done to the store, and what to the model.
 Happening = tuple[Callable[[], object], Callable[[], object]]
 
@@ -118,7 +118,7 @@ class History:
             self.store.job("dispatch", clock)
             with ExitStack() as stack:
                 few = partial(plan_send_back, limit=limit)
-                stack.enter_context(patch("commitlake.pipelines.consume.failures.plan_send_back", few))
+                stack.enter_context(patch("commitlake.pipelines.retry.operation.plan_send_back", few))
                 seen = stack.enter_context(overtaken(lambda moment: do(moment, 0)))
                 name = self.listeners.name("by_number")
                 run = self.store.job("consume", clock, *options, name, *arguments)
@@ -160,15 +160,16 @@ def overtaken(meanwhile: Callable[[str], None]) -> Iterator[set[str]]:
     seen = set[str]()
 
     def after_others(moment: str) -> Any:
-        own = getattr(Reader, moment)
+        owner = reader if moment == FAILURES else OffsetTracker
+        own = getattr(owner, moment)
 
-        def overtaken_reader(reader: Reader, *arguments: Any) -> Any:
+        def overtaken_reader(*arguments: Any) -> Any:
             if moment not in seen:
                 seen.add(moment)
                 meanwhile(moment)
-            return own(reader, *arguments)
+            return own(*arguments)
 
-        return patch.object(Reader, moment, overtaken_reader)
+        return patch.object(owner, moment, overtaken_reader)
 
     with after_others(FAILURES), after_others(OFFSETS):
         yield seen

@@ -31,7 +31,7 @@ def test_a_dataframe_listeners_columns_of_other_types(
     one.job("dispatch", B)
     done = one.run("consume", B + 1, "--group", "g", "--topic", "T", "--listener", LISTENERS + listener)
     assert done.exit_status == exit_status, done
-    assert ("the listener returned" in done.stderr) == (exit_status == 1), done
+    assert (done.result.get("error_code") == "LISTENER_RESULT_INVALID") == (exit_status == 1), done
 
 
 def test_a_checker_that_exits_says_unknown(life: Callable[..., Life]) -> None:

@@ -148,7 +148,7 @@ def test_a_file_uri_is_that_file(file: Path) -> None:
 @pytest.mark.parametrize("uri", ["hdfs://host/offsets.json", "s3a:/bucket/offsets.json", "file://host/x"])
 def test_a_file_elsewhere_is_refused(uri: str) -> None:
     for refuse in (lambda: read_offsets(uri), lambda: write_offsets(uri, {})):
-        with pytest.raises(BadInput, match="on its own machine"):
+        with pytest.raises(BadInput, match="must be local"):
             refuse()
 
 

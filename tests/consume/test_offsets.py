@@ -102,7 +102,7 @@ def test_what_is_recorded_of_a_queue_leaves_all_others_as_they_are(store: Store)
     assert recorded("g") == {
         FIRST: Offset(0, 2), SECOND: Offset(9), OTHER: Offset(4), ("U", 1): Offset(5, 2), ("V", 0): Offset(5),
     }  # fmt: skip
-    assert recorded("g", "client") == {FIRST: Offset(2)}
+    assert recorded("g", "client") == {FIRST: Offset(0, 2)}
 
 
 def test_where_a_queue_waits_is_changed_by_the_run_that_reads_it(store: Store) -> None:

@@ -50,7 +50,7 @@ def test_an_offset_beyond_the_end_of_its_queue_becomes_the_end(
     assert lags(store) == [0]
     given = ("--group", "g", "--topic", "T", "--listener", listeners.name("accept"))
     run = store.job("consume", B, *given)
-    assert "group g is at offset 5 of queue 0 of T, which ends at 2; it goes on from there" in run.stderr
+    assert "g is at offset 5 of queue 0 of T, which ends at 2" in run.stderr
     assert (run.result["consumed"], offsets(store)["T", 0]) == (1, 2)
     listeners.handed()
     fill(store, "d")
@@ -87,9 +87,7 @@ def test_an_offset_before_the_first_message_becomes_the_first(
     commit(store.store, plan)
     given = ("--group", "g", "--topic", "T", "--listener", listeners.name("accept"))
     run = store.job("consume", B, *given)
-    said = (
-        "group g is at offset 1 of queue 0 of T, which begins at 2: 1 messages are gone that it has not read"
-    )
+    said = "g is at offset 1 of queue 0 of T, which begins at 2: 1 message"
     assert said in run.stderr
     assert [entry[1:3] for entry in listeners.handed() if entry[1] == 0] == [[0, 2]]
     assert offsets(store)["T", 0] == 3
@@ -102,7 +100,7 @@ def test_offsets_are_reset_between_the_first_and_one_after_the_last(life: Callab
     reset = ("--group", "g", "--topic", "T", "--queue-id", 0, "--to-offset")
     for outside in (-1, 4):
         run = store.job("reset_offsets", B, *reset, outside, exit_status=2)
-        assert f"--to-offset is {outside}; queue 0 of T has offsets 0 to 2; nothing was set" in run.stderr
+        assert f"--to-offset is {outside}, but queue 0 of T has offsets 0 to 2" in run.stderr
     for asked, becomes in ((0, 0), (2, 2), (3, 2)):
         store.job("reset_offsets", B, *reset, asked)
         assert offsets(store)["T", 0] == becomes

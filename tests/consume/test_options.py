@@ -1,10 +1,12 @@
-"""How a group reads where its command says nothing: as the group is configured."""
+"""Consume options are validated, and default to the group's configuration."""
 
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 
-from commitlake.pipelines.consume.options import ConsumeOptions, From, Model
+from commitlake.pipelines.consume.operation import speculation_warning
+from commitlake.pipelines.consume.options import CallOptions, RunLimits, StartOptions
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig
 
@@ -14,33 +16,47 @@ PLAIN = SubscriptionGroupConfig("g")
 CONFIGURED = SubscriptionGroupConfig(
     "g", consume_from_min_enable=False, consume_message_orderly=True, consume_timeout_minute=2
 )
-IN_ORDER = {"from_": From.last, "orderly": True, "consume_timeout": 2}
 
 
 @pytest.mark.parametrize(
-    ("group", "said", "expected"),
+    ("group", "given", "expected"),
     [
-        pytest.param(PLAIN, {}, {"from_": From.first, "orderly": False, "consume_timeout": 15}, id="defaults"),
-        pytest.param(CONFIGURED, {}, IN_ORDER, id="the group's"),
-        pytest.param(
-            CONFIGURED, {"orderly": False, "consume_timeout": 0.5}, {**IN_ORDER, "orderly": False, "consume_timeout": 0.5},
-            id="the command's",
-        ),
-        pytest.param(
-            CONFIGURED, {"model": Model.broadcasting}, {**IN_ORDER, "orderly": False}, id="broadcasting is never orderly"
-        ),
-        pytest.param(
-            CONFIGURED, {"from_": From.timestamp, "timestamp": 1}, {**IN_ORDER, "from_": From.timestamp}, id="by time"
-        ),
+        (PLAIN, {}, (False, 900)),
+        (CONFIGURED, {}, (True, 120)),
+        (CONFIGURED, {"orderly": False, "timeout_minutes": 0.5}, (False, 30)),
+        (CONFIGURED, {"is_broadcasting": True}, (False, 120)),
     ],
-)  # fmt: skip
-def test_what_a_command_does_not_say_the_group_does(
-    group: SubscriptionGroupConfig, said: dict[str, Any], expected: dict[str, Any]
+)
+def test_calls_default_to_the_group(
+    group: SubscriptionGroupConfig, given: dict[str, Any], expected: Any
 ) -> None:
-    found = ConsumeOptions("g", "T", **said).of_group(group)
-    assert {name: getattr(found, name) for name in expected} == expected
+    options = CallOptions.for_group(group, **given)
+    assert (options.orderly, options.timeout_seconds) == expected
 
 
-def test_a_group_may_not_begin_at_the_first_message_where_it_is_configured_so() -> None:
-    with pytest.raises(BadInput, match="group g may not begin at the first message; say --from last"):
-        ConsumeOptions("g", "T", from_=From.first).of_group(CONFIGURED)
+def test_start_defaults_to_the_group() -> None:
+    assert [StartOptions.for_group(group).from_ for group in (PLAIN, CONFIGURED)] == ["first", "last"]
+    assert StartOptions.for_group(CONFIGURED, "timestamp", 1).from_ == "timestamp"
+
+
+@pytest.mark.parametrize(
+    ("build", "code"),
+    [
+        (lambda: StartOptions.for_group(CONFIGURED, "first"), "CONSUME_FROM_FIRST_DISABLED"),
+        (lambda: StartOptions.for_group(PLAIN, "earliest"), "INVALID_ARGUMENT"),
+        (lambda: StartOptions.for_group(PLAIN, timestamp_ms=1), "CONFLICTING_OPTIONS"),
+        (lambda: CallOptions.for_group(PLAIN, threads=0), "INVALID_ARGUMENT"),
+        (lambda: CallOptions.for_group(PLAIN, threads=1_001), "INVALID_ARGUMENT"),
+        (lambda: CallOptions.for_group(PLAIN, batch_size=1.5), "INVALID_ARGUMENT"),
+        (lambda: RunLimits(seconds=float("nan")), "INVALID_ARGUMENT"),
+    ],
+)
+def test_invalid_options_are_rejected(build: Callable[[], Any], code: str) -> None:
+    with pytest.raises(BadInput) as raised:
+        build()
+    assert raised.value.code == code
+
+
+def test_speculation_is_warned_about() -> None:
+    assert speculation_warning("false") is None
+    assert "spark.speculation" in speculation_warning("TRUE")

@@ -4,14 +4,14 @@ import pyarrow as pa
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.consume.pages import (
+from commitlake.pipelines.consume.fetch import (
     FetchBatch,
     QueueRange,
-    cut_to,
-    next_parts,
-    read_page,
-    size_after,
+    fetch_batch,
+    limit_ranges,
+    next_ranges,
 )
+from commitlake.pipelines.consume.pacing import FIRST_DIRECT_ENTRIES, FIRST_ENTRIES, MAX_ENTRIES, Pace
 from commitlake.pipelines.consume.subscriptions import Selection, Subscription
 from commitlake.pipelines.dispatch.follow import plan_dispatch
 from commitlake.pipelines.store.commit import commit
@@ -35,7 +35,7 @@ A, C, D = ("T", 0), ("T", 1), ("U", 0)
 )
 def test_the_next_parts_share_a_page(messages: int, expected: dict[tuple[str, int], tuple[int, int]]) -> None:
     starts, ends = {A: 5, C: 0, D: 2, ("T", 9): 4}, {A: 8, C: 10, D: 4, ("T", 9): 4}
-    parts = next_parts(starts, ends, {C: 3}, messages)
+    parts = next_ranges(starts, ends, {C: 3}, messages)
     assert {part.queue: (part.from_offset, part.to_offset) for part in parts} == expected
     assert all(part.generation == (3 if part.queue == C else 0) for part in parts)
 
@@ -43,7 +43,7 @@ def test_the_next_parts_share_a_page(messages: int, expected: dict[tuple[str, in
 @pytest.mark.quick
 def test_pages_one_after_the_other_hand_over_every_message_once() -> None:
     starts, ends, read = {A: 0, C: 3, D: 0}, {A: 50, C: 4, D: 7}, []
-    while parts := next_parts(starts, ends, {}, 8):
+    while parts := next_ranges(starts, ends, {}, 8):
         assert sum(part.messages for part in parts) <= 8
         for part in parts:
             assert part.from_offset == starts[part.queue]
@@ -53,10 +53,19 @@ def test_pages_one_after_the_other_hand_over_every_message_once() -> None:
 
 
 @pytest.mark.quick
-def test_a_slow_listener_gets_smaller_pages_and_a_fast_one_larger_ones_within_bounds() -> None:
-    assert size_after(1_000, 1_000, 15.0) == 1_000
-    assert size_after(1_000, 1_000, 30.0) == 500
-    assert (size_after(1_000, 1_000, 0.0), size_after(1_000, 1_000, 1e9)) == (4_000, 10)
+def test_batch_size_follows_the_observed_rate() -> None:
+    assert Pace().entries(10, 100) == FIRST_ENTRIES
+    slow = Pace().after(400, 10.0, 0.05)
+    assert (slow.entries(10, 100), slow.entries(5, 100), slow.entries(0.1, 100), slow.is_direct) == (
+        400,
+        200,
+        100,
+        False,
+    )
+    fast = Pace().after(20_000, 0.0, 1e-6)
+    assert (fast.entries(10, 100), fast.is_direct) == (FIRST_DIRECT_ENTRIES, True)
+    assert fast.after(500_000, 1.0, 1e-6).entries(10, 100) == MAX_ENTRIES
+    assert not fast.after(500_000, 1.0, None).is_direct
 
 
 def page(spark: SparkSession) -> FetchBatch:
@@ -87,7 +96,7 @@ def page(spark: SparkSession) -> FetchBatch:
 def test_a_page_is_cut_where_it_has_so_many_messages_or_bytes(
     spark: SparkSession, messages: int | None, size_bytes: int | None, ends: tuple[int, int], left: int
 ) -> None:
-    parts, bytes_left = cut_to(page(spark), messages, size_bytes)
+    parts, bytes_left = limit_ranges(page(spark), messages, size_bytes)
     assert (tuple(part.to_offset for part in parts), bytes_left) == (ends, left)
     assert [part.from_offset for part in parts] == [5, 0]
 
@@ -108,10 +117,10 @@ def test_what_the_group_has_sent_back_is_not_handed_over_again(
     tagged = {"properties": properties(TAGS="a")}
     append(store, tagged, tagged, tagged, {**SENT_BACK, "claim": claim, "queue_offset": 0})
     commit(store, plan_dispatch)
-    selection = Selection(Subscription("g", "orders", expression=expression), "%RETRY%g")
+    selection = Selection(Subscription("g", "orders", expression=expression), ("%RETRY%g",))
     part = QueueRange(("orders", 0), 0, 3)
-    found = read_page(store.snapshot(), [part], "g", selection)
+    found = fetch_batch(store.snapshot(), [part], "g", selection)
     assert sorted(row.queue_offset for row in found.rows.collect()) == handed
     assert (found.already.num_rows, found.largest_size) == (already, 100)
-    of_a_broadcasting_client = read_page(store.snapshot(), [part], None, selection)
+    of_a_broadcasting_client = fetch_batch(store.snapshot(), [part], None, selection)
     assert sorted(row.queue_offset for row in of_a_broadcasting_client.rows.collect()) == [0, 1, 2]

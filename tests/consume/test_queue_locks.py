@@ -12,9 +12,8 @@ from typing import Any
 
 import pytest
 
-from commitlake.jobs.consume import consume_as
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.consume import held_queues, reader
+from commitlake.pipelines.consume import held_queues, pacing
 from commitlake.pipelines.consume.offsets import (
     OffsetAdvance,
     Queue,
@@ -24,7 +23,7 @@ from commitlake.pipelines.consume.offsets import (
     read_in_flight,
     read_offsets,
 )
-from commitlake.pipelines.consume.options import ConsumeOptions
+from commitlake.pipelines.consume.operation import consume
 from commitlake.pipelines.consume.queue_locks import (
     CLOCKS_APART_MS,
     LOCK_MS,
@@ -217,10 +216,12 @@ class Two:
     def begin(self, orderly: bool) -> threading.Thread:
         """The slow run, in a thread, up to its first message."""
         (self.directory / "hold").touch()
-        options = ConsumeOptions("g", "T", "listener_of_two:slow", orderly=orderly)
+        run = Run("consume", self.store.store.uri, B, quiet=True)
 
         def work() -> None:
-            self.result = consume_as(Run("consume", self.store.store.uri, B, quiet=True), options)
+            self.result = consume(
+                run, group="g", topic="T", listener="listener_of_two:slow", orderly=orderly
+            ).as_dict()
 
         thread = threading.Thread(target=work)
         thread.start()
@@ -257,7 +258,7 @@ def test_a_second_run_leaves_the_queues_that_another_reads_and_reads_the_others(
     two.fill(0, 0, 1)
     result, said = two.run("fast", B, *(["--orderly"] if orderly else []))
     assert (result["consumed"], result["queues_left"]) == (1, 1)
-    assert "queue 0 of T is left to run " in said
+    assert "Skipping queue 0 of T" in said
     two.end(thread)
     assert (two.result["consumed"], two.offsets()) == (2, {0: 2, 1: 1})
     assert two.store.store.queue_locks.isEmpty()
@@ -310,8 +311,7 @@ def test_a_run_whose_locks_cannot_be_renewed_hands_nothing_more_over_once_they_e
         slow.setattr(held_queues, "RENEWED_AFTER_SECONDS", 0.1)
         slow.setattr(held_queues, "LOCK_MS", 1_500)
         slow.setattr(held_queues, "renew", fails)
-        slow.setattr(reader, "MESSAGES_OF_A_PAGE", 1)
-        slow.setattr(reader, "ENTRIES_OF_A_PAGE", 1)
+        slow.setattr(pacing, "FIRST_ENTRIES", 1)
         thread = two.begin(orderly=True)
         time.sleep(2)
         two.end(thread)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from commitlake.pipelines.consume import source
-from commitlake.pipelines.consume.source import Copies, copies_for, position_of
+from commitlake.pipelines.consume.source import ConsumerStores, consumer_stores, position_of
 from commitlake.pipelines.election.replicas import copy_to_query
 from commitlake.pipelines.errors import BadInput
 from tests.conftest import run_job
@@ -38,7 +38,7 @@ def test_a_group_that_lags_is_sent_to_the_slave_of_its_config(
     master, slave = pair
 
     def suggested(group: str = "g") -> str:
-        copies = copies_for(master.store, "auto", group, None)
+        copies = consumer_stores(master.store, "auto", group, None)
         assert copies.home.uri == master.store.uri
         return copies.source.uri
 
@@ -121,14 +121,14 @@ def test_a_copy_that_cannot_serve_is_refused(
 
     assert "expected master, auto or one of 1" in refused("--replica", "9")
     slave.job("settings", B, "set", "slaveReadEnable=false")
-    assert "serves no consumers (slaveReadEnable is false there)" in refused("--replica", "1")
+    assert "slaveReadEnable is false" in refused("--replica", "1")
     # A slave that began with the last segment lacks what the group has to read: named it is refused, else passed over.
     late = slave_of(master, tmp_path / "late", "--replica-id", "2", "--from-last-file")
     late.job("dispatch", B)
     master.job("reset_offsets", B, "--group", "g", "--topic", "T", "--to-offset", "0")
     assert late.rows() != master.rows()
-    assert "read from the master (--replica master)" in refused("--replica", "2")
-    assert copies_for(master.store, "auto", "g", None).source.uri == master.store.uri
+    assert "--replica master" in refused("--replica", "2")
+    assert consumer_stores(master.store, "auto", "g", None).source.uri == master.store.uri
 
 
 @pytest.mark.slow
@@ -136,11 +136,11 @@ def test_a_slave_that_was_promoted_is_no_copy_any_more(pair: tuple[Life, Life]) 
     """Its log goes its own way: what the old master has at an offset is another message there."""
     master, slave = pair
     slave.job("promote", B)
-    assert copies_for(master.store, "auto", "g", None).source.uri == master.store.uri
+    assert consumer_stores(master.store, "auto", "g", None).source.uri == master.store.uri
     assert copy_to_query(master.store, "auto", print).uri == master.store.uri
     with pytest.raises(BadInput, match="no longer follows"):
-        copies_for(master.store, "1", "g", None)
-    assert copies_for(slave.store, "auto", "g", None).source.uri == slave.store.uri
+        consumer_stores(master.store, "1", "g", None)
+    assert consumer_stores(slave.store, "auto", "g", None).source.uri == slave.store.uri
 
 
 @pytest.mark.slow
@@ -156,22 +156,22 @@ def test_an_old_master_is_no_copy_until_it_is_cut_to_the_new_one(
 
     def refused(store: Life, replica: str, reason: str) -> None:
         with pytest.raises(BadInput, match=reason):
-            copies_for(store.store, replica, "g", None)
+            consumer_stores(store.store, replica, "g", None)
         with pytest.raises(BadInput, match=reason):
             copy_to_query(store.store, replica, print)
 
     for replica in ("master", "auto", "2"):
         refused(stale, replica, f"is a slave itself by now, of {new.store.uri}")
     with monkeypatch.context() as killed:
-        killed.setattr("commitlake.jobs.replicate.follow", lambda *_: sys.exit(9))
+        killed.setattr("commitlake.pipelines.replicate.operation.follow", lambda *_: sys.exit(9))
         replicate(old.store.uri, new.store.uri, "--replica-id", "1", exit_status=9)
     for store in (old, new):
         refused(store, "1", "has not ended a run with its master")
-        assert copies_for(store.store, "auto", "g", None).source.uri == new.store.uri
+        assert consumer_stores(store.store, "auto", "g", None).source.uri == new.store.uri
     replicate(old.store.uri, new.store.uri)
     replicate(stale.store.uri, new.store.uri)
     for replica, copy in (("1", old), ("2", stale), ("master", new)):
-        assert copies_for(stale.store, replica, "g", None).source.uri == copy.store.uri
+        assert consumer_stores(stale.store, replica, "g", None).source.uri == copy.store.uri
         assert copy_to_query(stale.store, replica, print).uri == copy.store.uri
 
 
@@ -182,12 +182,12 @@ def test_a_copy_that_is_promoted_meanwhile_is_read_no_further(
     master, slave = pair
     listeners = Listeners(tmp_path, monkeypatch)
 
-    def promoted_after(*arguments: Any) -> Copies:
-        copies = copies_for(*arguments)
+    def promoted_after(*arguments: Any) -> ConsumerStores:
+        copies = consumer_stores(*arguments)
         slave.job("promote", B)
         return copies
 
-    monkeypatch.setattr("commitlake.jobs.consume.copies_for", promoted_after)
+    monkeypatch.setattr("commitlake.pipelines.consume.operation.consumer_stores", promoted_after)
     consume = ("--group", "g", "--topic", "T", "--listener", listeners.name("accept"), "--replica", "1")
     assert "no longer follows" in master.job("consume", B, *consume, exit_status=2).stderr
     assert listeners.handed() == []
@@ -203,5 +203,5 @@ def test_a_slave_answers_where_its_master_is_gone(pair: tuple[Life, Life], tmp_p
         refused = run_job([*job, "--store", slave.store.uri, "--replica", "master"])
         assert refused.exit_status == 2
         assert "cannot be reached" in refused.stderr
-    copies = copies_for(slave.store, "auto", "g", None)
+    copies = consumer_stores(slave.store, "auto", "g", None)
     assert copies.home.uri == copies.source.uri == slave.store.uri

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from pyspark.sql import DataFrame, SparkSession
 
-from commitlake.pipelines.consume.class_pages import find_class_filter, plan_upload
+from commitlake.pipelines.consume.class_filtering import find_class_filter, plan_upload
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.filter.class_filters import (
     UploadedClass,

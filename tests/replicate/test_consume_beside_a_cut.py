@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.consume.reader import Reader
+from commitlake.pipelines.consume.delivery import ListenerDelivery
 from commitlake.pipelines.produce import put
 from commitlake.pipelines.replicate import truncate
 from commitlake.pipelines.store import commit
@@ -26,15 +26,15 @@ pytestmark = pytest.mark.slow
 
 def do_while_it_reads(monkeypatch: pytest.MonkeyPatch, do: Callable[[], object]) -> None:
     """Have this done once, after the next page was handed over and before anything is recorded of it."""
-    call = Reader._call_listener
+    call = ListenerDelivery.deliver
 
     def then_do(*arguments: Any) -> Any:
         outcomes = call(*arguments)
-        monkeypatch.setattr(Reader, "_call_listener", call)
+        monkeypatch.setattr(ListenerDelivery, "deliver", call)
         do()
         return outcomes
 
-    monkeypatch.setattr(Reader, "_call_listener", then_do)
+    monkeypatch.setattr(ListenerDelivery, "deliver", then_do)
 
 
 @pytest.mark.parametrize(
@@ -57,7 +57,7 @@ def test_a_consumer_beside_the_cut_records_nothing_of_what_was_cut_off(
     do_while_it_reads(monkeypatch, lambda: replicate(old.store.uri, new.store.uri))
     # In order, the group waits at a message of the old master's.
     listener = listeners.name("never" if options else "accept")
-    assert "was cut while group g read it" in old.job("consume", B, *consume, listener, exit_status=1).stderr
+    assert "truncated while group g" in old.job("consume", B, *consume, listener, exit_status=1).stderr
     assert "old-0" in [row[3] for row in listeners.handed()]
     assert old.store.in_flight.isEmpty()
     old.job("dispatch", B)
@@ -75,7 +75,7 @@ def test_nor_in_the_file_of_a_broadcasting_client(
     client = ("--model", "broadcasting", "--client-id", "c", "--offsets-file", offsets)
     consume = ("consume", B, "--group", "g", "--topic", "T", *client, "--listener", listeners.name("accept"))
     do_while_it_reads(monkeypatch, lambda: replicate(old.store.uri, new.store.uri))
-    assert "was cut while group g read it" in old.job(*consume, exit_status=1).stderr
+    assert "truncated while group g" in old.job(*consume, exit_status=1).stderr
     assert not offsets.exists()
     assert len(listeners.handed()) == 4
     old.job("dispatch", B)
@@ -109,7 +109,7 @@ def test_nor_by_a_commit_that_was_planned_before_the_cut_and_is_written_after_it
     monkeypatch.setattr(commit, "_write", after_the_cut)
     # In order, the group waits at a message of the old master's.
     listener = listeners.name("never" if options else "accept")
-    assert "was cut while group g read it" in old.job("consume", B, *consume, listener, exit_status=1).stderr
+    assert "truncated while group g" in old.job("consume", B, *consume, listener, exit_status=1).stderr
     assert commit._write is write
     assert "old-0" in [row[3] for row in listeners.handed()]
     assert old.store.in_flight.isEmpty()

@@ -72,7 +72,7 @@ def test_what_cannot_be_redriven_is_refused(life: Callable[..., Life]) -> None:
     store = life()
     store.put(B, {"topic": "T", "delay_level": 3})
     run = store.job("redrive", B, "--where", "queue_id >= 0", exit_status=2)
-    assert "rows still parked match, at 0" in run.stderr
+    assert (run.result["error_code"], "offset 0" in run.stderr) == ("REDRIVE_MATCHES_PENDING", True)
     run = store.job("redrive", B, "--where", "no_such_column = 1", exit_status=2)
     assert "--where is not a valid predicate over the view messages" in run.stderr
     run = store.job("redrive", B, "--where", "topic", exit_status=2)

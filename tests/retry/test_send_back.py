@@ -128,6 +128,7 @@ def test_vector_28_without_retry_queues_a_failure_is_dropped_and_counted(life: C
     path = store.input({"physical_offset": row.physical_offset})
     result = store.job("send_back", B, "--group", "g", "--input", path).result
     assert (result["dropped"], result["sent_back"], len(store.rows())) == (1, 0, 1)
+    assert [failure.outcome for failure in store.store.failures.collect()] == ["dropped"]
 
 
 def test_requests_about_no_message_are_refused(life: Callable[..., Life]) -> None:
@@ -193,8 +194,12 @@ def test_no_retry_goes_where_the_retry_topic_ends(life: Callable[..., Life]) -> 
     group = SubscriptionGroupConfig("g", retry_queue_nums=8)
     commit(store.store, lambda at: plan_make_topics(at, [TopicConfig(RETRY_G, 2, 2)]))
     failures = store.store.spark.createDataFrame(
-        [(row.segment, row.physical_offset, "group:g#0", "retry", 3, row.physical_offset) for row in rows],
-        "segment long, source_offset long, claim string, purpose string, level int, order long",
+        [
+            (row.segment, row.physical_offset, "group:g#0", "retry", 3, row.physical_offset, 0, None)
+            for row in rows
+        ],
+        "segment long, source_offset long, claim string, purpose string, level int, order long, "
+        "reconsume_times int, error string",
     )
     commit(store.store, lambda at: plan_send_back(at, failures, group, B, "run"))
     queues = {read_properties(row.properties)["REAL_QID"] for row in store.rows() if row.purpose == "retry"}

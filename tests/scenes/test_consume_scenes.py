@@ -154,7 +154,7 @@ def test_a_slow_run_does_not_overwrite_a_reset(group: Group) -> None:
     os.remove(group.directory / "hold")
     status, said = end(process)
     assert status == 0, said
-    assert "was reset while it was read" in said
+    assert "of T was reset" in said
     assert group.offsets() == [1, 1, 1]
     assert all(
         row.next_offset == 1 for row in group.store.store.consumer_offsets.where("queue_id < 3").collect()

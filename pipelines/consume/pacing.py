@@ -1,0 +1,57 @@
+"""Size fetch batches by observed time, so that offsets are committed about every ten seconds.
+
+A batch is delivered in one of two ways:
+
+- Sorted: rows are shuffled so that one task reads each queue in order. A task can stop at its deadline, and the offset then
+  covers exactly the delivered messages. Every run starts this way.
+- Direct: the tasks that scan the log call the listener. This avoids the shuffle and spreads a hot queue over all cores, but
+  stopping early leaves gaps. It is used only after the listener has proved fast enough for the shuffle to matter.
+"""
+
+from dataclasses import dataclass
+
+COMMIT_SECONDS = 10.0
+# A direct batch is sized to finish in time. Its tasks stop only if they overrun by this much.
+OVERRUN_SECONDS = 10.0
+# The listener time per message up to which batches are delivered directly.
+FAST_SECONDS = 0.000_2
+
+# Batch sizes in queue entries. The driver holds about 30 bytes per selected message of a batch.
+FIRST_ENTRIES, MIN_ENTRIES, MAX_ENTRIES = 20_000, 100, 2_000_000
+# A sorted batch does not reveal the cost of the scan, so the direct batch after it is limited to this size.
+FIRST_DIRECT_ENTRIES = 500_000
+# A DataFrame listener may have a high fixed cost per call, which smaller batches would only multiply.
+MIN_DATAFRAME_ENTRIES = 5_000
+# The most data that a sorted batch shuffles.
+MAX_SORTED_BYTES = 256 * 1024**2
+
+
+@dataclass(frozen=True)
+class Pace:
+    """The speed observed in the previous batch.
+
+    Attributes:
+        entries_per_second: Queue entries passed per second, including filtered ones. None before the first batch.
+        is_direct: Whether to deliver the next batch without a shuffle.
+        max_entries: The limit on the next batch's size.
+    """
+
+    entries_per_second: float | None = None
+    is_direct: bool = False
+    max_entries: int = MAX_ENTRIES
+
+    def entries(self, seconds: float, minimum: int) -> int:
+        """Return the size of a batch that should take `seconds`."""
+        if self.entries_per_second is None:
+            return FIRST_ENTRIES
+        return round(min(max(self.entries_per_second * seconds, minimum), self.max_entries))
+
+    def after(self, entries: int, seconds: float, call_seconds: float | None) -> "Pace":
+        """Return the pace after a batch that advanced by `entries` in `seconds`.
+
+        Args:
+            call_seconds: Listener time per message. None if the next batch must be sorted regardless.
+        """
+        is_direct = call_seconds is not None and call_seconds <= FAST_SECONDS
+        max_entries = FIRST_DIRECT_ENTRIES if is_direct and not self.is_direct else MAX_ENTRIES
+        return Pace(entries / max(seconds, 0.001), is_direct, max_entries)
