@@ -1,0 +1,30 @@
+"""`commitlake.Cluster`: read-only operations over the stores of several brokers."""
+
+from inspect import BoundArguments
+
+from commitlake.api.method import OperationMethod
+from commitlake.api.run import LibraryRun
+from commitlake.pipelines.admin.catalog import register
+from commitlake.pipelines.admin.cluster import StoreCluster
+from commitlake.pipelines.query.operation import query
+from commitlake.pipelines.query.sql import sql
+
+
+class Cluster(StoreCluster):
+    """The stores of several brokers, read as one.
+
+    Every table and view is a DataFrame attribute with an additional `broker_name` column. The methods `sql`, `query`,
+    `register` and `metrics` take the same arguments as those of `Store`. An unreachable store raises an error.
+
+    Args:
+        spark: A session with Delta Lake.
+        cluster: Store URIs by broker name, or the path of a TOML file that lists them under `[brokers]`.
+    """
+
+    sql = OperationMethod(sql)
+    query = OperationMethod(query)
+    register = OperationMethod(register)
+
+    def _prepare(self, job: str, arguments: BoundArguments) -> LibraryRun:
+        arguments.arguments["cluster"] = self.uris
+        return LibraryRun(job, "", caller=self.spark)

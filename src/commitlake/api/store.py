@@ -1,0 +1,130 @@
+"""`commitlake.Store`: a store's tables and views, plus one method per operation."""
+
+import os
+from collections.abc import Mapping
+from inspect import BoundArguments
+from pathlib import Path
+from typing import Self
+
+from pyspark.sql import SparkSession
+
+from commitlake.api.method import OperationMethod
+from commitlake.api.run import LibraryRun
+from commitlake.pipelines.admin.backup import backup
+from commitlake.pipelines.admin.catalog import register
+from commitlake.pipelines.admin.change_settings import change_settings, show_settings
+from commitlake.pipelines.admin.create import create_store
+from commitlake.pipelines.consume.operation import consume
+from commitlake.pipelines.consume.reset import reset_offsets
+from commitlake.pipelines.consume.subscribe import subscribe
+from commitlake.pipelines.cycle.operation import run_cycle
+from commitlake.pipelines.delay.operation import deliver
+from commitlake.pipelines.dispatch.operation import dispatch
+from commitlake.pipelines.expiry.operation import maintain
+from commitlake.pipelines.export.operation import export_store
+from commitlake.pipelines.health.operation import doctor
+from commitlake.pipelines.metadata.operation import (
+    create_group,
+    create_topic,
+    delete_group,
+    delete_topic,
+    list_groups,
+    list_topics,
+    update_group,
+    update_topic,
+)
+from commitlake.pipelines.mirror.operation import import_store
+from commitlake.pipelines.produce.operation import put_messages
+from commitlake.pipelines.quality.operation import validate
+from commitlake.pipelines.query.operation import query
+from commitlake.pipelines.query.sql import sql
+from commitlake.pipelines.query.tail import tail
+from commitlake.pipelines.replicate.operation import promote, replicate
+from commitlake.pipelines.reports.operation import report
+from commitlake.pipelines.retry.operation import send_back
+from commitlake.pipelines.retry.redrive_operation import redrive
+from commitlake.pipelines.store import store as tables
+from commitlake.pipelines.transaction.operation import check_transactions, end_transactions
+
+
+class Store(tables.Store):
+    """A message store.
+
+    Every table and view is a DataFrame attribute, such as `store.messages`. Every command that works on a store is a method
+    that returns a frozen dataclass and also accepts `now_ms` to fix the clock. Methods leave the session's settings
+    unchanged and report to the `commitlake` logger. They raise `BadInput` for invalid arguments or input, and `StoreError`
+    for other failures.
+
+    Args:
+        spark: A session with Delta Lake. A Spark Connect session can only read tables and views.
+        uri: A local path, or a `file:`, `hdfs:`, `s3a:`, `abfss:` or `gs:` URI. It need not exist yet for `import_store`
+            and `replicate`.
+        as_of: Read the store as of this time, given in epoch milliseconds or ISO 8601. Only tables, views and `sql` are
+            then available.
+    """
+
+    def __init__(self, spark: SparkSession, uri: str | Path, as_of: int | str | None = None) -> None:
+        super().__init__(spark, os.fspath(uri), as_of)
+
+    @classmethod
+    def create(
+        cls,
+        spark: SparkSession,
+        uri: str | Path,
+        *,
+        settings: Mapping[str, str | int | bool] | None = None,
+        broker_conf: str | Path | None = None,
+    ) -> Self:
+        """Create a store and return it. Idempotent if the settings are the same.
+
+        Args:
+            settings: Store settings by their broker.conf names. They override `broker_conf`.
+            broker_conf: A RocketMQ broker.conf to take settings from.
+        """
+        store = cls(spark, uri)
+        store._create(settings=settings, broker_conf=broker_conf)
+        return store
+
+    _create = OperationMethod(create_store)
+    put_messages = OperationMethod(put_messages)
+    end_transactions = OperationMethod(end_transactions)
+    check_transactions = OperationMethod(check_transactions)
+    dispatch = OperationMethod(dispatch)
+    deliver = OperationMethod(deliver)
+    run_cycle = OperationMethod(run_cycle)
+    consume = OperationMethod(consume)
+    subscribe = OperationMethod(subscribe)
+    reset_offsets = OperationMethod(reset_offsets)
+    send_back = OperationMethod(send_back)
+    redrive = OperationMethod(redrive)
+    sql = OperationMethod(sql)
+    query = OperationMethod(query)
+    tail = OperationMethod(tail)
+    register = OperationMethod(register)
+    create_topic = OperationMethod(create_topic, job="topics")
+    update_topic = OperationMethod(update_topic, job="topics")
+    delete_topic = OperationMethod(delete_topic, job="topics")
+    list_topics = OperationMethod(list_topics, job="topics")
+    create_group = OperationMethod(create_group, job="topics")
+    update_group = OperationMethod(update_group, job="topics")
+    delete_group = OperationMethod(delete_group, job="topics")
+    list_groups = OperationMethod(list_groups, job="topics")
+    show_settings = OperationMethod(show_settings, job="settings")
+    change_settings = OperationMethod(change_settings, job="settings")
+    maintain = OperationMethod(maintain)
+    validate = OperationMethod(validate)
+    doctor = OperationMethod(doctor)
+    report = OperationMethod(report)
+    import_store = OperationMethod(import_store)
+    export_store = OperationMethod(export_store)
+    backup = OperationMethod(backup)
+    replicate = OperationMethod(replicate)
+    promote = OperationMethod(promote)
+
+    def _prepare(self, job: str, arguments: BoundArguments) -> LibraryRun:
+        if job == "sql":
+            arguments.arguments.setdefault("as_of", self.as_of_ms)
+        else:
+            self.expect_now()
+        self.read_settings_again()  # the operation may change them
+        return LibraryRun(job, self.uri, caller=self.spark)
