@@ -107,13 +107,13 @@ def fill(store: Any, size: Size) -> None:
     """Put the messages of a size into a store, and dispatch them."""
     from commitlake.jobs.launch.run import Run
     from commitlake.pipelines.dispatch.operation import dispatch
-    from commitlake.pipelines.produce.put_input import PutOptions, put_input
+    from commitlake.pipelines.produce.operation import put_messages
 
     path = Path(store.uri)
     run, each = Run("put_messages", store.uri, NOW_MS, quiet=True), size.rows // size.appends
     for number in range(size.appends):
         write_input(store.spark, path, number * each, each, size.topics)
-        put_input(run, PutOptions(f"{path}-input", "parquet", f"part-{number}"))
+        put_messages(run, f"{path}-input", format="parquet", batch_id=f"part-{number}")
         if number % 50 == 49:
             dispatch(run)
     dispatch(run)
@@ -142,7 +142,7 @@ def measure(store: Any, size: Size, rounds: int) -> dict[str, float]:
     from commitlake.pipelines.consume.offsets import OffsetAdvance, plan_commit
     from commitlake.pipelines.delay.operation import deliver
     from commitlake.pipelines.dispatch.operation import dispatch
-    from commitlake.pipelines.produce.put_input import PutOptions, put_input
+    from commitlake.pipelines.produce.operation import put_messages
     from commitlake.pipelines.query.lookup import messages_by_key
     from commitlake.pipelines.query.pull import pull
     from commitlake.pipelines.store.commit import commit
@@ -150,7 +150,7 @@ def measure(store: Any, size: Size, rounds: int) -> dict[str, float]:
     run, path = Run("run_cycle", store.uri, NOW_MS, quiet=True), Path(store.uri)
 
     def put(number: int) -> None:
-        put_input(run, PutOptions(f"{path}-input", "parquet", f"ten-{number}"))
+        put_messages(run, f"{path}-input", format="parquet", batch_id=f"ten-{number}")
 
     def a_key(number: int) -> None:
         wanted = 7_919 * (number + 1) % (size.rows // size.appends * size.appends)
