@@ -1,7 +1,9 @@
-"""The error for a filter's text."""
+"""The error raised for an invalid filter expression."""
 
 from commitlake.pipelines.errors import BadInput
 
 
 class FilterSyntaxError(BadInput):
-    """RocketMQ refuses the expression. Says what was expected, what was found, and where."""
+    """A filter expression is invalid under RocketMQ's grammar. The message gives the position and what was expected."""
+
+    code = "FILTER_SYNTAX"

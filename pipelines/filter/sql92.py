@@ -1,8 +1,8 @@
-"""SQL92 filters as columns (docs/rocketmq/consume-filter-ha.md 4.3).
+"""Compile SQL92 filters to Spark columns (docs/rocketmq/consume-filter-ha.md 4.3).
 
-A condition has one of four outcomes: true, false, null, or an error, when it meets a value it cannot compare. One that
-can fail is one int column, and tables map outcomes to outcomes, so that every part of an expression is in the column once,
-however deep it is nested. One that cannot fail is a boolean column, whose AND, OR and NOT are Spark's.
+RocketMQ's logic has four outcomes: true, false, null, and error (a value that cannot be compared). A condition that can
+fail compiles to an int column, combined through truth tables so that each subexpression appears once at any nesting depth.
+A condition that cannot fail compiles to a boolean column and uses Spark's AND, OR and NOT.
 """
 
 import operator
@@ -16,30 +16,30 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.filter.sql92_parse import (
     AllOf,
     AnyOf,
-    Equal,
+    Comparison,
+    Equality,
     IsNull,
     Literal,
     Name,
     NameAsCondition,
-    Negative,
     Node,
     Not,
     OneOf,
-    Ordered,
     Search,
+    UnaryMinus,
     parse,
 )
 
 OUTCOMES = "FTNE"  # false, true, null, error
 FALSE, TRUE, NULL, ERROR = range(4)
 
-# Truth tables: a letter for each outcome of the left side, or a word with a letter for each outcome of the right side.
+# Truth tables in the order of OUTCOMES. A binary table has one word per left outcome, and one letter per right outcome.
 ALL_OF = "FFFF FTNE FNNE EEEE"
 ANY_OF = "FTNE TTTT NTNE EEEE"
 NOT = "TFNE"
 IS_NULL = "FFTE"
 EQUAL = "TFFE FTFE NNTE EEEE"
-EQUAL_TO_STRING = "EEFE EEFE NNTE EEEE"  # right side: T for a string, N where it is missing
+EQUAL_TO_STRING = "EEFE EEFE NNTE EEEE"  # the right side is T for a string, N for a missing property
 EQUAL_TO_NUMBER = "FFNE"
 NUMBER_EQUAL_TO = "FFFE"
 NEGATIVE = "NNNE"
@@ -55,52 +55,56 @@ JAVA_NUMBER = {
     "double": r"(?s)\A([\x00-\x20]*[+-]?(NaN|Infinity)[\x00-\x20]*|.*[0-9].*)\z",
 }
 
-# Null, from a function that Spark does not compile into its loop over the rows. The filter beside it is then compiled apart
-# too: in small methods, and what occurs twice in it is computed once. Inside the loop a filter of a dozen terms is one
-# method, too large for the JVM's compiler: 2 M rows took half a minute instead of three seconds.
-COMPILED_APART = "exists(array(0), element -> cast(null AS boolean))"
+# Always null. `exists` opts the operator out of whole-stage code generation, so the filter is compiled into small methods
+# with subexpression elimination. Otherwise a dozen terms form one method too large for the JIT compiler, and filtering
+# 2 million rows takes 30 seconds instead of 3.
+NO_WHOLE_STAGE_CODEGEN = "exists(array(0), element -> cast(null AS boolean))"
 
 SIGNS = {">": operator.gt, ">=": operator.ge, "<": operator.lt, "<=": operator.le}
 SEARCHES = {"CONTAINS": Column.contains, "STARTSWITH": Column.startswith, "ENDSWITH": Column.endswith}
 
 
 @dataclass(frozen=True)
-class Value:
-    """A part of a filter as a column; its kind is CONDITION (an outcome, int), STRING (or null) or one of NUMBERS."""
+class Operand:
+    """A compiled subexpression. `kind` is CONDITION (an int outcome), STRING (nullable) or one of NUMBERS."""
 
     kind: str
     column: Column
 
 
 def sql92_condition(expression: str, properties: Column) -> Column:
-    """Whether messages match an expression: true, false or null; only true delivers a message.
+    """Compile a SQL92 filter to a nullable boolean column. Only messages for which it is true are delivered.
 
-    properties  map<string,string>; null: no properties
+    Evaluation runs left to right, and AND and OR short-circuit. If it reaches a value that cannot be compared, as in
+    `a > 3` when `a` is "x", the whole result is null.
 
-    Evaluation goes from left to right; AND and OR stop where the outcome is known. A value that is reached and cannot be
-    compared makes the whole expression null: `a > 3` where a is "x".
+    Args:
+        expression: The filter, in RocketMQ's SQL92 syntax.
+        properties: A `map<string,string>` column. Null means no properties.
 
-    Raises FilterSyntaxError for an expression RocketMQ's parser refuses.
+    Raises:
+        FilterSyntaxError: If RocketMQ's parser would reject the expression.
     """
     return condition_of(parse(expression), properties.getItem)
 
 
 def condition_of(parsed: Node, property_of: Callable[[str], Column]) -> Column:
-    """Whether messages match a parsed filter, as sql92_condition; the properties need not be a map.
+    """Compile a parsed filter like `sql92_condition`, without requiring a map of the properties.
 
-    property_of  from a property's name to a string column, null where the property is missing. For rows of the log
-                 `property_value` of the properties string costs a fraction of making the map first.
+    Args:
+        property_of: Returns a property as a string column, null if missing. On log rows, extracting a few properties from
+            the stored string is much cheaper than building the map.
     """
-    outcome = _Columns(cache(property_of)).outcome(parsed)
-    return F.coalesce(F.expr("array(false, true, null, null)")[outcome], F.expr(COMPILED_APART))
+    outcome = _FilterCompiler(cache(property_of)).outcome(parsed)
+    return F.coalesce(F.expr("array(false, true, null, null)")[outcome], F.expr(NO_WHOLE_STAGE_CODEGEN))
 
 
 @dataclass(frozen=True)
-class _Columns:
+class _FilterCompiler:
     property_of: Callable[[str], Column]
 
     def outcome(self, node: Node) -> Column:
-        """A condition's outcome: an int, the index of its letter in OUTCOMES."""
+        """Compile a condition to its outcome, an index into OUTCOMES."""
         if _cannot_fail(node):
             return F.coalesce(self.truth(node).cast("int"), F.lit(NULL))
         match node:
@@ -110,9 +114,9 @@ class _Columns:
                 return self._folded(ANY_OF, terms)
             case Not(of):
                 return _look_up(NOT, self.outcome(of))
-            case Equal(left, right):
+            case Equality(left, right):
                 return _equal(self.value(left), self.value(right))
-            case Ordered(left, sign, right):
+            case Comparison(left, sign, right):
                 return _ordered(self.value(left), sign, self.value(right))
             case IsNull(of):
                 return _is_null(self.value(of))
@@ -123,12 +127,12 @@ class _Columns:
         raise AssertionError(f"{node} is not a condition")
 
     def truth(self, node: Node) -> Column:
-        """The truth of a condition that cannot fail: a boolean, or null."""
+        """Compile a condition that cannot fail to a nullable boolean."""
         match node:
             case AllOf(terms):
-                return _in_pairs(operator.and_, [self.truth(term) for term in terms])
+                return _balanced(operator.and_, [self.truth(term) for term in terms])
             case AnyOf(terms):
-                return _in_pairs(operator.or_, [self.truth(term) for term in terms])
+                return _balanced(operator.or_, [self.truth(term) for term in terms])
             case Not(of):
                 return ~self.truth(of)
             case OneOf(of, texts):
@@ -139,22 +143,22 @@ class _Columns:
                 return self.value(of).column.isNull()
         raise AssertionError(f"{node} may fail")
 
-    def value(self, node: Node) -> Value:
+    def value(self, node: Node) -> Operand:
         match node:
             case Name(name):
-                return Value(STRING, self.property_of(name))
+                return Operand(STRING, self.property_of(name))
             case Literal(value):
                 return _literal(value)
-            case Negative(of):
+            case UnaryMinus(of):
                 return _negative(self.value(of))
-        return Value(CONDITION, self.outcome(node))
+        return Operand(CONDITION, self.outcome(node))
 
     def _folded(self, table: str, terms: tuple[Node, ...]) -> Column:
-        return _in_pairs(partial(_look_up, table), [self.outcome(term) for term in terms])
+        return _balanced(partial(_look_up, table), [self.outcome(term) for term in terms])
 
 
 def _cannot_fail(node: Node) -> bool:
-    """Whether a condition has nothing to compare."""
+    """Return whether a condition is free of comparisons, the only source of errors."""
     match node:
         case AllOf(terms) | AnyOf(terms):
             return all(_cannot_fail(term) for term in terms)
@@ -165,8 +169,8 @@ def _cannot_fail(node: Node) -> bool:
     return isinstance(node, (OneOf, NameAsCondition))
 
 
-def _in_pairs(join: Callable[[Column, Column], Column], columns: list[Column]) -> Column:
-    """All columns joined: pairs of neighbours, then pairs of those, so that a hundred are seven deep."""
+def _balanced(join: Callable[[Column, Column], Column], columns: list[Column]) -> Column:
+    """Combine columns as a balanced tree, so that a hundred terms nest only seven levels deep."""
     while len(columns) > 1:
         last = columns[-1:] if len(columns) % 2 else []
         columns = [join(left, right) for left, right in zip(columns[::2], columns[1::2], strict=False)] + last
@@ -174,42 +178,42 @@ def _in_pairs(join: Callable[[Column, Column], Column], columns: list[Column]) -
 
 
 def _look_up(table: str, *outcomes: Column) -> Column:
-    """The outcome that a truth table has for one outcome, or for two."""
+    """Apply a unary or binary truth table."""
     index, *right = outcomes
     if right:
         index = index * len(OUTCOMES) + right[0]
     letters = table.replace(" ", "")
-    # Two bits a letter, in one number: a shift costs less than reading an array.
+    # Pack two bits per entry into an int, because a shift is cheaper than an array lookup.
     packed = sum(OUTCOMES.index(letter) << 2 * number for number, letter in enumerate(letters))
     as_int = packed - 2**32 if packed >= 2**31 else packed
     return F.call_function("shiftright", F.lit(as_int), index * 2).bitwiseAND(3)
 
 
-def _literal(value: str | int | float | bool | None) -> Value:
+def _literal(value: str | int | float | bool | None) -> Operand:
     if value is None or isinstance(value, bool):
-        return Value(CONDITION, F.lit(NULL if value is None else int(value)))
+        return Operand(CONDITION, F.lit(NULL if value is None else int(value)))
     if isinstance(value, str):
-        return Value(STRING, F.lit(value))
+        return Operand(STRING, F.lit(value))
     if isinstance(value, float):
-        return Value("double", F.lit(value))
-    return Value("int" if value < 2**31 else "long", F.lit(value))
+        return Operand("double", F.lit(value))
+    return Operand("int" if value < 2**31 else "long", F.lit(value))
 
 
-def _negative(value: Value) -> Value:
+def _negative(value: Operand) -> Operand:
     if value.kind in NUMBERS:
-        return Value(value.kind, -value.column)
+        return Operand(value.kind, -value.column)
     if value.kind == STRING:
-        return Value(CONDITION, F.lit(NULL))
-    return Value(CONDITION, _look_up(NEGATIVE, value.column))
+        return Operand(CONDITION, F.lit(NULL))
+    return Operand(CONDITION, _look_up(NEGATIVE, value.column))
 
 
-def _is_null(value: Value) -> Column:
+def _is_null(value: Operand) -> Column:
     if value.kind == CONDITION:
         return _look_up(IS_NULL, value.column)
     return value.column.isNull().cast("int")
 
 
-def _search(value: Value, how: str, text: str, is_negated: bool) -> Column:
+def _search(value: Operand, how: str, text: str, is_negated: bool) -> Column:
     if not text or value.kind in NUMBERS:
         return F.lit(FALSE)
     if value.kind == CONDITION:
@@ -218,8 +222,8 @@ def _search(value: Value, how: str, text: str, is_negated: bool) -> Column:
     return F.coalesce((~found if is_negated else found).cast("int"), F.lit(FALSE))
 
 
-def _ordered(left: Value, sign: str, right: Value) -> Column:
-    # A condition comes here only as the negative of something: its outcome is null or an error.
+def _ordered(left: Operand, sign: str, right: Operand) -> Column:
+    # An operand of kind CONDITION can only be a negated non-number, whose outcome is null or error.
     if left.kind == CONDITION:
         return left.column
     if right.kind == CONDITION:
@@ -227,7 +231,7 @@ def _ordered(left: Value, sign: str, right: Value) -> Column:
     compare = SIGNS[sign]
     if left.kind == right.kind == STRING:
         low, high = _as_number(left, "double"), _as_number(right, "double")
-        # To Spark 0.0 and -0.0 are equal, to Java they are not; their texts differ.
+        # Spark treats 0.0 and -0.0 as equal and Java does not, so their string forms break the tie.
         answer = F.when(low == high, compare(low.cast("string"), high.cast("string"))).otherwise(
             compare(low, high)
         )
@@ -238,7 +242,7 @@ def _ordered(left: Value, sign: str, right: Value) -> Column:
     return _or_else(answer, F.when(is_missing, NULL).otherwise(ERROR))
 
 
-def _equal(left: Value, right: Value) -> Column:
+def _equal(left: Operand, right: Operand) -> Column:
     kinds = (left.kind, right.kind)
     if CONDITION in kinds:
         return _equal_to_condition(left, right)
@@ -254,37 +258,37 @@ def _equal(left: Value, right: Value) -> Column:
 
 
 def _or_else(answer: Column, outcome: Column) -> Column:
-    """The outcome of a comparison, and `outcome` where it has none: (answer - outcome) + outcome.
+    """Return a comparison's result, or `outcome` if it is null, computed as (answer - outcome) + outcome.
 
-    So both are needed for every row, and Spark works out a property that occurs in both once. What only a branch needs, as
-    in coalesce(answer, outcome), it works out apart.
+    Both operands are then evaluated unconditionally, so Spark extracts a property that they share only once. With
+    `coalesce(answer, outcome)` the second would be a conditional branch, which subexpression elimination skips.
     """
     return F.coalesce(answer.cast("int") - outcome, F.lit(0)) + outcome
 
 
-def _equal_to_condition(left: Value, right: Value) -> Column:
+def _equal_to_condition(left: Operand, right: Operand) -> Column:
     if left.kind in NUMBERS:
         return _look_up(NUMBER_EQUAL_TO, right.column)
     if right.kind in NUMBERS:
         return _look_up(EQUAL_TO_NUMBER, left.column)
     if right.kind == STRING:
-        is_there = F.when(right.column.isNull(), NULL).otherwise(TRUE)
-        return _look_up(EQUAL_TO_STRING, left.column, is_there)
+        is_present = F.when(right.column.isNull(), NULL).otherwise(TRUE)
+        return _look_up(EQUAL_TO_STRING, left.column, is_present)
     if left.kind == STRING:
         is_true = (F.lower(left.column) == "true").cast("int")
         return _look_up(EQUAL, F.coalesce(is_true, F.lit(NULL)), right.column)
     return _look_up(EQUAL, left.column, right.column)
 
 
-def _common_kind(left: Value, right: Value) -> str:
-    """The kind as which two numbers, or a number and a string, are compared: the wider one."""
+def _common_kind(left: Operand, right: Operand) -> str:
+    """Return the widest numeric type among the operands, in which they are compared."""
     return max((value.kind for value in (left, right) if value.kind != STRING), key=NUMBERS.index)
 
 
-def _as_number(value: Value, kind: str) -> Column:
-    """A number as a wider one; a string as Java parses it, null where it cannot."""
+def _as_number(value: Operand, kind: str) -> Column:
+    """Widen a number, or parse a string as Java does. Null if it does not parse."""
     if value.kind != STRING:
         return value.column.cast(kind)
-    # The pattern keeps out what only Spark parses: white space around whole numbers, and inf and nan in any case. It lets
-    # through what Java parses, and what neither does.
+    # The pattern excludes text that only Spark parses: integers with surrounding whitespace, and other spellings of
+    # Infinity and NaN. The cast rejects the remaining invalid text.
     return F.regexp_extract(value.column, JAVA_NUMBER[kind], 0).try_cast(kind)

@@ -1,7 +1,7 @@
-"""Tokens and grammar of SQL92 filters, for the parser `lark` (docs/rocketmq/consume-filter-ha.md 4.2).
+"""The Lark grammar of SQL92 filters (docs/rocketmq/consume-filter-ha.md 4.2).
 
-RocketMQ reads a selector as far as it goes and ignores the rest: `a = 1 garbage` is `a = 1`. Of the rest it reads only the
-first token, so a character that begins no token is an error there and nowhere after it.
+RocketMQ parses the longest valid prefix and ignores the rest, so `a = 1 garbage` means `a = 1`. It looks one token ahead:
+an illegal character is an error directly after that prefix, but not later.
 """
 
 from collections.abc import Collection
@@ -12,7 +12,7 @@ from lark.exceptions import UnexpectedCharacters, UnexpectedToken
 
 from commitlake.pipelines.filter.errors import FilterSyntaxError
 
-# Terminals in capitals stay in the tree, texts in quotes do not. Keywords are read as NAME; _keyword changes their type.
+# Named terminals are kept in the tree and quoted ones are dropped. Keywords are lexed as NAME and retyped by _keyword.
 GRAMMAR = r"""
 start: any_of
 
@@ -60,7 +60,7 @@ AT_MOST: "<="
 NAME: /[A-Za-z_$][A-Za-z0-9_$]*/
 STRING: /'(''|[^'])*'/
 INTEGER: /0|[1-9][0-9]*[lL]?/
-FLOAT.1: /([0-9]+\.[0-9]*|\.[0-9]+)([eE][+-]?[0-9]+)?|[0-9]+[eE][+-]?[0-9]+/  // before INTEGER: the longer one counts
+FLOAT.1: /([0-9]+\.[0-9]*|\.[0-9]+)([eE][+-]?[0-9]+)?|[0-9]+[eE][+-]?[0-9]+/  // outranks INTEGER: longest match wins
 
 BLANK: /[ \t\n\r\f]+/
 LINE_COMMENT: /--[^\n\r]*[\n\r]/
@@ -72,7 +72,7 @@ BLOCK_COMMENT: /\/\*.*?\*\//s
 KEYWORDS = {
     "NOT", "AND", "OR", "BETWEEN", "IN", "TRUE", "FALSE", "NULL", "IS", "CONTAINS", "STARTSWITH", "ENDSWITH"
 }  # fmt: skip
-IN_WORDS = {
+TERMINAL_NAMES = {
     "NAME": "a name",
     "STRING": "a string",
     "INTEGER": "a number",
@@ -83,9 +83,10 @@ FOUND_CHARS = 40
 
 
 def read_tree(expression: str) -> Tree[Token]:
-    """The tree of the longest selector that an expression begins with.
+    """Parse the longest valid prefix of an expression.
 
-    Raises FilterSyntaxError when it begins with none, or a character in it or right after it begins no token.
+    Raises:
+        FilterSyntaxError: If no prefix is valid, or an illegal character occurs in it or directly after it.
     """
     parser = _parser().parse_interactive(expression)
     unread: Token | None = None
@@ -94,20 +95,22 @@ def read_tree(expression: str) -> Tree[Token]:
             pass
     except UnexpectedCharacters as stop:
         start = stop.pos_in_stream or 0
-        raise refused(expression, start, _in_words(parser.accepts()), expression[start:]) from None
+        raise syntax_error(
+            expression, start, _describe_terminals(parser.accepts()), expression[start:]
+        ) from None
     except UnexpectedToken as stop:
-        unread = stop.token  # the selector may end before it
+        unread = stop.token  # the text before it may be a complete filter
     try:
         return parser.feed_eof()
     except UnexpectedToken:
-        expected = _in_words(parser.accepts())
+        expected = _describe_terminals(parser.accepts())
         if unread is None:
-            raise refused(expression, len(expression), expected) from None
-        raise refused(expression, unread.start_pos or 0, expected, unread) from None
+            raise syntax_error(expression, len(expression), expected) from None
+        raise syntax_error(expression, unread.start_pos or 0, expected, unread) from None
 
 
-def refused(expression: str, start: int, expected: str, found: str = "") -> FilterSyntaxError:
-    """The error for `found`, which begins at character `start` (from 0) of the expression; `expected` in words."""
+def syntax_error(expression: str, start: int, expected: str, found: str = "") -> FilterSyntaxError:
+    """Build the error for the unexpected text `found` at the zero-based position `start`."""
     if not found:
         return FilterSyntaxError(f"expected {expected}; found the end")
     lines = expression[:start].split("\n")
@@ -118,7 +121,7 @@ def refused(expression: str, start: int, expected: str, found: str = "") -> Filt
 
 @cache
 def _parser() -> Lark:
-    # The basic lexer: a token does not depend on what the parser expects.
+    # Like RocketMQ's lexer, the basic lexer is independent of the parser's state.
     return Lark(
         GRAMMAR, parser="lalr", lexer="basic", lexer_callbacks={"NAME": _keyword}, propagate_positions=True
     )
@@ -129,9 +132,9 @@ def _keyword(name: Token) -> Token:
     return name.update(type=word) if word in KEYWORDS else name
 
 
-def _in_words(terminals: Collection[str]) -> str:
-    """Terminals that the parser expects, as a list in words, words before signs: `a name, NOT or (`."""
+def _describe_terminals(terminals: Collection[str]) -> str:
+    """Describe the expected terminals, words before symbols: `a name, NOT or (`."""
     patterns = {terminal.name: terminal.pattern.value for terminal in _parser().terminals}
-    words = {IN_WORDS.get(name) or patterns[name] for name in terminals}
+    words = {TERMINAL_NAMES.get(name) or patterns[name] for name in terminals}
     in_order = sorted(words, key=lambda word: (not word[0].isalpha(), word.isupper(), word))
     return " or ".join(filter(None, [", ".join(in_order[:-1]), in_order[-1]]))

@@ -1,4 +1,4 @@
-"""The nodes of a parsed SQL92 filter, and what RocketMQ refuses as one (docs/rocketmq/consume-filter-ha.md 4.2)."""
+"""The syntax tree of SQL92 filters, and RocketMQ's semantic checks on it (docs/rocketmq/consume-filter-ha.md 4.2)."""
 
 from dataclasses import dataclass, fields
 
@@ -6,21 +6,25 @@ from lark import Token, Transformer, v_args
 from lark.exceptions import VisitError
 
 from commitlake.pipelines.filter.errors import FilterSyntaxError
-from commitlake.pipelines.filter.sql92_grammar import read_tree, refused
+from commitlake.pipelines.filter.sql92_grammar import read_tree, syntax_error
 
 LONG_MAX = 2**63 - 1
-# Levels of nested nodes: from about 150 on, int or boolean columns alike, Catalyst's recursion overflows the JVM's stack.
-MOST_LEVELS = 64
-_TOO_DEEP = f"expected conditions nested at most {MOST_LEVELS} levels deep; found more: use fewer parentheses and NOTs"
+# At about 150 levels, Catalyst's recursion overflows the JVM stack.
+MAX_DEPTH = 64
+# BETWEEN repeats its left operand, so nesting it there grows the tree exponentially. Ordinary filters stay below one.
+MAX_NODES_PER_CHAR = 4
+_TOO_DEEP = (
+    f"expected conditions nested at most {MAX_DEPTH} levels deep; found more: use fewer parentheses and NOTs"
+)
 SMALLEST_FLOAT, LARGEST_FLOAT = 4.9e-324, 1.7976931348623157e308
 
 
 class Node:
-    """A part of a filter: it has a value."""
+    """An expression in a filter."""
 
 
 class Condition(Node):
-    """A part of a filter that is true, false or null."""
+    """An expression that evaluates to true, false or null."""
 
 
 @dataclass(frozen=True)
@@ -30,19 +34,19 @@ class Literal(Node):
 
 @dataclass(frozen=True)
 class Name(Node):
-    """A property by its name: a string, or null where it is missing."""
+    """A property reference, which evaluates to a string, or to null if the property is missing."""
 
     name: str
 
 
 @dataclass(frozen=True)
-class Negative(Node):
+class UnaryMinus(Node):
     of: Node
 
 
 @dataclass(frozen=True)
 class NameAsCondition(Condition):
-    """A name where a condition is expected: never true, since properties are strings."""
+    """A bare property used as a condition. It is never true, because properties are strings."""
 
     of: Name
 
@@ -63,7 +67,7 @@ class AnyOf(Condition):
 
 
 @dataclass(frozen=True)
-class Equal(Condition):
+class Equality(Condition):
     left: Node
     right: Node
 
@@ -74,7 +78,7 @@ class IsNull(Condition):
 
 
 @dataclass(frozen=True)
-class Ordered(Condition):
+class Comparison(Condition):
     left: Node
     sign: str  # > >= < <=
     right: Node
@@ -85,7 +89,7 @@ class Search(Condition):
     of: Node
     how: str  # CONTAINS, STARTSWITH, ENDSWITH
     text: str
-    is_negated: bool  # not the same as Not: for null both the search and the negated one are false
+    is_negated: bool  # differs from Not: on null, both the search and its negation are false
 
 
 @dataclass(frozen=True)
@@ -95,35 +99,41 @@ class OneOf(Condition):
 
 
 def parse(expression: str) -> Node:
-    """The filter that an expression begins with; what follows it is ignored.
+    """Parse a filter. As in RocketMQ, text after the longest valid prefix is ignored.
 
-    Raises FilterSyntaxError for what RocketMQ's parser refuses, and for more than MOST_LEVELS levels.
+    Raises FilterSyntaxError if RocketMQ would reject the filter, or it is nested too deeply.
 
     >>> parse("a = 1 and so on")
-    AllOf(terms=(Equal(left=Name(name='a'), right=Literal(value=1)), NameAsCondition(of=Name(name='so'))))
+    AllOf(terms=(Equality(left=Name(name='a'), right=Literal(value=1)), NameAsCondition(of=Name(name='so'))))
     """
     try:
-        parsed: Node = _Nodes().transform(read_tree(expression))
-        _expect_few_levels(parsed)
+        parsed: Node = _TreeBuilder().transform(read_tree(expression))
+        _expect_within_limits(parsed, MAX_NODES_PER_CHAR * len(expression))
         return parsed
     except RecursionError:
         raise FilterSyntaxError(_TOO_DEEP) from None
     except VisitError as failure:
         if isinstance(failure.orig_exc, RecursionError):
             raise FilterSyntaxError(_TOO_DEEP) from None
-        if not isinstance(failure.orig_exc, _Refusal):
+        if not isinstance(failure.orig_exc, _SemanticError):
             raise failure.orig_exc from None
         meta = failure.obj if isinstance(failure.obj, Token) else failure.obj.meta
         start = meta.start_pos or 0
-        raise refused(expression, start, str(failure.orig_exc), expression[start : meta.end_pos]) from None
+        raise syntax_error(
+            expression, start, str(failure.orig_exc), expression[start : meta.end_pos]
+        ) from None
 
 
-def _expect_few_levels(parsed: Node) -> None:
-    level, count = [parsed], 0
+def _expect_within_limits(parsed: Node, max_nodes: int) -> None:
+    level, depth, nodes = [parsed], 0, 0
     while level:
-        count += 1
-        if count > MOST_LEVELS:
+        depth, nodes = depth + 1, nodes + len(level)
+        if depth > MAX_DEPTH:
             raise FilterSyntaxError(_TOO_DEEP)
+        if nodes > max_nodes:
+            raise FilterSyntaxError(
+                "expected a property or a number before BETWEEN; found deeply nested BETWEEN conditions"
+            )
         level = [part for node in level for part in _parts(node)]
 
 
@@ -137,8 +147,8 @@ def _parts(node: Node) -> list[Node]:
     ]
 
 
-class _Refusal(Exception):
-    """A rule of the grammar refuses its part of the tree; the text is what it expects."""
+class _SemanticError(Exception):
+    """A semantic check failed. The message describes what was expected."""
 
 
 def _condition(node: Node) -> Node:
@@ -146,7 +156,7 @@ def _condition(node: Node) -> Node:
         return NameAsCondition(node)
     if isinstance(node, Condition) or (isinstance(node, Literal) and _is_truth(node)):
         return node
-    raise _Refusal("a condition or the name of a property")
+    raise _SemanticError("a condition or the name of a property")
 
 
 def _is_truth(literal: Literal) -> bool:
@@ -157,31 +167,31 @@ def _is_number(literal: Literal) -> bool:
     return isinstance(literal.value, int | float) and not isinstance(literal.value, bool)
 
 
-def _ordered(left: Node, sign: str, right: Node) -> Ordered:
+def _ordered(left: Node, sign: str, right: Node) -> Comparison:
     for operand in (left, right):
         if isinstance(operand, Condition) or (isinstance(operand, Literal) and not _is_number(operand)):
-            raise _Refusal(f"numbers or names of properties to compare by {sign}")
-    return Ordered(left, sign, right)
+            raise _SemanticError(f"numbers or names of properties to compare by {sign}")
+    return Comparison(left, sign, right)
 
 
-def _equal(left: Node, right: Node) -> Equal:
+def _equal(left: Node, right: Node) -> Equality:
     literals = [operand for operand in (left, right) if isinstance(operand, Literal)]
     if any(literal.value is None for literal in literals):
-        raise _Refusal("IS NULL or IS NOT NULL to compare with NULL")
+        raise _SemanticError("IS NULL or IS NOT NULL to compare with NULL")
     # RocketMQ allows the mirror image, 3 = TRUE; it is false.
     if len(literals) == 2 and _is_truth(literals[0]) and not _is_truth(literals[1]):
-        raise _Refusal("TRUE, FALSE or the name of a property after TRUE = or FALSE =")
-    return Equal(left, right)
+        raise _SemanticError("TRUE, FALSE or the name of a property after TRUE = or FALSE =")
+    return Equality(left, right)
 
 
 def _one_of(node: Node, texts: tuple[str, ...]) -> OneOf:
     if not isinstance(node, Name):
-        raise _Refusal("the name of a property before IN")
+        raise _SemanticError("the name of a property before IN")
     return OneOf(node, texts)
 
 
 def _is_less(left: Literal, right: Literal) -> bool:
-    """Whether one number is less: whole numbers are compared as they are, others as doubles (4.3)."""
+    """Compare two numbers as Java does: exactly if both are integers, otherwise as doubles (4.3)."""
     assert isinstance(left.value, int | float), "limits are numbers"
     assert isinstance(right.value, int | float), "limits are numbers"
     if isinstance(left.value, int) and isinstance(right.value, int):
@@ -194,8 +204,8 @@ def _text(string: Token) -> str:
 
 
 @v_args(inline=True)
-class _Nodes(Transformer[Token, Node]):
-    """Turns lark's tree into nodes: a method for each rule of the grammar, of the same name."""
+class _TreeBuilder(Transformer[Token, Node]):
+    """Converts Lark's parse tree to nodes, with one method per grammar rule."""
 
     def start(self, node: Node) -> Node:
         return _condition(node)
@@ -209,7 +219,7 @@ class _Nodes(Transformer[Token, Node]):
     def negation(self, node: Node) -> Not:
         return Not(_condition(node))
 
-    def equal(self, left: Node, right: Node) -> Equal:
+    def equal(self, left: Node, right: Node) -> Equality:
         return _equal(left, right)
 
     def not_equal(self, left: Node, right: Node) -> Not:
@@ -221,7 +231,7 @@ class _Nodes(Transformer[Token, Node]):
     def is_not_null(self, node: Node) -> Not:
         return Not(IsNull(node))
 
-    def ordered(self, left: Node, sign: Token, right: Node) -> Ordered:
+    def ordered(self, left: Node, sign: Token, right: Node) -> Comparison:
         return _ordered(left, sign, right)
 
     def search(self, node: Node, negation: Token | None, how: Token, string: Token) -> Search:
@@ -230,7 +240,7 @@ class _Nodes(Transformer[Token, Node]):
     def between(self, node: Node, low: Node, high: Node) -> AllOf:
         both = AllOf((_ordered(node, ">=", low), _ordered(node, "<=", high)))
         if isinstance(low, Literal) and isinstance(high, Literal) and _is_less(high, low):
-            raise _Refusal("the smaller limit of BETWEEN first")
+            raise _SemanticError("the smaller limit of BETWEEN first")
         return both
 
     def not_between(self, node: Node, low: Node, high: Node) -> AnyOf:
@@ -242,8 +252,8 @@ class _Nodes(Transformer[Token, Node]):
     def none_of(self, node: Node, *strings: Token) -> Not:
         return Not(_one_of(node, tuple(map(_text, strings))))
 
-    def negative(self, node: Node) -> Negative:
-        return Negative(node)
+    def negative(self, node: Node) -> UnaryMinus:
+        return UnaryMinus(node)
 
     def name(self, name: Token) -> Name:
         return Name(str(name))
@@ -252,15 +262,17 @@ class _Nodes(Transformer[Token, Node]):
         return Literal(_text(string))
 
     def integer(self, digits: Token) -> Literal:
-        number = int(digits.rstrip("lL"))
-        if number > LONG_MAX:
-            raise _Refusal(f"a whole number up to {LONG_MAX}")
-        return Literal(number)
+        text = digits.rstrip("lL")
+        if (
+            len(text) > len(str(LONG_MAX)) or int(text) > LONG_MAX
+        ):  # int() itself fails on thousands of digits
+            raise _SemanticError(f"a whole number up to {LONG_MAX}")
+        return Literal(int(text))
 
     def float(self, digits: Token) -> Literal:
         number = float(digits)
-        if not SMALLEST_FLOAT <= number <= LARGEST_FLOAT:  # zero is refused too
-            raise _Refusal("a number from 4.9E-324 to 1.7976931348623157E308, or 0 without a point")
+        if not SMALLEST_FLOAT <= number <= LARGEST_FLOAT:  # RocketMQ also rejects 0.0
+            raise _SemanticError("a number from 4.9E-324 to 1.7976931348623157E308, or 0 without a point")
         return Literal(number)
 
     def true(self) -> Literal:

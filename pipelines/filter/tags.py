@@ -1,6 +1,6 @@
 """TAG filters: `TagA || TagB` (docs/rocketmq/consume-filter-ha.md 4.1).
 
-A broker compares hashes of tags, which are in its consume queue; the client then compares the strings.
+As in RocketMQ, filtering has two steps: compare the tag hashes in the consume queue, then compare the tags themselves.
 """
 
 from dataclasses import dataclass
@@ -13,23 +13,23 @@ from commitlake.pipelines.rocketmq.hashing import java_hash_of
 
 ALL = "*"
 SEPARATOR = "||"
-# The characters that Java's trim() removes: fewer than Python's strip().
+# The characters that Java's trim() removes. Python's strip() would also remove Unicode spaces.
 BLANKS = "".join(map(chr, range(0x21)))
 INT_BITS = 0xFFFFFFFF
 
 
 @dataclass(frozen=True)
 class TagFilter:
-    """The tags that a group selects; without tags and `matches_all` it matches nothing."""
+    """The tags that a group subscribes to. With no tags and `matches_all` false, nothing matches."""
 
     tags: frozenset[str] = frozenset()
     matches_all: bool = False
 
     @classmethod
     def parse(cls, expression: str | None) -> "TagFilter":
-        """The filter of an expression. Only exactly `*`, or no expression, matches all; elsewhere `*` is a tag of that name.
+        """Parse a tag expression. An empty one or exactly `*` matches everything; otherwise `*` is a literal tag.
 
-        Raises FilterSyntaxError for an expression of nothing but separators.
+        Raises FilterSyntaxError if the expression consists only of separators.
 
         >>> sorted(TagFilter.parse("TagA || *|B").tags)
         ['*|B', 'TagA']
@@ -45,24 +45,18 @@ class TagFilter:
 
     @property
     def codes(self) -> frozenset[int]:
-        """The hash of each tag, as the consume queue has it."""
+        """The tags' hashes, as stored in the consume queue."""
         return frozenset(map(java_hash_of, self.tags))
 
     def matches_code(self, tags_code: Column) -> Column:
-        """Whether an entry of the consume queue may match: different tags can have one hash.
-
-        tags_code  long; its lower 32 bits are compared, as a broker does
-        """
+        """Test whether a consume queue entry may match, by the low 32 bits of its `tags_code`. Hashes can collide."""
         if self.matches_all:
             return F.lit(True)
-        # Not a cast to int: it would fail on delivery times, which entries of the schedule topic have as their tags code.
+        # A cast to int would overflow in the schedule topic, whose tags_code holds the delivery time.
         return tags_code.bitwiseAND(INT_BITS).isin([code & INT_BITS for code in sorted(self.codes)])
 
     def matches_tags(self, tags: Column) -> Column:
-        """Whether a message matches.
-
-        tags  string, its property TAGS; null where it has none
-        """
+        """Test whether a message matches, given its TAGS property (null if absent)."""
         if self.matches_all:
             return F.lit(True)
         return F.coalesce(tags.isin(sorted(self.tags)), F.lit(False))

@@ -6,16 +6,16 @@ import pytest
 
 from commitlake.pipelines.filter import FilterSyntaxError
 from commitlake.pipelines.filter.sql92_parse import (
-    MOST_LEVELS,
+    MAX_DEPTH,
     AllOf,
-    Equal,
+    Comparison,
+    Equality,
     Literal,
     Name,
     NameAsCondition,
-    Negative,
     Not,
     OneOf,
-    Ordered,
+    UnaryMinus,
     parse,
 )
 
@@ -60,12 +60,12 @@ def test_a_refusal_says_what_was_expected_what_was_found_and_where(expression: s
 
 @pytest.mark.parametrize("rest", ["garbage #", ") #", "'x' #", "5L", "- #", "+ 2", "-- no line end"])
 def test_what_comes_behind_a_filter_is_not_read(rest: str) -> None:
-    assert parse(f"a = 1 {rest}") == Equal(A, Literal(1))
+    assert parse(f"a = 1 {rest}") == Equality(A, Literal(1))
 
 
 @pytest.mark.parametrize("text", ["/* x **/ a\f=\r1", "a -- x\n= 1 -- y\r", "a =--\r\n1", "a /* = 2 */ = 1"])
 def test_comments_and_blanks(text: str) -> None:
-    assert parse(text) == Equal(A, Literal(1))
+    assert parse(text) == Equality(A, Literal(1))
 
 
 @pytest.mark.parametrize(
@@ -79,23 +79,23 @@ def test_comments_and_blanks(text: str) -> None:
 )  # fmt: skip
 def test_literals(text: str, value: object) -> None:
     node = parse(f"a = {text}")
-    assert node == Equal(A, Literal(value))  # type: ignore[arg-type]
-    assert isinstance(node, Equal)
+    assert node == Equality(A, Literal(value))  # type: ignore[arg-type]
+    assert isinstance(node, Equality)
     assert type(node.right.value) is type(value)  # type: ignore[attr-defined]
 
 
 def test_not_binds_more_tightly_than_a_comparison() -> None:
-    assert parse("NOT a = 'x'") == Equal(Not(NameAsCondition(A)), Literal("x"))
-    assert parse("NOT (a = 'x')") == Not(Equal(A, Literal("x")))
+    assert parse("NOT a = 'x'") == Equality(Not(NameAsCondition(A)), Literal("x"))
+    assert parse("NOT (a = 'x')") == Not(Equality(A, Literal("x")))
 
 
 def test_signs() -> None:
-    assert parse("- -a > + 3") == Ordered(Negative(Negative(A)), ">", Literal(3))
+    assert parse("- -a > + 3") == Comparison(UnaryMinus(UnaryMinus(A)), ">", Literal(3))
 
 
 def test_between_is_two_comparisons() -> None:
     assert parse("a BETWEEN 1 AND b AND b") == AllOf(
-        (AllOf((Ordered(A, ">=", Literal(1)), Ordered(A, "<=", B))), NameAsCondition(B))
+        (AllOf((Comparison(A, ">=", Literal(1)), Comparison(A, "<=", B))), NameAsCondition(B))
     )
 
 
@@ -104,7 +104,7 @@ def test_the_name_before_in_may_have_parentheses() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("levels", [MOST_LEVELS + 1, 1_000, 20_000])
+@pytest.mark.parametrize("levels", [MAX_DEPTH + 1, 1_000, 20_000])
 @pytest.mark.parametrize(
     "nested",
     [
@@ -116,11 +116,21 @@ def test_the_name_before_in_may_have_parentheses() -> None:
     ids=["NOT", "signs", "AND in OR", "comparisons"],
 )
 def test_a_filter_nested_too_deeply_is_refused(nested: Callable[[int], str], levels: int) -> None:
-    with pytest.raises(FilterSyntaxError, match=f"nested at most {MOST_LEVELS} levels deep"):
+    with pytest.raises(FilterSyntaxError, match=f"nested at most {MAX_DEPTH} levels deep"):
         parse(nested(levels))
 
 
 def test_parentheses_alone_and_long_lists_are_not_deep() -> None:
     assert parse("(" * 1_000 + "a = 1" + ")" * 1_000) == parse("a = 1")
     parse(" AND ".join(["a = 1"] * 5_000))
-    parse("NOT " * (MOST_LEVELS - 3) + "a IS NULL")
+    parse("NOT " * (MAX_DEPTH - 3) + "a IS NULL")
+
+
+@pytest.mark.parametrize(
+    "expression",
+    ["a = " + "9" * 5_000, "-(" * 20 + "a" + " BETWEEN 1 AND 2)" * 20 + " > 1"],
+    ids=["huge integer", "nested BETWEEN"],
+)
+def test_oversized_expression_is_a_syntax_error(expression: str) -> None:
+    with pytest.raises(FilterSyntaxError):
+        parse(expression)
