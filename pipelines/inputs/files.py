@@ -48,6 +48,11 @@ class InputFile:
     modified_ms: int
     root: str = ""
 
+    @property
+    def location(self) -> str:
+        """The path without glob escapes."""
+        return re.sub(r"\\(.)", r"\1", self.path)
+
     def has_status(self, size_bytes: int, modified_ms: int) -> bool:
         """Return whether a size and modification time match this file's.
 

@@ -1,32 +1,42 @@
-"""Requests about messages of the log, from a file: which message, and what is requested for it."""
+"""Read requests that refer to messages in the log, such as send-backs and transaction outcomes."""
 
 from collections.abc import Mapping
 
-from pyspark.errors import AnalysisException
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
-from pyspark.sql.types import StringType, StructField, StructType
+from pyspark.sql.types import NullType
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.inputs.files import InputPaths, path_list
-from commitlake.pipelines.inputs.json_lines import has_text, is_one_object
-from commitlake.pipelines.inputs.numbers import whole_number
+from commitlake.pipelines.inputs.column_names import ColumnSpec, map_columns
+from commitlake.pipelines.inputs.files import InputPaths, list_input, path_list
 from commitlake.pipelines.inputs.options import InputOptions
+from commitlake.pipelines.inputs.reader import open_reader
+from commitlake.pipelines.inputs.scan import SPLIT_COLUMNS, translating_read_errors
+from commitlake.pipelines.inputs.table_reader import mapped_rows
+from commitlake.pipelines.inputs.values import identifier, whole_number
 from commitlake.pipelines.log.claims import lies_in, spans_of_offsets
 from commitlake.pipelines.log.park import is_parking_topic
 from commitlake.pipelines.rocketmq.message_ids import message_id, offset_in_id
-from commitlake.pipelines.spark_internals.delta_log import is_delta_table
-from commitlake.pipelines.spark_internals.files import existing_path
 from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.uris import expect_no_secret, literal_path
 from commitlake.schemas import COMMITLOG
 
-BAD_REQUESTS_LISTED = 20
-# The column where Spark leaves a line that it cannot parse, or a row of CSV with other fields than the header.
-_BROKEN = "_broken"
-
-
 RequestSource = InputPaths | DataFrame
+
+BAD_REQUESTS_LISTED = 20
+
+# The names in RocketMQ's API. Its msgId is the producer's unique key, and offsetMsgId the id that the broker assigns.
+_ALIASES = {
+    "commitLogOffset": "physical_offset",
+    "offsetMsgId": "message_id",
+    "msgId": "unique_key",
+    "UNIQ_KEY": "unique_key",
+    "delayTimeLevel": "delay_level",
+    "tranStateTableOffset": "queue_offset",
+}
+_QUOTED_ROW_CHARS = 200
 
 
 def describe_source(source: RequestSource) -> str:
@@ -40,93 +50,80 @@ def read_requests(
     columns: Mapping[str, str],
     options: InputOptions | None = None,
 ) -> DataFrame:
-    """The rows of JSON lines, CSV, Parquet or a Delta table, as the end of its name says, with `columns` alone.
+    """Read and validate requests from files in any input format, or from a DataFrame.
 
-    columns  name -> type; those the file does not have are null
+    The source is read once and collected (about 100 bytes per request), so a run executes exactly the requests that it
+    validated, even if the source changes.
 
-    adds  `request` (long): ascends in the order of the file
+    Args:
+        columns: The type of each column. A column that the source lacks is null.
 
-    The file is read here, once: a run carries out the requests that it has checked, whatever the file holds later.
+    Returns:
+        `columns`, preceded by `request`, the position in the source.
 
-    Raises BadInput for a path where nothing is, a column that is not known, or a value of another type.
+    Raises:
+        BadInput: If the source is missing, a column is unknown or a value is invalid.
     """
-    path = describe_source(source)
-    if not isinstance(source, DataFrame):
-        existing_path(spark, expect_no_secret(path), "a file or directory of requests")
-    try:
-        rows = source if isinstance(source, DataFrame) else _rows(spark, path)
-    except AnalysisException as failure:
-        raise BadInput(f"{path} cannot be read: {str(failure).splitlines()[0]}") from failure
-    unknown = sorted(set(rows.columns) - {*columns, _BROKEN})
-    if unknown:
-        raise BadInput(
-            f"{path} has a column {unknown[0]!r} that a request does not have; known are {', '.join(columns)}"
-        )
-    given = dict(rows.dtypes)
-    values, complaints = {}, []
-    fields = [name for name in rows.columns if name != _BROKEN]
-    if _BROKEN in given and not fields:
-        raise BadInput(f"{path} has no line that is a JSON object; known columns are {', '.join(columns)}")
-    if _BROKEN in given:
-        expected = (
-            f"the fields of the header: {', '.join(fields)}" if path.endswith(".csv") else "a JSON object"
-        )
-        sentence = F.format_string(f"%s is not a valid row of its file; expected {expected}", F.col(_BROKEN))
-        complaints.append(F.when(F.col(_BROKEN).isNotNull(), sentence))
-    for name, kind in columns.items():
-        if name not in given:
-            values[name] = F.lit(None).cast(kind)
-        elif kind == "string":
-            values[name] = F.col(name).cast(kind)
-        else:
-            values[name], is_wrong = whole_number(name, kind, given[name])
-            sentence = F.format_string(
-                f"{name} is %s; expected a value of type {kind}", F.col(name).cast("string")
-            )
-            complaints.append(F.when(is_wrong, sentence))
-    read = rows.select(
-        F.monotonically_increasing_id().alias("request"),
-        *[value.alias(name) for name, value in values.items()],
-        F.coalesce(*complaints, F.lit(None).cast("string")).alias("complaint"),
+    spec, options = ColumnSpec(tuple(columns), _ALIASES), options or InputOptions()
+    if isinstance(source, DataFrame):
+        table = _collect(mapped_rows(source, map_columns(source.columns, spec, options)), columns)
+    elif (listing := list_input(spark, source, options)).files:
+        _, reader = open_reader(spark, listing, spec, options)
+        table = _collect(reader.rows(spark, listing.files), columns, *SPLIT_COLUMNS)
+        # Spark reads the largest file first. The sort is stable, so rows keep their order within a split.
+        files = [reader.scan.hashes[file_hash] for file_hash in table["file_hash"].to_pylist()]
+        table = table.take(np.lexsort((table["block_start"].to_numpy(), files)))
+    else:
+        table = _collect(spark.range(0), columns)
+    _refuse_listed(
+        pc.drop_null(table["problem"])[: BAD_REQUESTS_LISTED + 1].to_pylist(), describe_source(source)
     )
-    # About a hundred bytes a request come to the driver.
-    frozen = spark.createDataFrame(read.toArrow(), read.schema)
-    refuse(frozen.select("complaint").where(F.col("complaint").isNotNull()), path)
-    return frozen.drop("complaint")
+    numbered = table.select(list(columns)).add_column(0, "request", pa.array(np.arange(table.num_rows)))
+    return spark.createDataFrame(numbered)
 
 
-def _rows(spark: SparkSession, given: str) -> DataFrame:
-    path = literal_path(given)
-    if is_delta_table(spark, given):
-        return spark.read.format("delta").load(given)
-    if given.rstrip("/").endswith(".parquet"):
-        return spark.read.parquet(path)
-    if path.endswith(".csv"):
-        reader = spark.read.options(header=True, columnNameOfCorruptRecord=_BROKEN)
-        fields = reader.csv(path).schema
-        return reader.schema(StructType([*fields, StructField(_BROKEN, StringType())])).csv(path)
-    lines = spark.read.text(path)
-    line = F.col("value")
-    sentence = F.format_string("%s has something after its JSON object; expected one object a line", line)
-    refuse(lines.where(has_text(line) & ~is_one_object(line)).select(sentence), given)
-    return spark.read.options(primitivesAsString=True, columnNameOfCorruptRecord=_BROKEN).json(path)
+def _collect(rows: DataFrame, columns: Mapping[str, str], *others: str) -> pa.Table:
+    """Collect the typed columns, `others`, and each row's first `problem`."""
+    kinds, values, problems = {field.name: field.dataType for field in rows.schema}, [], []
+    if "problem" in kinds:
+        problems.append(
+            F.concat(F.substring("raw", 1, _QUOTED_ROW_CHARS), F.lit(" is not a valid row: "), "problem")
+        )
+    for name, target in columns.items():
+        column, kind = (F.col(name), kinds[name]) if name in kinds else (F.lit(None), NullType())
+        value, problem = (
+            identifier(name, column, kind) if target == "string" else whole_number(name, column, kind, target)
+        )
+        values.append(value.alias(name))
+        problems.append(problem)
+    with translating_read_errors():
+        return rows.select(
+            *values, *others, F.make_valid_utf8(F.coalesce(*problems)).alias("problem")
+        ).toArrow()
 
 
-def refuse(complaints: DataFrame, path: str) -> None:
-    """Raise BadInput when there are complaints (sentences in the first column), with the first BAD_REQUESTS_LISTED."""
-    found = complaints.limit(BAD_REQUESTS_LISTED + 1).collect()
-    if found:
-        listed = "".join(f"\n  {row[0]}" for row in found[:BAD_REQUESTS_LISTED])
-        more = "\n  …" if len(found) > BAD_REQUESTS_LISTED else ""
+def refuse(problems: DataFrame, path: str) -> None:
+    """Raise BadInput if `problems` has any rows, listing the first messages in its first column."""
+    _refuse_listed([row[0] for row in problems.limit(BAD_REQUESTS_LISTED + 1).collect()], path)
+
+
+def _refuse_listed(problems: list[str], path: str) -> None:
+    if problems:
+        listed = "".join(f"\n  {problem}" for problem in problems[:BAD_REQUESTS_LISTED])
+        more = "\n  …" if len(problems) > BAD_REQUESTS_LISTED else ""
         raise BadInput(
-            f"requests of {path} cannot be carried out, so none was; correct them or leave them out:{listed}{more}"
+            f"Some requests in {path} are invalid, so none was executed. Correct or remove them:{listed}{more}",
+            code="INVALID_REQUESTS",
         )
 
 
 def with_rows(snapshot: Snapshot, requests: DataFrame) -> DataFrame:
-    """Requests with `asked_offset`, which they name, and `source_offset` and slim columns of its row; null without a row.
+    """Join each request to the log row that it names.
 
-    requests  `request`, `physical_offset`, `message_id` and others that are not columns of the log
+    Adds `asked_offset`, and the row's offset (`source_offset`) and other columns except the body, null if there is no row.
+
+    Args:
+        requests: Has `request`, `physical_offset` and `message_id`, and no other column of the log.
     """
     log = snapshot.read(COMMITLOG).select(
         F.col("physical_offset").alias("row_offset"),
@@ -136,33 +133,33 @@ def with_rows(snapshot: Snapshot, requests: DataFrame) -> DataFrame:
     located = requests.withColumn(
         "asked_offset", F.coalesce("physical_offset", offset_in_id(F.col("message_id")))
     )
-    # Eight bytes a request, so that only those parts of the log are read.
+    # Collects eight bytes per request, to prune the scan of the log.
     offsets = located.select("asked_offset").where(F.col("asked_offset").isNotNull()).toArrow()
     log = log.where(lies_in("row_offset", spans_of_offsets(offsets.column("asked_offset").to_numpy())))
-    is_it = (F.col("row_offset") == F.col("asked_offset")) & (
+    matches = (F.col("row_offset") == F.col("asked_offset")) & (
         F.col("message_id").isNull() | (F.upper("message_id") == F.col("row_id"))
     )
-    return located.join(log, is_it, "left").withColumnRenamed("row_offset", "source_offset").drop("row_id")
+    return located.join(log, matches, "left").withColumnRenamed("row_offset", "source_offset").drop("row_id")
 
 
 def refuse_parked(found: DataFrame, path: str) -> None:
-    """Raise BadInput for requests about rows that wait in a topic of the store's own: no group has consumed them."""
+    """Raise BadInput if a request names a scheduled or half message, which no group can have consumed."""
     is_parked = is_parking_topic(F.col("topic"))
-    sentence = F.format_string(
-        "message %d lies in %s: it waits there for its time or its transaction, and no group has consumed it",
+    message = F.format_string(
+        "message %d is in the system topic %s, awaiting its due time or transaction, so no group has consumed it",
         F.col("source_offset"),
         F.col("topic"),
     )
-    refuse(found.select(F.when(is_parked, sentence).alias("complaint")).where(is_parked), path)
+    refuse(found.select(F.when(is_parked, message).alias("problem")).where(is_parked), path)
 
 
 def refuse_missing(found: DataFrame, path: str) -> None:
-    """Raise BadInput for requests that name no message, or none that is in the log."""
-    refuse(found.select(missing_message().alias("complaint")).where(F.col("complaint").isNotNull()), path)
+    """Raise BadInput if a request does not identify a message in the log."""
+    refuse(found.select(missing_message().alias("problem")).where(F.col("problem").isNotNull()), path)
 
 
 def missing_message() -> Column:
-    """What is wrong with a request, after with_rows, that names no message or none that is in the log; else null."""
+    """Return the error for a request that `with_rows` could not match; null for a matched one."""
     name = F.coalesce(F.col("message_id"), F.col("physical_offset").cast("string"))
     nameless = F.lit("a request names no message: give physical_offset or message_id")
     missing = F.col("source_offset").isNull()

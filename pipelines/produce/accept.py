@@ -1,22 +1,20 @@
-"""Accept messages: each input row becomes a message to be stored, or gets the reason why it cannot be stored.
+"""Turn each input row into the message to store, or into the reason why it is invalid.
 
-The rules are RocketMQ's (docs/rocketmq/store.md 1.8–1.12, 7.3, 7.4; consume-filter-ha.md 1.2–1.4).
+The rules follow RocketMQ (docs/rocketmq/store.md 1.8–1.12, 7.3, 7.4; consume-filter-ha.md 1.2–1.4).
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from functools import reduce
 
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.inputs.message_values import with_typed_columns
 from commitlake.pipelines.inputs.messages import Input
-from commitlake.pipelines.inputs.numbers import may_be_whole, whole_number
 from commitlake.pipelines.produce.divert import may_divert, with_diversion
 from commitlake.pipelines.produce.violations import AcceptRules, violations_of
 from commitlake.pipelines.rocketmq.compression import SYS_FLAG_BITS, compressed
 from commitlake.pipelines.rocketmq.flags import COMPRESSED, MULTI_TAGS
-from commitlake.pipelines.rocketmq.hashing import java_hash
 from commitlake.pipelines.rocketmq.names import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from commitlake.pipelines.rocketmq.properties import property_value
 from commitlake.pipelines.rocketmq.record import (
@@ -33,12 +31,11 @@ TRANSACTION_ID = "__transactionId__"
 
 
 def accepted(rows: DataFrame, source: Input, rules: AcceptRules) -> DataFrame:
-    """Messages as they will be stored, but without offsets.
+    """Compute the stored form of each row of `Input.read`, except for its offsets.
 
-    rows    the input as Input.read returns it
-    adds    `stored_body`, `stored_properties` (without a UNIQ_KEY that the put makes), `makes_key` (whether it makes one),
-            `stored_sys_flag`, `stored_born_host`, `size_bytes`, `wire_bytes`, `reason` (null for a good row); where the
-            input has the columns: `shard`, and what with_diversion adds (`size_bytes` counts one digit for REAL_QID)
+    Adds `stored_body`, `stored_properties` (without a generated UNIQ_KEY), `makes_key` (whether one will be generated),
+    `stored_sys_flag`, `stored_born_host`, `size_bytes`, `wire_bytes` and `reason` (null if the row is valid). Depending on
+    the input's columns, it also adds `shard` and the columns of `with_diversion`. `size_bytes` assumes a one-digit REAL_QID.
     """
     has = source.columns.__contains__
     settings = rules.settings
@@ -88,12 +85,12 @@ def accepted(rows: DataFrame, source: Input, rules: AcceptRules) -> DataFrame:
 
 
 def _multi_tag_bit(rules: AcceptRules) -> Column:
-    """The bit of messages put to a MULTI_TAG topic, wherever they wait first (docs/rocketmq/store.md 1.6)."""
+    """Return the sys_flag bit for messages to a MULTI_TAG topic, including parked ones (docs/rocketmq/store.md 1.6)."""
     topic, bit = F.col("topic"), F.lit(0)
     if rules.multi_tag_topics:
         bit = F.when(topic.isin(*rules.multi_tag_topics), F.lit(MULTI_TAGS)).otherwise(bit)
     if rules.new_are_multi_tag:
-        # A group's topics are made without a look at TBW102.
+        # Retry and dead-letter topics do not inherit from the template topic TBW102.
         is_new = (
             ~topic.isin(*rules.topics)
             & ~topic.startswith(RETRY_PREFIX)
@@ -103,150 +100,8 @@ def _multi_tag_bit(rules: AcceptRules) -> Column:
     return bit
 
 
-# --- columns with their expected types ---
-
-_NUMBERS = {
-    "queue_id": "int", "flag": "int", "sys_flag": "int", "delay_level": "int",
-    "born_timestamp": "long", "arrival": "long", "delay_ms": "long", "deliver_at_ms": "long",
-}  # fmt: skip
-
-
-_TEXTS = (
-    "topic", "tags", "properties_raw", "unique_key", "batch", "born_host", "deliver_at_time", "cancel_unique_key",
-    "transaction", "producer_group",
-)  # fmt: skip
-
-# Columns that may also be a TIMESTAMP.
-_TIMES = ("born_timestamp", "deliver_at_ms", "arrival")
-
-
-def with_typed_columns(rows: DataFrame, source: Input) -> DataFrame:
-    """The rows with numbers as numbers, keys as words, a sharding key as its hash `shard`. A value that does not fit its
-    column becomes null; `bad_number` is a sentence about the row's first such value, else null.
-
-    Raises BadInput for a column whose type can hold no value that fits.
-    """
-    types = dict(rows.dtypes)
-    _expect_types({name: types[name] for name in source.columns})
-    wrong, columns = [], {}
-    for name, wanted in _NUMBERS.items():
-        if name not in source.columns or types[name] == {"long": "bigint"}.get(wanted, wanted):
-            continue
-        value, is_wrong = _number(name, wanted, types[name])
-        columns[name] = value
-        wrong.append(
-            F.when(
-                is_wrong,
-                F.format_string(
-                    f"{name} is %s; expected a whole number of type {wanted}", F.col(name).cast("string")
-                ),
-            )
-        )
-    if "keys" in source.columns:
-        columns["keys"] = _key_words(F.col("keys"), types["keys"])
-    if "sharding_key" in source.columns:
-        columns["shard"], complaint = _shard(F.col("sharding_key"), types["sharding_key"])
-        wrong.append(complaint)
-    if "properties" in source.columns and types["properties"] == "string":
-        parsed = F.from_json("properties", "map<string,string>")
-        columns["properties"] = parsed
-        is_wrong = F.col("properties").isNotNull() & parsed.isNull()
-        wrong.append(F.when(is_wrong, F.lit("properties: expected an object of strings")))
-    elif "properties" in source.columns and types["properties"] != "map<string,string>":
-        columns["properties"] = F.col("properties").cast("map<string,string>")
-    if "deliver_through" in source.columns:
-        columns["deliver_through"] = _level_list_text(F.col("deliver_through"), types["deliver_through"])
-    for name in _TEXTS:
-        if name in source.columns and types[name] != "string":
-            columns[name] = F.col(name).cast("string")
-    columns["bad_number"] = F.coalesce(*wrong) if wrong else F.lit(None).cast("string")
-    return rows.withColumns(columns)
-
-
-def _expect_types(types: Mapping[str, str]) -> None:
-    """Raises BadInput for a column whose type can hold no expected value."""
-    for name, given in types.items():
-        if not _fits(name, given):
-            hint = ""
-            if name in _TIMES and given in ("timestamp_ntz", "date"):
-                hint = "; a TIMESTAMP is taken too: which moment this is depends on a time zone, so cast it to one"
-            raise BadInput(
-                f"the input's column {name} has the type {given}; expected {_expected(name)}{hint}"
-            )
-
-
-def _fits(name: str, given: str) -> bool:
-    if name in _NUMBERS:
-        return may_be_whole(given) or _is_moment(name, given)
-    if name == "body":
-        return given in ("string", "binary")
-    if name == "properties":
-        return given == "string" or given.startswith("map<string,")
-    if name in _TEXTS or name == "body_base64":
-        return not given.startswith(("array<", "map<", "struct<", "variant"))
-    return True
-
-
-def _expected(name: str) -> str:
-    if name in _NUMBERS:
-        return "whole numbers"
-    return {"body": "text or binary", "properties": "a map of strings"}.get(name, "text")
-
-
-def _is_moment(name: str, given: str) -> bool:
-    return name in _TIMES and given == "timestamp"
-
-
-def _number(name: str, wanted: str, given: str) -> tuple[Column, Column]:
-    """(the column as a number, whether its value is not a valid one). A TIMESTAMP becomes milliseconds since 1970."""
-    if _is_moment(name, given):
-        # arrival is an order, so it keeps microseconds.
-        return (F.unix_micros if name == "arrival" else F.unix_millis)(name), F.lit(False)
-    return whole_number(name, wanted, given)
-
-
-def _key_words(keys: Column, type_name: str) -> Column:
-    if type_name.startswith("array"):
-        return F.array_join(keys.cast("array<string>"), " ")
-    if type_name == "variant":
-        words = F.try_variant_get(keys, "$", "array<string>")
-        return F.coalesce(F.array_join(words, " "), F.try_variant_get(keys, "$", "string"))
-    return keys.cast("string")
-
-
-def _level_list_text(levels: Column, type_name: str) -> Column:
-    """Levels as the text `8,7,12`, from text or from a list."""
-    if type_name.startswith("array"):
-        return F.array_join(levels.cast("array<string>"), ",")
-    return F.regexp_replace(levels.cast("string"), r"\A\s*\[|\]\s*\z", "")
-
-
-def _shard(key: Column, type_name: str) -> tuple[Column, Column]:
-    """(Java's hashCode of the key, int; a sentence where it has no such hash), consume-filter-ha.md 1.4."""
-    expected = F.when(key.isNotNull(), F.lit("sharding_key: expected a string or a whole number"))
-    if type_name in ("int", "bigint", "smallint", "tinyint"):
-        return _integer_hash(key.cast("long")), F.lit(None).cast("string")
-    if type_name == "string":
-        return F.when(key.isNotNull(), java_hash(key)), F.lit(None).cast("string")
-    if type_name != "variant":
-        return F.lit(None).cast("int"), expected
-    kind = F.schema_of_variant(key)
-    text, number = F.try_variant_get(key, "$", "string"), F.try_variant_get(key, "$", "long")
-    shard = F.when(kind == "STRING", java_hash(text)).when(kind == "BIGINT", _integer_hash(number))
-    is_wrong = kind.isNotNull() & ~kind.isin("STRING", "BIGINT", "VOID")
-    return shard, F.when(is_wrong, F.lit("sharding_key: expected a string or a whole number"))
-
-
-def _integer_hash(number: Column) -> Column:
-    """Java's hashCode of a whole number: one that fits an Integer hashes to itself, a Long to the xor of its halves."""
-    fits = number.between(-(2**31), 2**31 - 1)
-    halves = number.bitwiseXOR(F.shiftrightunsigned(number, 32)).bitwiseAND(F.lit(0xFFFFFFFF).cast("long"))
-    signed = F.when(halves > 2**31 - 1, halves - F.lit(2**32)).otherwise(halves)
-    return F.when(fits, number).otherwise(signed).cast("int")
-
-
 def given_body(columns: Collection[str]) -> Column:
-    """The bytes of a row's body, of `body` or else `body_base64`; `columns` are those that the input has."""
+    """Return the body as bytes, from whichever of `body` and `body_base64` are among the input's `columns`."""
     texts = []
     if "body" in columns:
         texts.append(F.col("body").cast("binary"))
@@ -265,7 +120,7 @@ def _given_key(source: Input) -> Column | None:
 
 
 def _makes_key(source: Input) -> Column:
-    """Whether the put makes the row's unique key: the row has none, and does not have `properties_raw`."""
+    """Test whether the put generates the unique key, which it does if the row has neither a key nor `properties_raw`."""
     given = _given_key(source)
     makes = F.lit(True) if given is None else given.isNull()
     if "properties_raw" in source.columns:
@@ -274,7 +129,7 @@ def _makes_key(source: Input) -> Column:
 
 
 def _transaction_key(source: Input) -> Column:
-    """The unique key that a half message already has; null when it has none, or the put makes it."""
+    """Return the unique key that the producer gave a half message, or null."""
     keys = []
     given = _given_key(source)
     if given is not None:
@@ -285,7 +140,7 @@ def _transaction_key(source: Input) -> Column:
 
 
 def _diverting_bytes() -> Column:
-    """Bytes of the properties that parking adds; REAL_QID counts with one digit."""
+    """Return the size of the properties that parking adds, assuming a one-digit REAL_QID."""
     key_bytes = F.when(F.col("makes_key"), F.lit(UNIQUE_KEY_HEX_DIGITS)).otherwise(
         F.octet_length("transaction_key")
     )
@@ -297,10 +152,12 @@ def _diverting_bytes() -> Column:
 
 
 def final_properties(source: Input, unique_key: Column) -> Column:
-    """The properties string of a placed message, as the log stores it.
+    """Build the properties string that the log stores.
 
-    unique_key  the key that the put makes for a row without one
-    needs       the columns of `accepted`, and `chosen_queue_id` (int): the queue in the message's own topic
+    Requires the columns of `accepted`, and `chosen_queue_id`, the queue in the message's real topic.
+
+    Args:
+        unique_key: The generated key, used if the row has none.
     """
     makes_key = F.col("makes_key")
     made = F.when(makes_key, property_pair("UNIQ_KEY", unique_key)).otherwise(F.lit(""))
@@ -329,7 +186,7 @@ def _stored_properties(source: Input) -> Column:
 
 
 def _stored_properties_bytes(source: Input) -> Column:
-    """Bytes of `stored_properties`: a sum over the properties where possible, since counting need not build the string."""
+    """Return the size of `stored_properties`. If possible it sums the parts, so counting need not build the string."""
     if may_divert(source):
         return F.octet_length("stored_properties")
     lengths = [
@@ -340,7 +197,7 @@ def _stored_properties_bytes(source: Input) -> Column:
 
 
 def _given_properties(source: Input) -> dict[str, Column | None]:
-    """Properties from the input's columns, in stored order: name -> text; None stands for the column `properties`, a map."""
+    """Return the properties that come from input columns, in stored order. None stands for the `properties` map."""
     given: dict[str, Column | None] = {}
     if "tags" in source.columns:
         given["TAGS"] = F.col("tags")

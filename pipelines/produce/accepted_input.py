@@ -1,4 +1,4 @@
-"""An accepted input: a frozen input and the rules of its put, read the same way each time."""
+"""An opened input combined with the rules of its put, and read with deterministic splits."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -6,18 +6,20 @@ from functools import cached_property
 
 from pyspark.sql import DataFrame, SparkSession
 
-from commitlake.pipelines.inputs.messages import ALL_FILES, Input
-from commitlake.pipelines.produce.accept import accepted, with_typed_columns
+from commitlake.pipelines.inputs.message_values import with_typed_columns
+from commitlake.pipelines.inputs.messages import Input
+from commitlake.pipelines.inputs.scan import ALL_FILES
+from commitlake.pipelines.produce.accept import accepted
 from commitlake.pipelines.produce.divert import may_divert
 from commitlake.pipelines.produce.violations import AcceptRules
 from commitlake.pipelines.spark_internals.arrow import BYTES_OF_A_BATCH, NO_LIMIT
 from commitlake.pipelines.spark_internals.sessions import cloned
 
-# Nearly unique columns: Parquet would build a dictionary for each file and throw it away.
+# These columns are nearly unique, so Parquet would build a dictionary per file only to discard it.
 UNIQUE_COLUMNS = ("physical_offset", "properties", "body", "body_crc")
 
-_SLIM = ("file_hash", "block_start", "topic", "size_bytes")
-_SLIM_OPTIONAL = (
+_COUNTED = ("file_hash", "block_start", "topic", "size_bytes")
+_COUNTED_OPTIONAL = (
     "queue_id",
     "shard",
     "batch",
@@ -33,9 +35,9 @@ _SLIM_OPTIONAL = (
 class AcceptedInput:
     """An input and the rules of its put.
 
-    spark        the session of the job run
-    whole_files  whether each file is one split: batches are found in whole files, and only the input decides at which
-                 rows the files of an arranged input begin
+    Attributes:
+        whole_files: Whether to read each file as one split. A split boundary could cut a message batch, and in a staged
+            copy only the file boundaries are deterministic.
     """
 
     spark: SparkSession
@@ -47,47 +49,46 @@ class AcceptedInput:
     def _reader(self) -> SparkSession:
         reader = self.session_with_splits()
         if self.rules.compress_over is None:
-            # Only slim columns go to Python, so no batch gets large; weighing each row takes a tenth of a put.
+            # Only small columns reach Python, so batches stay small. Measuring each row would cost a tenth of the put.
             reader.conf.set(BYTES_OF_A_BATCH, NO_LIMIT)
         for name in UNIQUE_COLUMNS:
             reader.conf.set(f"parquet.enable.dictionary#{name}", "false")
         return reader
 
     def session_with_splits(self) -> SparkSession:
-        """A session whose splits depend on the input alone: the same for all files and for some, on any cluster.
+        """Return a session whose file splits depend only on the input, not on the cluster or on which files are read.
 
-        It is a clone, since settings belong to a session and several puts may run in one at the same time.
+        The session is a clone, because concurrent puts may share the original.
         """
-        mine = cloned(self.spark)
+        session = cloned(self.spark)
         eighth = -(-self.source.size_bytes // 8)
         split_bytes = min(max(eighth, 8 * 1024**2), 128 * 1024**2)
         if self.whole_files:
-            # The largest file, not more: Spark packs smaller files into one partition up to this size.
+            # No larger than needed, because Spark packs small files into one partition up to this size.
             split_bytes = max(file.size_bytes for file in self.source.files) or 2**40
-        mine.conf.set("spark.sql.files.maxPartitionBytes", str(split_bytes))
-        mine.conf.set(
-            "spark.sql.files.minPartitionNum", "1"
-        )  # else a read of some files would get smaller splits
+        session.conf.set("spark.sql.files.maxPartitionBytes", str(split_bytes))
+        # Otherwise reading a subset of the files would use smaller splits.
+        session.conf.set("spark.sql.files.minPartitionNum", "1")
         for name, value in ALL_FILES.items():
-            mine.conf.set(f"spark.sql.files.{name}", value)
-        return mine
+            session.conf.set(f"spark.sql.files.{name}", value)
+        return session
 
     def messages(self, files: Sequence[int] | None = None) -> DataFrame:
-        """The input's messages as they will be stored, but without offsets; of some files, by their numbers, or of all."""
+        """Return the messages to store, without offsets, from the files with these indexes (default: all)."""
         if files is not None and len(files) < len(self.source.files):
             return self._accepted(files)
         return self._all_messages
 
     @cached_property
     def _all_messages(self) -> DataFrame:
-        # Cached, so Spark plans it once: it is read for counting and for each append.
+        # Built once, then reused for counting and for every append.
         return self._accepted(None)
 
     def _accepted(self, files: Sequence[int] | None) -> DataFrame:
         return self.source.read(self._reader, files).transform(accepted, self.source, self.rules)
 
     def slim_columns(self, with_reasons: bool) -> list[str]:
-        """The columns of `messages` that counting needs; with `reason` only where reasons are needed."""
+        """List the columns of `messages` that counting needs."""
         has = {*self.source.columns, "wire_bytes" if "batch" in self.source.columns else ""}
         if "sharding_key" in self.source.columns:
             has.add("shard")
@@ -95,10 +96,10 @@ class AcceptedInput:
             has.add("reason")
         if may_divert(self.source):
             has |= {"parked_topic", "parked_queue"}
-        return [*_SLIM, *[name for name in _SLIM_OPTIONAL if name in has]]
+        return [*_COUNTED, *[name for name in _COUNTED_OPTIONAL if name in has]]
 
     def given_rows(self) -> DataFrame:
-        """The input's rows as they came, with typed columns."""
+        """Return the input's rows with typed columns, before validation."""
         rows = self.source.read(self.session_with_splits())
-        # An arranged copy has typed columns already, and no sharding_key.
+        # A staged copy is already typed, and has no sharding_key.
         return rows if self.source.is_staged else rows.transform(with_typed_columns, self.source)

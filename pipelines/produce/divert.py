@@ -1,7 +1,7 @@
-"""Park messages that have to wait: by level, until a time, or until their transaction ends.
+"""Divert delayed, timed and transactional messages to the system topics in which they are parked.
 
-The rules at a put are docs/rocketmq/delay-retry-transaction.md 1.2, 2.2, 3.4 and 5.2. A message that waits goes
-from its ordinary topic to a parking topic of the store's own; properties keep its real topic and queue.
+A parked message keeps its real topic and queue as properties. Section numbers refer to
+docs/rocketmq/delay-retry-transaction.md; the rules for a put are 1.2, 2.2, 3.4 and 5.2.
 """
 
 from collections.abc import Callable
@@ -30,6 +30,7 @@ from commitlake.pipelines.log.park import (
     level_pairs,
     timer_out_ms,
 )
+from commitlake.pipelines.produce.windows import WINDOW_PROPERTY, is_valid_window, next_opening_ms
 from commitlake.pipelines.rocketmq.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.rocketmq.properties import PROPERTY_END, property_value, without
 from commitlake.pipelines.rocketmq.record import property_pair
@@ -38,38 +39,38 @@ from commitlake.pipelines.rocketmq.times import FIRST_MS, LAST_MS, within_reach
 
 DIVERTING_COLUMNS = (
     "delay_level", "delay_ms", "deliver_at_ms", "deliver_at_time", "deliver_through", "cancel_unique_key", "transaction",
-    "producer_group",
+    "producer_group", "deliver_window",
 )  # fmt: skip
-YEARS = "milliseconds since 1970, up to the year 9999"
+VALID_TIMES = "milliseconds since 1970, up to the year 9999"
 TIMER_REQUESTS = ("TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS")
 _HALF_REPLACES = ("TRAN_MSG", "PGROUP", "REAL_TOPIC", "REAL_QID", "__transactionId__")
 _TIMER_REPLACES = ("REAL_TOPIC", "REAL_QID", "TIMER_OUT_MS")
 
 
-# Properties that parking adds: the same message, put later, may be parked differently, or not at all.
+# Properties that depend on the time of the put: the same message may later be parked differently, or not at all.
 GAINED_BY_PARKING = ("DELAY", LEVEL_LIST, "TIMER_OUT_MS", "REAL_TOPIC", "REAL_QID", "__transactionId__")
 
 
 def may_divert(source: Input) -> bool:
-    """Whether the input has a column by which a message can request to wait."""
+    """Return whether the input has a column that can cause a message to be parked."""
     return "properties_raw" in source.columns or any(name in source.columns for name in DIVERTING_COLUMNS)
 
 
 def with_diversion(
     rows: DataFrame, source: Input, settings: Settings, now_ms: int, has_begun: bool = False
 ) -> DataFrame:
-    """The rows with where and until when each message is parked; `parked_topic` is null for one that does not wait.
+    """Decide where and until when each message is parked.
 
-    has_begun  whether the log holds messages of the batch: a cancel that was accepted with them is parked whenever the rest
-               is put, because without its timer it would come to consumers as a message
-    rows   typed input rows with `stored_properties` (without a UNIQ_KEY that the put makes)
-    adds   `parked_topic` (string), `parked_queue` (int); `due_at_ms` (long, epoch milliseconds), or `due_after_ms` (long,
-           milliseconds after its append); `diverting_pairs` (string): properties it gains besides REAL_QID and
-           __transactionId__; `is_half` (boolean); `level_list` (array<int>), `list_seconds` (int);
-           `requested_level` (int), `requested_time` (long, epoch milliseconds)
-    drops  from `stored_properties` what these replace
+    Adds `parked_topic` (null if not parked), `parked_queue`, either `due_at_ms` or `due_after_ms` (relative to the append),
+    `diverting_pairs` (added properties other than REAL_QID and __transactionId__), `is_half`, `level_list`, `list_seconds`,
+    `requested_level` and `requested_time` (epoch milliseconds). Removes superseded properties from `stored_properties`.
+
+    Args:
+        rows: Typed input rows with `stored_properties`.
+        has_begun: Whether part of the batch is in the log. A cancellation is then parked even if it is late, because
+            consumers would otherwise receive it as an ordinary message.
     """
-    requested = _Requested(source, settings, now_ms)
+    requested = _ScheduleRequest(source, settings, now_ms)
     levels = settings.delay_levels_ms
     topic = F.col("topic")
     listed = rows.withColumns(
@@ -77,6 +78,8 @@ def with_diversion(
     ).withColumns(
         {"requested_level": requested.level, "requested_time": requested.time, "is_half": requested.is_half}
     )
+    if "deliver_window" in source.columns:
+        listed = _with_window(listed, settings, now_ms)
     is_delayed = ~F.col("is_half") & (F.coalesce("requested_level", F.lit(0)) > 0)
     is_later = F.coalesce(F.col("requested_time") > now_ms, F.lit(False))
     if has_begun:
@@ -85,9 +88,10 @@ def with_diversion(
     level = clamped_level(F.col("requested_level"), levels)
     out_ms = timer_out_ms(F.col("requested_time"), settings["timerPrecisionMs"])
     pairs = F.concat(
-        F.when(F.col("is_half") | is_delayed, F.lit("")).otherwise(requested.timer_pairs),
+        F.when(F.col("is_half") | (requested.level > 0), F.lit("")).otherwise(requested.timer_pairs),
         requested.cancel_pair,
         requested.time_of_day_pair,
+        requested.window_pair,
         F.when(F.col("is_half"), F.concat(requested.half_pairs, property_pair("REAL_TOPIC", topic)))
         .when(is_delayed, level_pairs(level, rest_of(F.col("level_list"), F.lit(1)), topic))
         .when(
@@ -128,14 +132,43 @@ def with_diversion(
     )
 
 
+def _with_window(rows: DataFrame, settings: Settings, now_ms: int) -> DataFrame:
+    """Replace a schedule that ends outside the message's delivery window with a timer for the next opening."""
+    level, time, precision_ms = (
+        F.col("requested_level"),
+        F.col("requested_time"),
+        settings["timerPrecisionMs"],
+    )
+    after_levels = F.aggregate(
+        F.coalesce("level_list", F.array(level)),
+        F.lit(now_ms).cast("long"),
+        lambda total, each: total + level_delay_ms(each, settings.delay_levels_ms),
+    )
+    # Null beyond the calendar, where time zone conversion would overflow. Validation rejects such a row.
+    after_timer = F.when(time <= LAST_MS, timer_out_ms(time, precision_ms) + precision_ms)
+    due_ms = F.when(level > 0, after_levels).when(time > now_ms, after_timer).otherwise(now_ms)
+    opening = F.col("opening_ms")
+    return (
+        rows.withColumn("scheduled_ms", due_ms)
+        .withColumn(
+            "opening_ms",
+            next_opening_ms(F.col("deliver_window"), F.col("scheduled_ms"), settings["timeZone"]),
+        )
+        .withColumns(
+            {"requested_level": F.when(opening.isNull(), level), "requested_time": F.coalesce(opening, time)}
+        )
+        .drop("scheduled_ms", "opening_ms")
+    )
+
+
 def _closed(properties: Column) -> Column:
-    """Properties that pairs can be added to: a last pair that is not closed would take them for its value."""
+    """Terminate the last property, which would otherwise absorb appended pairs into its value."""
     is_open = (properties != "") & ~properties.endswith(PROPERTY_END)
     return F.when(is_open, F.concat(properties, F.lit(PROPERTY_END))).otherwise(properties)
 
 
-class _Requested:
-    """The requests of each row to wait, from the columns that the input has; each property is a column."""
+class _ScheduleRequest:
+    """Column expressions for the schedule that each row requests, built from only the columns that the input has."""
 
     def __init__(self, source: Input, settings: Settings, now_ms: int) -> None:
         self._has = source.columns.__contains__
@@ -143,14 +176,14 @@ class _Requested:
         self._now_ms = now_ms
 
     def _raw(self, name: str) -> Column:
-        """A property from `properties_raw`; null where the input has none."""
+        """Extract a property from `properties_raw`; null if absent."""
         if not self._has("properties_raw"):
             return F.lit(None).cast("string")
         return property_value(F.col("properties_raw"), name)
 
     @property
     def list_seconds(self) -> Column:
-        """Seconds from now until deliver_at_time; null without."""
+        """Seconds from now until `deliver_at_time`; null if it is not set."""
         if not self._has("deliver_at_time"):
             return F.lit(None).cast("int")
         return seconds_until(F.col("deliver_at_time"), self._now_ms, self._settings["timeZone"])
@@ -173,7 +206,7 @@ class _Requested:
 
     @property
     def time(self) -> Column:
-        """The requested delivery time, epoch milliseconds: the first request that is there wins (2.1)."""
+        """The requested delivery time in epoch milliseconds, in RocketMQ's order of precedence (2.1)."""
         now = F.lit(self._now_ms)
         times = [
             now + within_reach(self._raw("TIMER_DELAY_SEC").try_cast("long")) * 1000,
@@ -188,7 +221,7 @@ class _Requested:
 
     @property
     def may_be_timed(self) -> Column:
-        """Whether the row may go into the timer: one that came out of it never goes in again (2.1)."""
+        """Whether the message may enter the timer. One that has already passed through it may not (2.1)."""
         return self._raw("TIMER_OUT_MS").isNull()
 
     @property
@@ -212,6 +245,10 @@ class _Requested:
     @property
     def time_of_day_pair(self) -> Column:
         return self._pair_of("deliver_at_time", lambda time: property_pair(TIME_OF_DAY, time))
+
+    @property
+    def window_pair(self) -> Column:
+        return self._pair_of("deliver_window", lambda window: property_pair(WINDOW_PROPERTY, window))
 
     @property
     def cancel_pair(self) -> Column:
@@ -241,21 +278,16 @@ def _is_true(value: Column) -> Column:
 def diversion_violations(
     source: Input, settings: Settings, now_ms: int, has_begun: bool = False, is_whole: bool = False
 ) -> list[Column]:
-    """Why a row cannot wait as it requests: sentences, each null where it can.
-
-    has_begun, is_whole  as in AcceptRules
-    """
+    """Return the checks of the scheduling and transaction columns. See `AcceptRules` for `has_begun` and `is_whole`."""
     has = source.columns.__contains__
-    complaints: list[Column] = []
+    violations = _window_violations(source) if has("deliver_window") else []
     given = [name for name in ("delay_level", "deliver_through", "deliver_at_time") if has(name)]
     if len(given) > 1:
         count = sum((F.when(F.col(name).isNotNull(), 1).otherwise(0) for name in given), F.lit(0))
-        complaints.append(
-            F.when(count > 1, F.lit(f"{' and '.join(given)} are given together; one is enough"))
-        )
+        violations.append(F.when(count > 1, F.lit(f"{' and '.join(given)} are given together; use only one")))
     if has("deliver_through"):
         text = F.col("deliver_through")
-        complaints.append(
+        violations.append(
             F.when(
                 text.isNotNull() & levels_of(text).isNull(),
                 F.format_string(
@@ -264,12 +296,12 @@ def diversion_violations(
             )
         )
     if has("deliver_at_time"):
-        complaints += _time_of_day_violations(settings, is_whole)
-    complaints += _timer_violations(source, settings, now_ms, has_begun)
-    complaints += _far_violations(source, now_ms)
+        violations += _time_of_day_violations(settings, is_whole)
+    violations += _timer_violations(source, settings, now_ms, has_begun)
+    violations += _due_time_violations(source, now_ms)
     if has("cancel_unique_key"):
         time = F.col("requested_time")
-        complaints.append(
+        violations.append(
             F.when(
                 F.col("cancel_unique_key").isNotNull() & time.isNull(),
                 F.lit("cancel_unique_key needs deliver_at_ms: the time of the message to cancel"),
@@ -277,22 +309,38 @@ def diversion_violations(
         )
     if has("transaction"):
         text = F.col("transaction").cast("string")
-        complaints.append(
+        violations.append(
             F.when(
                 text.isNotNull() & ~F.lower(text).isin("true", "false"),
                 F.format_string('transaction is "%s"; expected true or false', text),
             )
         )
-    complaints += _half_violations(source)
+    violations += _half_violations(source)
     if has("batch"):
         waits = F.col("parked_topic").isNotNull()
-        complaints.append(
+        violations.append(
             F.when(
                 F.col("batch").isNotNull() & waits,
-                F.lit("a message of a batch cannot be delayed, timed or transactional; put it on its own"),
+                F.lit("a message of a batch cannot be delayed, timed or transactional; put it individually"),
             )
         )
-    return complaints
+    return violations
+
+
+def _window_violations(source: Input) -> list[Column]:
+    window = F.col("deliver_window")
+    malformed = F.format_string(
+        'deliver_window is "%s"; expected two different times of day, such as 09:00-18:00', window
+    )
+    # Rejected even while the window is open, so that a row's validity does not depend on the clock.
+    conflicts = {
+        name: F.col(name).isNotNull() for name in ("batch", "properties_raw") if name in source.columns
+    }
+    conflicts["transaction"] = F.col("is_half")
+    checks = [
+        F.when(found, f"deliver_window cannot be combined with {name}") for name, found in conflicts.items()
+    ]
+    return [F.when(window.isNotNull(), F.coalesce(F.when(~is_valid_window(window), malformed), *checks))]
 
 
 def _time_of_day_violations(settings: Settings, is_whole: bool) -> list[Column]:
@@ -304,7 +352,7 @@ def _time_of_day_violations(settings: Settings, is_whole: bool) -> list[Column]:
         F.format_string('deliver_at_time is "%s"; expected a time from 00:00:00 to 23:59:59', text),
     )
     if is_whole:
-        return [wrong]  # the seconds from now have changed since the message was put
+        return [wrong]  # the delay until that time of day has changed since the original put
     return [
         wrong,
         F.when(
@@ -320,7 +368,7 @@ def _time_of_day_violations(settings: Settings, is_whole: bool) -> list[Column]:
 
 
 def _cancels(source: Input) -> Column:
-    """Whether a row cancels a timed message."""
+    """Test whether a row cancels a timed message."""
     cancels = []
     if "cancel_unique_key" in source.columns:
         cancels.append(F.col("cancel_unique_key").isNotNull())
@@ -332,83 +380,85 @@ def _cancels(source: Input) -> Column:
 
 
 def _timer_violations(source: Input, settings: Settings, now_ms: int, has_begun: bool) -> list[Column]:
-    """Sentences about timed messages that RocketMQ refuses (2.2)."""
-    complaints = []
+    """Return RocketMQ's checks of timed messages (2.2)."""
+    violations = []
     if "properties_raw" in source.columns:
         for name in ("DELAY", *TIMER_REQUESTS):
             value = property_value(F.col("properties_raw"), name)
             is_wrong = value.isNotNull() & value.try_cast("int" if name == "DELAY" else "long").isNull()
-            complaints.append(
+            violations.append(
                 F.when(is_wrong, F.format_string(f"property {name} is %s; expected a whole number", value))
             )
     time, now = F.col("requested_time"), F.lit(now_ms)
     is_timed = ~F.col("is_half") & (F.coalesce("requested_level", F.lit(0)) <= 0) & time.isNotNull()
     if not has_begun:
-        complaints.append(
+        violations.append(
             F.when(
                 is_timed & _cancels(source) & (time <= now),
                 F.format_string(
-                    f"it cancels a message of %d, which is not after now ({now_ms}); that message is due already",
+                    f"cannot cancel a message scheduled for %d at {now_ms}; that message is due already",
                     time,
                 ),
             )
         )
     horizon = settings["timerMaxDelaySec"] * 1000
     if horizon:
-        complaints.append(
+        violations.append(
             F.when(
                 is_timed & (time - now > horizon),
                 F.format_string(
-                    f"it is timed for %d, more than {horizon} ms (timerMaxDelaySec) after now ({now_ms})",
+                    f"delivery time is %d, more than {horizon} ms (timerMaxDelaySec) after now ({now_ms})",
                     time,
                 ),
             )
         )
-    return complaints
+    return violations
 
 
-def out_of_years(name: str) -> Column:
-    """A sentence where a column's time is out of YEARS, as one in nanoseconds is."""
+def time_range_violation(name: str) -> Column:
+    """Check that a time falls in the years 1970 to 9999. A value in nanoseconds, for example, does not."""
     return F.when(
         ~F.col(name).between(FIRST_MS, LAST_MS),
-        F.format_string(f"{name} is %d; expected {YEARS}", F.col(name)),
+        F.format_string(f"{name} is %d; expected {VALID_TIMES}", F.col(name)),
     )
 
 
-def _far_violations(source: Input, now_ms: int) -> list[Column]:
-    """Sentences about times and delays that end out of YEARS: RocketMQ would store the message and never deliver it."""
-    complaints = []
+def _due_time_violations(source: Input, now_ms: int) -> list[Column]:
+    """Check that due times fall in the years 1970 to 9999. RocketMQ would store a later message and never deliver it."""
+    violations = []
     if "deliver_at_ms" in source.columns:
-        complaints.append(out_of_years("deliver_at_ms"))
+        violations.append(time_range_violation("deliver_at_ms"))
     if "delay_ms" in source.columns:
         delay = F.col("delay_ms")
-        complaints.append(
+        violations.append(
             F.when(
                 ~delay.between(FIRST_MS - now_ms, LAST_MS - now_ms),
-                F.format_string(f"delay_ms is %d, which from now ({now_ms}) leads out of {YEARS}", delay),
+                F.format_string(
+                    f"delay_ms is %d, which from now ({now_ms}) ends outside the years 1970 to 9999", delay
+                ),
             )
         )
     time = F.col("requested_time")
     is_far = ~F.col("is_half") & (F.coalesce("requested_level", F.lit(0)) <= 0) & (time > LAST_MS)
-    complaints.append(F.when(is_far, F.format_string(f"it is timed for %d; expected {YEARS}", time)))
-    # Only with a half's own property: born_timestamp has its own complaint.
+    violations.append(F.when(is_far, F.format_string(f"delivery time is %d; expected {VALID_TIMES}", time)))
+    # Applies only if the half message sets its own immunity. born_timestamp is checked separately.
     immunity = immunity_seconds(F.col("stored_properties"))
     due = F.col("due_at_ms")
-    complaints.append(
+    violations.append(
         F.when(
             F.col("is_half") & immunity_ms(immunity).isNotNull() & ~due.between(FIRST_MS, LAST_MS),
             F.format_string(
-                f"CHECK_IMMUNITY_TIME_IN_SECONDS is %s: its transaction would be checked at %d; expected {YEARS}",
+                f"CHECK_IMMUNITY_TIME_IN_SECONDS is %s: its transaction would be checked at %d; expected {VALID_TIMES}",
                 immunity,
                 due,
             ),
         )
     )
-    return complaints
+    return violations
 
 
 def _half_violations(source: Input) -> list[Column]:
-    """Sentences about half messages: one needs the group that ends it, and cannot wait for a time as well (2.6, 5.1)."""
+    """Check that a half message has a producer group and is not also scheduled (2.6, 5.1)."""
     groups = []
     if "producer_group" in source.columns:
         groups.append(F.when(F.col("producer_group") != "", F.col("producer_group")))
@@ -423,10 +473,12 @@ def _half_violations(source: Input) -> list[Column]:
         ),
         F.when(
             F.col("is_half") & group.isNull(),
-            F.lit("transaction is true and producer_group is missing; it names who ends the transaction"),
+            F.lit(
+                "producer_group is missing; a transactional message needs the group that will commit or roll it back"
+            ),
         ),
         F.when(
             F.col("is_half") & group.contains("\x02"),
-            F.lit("producer_group has a byte 0x02; it separates properties"),
+            F.lit("producer_group has a byte 0x02, which is the property separator"),
         ),
     ]

@@ -1,4 +1,4 @@
-"""Bad rows of an input: a list of the first, and the plan that sets all of them aside in `rejected_messages`."""
+"""Locate the invalid rows of an input, and quarantine them in `rejected_messages`."""
 
 from collections import Counter
 from collections.abc import Mapping
@@ -17,13 +17,14 @@ from commitlake.schemas import REJECTED_MESSAGES
 
 
 class BadRow(NamedTuple):
-    """A row that cannot be put: the file and line (or row) where a person finds it, and why."""
+    """An invalid row: its file and line or row number, and the validation error."""
 
     where: str
     reason: str
 
 
 def first_bad_rows(counted: CountedInput, count: int) -> list[BadRow]:
+    """Return the first `count` invalid rows in input order."""
     source, first, found = counted.source, 0, list[tuple[int, int, str]]()
     firsts: dict[int, int] = {}
     for split in counted.splits:
@@ -35,7 +36,7 @@ def first_bad_rows(counted: CountedInput, count: int) -> list[BadRow]:
     if source.is_staged:
         return [BadRow(f"row {row + 1} in order of arrival", reason) for _, row, reason in found]
     word, numbers = "row", {row: row - firsts[file] for file, row, _ in found}
-    if source.format == "jsonl" and found:
+    if source.has_lines and found:
         word, numbers = "line", numbers | _lines(counted, {row: file for file, row, _ in found})
     return [
         BadRow(f"{source.files[file].name} {word} {numbers[row] + 1}", reason) for file, row, reason in found
@@ -43,16 +44,17 @@ def first_bad_rows(counted: CountedInput, count: int) -> list[BadRow]:
 
 
 def _lines(counted: CountedInput, files_of: Mapping[int, int]) -> dict[int, int]:
-    """Row of the input -> its line in its file, from 0; empty where each line is a row: white space alone is none.
+    """Map input row numbers to zero-based line numbers in their files. Empty if no blank line makes them differ.
 
-    files_of  the file of each of these rows
+    Args:
+        files_of: The file index of each row to locate.
     """
     source = counted.source
 
     def place(split: CountedSplit) -> tuple[int, int]:
         return source.hashes[split.id[0]], split.id[1]
 
-    # From the input's first file on, so that rows have the numbers they have in the whole input.
+    # Start at the first file, so that row numbers match those of the whole input.
     files = range(max(files_of.values()) + 1)
     splits = [split for split in counted.splits if place(split)[0] in files]
     lines = source.lines(counted.given.session_with_splits(), files)
@@ -72,29 +74,31 @@ def _lines(counted: CountedInput, files_of: Mapping[int, int]) -> dict[int, int]
 
 
 def plan_quarantine(snapshot: Snapshot, counted: CountedInput, batch_id: str) -> Plan:
-    """A plan that sets bad rows aside with their reasons, each once for a batch id.
+    """Plan appending the invalid rows and their errors to `rejected_messages`. Idempotent per batch id.
 
-    Raises BadInput where the batch id has set aside rows with other content.
+    Raises:
+        BadInput: If different rows were already quarantined under the batch id.
     """
     if not counted.bad_rows:
         return Plan()
     placement = counted.place(counted.with_sizes(counted.splits), 0, EMPTY_HEAD, 0)
     bad = counted.placed(placement).where(F.col("physical_offset").isNull())
-    batch_reason = F.lit("its batch was refused")
+    batch_reason = F.lit("its batch was rejected")
     rows = bad.select(
         F.lit(batch_id).alias("batch_id"),
         F.col("input_row").alias("arrival"),
         F.coalesce("reason", batch_reason).alias("reason"),
         "raw",
     )
-    mine = snapshot.read(REJECTED_MESSAGES).where(F.col("batch_id") == batch_id)
-    if mine.isEmpty():
+    quarantined = snapshot.read(REJECTED_MESSAGES).where(F.col("batch_id") == batch_id)
+    if quarantined.isEmpty():
         return Plan((snapshot.append(REJECTED_MESSAGES, rows),))
-    known = mine.select("arrival", F.col("raw").alias("known_raw"))
+    known = quarantined.select("arrival", F.col("raw").alias("known_raw"))
     if not rows.join(known, "arrival").where(~F.col("raw").eqNullSafe(F.col("known_raw"))).isEmpty():
         raise BadInput(
-            f"batch id {batch_id} has set rows of another input aside: the same id means the same input; "
-            "nothing was written, give this input an id of its own"
+            f"Batch id {batch_id} already quarantined rows of a different input; nothing was written. "
+            "Use a new batch id for this input.",
+            code="BATCH_ID_REUSED",
         )
     new = rows.join(known, "arrival", "left_anti").select(*REJECTED_MESSAGES.names)
     return Plan() if new.isEmpty() else Plan((snapshot.append(REJECTED_MESSAGES, new),))

@@ -1,6 +1,6 @@
-"""Complaints: why an input row cannot be stored, as sentences for the user who fixes it.
+"""Validate input rows. Each check is a column that holds an error message, or null if the row passes.
 
-The rules are RocketMQ's (docs/rocketmq/store.md 1.8–1.12, 7.3, 7.4; consume-filter-ha.md 1.2–1.4).
+The rules follow RocketMQ (docs/rocketmq/store.md 1.8–1.12, 7.3, 7.4; consume-filter-ha.md 1.2–1.4).
 """
 
 import re
@@ -11,7 +11,7 @@ from pyspark.sql import Column
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.inputs.messages import Input
-from commitlake.pipelines.produce.divert import diversion_violations, may_divert, out_of_years
+from commitlake.pipelines.produce.divert import diversion_violations, may_divert, time_range_violation
 from commitlake.pipelines.rocketmq.compression import Codec
 from commitlake.pipelines.rocketmq.flags import COMPRESSION_BITS, INNER_BATCH, TRANSACTION_BITS, ZLIB
 from commitlake.pipelines.rocketmq.names import (
@@ -22,9 +22,11 @@ from commitlake.pipelines.rocketmq.names import (
     SEND_FORBIDDEN,
     TOPIC_CHARS,
 )
+from commitlake.pipelines.rocketmq.properties import property_value
 from commitlake.pipelines.rocketmq.record import BLANK_BYTES
 from commitlake.pipelines.rocketmq.settings import Settings
 from commitlake.pipelines.spark_internals.catalyst import number_of
+from commitlake.pipelines.times import EPOCH_SECONDS
 
 # Names that MessageConst reserves (docs/rocketmq/store.md 1.9), except those that an input may set as properties.
 RESERVED_PROPERTIES = (
@@ -39,9 +41,9 @@ RESERVED_PROPERTIES = (
 )  # fmt: skip
 
 MAX_PROPERTIES_BYTES = 32_767
-# Bytes that a parked message may gain when it is copied to its real topic, where it must fit a segment too: a topic of at
-# most 255 bytes instead of the parking topic's, and a few short properties.
-COPIES_GAIN_BYTES = 512
+# Headroom for a parked message, which must still fit a segment when it is delivered. Delivery restores its real topic (up
+# to 255 bytes) and adds a few short properties.
+DELIVERY_HEADROOM_BYTES = 512
 
 TOPIC_PATTERN = rf"[{NAME_CHARS}]+"
 
@@ -50,10 +52,10 @@ _GROUP = "[0-9a-fA-F]{1,4}"
 
 
 def _ipv6() -> str:
-    """A pattern of eight groups, or fewer with one run of zeros left out; the last two may be written as IPv4."""
+    """Build a regex for IPv6 addresses, including `::` compression and a trailing IPv4 address."""
 
     def last(at_most: int) -> str:
-        """A pattern of at most N groups at the end."""
+        """Build a regex for up to `at_most` trailing groups."""
         groups = rf"(?:{_GROUP}:){{0,{at_most - 1}}}{_GROUP}"
         quad = rf"|(?:{_GROUP}:){{0,{at_most - 2}}}{_IPV4}" if at_most >= 2 else ""
         return rf"(?:{groups}{quad})?" if at_most else ""
@@ -67,25 +69,26 @@ def _ipv6() -> str:
 
 
 _PORT = r"(?:6553[0-5]|655[0-2]\d|65[0-4]\d\d|6[0-4]\d{3}|[0-5]?\d{1,4})"
-# docs/rocketmq/store.md 1.2. A client cannot read a message whose host has a port out of this range.
+# A RocketMQ client cannot decode a message whose port is out of range (docs/rocketmq/store.md 1.2).
 _HOST = rf"\A(?:{_IPV4}|\[(?:{_ipv6()})\]):{_PORT}\z"
 
 
 @dataclass(frozen=True)
 class AcceptRules:
-    """What accepting depends on besides the row.
+    """The store state and put options that validating a row depends on.
 
-    now_ms            epoch milliseconds: when the messages are accepted
-    topics            topics of the store: names of existing topics are not checked
-    compress_over     compress bodies of at least this many bytes; None: never
-    codec             the codec for it
-    queues_are_selected  whether a Python selector has chosen queues; `selector_problem` has its errors
-    topic_violations  topic -> why nothing can be put to it
-    queues_by_topic   topic -> number of its queues, max of read and write; only topics where a row's queue_id is too large
-    multi_tag_topics  topics of the store whose filter type is MULTI_TAG
-    new_are_multi_tag  whether a topic that is made on the fly is one of these
-    has_begun         whether the log holds messages of the batch: its cancels were accepted then, and may be late by now
-    is_whole          whether it holds all of them: none has to find a way to wait from now on
+    Attributes:
+        now_ms: When the messages are accepted.
+        topics: Existing topics, whose names need no per-row check.
+        compress_over: Compress bodies of at least this many bytes with `codec`. None disables compression.
+        needs_sharding_key: Whether each row needs a sharding key or a queue id.
+        queues_are_selected: Whether a Python selector has chosen the queues. Its errors are in `selector_problem`.
+        topic_violations: The error for each topic that accepts no messages.
+        queues_by_topic: The larger of the read and write queue counts, for each topic with a queue_id out of range.
+        multi_tag_topics: Existing topics whose filter type is MULTI_TAG.
+        new_are_multi_tag: Whether auto-created topics get that filter type.
+        has_begun: Whether part of the batch is in the log. Its cancellations stay valid even if they are late by now.
+        is_whole: Whether the whole batch is in the log, so that no message remains to be scheduled.
     """
 
     settings: Settings
@@ -104,42 +107,46 @@ class AcceptRules:
 
 
 def violations_of(source: Input, rules: AcceptRules, properties_bytes: Column) -> list[Column]:
-    """Sentences, each null where the row is fine, in the order in which a person would fix them."""
+    """Return the checks that apply to the input's columns, most fundamental first."""
     has = source.columns.__contains__
-    complaints = [F.col("problem")] if source.has_problems else []
+    violations = [F.col("problem")] if source.has_problems else []
     if rules.queues_are_selected:
-        complaints.append(F.col("selector_problem"))
-    complaints.append(F.col("bad_number"))
-    complaints += _topic_violations(rules)
-    complaints += _body_violations(source, rules)
-    complaints += _property_violations(source)
+        violations.append(F.col("selector_problem"))
+    violations.append(F.col("value_problem"))
+    violations += _topic_violations(rules)
+    violations += _body_violations(source, rules)
+    violations += _property_violations(source)
     if source.given_format in ("parquet", "delta"):
-        complaints += _text_violations(source)
+        violations += _text_violations(source)
     if has("born_timestamp"):
-        complaints.append(out_of_years("born_timestamp"))
+        violations.append(time_range_violation("born_timestamp"))
+    if (
+        not rules.is_whole
+    ):  # earlier releases accepted seconds, and repeating a completed put must still succeed
+        violations += _seconds_violations(source)
     if may_divert(source):
-        complaints += diversion_violations(
+        violations += diversion_violations(
             source, rules.settings, rules.now_ms, rules.has_begun, rules.is_whole
         )
     if has("batch"):
-        complaints.append(
+        violations.append(
             F.when(
                 F.col("batch").isNotNull() & F.col("topic").startswith(RETRY_PREFIX),
                 F.format_string(
-                    "a batch cannot be sent to retries (topic %s); put its messages one by one", "topic"
+                    "a batch cannot be sent to the retry topic %s; put its messages individually", "topic"
                 ),
             )
         )
     if has("queue_id"):
-        complaints += _queue_violations(rules)
+        violations += _queue_violations(rules)
     if rules.needs_sharding_key:
         missing = F.col("shard").isNull() if has("sharding_key") else F.lit(True)
         if has("queue_id"):
             missing = missing & F.col("queue_id").isNull()
-        complaints.append(F.when(missing, F.lit("sharding_key is missing; the selector hash needs one")))
+        violations.append(F.when(missing, F.lit("sharding_key is missing; the selector hash needs one")))
     if has("born_host"):
         is_wrong = F.col("born_host").isNotNull() & ~F.col("born_host").rlike(_HOST)
-        complaints.append(
+        violations.append(
             F.when(
                 is_wrong,
                 F.format_string(
@@ -148,46 +155,70 @@ def violations_of(source: Input, rules: AcceptRules, properties_bytes: Column) -
             )
         )
     if has("sys_flag"):
-        complaints += _sys_flag_violations()
-    complaints.append(
+        violations += _sys_flag_violations()
+    violations.append(
         F.when(
             properties_bytes > MAX_PROPERTIES_BYTES,
-            F.format_string(f"its properties are %d bytes; at most {MAX_PROPERTIES_BYTES}", properties_bytes),
+            F.format_string(
+                f"properties are %d bytes; the limit is {MAX_PROPERTIES_BYTES}", properties_bytes
+            ),
         )
     )
-    complaints += _size_violations(source, rules.settings)
-    return complaints
+    violations += _size_violations(source, rules.settings)
+    return violations
+
+
+def _seconds_violations(source: Input) -> list[Column]:
+    """Reject epoch seconds. Read as milliseconds they fall in 1970, so a scheduled message would be due at once."""
+    times = {name: F.col(name) for name in ("born_timestamp", "deliver_at_ms") if name in source.columns}
+    if "properties_raw" in source.columns:
+        times["TIMER_DELIVER_MS"] = property_value(F.col("properties_raw"), "TIMER_DELIVER_MS").try_cast(
+            "long"
+        )
+    return [
+        F.when(
+            time.between(EPOCH_SECONDS[0], EPOCH_SECONDS[-1]),
+            F.format_string(
+                f"{name} is %d, which looks like epoch seconds; expected milliseconds or an ISO time", time
+            ),
+        )
+        for name, time in times.items()
+    ]
 
 
 def _size_violations(source: Input, settings: Settings) -> list[Column]:
     size, fits = F.col("size_bytes"), settings.segment_bytes - BLANK_BYTES
-    limits = [(settings.max_record_bytes, "maxMessageSize and 65,536 more", F.lit(True))]
-    limits.append((fits, "mappedFileSizeCommitLog less 8", F.lit(True)))
+    limits = [(settings.max_record_bytes, "maxMessageSize plus 65,536", F.lit(True))]
+    limits.append((fits, "mappedFileSizeCommitLog minus 8", F.lit(True)))
     if may_divert(source):
         is_parked = F.col("parked_topic").isNotNull()
-        with_copies = f"mappedFileSizeCommitLog less 8, and {COPIES_GAIN_BYTES} for what its copies gain"
-        limits.append((fits - COPIES_GAIN_BYTES, with_copies, is_parked))
+        with_headroom = (
+            f"mappedFileSizeCommitLog minus 8, and minus {DELIVERY_HEADROOM_BYTES} reserved for delivery"
+        )
+        limits.append((fits - DELIVERY_HEADROOM_BYTES, with_headroom, is_parked))
     return [
         F.when(
             holds & (size > most),
-            F.format_string(f"its record is %d bytes; at most {most} ({limit})", size),
+            F.format_string(f"record is %d bytes; the limit is {most} ({limit})", size),
         )
         for most, limit, holds in sorted(limits, key=lambda limit: limit[0])
     ]
 
 
 def shown(text: Column) -> Column:
-    """A text on one line: line ends are shown as \\n and \\r."""
+    """Escape line breaks, so that a value fits on one line of an error message."""
     return F.replace(F.replace(text, F.lit("\n"), F.lit(r"\n")), F.lit("\r"), F.lit(r"\r"))
 
 
 def _topic_violations(rules: AcceptRules) -> list[Column]:
     topic = F.col("topic")
     is_long_kind = topic.startswith(RETRY_PREFIX) | topic.startswith(DEAD_LETTER_PREFIX)
-    # Checked in bytes: a valid name is ASCII, so its bytes are its characters.
+    # A valid name is ASCII, so its length in bytes equals its length in characters.
     at_most = F.when(is_long_kind, RETRY_TOPIC_CHARS).otherwise(TOPIC_CHARS)
-    complaint = F.coalesce(
-        F.when(F.coalesce(F.trim(topic), F.lit("")) == "", F.lit("topic is missing")),
+    violation = F.coalesce(
+        F.when(
+            F.coalesce(F.trim(topic), F.lit("")) == "", F.lit("topic is missing; add it, or pass --topic")
+        ),
         F.when(
             ~topic.rlike(rf"\A{TOPIC_PATTERN}\z"),
             F.format_string("topic %s has a character other than letters, digits and %%|-_", shown(topic)),
@@ -195,23 +226,26 @@ def _topic_violations(rules: AcceptRules) -> list[Column]:
         F.when(
             F.octet_length(topic) > at_most,
             F.format_string(
-                "topic %s… has %d bytes; at most %d", F.left(topic, F.lit(40)), F.octet_length(topic), at_most
+                "topic %s… has %d bytes; the limit is %d",
+                F.left(topic, F.lit(40)),
+                F.octet_length(topic),
+                at_most,
             ),
         ),
         F.when(
             topic.isin(*sorted(SEND_FORBIDDEN)),
-            F.format_string("topic %s is the store's own: no message may be sent to it", topic),
+            F.format_string("topic %s is a system topic, which producers cannot send to", topic),
         ),
     )
-    fine = [name for name in rules.topics if _is_fine(name)]
-    complaints = [F.when(number_of(fine, topic) < 0, complaint)]
-    for name, its_violation in (rules.topic_violations or {}).items():
-        complaints.append(F.when(topic == name, F.lit(its_violation)))
-    return complaints
+    valid_names = [name for name in rules.topics if _is_valid_name(name)]
+    violations = [F.when(number_of(valid_names, topic) < 0, violation)]
+    for name, message in (rules.topic_violations or {}).items():
+        violations.append(F.when(topic == name, F.lit(message)))
+    return violations
 
 
-def _is_fine(topic: str) -> bool:
-    """Whether a topic's name surely passes the checks above; rows of any other topic are checked one by one."""
+def _is_valid_name(topic: str) -> bool:
+    """Return whether a topic name certainly passes the name checks, so that its rows can skip them."""
     return (
         re.fullmatch(TOPIC_PATTERN, topic, re.ASCII) is not None
         and len(topic) <= TOPIC_CHARS
@@ -221,38 +255,40 @@ def _is_fine(topic: str) -> bool:
 
 def _body_violations(source: Input, rules: AcceptRules) -> list[Column]:
     has = source.columns.__contains__
-    complaints = []
+    violations = []
     if has("body_base64"):
         encoded = F.col("body_base64").isNotNull()
         if has("body"):
             both = encoded & F.col("body").isNotNull()
-            complaints.append(F.when(both, F.lit("body and body_base64 are both given; one is enough")))
+            violations.append(F.when(both, F.lit("body and body_base64 are both given; use only one")))
         undecoded = F.try_to_binary(F.col("body_base64").cast("string"), F.lit("base64")).isNull()
-        complaints.append(F.when(encoded & undecoded, F.lit("body_base64 is not base64")))
+        violations.append(F.when(encoded & undecoded, F.lit("body_base64 is not base64")))
     at_most = rules.settings.max_message_bytes
-    complaints.append(F.when(F.col("plain_body").isNull(), F.lit("body is missing; an empty one is legal")))
-    complaints.append(
+    violations.append(
+        F.when(F.col("plain_body").isNull(), F.lit("body is missing; it may be empty, but not null"))
+    )
+    violations.append(
         F.when(
             F.octet_length("plain_body") > at_most,
             F.format_string(
-                f"its body is %d bytes; at most {at_most} (maxMessageSize)", F.octet_length("plain_body")
+                f"body is %d bytes; the limit is {at_most} (maxMessageSize)", F.octet_length("plain_body")
             ),
         )
     )
-    return complaints
+    return violations
 
 
 def _property_violations(source: Input) -> list[Column]:
     has = source.columns.__contains__
-    complaints = []
+    violations = []
     if has("properties"):
         names = F.map_keys("properties")
         reserved = F.array_intersect(names, F.array(*[F.lit(name) for name in RESERVED_PROPERTIES]))
-        complaints.append(
+        violations.append(
             F.when(
                 F.size(reserved) > 0,
                 F.format_string(
-                    "property %s is reserved; give tags, keys and the like as columns, or all as properties_raw",
+                    "property %s is reserved; use its own column, such as tags or keys, or use properties_raw",
                     F.array_join(reserved, ", "),
                 ),
             )
@@ -261,24 +297,25 @@ def _property_violations(source: Input) -> list[Column]:
             F.map_entries("properties"),
             lambda e: (F.trim(e["key"]) == "") | (F.coalesce(F.trim(e["value"]), F.lit("")) == ""),
         )
-        complaints.append(
-            F.when(blank, F.lit("a property has a blank name or value; RocketMQ would not keep it"))
+        violations.append(
+            F.when(blank, F.lit("a property has a blank name or value, which RocketMQ does not allow"))
         )
         unsafe = F.exists(
             F.map_entries("properties"), lambda e: e["key"].rlike("[\x01\x02]") | e["value"].contains("\x02")
         )
-        complaints.append(
-            F.when(unsafe, F.lit("a property has a byte 0x01 in its name or 0x02; they separate properties"))
+        violations.append(
+            F.when(unsafe, F.lit("a property contains a separator byte: 0x01 in its name, or 0x02 anywhere"))
         )
         if has("unique_key"):
             inside = F.col("properties")["UNIQ_KEY"]
             differs = F.coalesce(inside != F.col("unique_key"), F.lit(False))
-            complaints.append(F.when(differs, F.lit("unique_key and the property UNIQ_KEY differ; give one")))
+            violations.append(F.when(differs, F.lit("unique_key and the property UNIQ_KEY differ; give one")))
     for name in ("tags", "keys", "unique_key", "cancel_unique_key"):
         if has(name):
-            complaints.append(
+            violations.append(
                 F.when(
-                    F.col(name).contains("\x02"), F.lit(f"{name} has a byte 0x02; it separates properties")
+                    F.col(name).contains("\x02"),
+                    F.lit(f"{name} has a byte 0x02, which is the property separator"),
                 )
             )
     if has("properties_raw"):
@@ -289,21 +326,21 @@ def _property_violations(source: Input) -> list[Column]:
             any_other = others[0]
             for other in others[1:]:
                 any_other = any_other | other
-            complaints.append(
+            violations.append(
                 F.when(
                     F.col("properties_raw").isNotNull() & any_other,
                     F.lit(
-                        "properties_raw comes alone: tags, keys, properties and unique_key must be inside it"
+                        "properties_raw cannot be combined with tags, keys, properties or unique_key; include them in it"
                     ),
                 )
             )
-    return complaints
+    return violations
 
 
 def _text_violations(source: Input) -> list[Column]:
-    """Sentences about strings that are not UTF-8: readers of tables do not check them, and these become properties."""
+    """Check that strings stored as properties are valid UTF-8, which Parquet and Delta readers do not verify."""
     names = ("tags", "keys", "unique_key", "properties_raw", "cancel_unique_key", "producer_group")
-    complaints = [
+    violations = [
         F.when(~F.is_valid_utf8(name), F.lit(f"{name} has bytes that are not UTF-8"))
         for name in names
         if name in source.columns
@@ -312,22 +349,22 @@ def _text_violations(source: Input) -> list[Column]:
         is_wrong = F.exists(
             F.map_entries("properties"), lambda e: ~F.is_valid_utf8(e["key"]) | ~F.is_valid_utf8(e["value"])
         )
-        complaints.append(F.when(is_wrong, F.lit("properties has bytes that are not UTF-8")))
-    return complaints
+        violations.append(F.when(is_wrong, F.lit("properties has bytes that are not UTF-8")))
+    return violations
 
 
 def _queue_violations(rules: AcceptRules) -> list[Column]:
     queue_id, topic = F.col("queue_id"), F.col("topic")
-    complaints = [F.when(queue_id < 0, F.format_string("queue_id is %d; expected 0 or more", queue_id))]
+    violations = [F.when(queue_id < 0, F.format_string("queue_id is %d; expected 0 or more", queue_id))]
     for name, queues in (rules.queues_by_topic or {}).items():
         too_large = (topic == name) & (queue_id >= queues)
-        complaints.append(
+        violations.append(
             F.when(
                 too_large,
                 F.format_string(f"queue_id is %d; topic {name} has queues 0 to {queues - 1}", queue_id),
             )
         )
-    return complaints
+    return violations
 
 
 def _sys_flag_violations() -> list[Column]:
@@ -335,11 +372,13 @@ def _sys_flag_violations() -> list[Column]:
     return [
         F.when(
             flag.bitwiseAND(TRANSACTION_BITS) != 0,
-            F.lit("sys_flag has transaction bits (0xC); they are the store's to set"),
+            F.lit(
+                "sys_flag has transaction bits (0xC), which only the store sets; use the transaction column"
+            ),
         ),
         F.when(
             flag.bitwiseAND(INNER_BATCH) != 0,
-            F.lit("sys_flag says inner batch (0x80); batches are put with the column batch"),
+            F.lit("sys_flag has the inner batch bit (0x80); use the batch column instead"),
         ),
         F.when(
             (flag < 0) | (flag.bitwiseAND(COMPRESSION_BITS) > ZLIB),

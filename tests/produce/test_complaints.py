@@ -6,7 +6,8 @@ from typing import Any
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.inputs.messages import freeze
+from commitlake.pipelines.inputs.files import list_input
+from commitlake.pipelines.inputs.messages import open_input
 from commitlake.pipelines.produce.accepted_input import AcceptedInput
 from commitlake.pipelines.produce.violations import AcceptRules
 from commitlake.pipelines.rocketmq.settings import Settings
@@ -17,19 +18,19 @@ from tests.produce.input_rows import accepted_rows
 REFUSED = {
     "topic name": ({"topic": "a.b", "body": ""}, "topic a.b has a character other than letters, digits and %|-_"),
     "no topic": ({"body": ""}, "topic is missing"),
-    "system topic": ({"topic": "SCHEDULE_TOPIC_XXXX", "body": ""}, "topic SCHEDULE_TOPIC_XXXX is the store's own"),
-    "long topic": ({"topic": "t" * 128, "body": ""}, "has 128 bytes; at most 127"),
+    "system topic": ({"topic": "SCHEDULE_TOPIC_XXXX", "body": ""}, "topic SCHEDULE_TOPIC_XXXX is a system topic"),
+    "long topic": ({"topic": "t" * 128, "body": ""}, "has 128 bytes; the limit is 127"),
     "no body": ({"topic": "T"}, "body is missing"),
     "two bodies": ({"topic": "T", "body": "", "body_base64": ""}, "body and body_base64 are both given"),
     "not base64": ({"topic": "T", "body_base64": "%"}, "body_base64 is not base64"),
-    "large body": ({"topic": "T", "body": "x" * 1_001}, "its body is 1001 bytes; at most 1000 (maxMessageSize)"),
+    "large body": ({"topic": "T", "body": "x" * 1_001}, "body is 1001 bytes; the limit is 1000 (maxMessageSize)"),
     "large properties": (
-        {"topic": "T", "body": "", "properties": {"p": "x" * 32_800}}, "its properties are 32845 bytes; at most 32767",
+        {"topic": "T", "body": "", "properties": {"p": "x" * 32_800}}, "properties are 32845 bytes; the limit is 32767",
     ),
     "reserved name": ({"topic": "T", "body": "", "properties": {"KEYS": "x"}}, "property KEYS is reserved"),
     "blank value": ({"topic": "T", "body": "", "properties": {"p": " "}}, "blank name or value"),
     "properties not an object": ({"topic": "T", "body": "", "properties": 5}, "properties: expected an object"),
-    "raw beside tags": ({"topic": "T", "body": "", "properties_raw": "", "tags": "x"}, "properties_raw comes alone"),
+    "raw beside tags": ({"topic": "T", "body": "", "properties_raw": "", "tags": "x"}, "properties_raw cannot be combined"),
     "queue too high": ({"topic": "T", "body": "", "queue_id": 4}, "queue_id is 4; topic T has queues 0 to 3"),
     "queue negative": ({"topic": "T", "body": "", "queue_id": -1}, "queue_id is -1; expected 0 or more"),
     "queue no number": ({"topic": "T", "body": "", "queue_id": "x"}, "queue_id is x; expected a whole number"),
@@ -39,8 +40,8 @@ REFUSED = {
     # Vector 5 of docs/rocketmq/delay-retry-transaction.md 9, which a broker would take: here an end says what is committed.
     "prepared": ({"topic": "T", "body": "", "sys_flag": 4, "delay_level": 1}, "sys_flag has transaction bits"),
     "committed": ({"topic": "T", "body": "", "sys_flag": 8, "delay_level": 1}, "sys_flag has transaction bits"),
-    "inner batch": ({"topic": "T", "body": "", "sys_flag": 0x80}, "sys_flag says inner batch (0x80); batches are put with"),
-    "unwrapped inner batch": ({"topic": "T", "body": "", "sys_flag": 0xC0}, "sys_flag says inner batch (0x80)"),
+    "inner batch": ({"topic": "T", "body": "", "sys_flag": 0x80}, "inner batch bit (0x80)"),
+    "unwrapped inner batch": ({"topic": "T", "body": "", "sys_flag": 0xC0}, "inner batch bit (0x80)"),
     "unknown column": ({"topic": "T", "body": "", "tagz": "x"}, "unknown column tagz"),
     "delay no number": ({"topic": "T", "body": "", "delay_level": "x"}, "delay_level is x; expected a whole number"),
     "transaction alone": ({"topic": "T", "body": "", "transaction": True}, "producer_group is missing"),
@@ -84,11 +85,8 @@ GOOD = {
 def reasons(spark: SparkSession, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str | None]:
     """What is said of each row, all read from one file of lines."""
     rows = {name: row for name, (row, _) in REFUSED.items()} | GOOD
-    source = freeze(
-        spark,
-        str(write_jsonl(Path(tmp_path_factory.mktemp("rows")) / "a.jsonl", list(rows.values()))),
-        "jsonl",
-    )
+    path = write_jsonl(Path(tmp_path_factory.mktemp("rows")) / "a.jsonl", list(rows.values()))
+    source = open_input(spark, list_input(spark, path))
     rules = AcceptRules(Settings.of({"maxMessageSize": "1000"}), B, ("T",), queues_by_topic={"T": 4})
     found = AcceptedInput(spark, source, rules).messages().select("reason").collect()
     return {name: row.reason for name, row in zip(rows, found, strict=True)}
@@ -108,8 +106,8 @@ def test_a_row_at_the_edge_of_what_is_allowed_is_good(reasons: dict[str, str | N
     ("row", "free", "said"),
     [
         ({}, 8, None),
-        ({}, 7, "its record is 135 bytes; at most 134 (mappedFileSizeCommitLog less 8)"),
-        ({"delay_ms": 1_000}, 519, "and 512 for what its copies gain)"),
+        ({}, 7, "record is 135 bytes; the limit is 134 (mappedFileSizeCommitLog minus 8)"),
+        ({"delay_ms": 1_000}, 519, "minus 512"),
     ],
     ids=["it fits a segment exactly", "a byte too long", "it would not fit when it comes back"],
 )

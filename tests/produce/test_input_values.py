@@ -89,13 +89,13 @@ def test_numbers_with_a_fraction_are_refused_row_by_row(
 @pytest.mark.parametrize(
     ("column", "value", "sentence"),
     [
-        ("deliver_at_ms", "DATE'2033-05-18'", "deliver_at_ms has the type date; expected whole numbers; a TIMESTAMP"),
+        ("deliver_at_ms", "DATE'2033-05-18'", "deliver_at_ms has the type date; expected a timestamp with a time zone"),
         ("born_timestamp", "TIMESTAMP_NTZ'2033-05-18 00:00:00'", "born_timestamp has the type timestamp_ntz; expected"),
         ("delay_level", "true", "delay_level has the type boolean; expected whole numbers"),
         ("delay_ms", "TIMESTAMP'2033-05-18 00:00:00'", "delay_ms has the type timestamp; expected whole numbers"),
-        ("tags", "array('a')", "tags has the type array<string>; expected text"),
+        ("tags", "map('a', 'b')", "tags has the type map<string,string>; expected text"),
         ("body", "7", "body has the type int; expected text or binary"),
-        ("properties", "named_struct('p', '1')", "properties has the type struct<p:string>; expected a map of strings"),
+        ("properties", "array('p', '1')", "properties has the type array<string>; expected a map of strings"),
     ],
 )  # fmt: skip
 def test_a_type_that_cannot_be_meant_is_refused(
@@ -115,9 +115,9 @@ OUT_OF_YEARS = {
     "least born": ({"born_timestamp": -(2**63)}, f"born_timestamp is {-(2**63)}; {FAR}"),
     "year 10000": ({"deliver_at_ms": 253_402_300_800_000}, f"deliver_at_ms is 253402300800000; {FAR}"),
     "least time": ({"deliver_at_ms": -(2**63)}, f"deliver_at_ms is {-(2**63)}; {FAR}"),
-    "longest delay": ({"delay_ms": 2**63 - 1}, f"delay_ms is {2**63 - 1}, which from now ({NOW}) leads out of"),
+    "longest delay": ({"delay_ms": 2**63 - 1}, f"delay_ms is {2**63 - 1}, which from now ({NOW}) ends outside"),
     "shortest delay": ({"delay_ms": -(2**63)}, f"delay_ms is {-(2**63)}, which from now"),
-    "raw seconds": ({"properties_raw": f"TIMER_DELAY_SEC\x01{2**63 - 1}\x02"}, "it is timed for"),
+    "raw seconds": ({"properties_raw": f"TIMER_DELAY_SEC\x01{2**63 - 1}\x02"}, "delivery time is"),
     "raw level": ({"properties_raw": "DELAY\x015000000000\x02"}, "property DELAY is 5000000000; expected a whole number"),
     "immunity": (
         {"transaction": True, "producer_group": "p", "properties": {"CHECK_IMMUNITY_TIME_IN_SECONDS": str(2**62)}},
@@ -190,10 +190,11 @@ def test_directories_of_other_columns_are_refused(
         write_jsonl(tmp_path / name / "a.jsonl", [line])
     misspelt = put(commitlake, store, tmp_path / "in")
     assert misspelt.exit_status == 2
-    assert "a directory of the column 'delay_levl', which a message does not have" in misspelt.stderr
+    assert misspelt.result["error_code"] == "INPUT_UNKNOWN_COLUMN"
+    assert "'delay_levl'" in misspelt.stderr
     mixed = put(commitlake, store, tmp_path / "mixed")
     assert mixed.exit_status == 2
-    assert "lie in directories of other columns than each other" in mixed.stderr
+    assert mixed.result["error_code"] == "INPUT_SCHEMA_MISMATCH"
     assert put(commitlake, store, tmp_path / "day" / "dt=2026-11-23").result["appended"] == 1
 
 
@@ -236,10 +237,9 @@ def test_csv_files_have_one_header(commitlake: Commitlake, store: Store, tmp_pat
     (source / "b.csv").write_text(f"{header}\n{','.join('T' * len(header.split(',')))}\n")
     refused = put(commitlake, store, source, "--format", "csv")
     assert refused.exit_status == 2, refused
-    assert (
-        "b.csv has another header than the input's other files, which have topic, body, tags"
-        in refused.stderr
-    )
+    assert refused.result["error_code"] == "INPUT_SCHEMA_MISMATCH"
+    assert "b.csv" in refused.stderr
+    assert "topic, body, tags" in refused.stderr
     assert store.commitlog.count() == 0
 
 
@@ -249,7 +249,7 @@ def test_csv_rows_have_the_fields_of_the_header(commitlake: Commitlake, store: S
         'topic,body,tags\nT,a,x\nT,few\nT,many,x,y\nT,"quoted\nline, and ü",x\n', encoding="utf-8"
     )
     found = quarantined(commitlake, store, source, "--format", "csv")
-    sentence = "it does not have 3 fields, as the header: topic, body, tags"
+    sentence = "expected 3 fields, as in the header: topic, body, tags"
     assert found == {"T,few": sentence, "T,many,x,y": sentence}
     assert [body(row) for row in rows(store)] == ["a", "quoted\nline, and ü"]
     refused = put(commitlake, store, source, "--format", "csv", "--batch-id", "again")
@@ -266,13 +266,13 @@ def test_bytes_that_are_not_utf8_are_refused_and_not_replaced(
     bad = b'{"topic": "T", "tags": "\xe9", "body": "caf\xe9"}\n'
     lines.write_bytes("".join(f'{{"topic": "T", "body": "{text}"}}\n' for text in texts).encode() + bad)
     (reason,) = quarantined(commitlake, store, lines).values()
-    assert reason == "body, tags: its bytes are not UTF-8; save the file as UTF-8"
+    assert reason.startswith("body, tags: not valid UTF-8")
     assert [body(row) for row in rows(store)] == texts
     table = tmp_path / "a.csv"
     table.write_bytes("\ufefftopic,body\nT,ü\n".encode() + b"T,caf\xe9\n")
     run = put(commitlake, store, table, "--format", "csv")
     assert run.exit_status == 2
-    assert "a.csv row 2: body: its bytes are not UTF-8; save the file as UTF-8" in run.stderr
+    assert "a.csv row 2: body: not valid UTF-8" in run.stderr
     strings = store.spark.sql("SELECT 'T' AS topic, 'b' AS body, CAST(X'E9' AS STRING) AS keys")
     strings.write.parquet(str(tmp_path / "parquet"))
     run = put(commitlake, store, tmp_path / "parquet", "--format", "parquet")

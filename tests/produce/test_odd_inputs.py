@@ -63,7 +63,8 @@ def test_a_file_with_a_colon_in_its_name_is_refused_by_name(
     for path, name in ((named, named.name), (source.parent, f"part:1/{named.name}")):
         done = one.run("put_messages", B, "--input", path)
         assert done.exit_status == 2, done.stderr
-        assert f"the input's file {name} has a colon in its name" in done.stderr
+        assert done.result["error_code"] == "INPUT_NAME_UNSUPPORTED"
+        assert name in done.stderr
     assert one.rows() == []
     named.rename(source / "b.jsonl")
     (source / "c.jsonl").symlink_to(source / "b.jsonl")

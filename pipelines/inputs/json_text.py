@@ -1,0 +1,85 @@
+"""Column expressions that guard against the ways in which Spark's JSON parser changes or drops text."""
+
+import secrets
+
+from pyspark.sql import Column
+from pyspark.sql import functions as F
+
+# Everything up to the next number that a round trip through a double could change. Spark also accepts single quotes.
+# Possessive groups keep Java's matcher from recursing on long lines.
+_STRING = r'"[^"\\]*(?:\\.[^"\\]*)*+(?:"|\z)'
+_BEFORE_DECIMAL = (
+    "(?:" + "|".join([_STRING, r"[^\"'\d-]+", r"(?!-0)-?\d++(?![.eE])", _STRING.replace('"', "'")]) + ")*+"
+)
+_NUMBER = r"-?(?:0|[1-9]\d*+)(?:\.\d++)?(?:[eE][+-]?\d++)?"
+# Random, so that no input can contain them. They never reach the output.
+_OPEN, _CLOSE = (f"<{secrets.token_hex(8)}>" for _ in range(2))
+
+_ESCAPED_BACKSLASH = r"\\\\"
+_SURROGATE_PAIR = r"\\u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2}"
+_SURROGATE = r"\\u[dD][89a-fA-F][0-9a-fA-F]{2}"
+
+
+def has_text(line: Column) -> Column:
+    """Test whether a line contains anything but whitespace."""
+    # Nearly every line starts with a brace, which is cheaper to test than the pattern.
+    return F.trim(line).startswith("{") | line.rlike(r"\S")
+
+
+def is_one_object(line: Column) -> Column:
+    """Test that nothing follows a line's JSON object, because Spark would ignore it. True if the line is not an object.
+
+    If the first closing brace is the last character, nothing can follow. Any other line is parsed inside brackets and
+    inside braces: trailing text cannot be valid in both.
+    """
+    ends_at_first_brace = F.instr(line, "}") == F.length(line)
+    in_brackets = F.json_array_length(F.concat(F.lit("["), line, F.lit("]"))) == 1
+    in_braces = F.json_object_keys(F.concat(F.lit('{"":'), line, F.lit("}"))).isNotNull()
+    is_one = F.coalesce(in_brackets & in_braces, F.lit(False))
+    is_object = F.json_object_keys(line).isNotNull()
+    return F.when(ends_at_first_brace, True).otherwise(is_one | ~is_object)
+
+
+def has_decimals(json: Column) -> Column:
+    """Test whether JSON text has a number with a fraction or an exponent, or a negative zero."""
+    return json.rlike(rf"(?s)\A{_BEFORE_DECIMAL}[-\d]")
+
+
+def protect_decimals(json: Column) -> Column:
+    """Wrap such numbers in marked strings, so that `from_json` does not turn `12345678.90` into `1.23456789E7`."""
+    return F.regexp_replace(json, rf"(?s)\G({_BEFORE_DECIMAL})({_NUMBER})", f'$1"{_OPEN}$2{_CLOSE}"')
+
+
+def restore_decimals(value: Column, *, is_id: bool = False) -> Column:
+    """Undo `protect_decimals` in a parsed string. An id also loses the `.0` that pandas appends to integers."""
+    suffix = r"(?:\.0)?" if is_id else ""
+    return F.regexp_replace(value, f'"?{_OPEN}|{suffix}{_CLOSE}"?', "")
+
+
+def unescape_surrogates(json: Column) -> Column:
+    """Turn the surrogate escapes with which Spark re-serializes a nested value back into characters, such as emoji."""
+    # Quote the text as a JSON string in which only those escapes stay active, then parse it.
+    masked = F.replace(json, F.lit("\\" * 2), F.lit(_OPEN))
+    quoted = F.replace(F.regexp_replace(masked, r'\\(?!uD)|"', r"\\$0"), F.lit(_OPEN), F.lit("\\" * 4))
+    return F.from_json(F.concat(F.lit('["'), quoted, F.lit('"]')), "array<string>")[0]
+
+
+def is_garbled(line: Column) -> Column:
+    """Test for invalid UTF-8 or an unpaired surrogate escape, both of which Spark would silently replace."""
+    # Few lines have such an escape, so the substring tests spare most of them the patterns.
+    may_have_surrogate = line.contains("\\u") & (line.contains("\\ud") | line.contains("\\uD"))
+    return ~F.is_valid_utf8(line) | (may_have_surrogate & (unpaired_surrogate(line) != ""))
+
+
+def unpaired_surrogate(line: Column) -> Column:
+    """Extract the first unpaired surrogate escape; empty if there is none."""
+    return F.regexp_extract(_without_pairs(line), _SURROGATE, 0)
+
+
+def with_replacement_characters(line: Column) -> Column:
+    """Put U+FFFD in place of garbled text, so that parsing the line shows which fields are affected."""
+    return F.regexp_replace(_without_pairs(F.make_valid_utf8(line)), _SURROGATE, r"\\uFFFD")
+
+
+def _without_pairs(line: Column) -> Column:
+    return F.regexp_replace(F.regexp_replace(line, _ESCAPED_BACKSLASH, "__"), _SURROGATE_PAIR, "__")

@@ -1,0 +1,152 @@
+"""Convert input values to their target types. A value is converted exactly or rejected, never rounded or guessed."""
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from pyspark.sql import Column
+from pyspark.sql import functions as F
+from pyspark.sql.types import (
+    ArrayType,
+    DataType,
+    DoubleType,
+    FloatType,
+    FractionalType,
+    MapType,
+    NumericType,
+    StringType,
+    StructType,
+    TimestampType,
+    VariantType,
+)
+
+NESTED_TYPES = (ArrayType, MapType, StructType, VariantType)
+
+# `3.0` and `3.00` are 3, but `3.000` may have a thousands separator.
+_ZERO_FRACTION = r"\A\s*([+-]?\d{1,15})\.00?\s*\z"
+_ISO_TIME = (
+    r"\A\s*(\d{4}-\d\d-\d\d)(?:[T ](\d\d:\d\d)(:\d\d(?:\.\d{1,9})?)? ?(Z|UTC|[+-]\d\d(?::?\d\d)?)?)?\s*\z"
+)
+# Spark's default formats drop microseconds.
+_JSON_OPTIONS = {
+    "ignoreNullFields": "false",
+    "timestampFormat": "yyyy-MM-dd'T'HH:mm:ss.SSSSSSXXX",
+    "timestampNTZFormat": "yyyy-MM-dd'T'HH:mm:ss.SSSSSS",
+}
+
+
+class ConvertedValue(NamedTuple):
+    """A converted column, and an error message that is null for the rows in which the conversion succeeded."""
+
+    value: Column
+    problem: Column
+
+
+def valid(value: Column) -> ConvertedValue:
+    """Wrap a conversion that cannot fail."""
+    return ConvertedValue(value, F.lit(None).cast("string"))
+
+
+def whole_number(name: str, column: Column, kind: DataType, target: str) -> ConvertedValue:
+    """Convert numbers or text to the integer type `target`. Fractions and overflows are errors."""
+    if isinstance(kind, StringType):
+        value = (
+            F.when(column.contains("."), F.regexp_replace(column, _ZERO_FRACTION, "$1"))
+            .otherwise(column)
+            .try_cast(target)
+        )
+    elif isinstance(kind, FractionalType):
+        # A truncated fraction shows when the result is cast back.
+        value = F.when(column.try_cast(target).try_cast(kind) == column, column.try_cast(target))
+    else:
+        value = (column if isinstance(kind, NumericType) else F.lit(None)).try_cast(target)
+    message = F.format_string(
+        f"{name} is %s; expected a whole number of type {target}", column.cast("string")
+    )
+    return ConvertedValue(value, F.when(column.isNotNull() & value.isNull(), message))
+
+
+def epoch_time(
+    name: str, column: Column, kind: DataType, zone: str | None, *, in_micros: bool = False
+) -> ConvertedValue:
+    """Convert a timestamp or ISO 8601 text to epoch milliseconds or microseconds. Digits are read as a number.
+
+    Args:
+        zone: The time zone of values without an offset. If None, they are errors.
+    """
+    since_epoch = F.unix_micros if in_micros else F.unix_millis
+    if isinstance(kind, TimestampType):
+        return valid(since_epoch(column))
+    text = column.cast("string")
+
+    def part(group: int, default: str | None) -> Column:
+        found = F.regexp_extract(text, _ISO_TIME, group)
+        return F.when(found != "", found).otherwise(default)
+
+    iso = F.concat(part(1, None), F.lit("T"), part(2, "00:00"), part(3, ":00"), F.lit(" "), part(4, zone))
+    number = whole_number(name, text, StringType(), "long").value
+    value = F.when(F.substring(text, 5, 1) == "-", since_epoch(iso.try_cast("timestamp"))).otherwise(number)
+    advice = F.when(
+        text.rlike(_ISO_TIME) & part(4, zone).isNull(),
+        "it has no time zone, so add an offset or pass --time-zone",
+    ).otherwise("expected a whole number of milliseconds, or an ISO time such as 2026-09-21T14:13:20Z")
+    message = F.format_string(f"{name} is %s; %s", text, advice)
+    return ConvertedValue(value, F.when(text.isNotNull() & value.isNull(), message))
+
+
+def as_text(column: Column, kind: DataType) -> Column:
+    """Render a value as text: nested values as JSON, and floats without `.0` or a needless exponent.
+
+    pandas stores integers as floats if any is missing, and marks the missing ones as NaN, which becomes null.
+    """
+    if isinstance(kind, ArrayType | MapType | StructType):
+        return F.to_json(column, _JSON_OPTIONS)
+    text = column.cast("string")
+    if not isinstance(kind, FloatType | DoubleType):
+        return text
+    plain = F.regexp_replace(text.try_cast("decimal(38,21)").cast("string"), r"\.?0+\z", "")
+    is_ordinary = (column == 0) | F.abs(column).between(1e-4, 1e16)
+    return F.when(is_ordinary, plain).when(~F.isnan(column), text)
+
+
+def has_lost_digits(column: Column, kind: DataType) -> Column:
+    """Test whether a float is too large to represent every integer near it."""
+    if not isinstance(kind, FloatType | DoubleType):
+        return F.lit(False)
+    return ~F.isnan(column) & (F.abs(column) >= float(2**24 if isinstance(kind, FloatType) else 2**53))
+
+
+def identifier(name: str, column: Column, kind: DataType) -> ConvertedValue:
+    """Render an id as text, rejecting a float that may already have been rounded."""
+    return ConvertedValue(as_text(column, kind), F.when(has_lost_digits(column, kind), _lost_digits(name)))
+
+
+def _lost_digits(name: str) -> str:
+    return f"{name} is a floating-point number too large to be exact; write the column as strings or integers"
+
+
+def key_words(keys: Column, kind: DataType) -> ConvertedValue:
+    """Convert one key or a list of keys to RocketMQ's space-separated form."""
+    if isinstance(kind, VariantType):
+        words = F.try_variant_get(keys, "$", "array<string>")
+        return valid(F.coalesce(F.array_join(words, " "), F.try_variant_get(keys, "$", "string")))
+    if not isinstance(kind, ArrayType):
+        return identifier("keys", keys, kind)
+    element = kind.elementType
+    if not isinstance(element, FloatType | DoubleType):
+        return valid(F.array_join(keys.cast("array<string>"), " "))
+    return ConvertedValue(
+        F.array_join(F.transform(keys, lambda key: as_text(key, element)), " "),
+        F.when(F.exists(keys, lambda key: has_lost_digits(key, element)), _lost_digits("keys")),
+    )
+
+
+def single_tag(tags: Column) -> ConvertedValue:
+    """Take the only element of a list of tags."""
+    return ConvertedValue(
+        F.get(tags, 0), F.when(F.size(tags) > 1, "tags is a list of several values; a message has one tag")
+    )
+
+
+def row_as_json(fields: Mapping[str, Column]) -> Column:
+    """Serialize columns as a JSON object, including nulls. Binary values become base64."""
+    return F.to_json(F.struct(*[value.alias(name) for name, value in fields.items()]), _JSON_OPTIONS)
