@@ -9,7 +9,6 @@ from typing import Any
 from urllib.parse import unquote
 
 import pyarrow as pa
-from py4j.protocol import Py4JJavaError
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
@@ -177,7 +176,7 @@ def _glob(spark: SparkSession, system: Any, pattern: Any, given: str) -> Iterato
         raise _delta_as_files(base.toString())
     try:
         matches = system.globStatus(pattern) or ()
-    except Py4JJavaError as failure:
+    except Exception as failure:
         if "Illegal file pattern" not in str(failure):
             raise
         raise BadInput(

@@ -51,7 +51,7 @@ class JsonReader:
     def rows(self, spark: SparkSession, files: Sequence[InputFile]) -> DataFrame:
         """Return SPLIT_COLUMNS, `raw`, `problem` and the mapped columns."""
         line, partitions = F.col("value"), self.scan.partition_values()
-        fields, columns, problems = _FieldParser(), {}, []
+        fields, columns, problems = _FieldParser(), {}, list[Column]()
         for target, sources in self.mapping.sources.items():
             values = [partitions[name] for name in sources if name in partitions]
             values = values or [self._value(fields, target, name, problems) for name in sources]
@@ -86,12 +86,12 @@ class JsonReader:
         if target == "keys":
             value = key_words(value, kind).value
         elif target == "tags":
-            is_list = value.startswith("[") & _is_nested(name)
+            is_list = F.when(value.startswith("["), _is_nested(name))
             tag = single_tag(F.from_json(value, "array<string>"))
             value = F.when(is_list, tag.value).otherwise(value)
             problems.append(F.when(is_list, tag.problem))
         elif target == "body":
-            is_escaped = value.contains("\\uD") & _is_nested(name)
+            is_escaped = F.when(value.contains("\\uD"), _is_nested(name))
             value = F.when(is_escaped, json_text.unescape_surrogates(value)).otherwise(value)
         elif is_headers:
             value = _headers_as_object(value)

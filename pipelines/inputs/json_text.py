@@ -13,7 +13,7 @@ _BEFORE_DECIMAL = (
 )
 _NUMBER = r"-?(?:0|[1-9]\d*+)(?:\.\d++)?(?:[eE][+-]?\d++)?"
 # Random, so that no input can contain them. They never reach the output.
-_OPEN, _CLOSE = (f"<{secrets.token_hex(8)}>" for _ in range(2))
+_OPEN, _CLOSE, _BACKSLASH = (f"<{secrets.token_hex(8)}>" for _ in range(3))
 
 _ESCAPED_BACKSLASH = r"\\\\"
 _SURROGATE_PAIR = r"\\u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2}"
@@ -59,8 +59,8 @@ def restore_decimals(value: Column, *, is_id: bool = False) -> Column:
 def unescape_surrogates(json: Column) -> Column:
     """Turn the surrogate escapes with which Spark re-serializes a nested value back into characters, such as emoji."""
     # Quote the text as a JSON string in which only those escapes stay active, then parse it.
-    masked = F.replace(json, F.lit("\\" * 2), F.lit(_OPEN))
-    quoted = F.replace(F.regexp_replace(masked, r'\\(?!uD)|"', r"\\$0"), F.lit(_OPEN), F.lit("\\" * 4))
+    masked = F.replace(json, F.lit("\\" * 2), F.lit(_BACKSLASH))
+    quoted = F.replace(F.regexp_replace(masked, r'\\(?!uD)|"', r"\\$0"), F.lit(_BACKSLASH), F.lit("\\" * 4))
     return F.from_json(F.concat(F.lit('["'), quoted, F.lit('"]')), "array<string>")[0]
 
 

@@ -202,9 +202,6 @@ def reporting_read_errors(source: Input) -> AbstractContextManager[None]:
     return translating_read_errors() if source.has_problems else nullcontext()
 
 
-refusing_other_headers = reporting_read_errors
-
-
 def staged_input(spark: SparkSession, directory: str, source: Input) -> Input:
     """Open the sorted and typed copy of `source` that was written to `directory`."""
     files = files_at(spark, directory)

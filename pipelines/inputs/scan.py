@@ -11,7 +11,6 @@ from typing import Any
 from urllib.parse import quote, unquote
 
 import pyarrow as pa
-from py4j.protocol import Py4JJavaError
 from pyspark.sql import Column, DataFrame, DataFrameReader, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import StringType, StructField, StructType
@@ -144,7 +143,7 @@ def read_range(spark: SparkSession, file: InputFile, start: int, length: int) ->
         with closing(system.open(path)) as stream:
             stream.seek(start)
             return bytes(stream.readNBytes(length))
-    except Py4JJavaError as failure:
+    except Exception as failure:
         if not re.search(
             "FileNotFound|AccessControl|AccessDenied|Checksum", str(failure).partition("\tat ")[0]
         ):

@@ -6,8 +6,6 @@ from functools import partial, reduce
 
 import pyarrow as pa
 import pyarrow.parquet as pq
-from py4j.protocol import Py4JJavaError
-from pyspark.errors import PySparkException
 from pyspark.sql import Column, DataFrame, DataFrameReader, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.pandas.types import from_arrow_schema
@@ -153,7 +151,7 @@ def _merged_schema(spark: SparkSession, files: Sequence[InputFile]) -> StructTyp
         return (
             spark.read.options(**ALL_FILES, mergeSchema=True).parquet(*[file.path for file in files]).schema
         )
-    except (PySparkException, Py4JJavaError) as failure:
+    except Exception as failure:
         if "cancelled" in innermost_text(failure):
             raise
         return None  # reading the footers one by one resolves the conflict or names the file
@@ -216,7 +214,7 @@ def _group(
             inferred = from_arrow_schema(plain, prefer_timestamp_ntz=True)
         else:
             inferred = _reading_nanos(spark).read.parquet(files[0].path).schema
-    except (PySparkException, Py4JJavaError) as failure:
+    except Exception as failure:
         raise _unreadable(files[0], innermost_text(failure)) from failure
     fields = [
         StructField(each.name, LongType()) if each.name in longs else inferred[each.name] for each in used

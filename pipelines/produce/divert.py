@@ -333,7 +333,7 @@ def _window_violations(source: Input) -> list[Column]:
         'deliver_window is "%s"; expected two different times of day, such as 09:00-18:00', window
     )
     # Rejected even while the window is open, so that a row's validity does not depend on the clock.
-    conflicts = {
+    conflicts: dict[str, Column] = {
         name: F.col(name).isNotNull() for name in ("batch", "properties_raw") if name in source.columns
     }
     conflicts["transaction"] = F.col("is_half")

@@ -170,7 +170,9 @@ def violations_of(source: Input, rules: AcceptRules, properties_bytes: Column) -
 
 def _seconds_violations(source: Input) -> list[Column]:
     """Reject epoch seconds. Read as milliseconds they fall in 1970, so a scheduled message would be due at once."""
-    times = {name: F.col(name) for name in ("born_timestamp", "deliver_at_ms") if name in source.columns}
+    times: dict[str, Column] = {
+        name: F.col(name) for name in ("born_timestamp", "deliver_at_ms") if name in source.columns
+    }
     if "properties_raw" in source.columns:
         times["TIMER_DELIVER_MS"] = property_value(F.col("properties_raw"), "TIMER_DELIVER_MS").try_cast(
             "long"
