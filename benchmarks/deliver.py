@@ -1,10 +1,9 @@
-"""deliver: what a tick costs, and how fast due messages come back.
+"""Measure the latency of a `deliver` run and its bulk throughput.
 
     python benchmarks/deliver.py [--messages 1000000]
 
-Messages of 300 bytes, delayed. A tick with a thousand due of many parked, beside one of few; a tick with nothing due; then
-all of them due at once, in turn with put_messages of the same rows without delay: due in the order they were put, as rows of
-one delay are, and due in any order. All warm, in one session.
+Uses 300-byte timed messages in one warm session. Times runs with 1,000 and with no due messages, for a small and a large
+backlog. Then delivers the whole backlog, due in log order and in random order, against a put of the same rows.
 """
 
 import argparse
@@ -46,9 +45,10 @@ def timed(work: Callable[[], dict]) -> tuple[float, dict]:
 
 
 def parked_store(spark: SparkSession, work: Path, name: str, count: int, spread_ms: int = 1) -> Store:
-    """A store in which `count` timed messages wait, a thousand of them for a minute and the others for a day.
+    """Create a store with `count` timed messages: 1,000 due in a minute and the rest in a day.
 
-    spread_ms  those of a day wait up to this much longer, each for a different time
+    Args:
+        spread_ms: The range over which the later due times are scattered.
     """
     source = work / f"{name}-input"
     day = F.lit(DAY_MS) + F.pmod(F.xxhash64("id"), F.lit(spread_ms))
@@ -118,8 +118,8 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="commitlake-bench-") as directory:
         ticks(spark, Path(directory), options.messages)
     print(
-        "bound by: a tick by Spark's planning of a dozen small queries; a large delivery by encoding bodies, and where"
-        " they are not due in the order of the log by moving and sorting them"
+        "Bottlenecks: query planning for a small run; encoding bodies for a large one, plus a shuffle and sort if the "
+        "messages are not due in log order."
     )
 
 

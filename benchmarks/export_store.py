@@ -1,9 +1,9 @@
-"""How fast a store becomes a broker's directory: `export_store` against a plain copy of the files it writes.
+"""Compare `export_store` with a plain copy of the files that it writes.
 
     .venv/bin/python benchmarks/export_store.py [--megabytes 926] [--segment-megabytes 128] [--rounds 3] [--warm-ups 3]
 
-The store is an import of the log that benchmarks/import_store.py makes. Each round exports it whole into a new
-directory; those that warm up do not count. The log's segments are timed alone too: what executors write without the JVM.
+The store is imported from the log that benchmarks/import_store.py generates. Each round is a full export; warm-up rounds
+are excluded. Writing the segment files, which bypasses the JVM, is also timed separately.
 """
 
 import argparse
@@ -53,7 +53,7 @@ def bench(work: Path, log_bytes: int, segment_bytes: int, rounds: int, warm_ups:
     def show(what: str, taken: tuple[float, float]) -> None:
         seconds, processor = taken
         speed = f"{log_bytes / seconds / MEGABYTE:6.0f} MB/s  {messages / seconds:9,.0f} messages/s"
-        print(f"{what:<46} {seconds:6.1f} s  {speed}  {processor:6.1f} s of processors", flush=True)
+        print(f"{what:<46} {seconds:6.1f} s  {speed}  {processor:6.1f} s CPU", flush=True)
 
     exported, copied = [], []
     for number in range(warm_ups + rounds):

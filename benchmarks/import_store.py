@@ -1,10 +1,9 @@
-"""How fast a broker's log becomes a table: `import_store` against a plain read of its files and a plain Delta write.
+"""Compare `import_store` with a plain read of the broker's files and a plain Delta write.
 
     .venv/bin/python benchmarks/import_store.py [--megabytes 926] [--segment-megabytes 128] [--rounds 3] [--warm-ups 3]
 
-The log has records of about 463 bytes, 20 topics of 8 queues. It has no consume queues, so that its whole length is
-recovered, with every CRC: the most work an import can have. It is imported several times, into a new store each, as the
-first ones in a session also compile: the rounds that warm up do not count.
+The log has 463-byte records in 20 topics of 8 queues. It has no consume queues, so recovery verifies every CRC, which is
+the worst case. Each round imports into a new store. Warm-up rounds, which include JIT compilation, are excluded.
 """
 
 import argparse
@@ -79,7 +78,7 @@ def write_log(root: Path, log_bytes: int, segment_bytes: int) -> int:
 
 
 def timed(work: Callable[[], object]) -> tuple[float, float]:
-    """Seconds on the clock, and seconds of processor time of this process, its JVM and their Python workers."""
+    """Return the wall-clock and CPU seconds of this process, its JVM and their Python workers."""
     started, before = time.monotonic(), processor_seconds()
     work()
     return time.monotonic() - started, processor_seconds() - before
@@ -135,7 +134,7 @@ def bench(work: Path, log_bytes: int, segment_bytes: int, rounds: int, warm_ups:
     def show(what: str, taken: tuple[float, float], note: str = "") -> None:
         seconds, processor = taken
         speed = f"{log_bytes / seconds / MEGABYTE:6.0f} MB/s  {messages / seconds:9,.0f} messages/s"
-        print(f"{what:<46} {seconds:6.1f} s  {speed}  {processor:6.1f} s of processors  {note}", flush=True)
+        print(f"{what:<46} {seconds:6.1f} s  {speed}  {processor:6.1f} s CPU  {note}", flush=True)
 
     show("plain read of the files", timed(lambda: [file.read_bytes() for file in files]))
     directory = BrokerDirectory(str(broker))
@@ -174,8 +173,8 @@ def bench(work: Path, log_bytes: int, segment_bytes: int, rounds: int, warm_ups:
     ours, plain = (log_bytes / statistics.median(each) / MEGABYTE for each in zip(*taken, strict=True))
     keep("import_store", ours, "MB/s", plain_Delta_read_and_append=plain)
     print(
-        "\nWhat bounds it: rows and Parquet in the JVM (the plain append); parsing itself is columnar and takes a tenth "
-        "of that. Making the store and its state takes the same for a log of any length."
+        "\nBottleneck: row conversion and Parquet encoding in the JVM. Parsing takes a tenth of that time, and creating "
+        "the store is a fixed cost."
     )
 
 
@@ -196,7 +195,7 @@ def run_import(store: Path, broker: Path, messages: int) -> None:
 
 
 def warm_up(spark, work: Path) -> None:  # type: ignore[no-untyped-def]
-    """Do what a session does once: load Delta, start Python workers."""
+    """Pay the one-time costs of a session: loading Delta and starting Python workers."""
     spark.range(1000).write.format("delta").save(str(work / "warm"))
     spark.read.format("rocketmq_store").load(str(work / "broker")).where("physical_offset < 1").collect()
 

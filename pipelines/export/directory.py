@@ -17,6 +17,7 @@ from commitlake.pipelines.broker_files.directory import BrokerDirectory, resolve
 from commitlake.pipelines.broker_files.export_note import UNDER_WAY
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.spark_internals.files import locked_by_jvm
+from commitlake.pipelines.spark_internals.hadoop_s3 import S3Options, s3_options
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.store.store import absolute
 
@@ -32,6 +33,12 @@ class ExportDirectory:
     """The target of an export. Serializable, so that executors write files directly. See BrokerDirectory."""
 
     uri: str
+    s3: S3Options | None = None
+
+    @classmethod
+    def of(cls, spark: SparkSession, uri: str) -> "ExportDirectory":
+        """Return the directory at a URI, accessed with the session's `fs.s3a.*` settings."""
+        return cls(uri, s3_options(spark, uri))
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "uri", self.found.uri)
@@ -39,7 +46,7 @@ class ExportDirectory:
     @property
     def found(self) -> BrokerDirectory:
         """A reader for the directory's current contents."""
-        return BrokerDirectory(self.uri)
+        return BrokerDirectory(self.uri, self.s3)
 
     @property
     def for_spark(self) -> str:
@@ -50,7 +57,9 @@ class ExportDirectory:
         """
         parsed = urlsplit(self.uri)
         if len(parsed.scheme) <= 1 or parsed.scheme == "file":
-            return f"file://{resolved(self.uri)[1]}"
+            return f"file://{resolved(self.uri, None)[1]}"
+        if self.s3 is not None:  # S3 keys are literal for pyarrow too
+            return self.uri
         return f"{parsed.scheme}://{parsed.netloc}{unquote(parsed.path)}"
 
     def write(self, path: str, parts: Iterable[bytes | memoryview], size_bytes: int | None = None) -> int:
@@ -60,7 +69,7 @@ class ExportDirectory:
             path: Relative to the directory.
             size_bytes: Pad the file with zeros to this size. Local files are sparse.
         """
-        files, base = resolved(self.uri)
+        files, base = resolved(self.uri, self.s3)
         target, part_file = f"{base}/{path}", f"{base}/{UNDER_WAY}/{uuid.uuid4().hex}"
         files.create_dir(os.path.dirname(part_file), recursive=True)
         files.create_dir(os.path.dirname(target), recursive=True)
@@ -79,7 +88,7 @@ class ExportDirectory:
 
     def delete(self, path: str) -> None:
         """Delete a file or directory tree, if it exists."""
-        files, base = resolved(self.uri)
+        files, base = resolved(self.uri, self.s3)
         kind = files.get_file_info(f"{base}/{path}").type
         if kind == fs.FileType.Directory:
             files.delete_dir(f"{base}/{path}")
@@ -88,13 +97,13 @@ class ExportDirectory:
 
 
 @contextmanager
-def held(spark: SparkSession, uri: str, lock: str = LOCK) -> Iterator[None]:
+def locked(spark: SparkSession, uri: str, lock: str = LOCK) -> Iterator[None]:
     """Create and lock a local directory, to exclude other exports and brokers. Remote directories are not locked.
 
     Raises:
         StoreError: If the directory is already locked.
     """
-    files, path = resolved(uri)
+    files, path = resolved(uri, s3_options(spark, uri))
     if not isinstance(files, fs.LocalFileSystem):
         yield
         return

@@ -23,7 +23,7 @@ from commitlake.pipelines.export.config import (
     offsets_digest,
     subscriptions_by_tag,
 )
-from commitlake.pipelines.export.directory import LOCK, ExportDirectory, expect_outside_store, held
+from commitlake.pipelines.export.directory import LOCK, ExportDirectory, expect_outside_store, locked
 from commitlake.pipelines.export.index import KnownIndex, write_index
 from commitlake.pipelines.export.queues import topics_without_files, write_queues
 from commitlake.pipelines.export.segments import gap, segment_path, write_segments
@@ -123,7 +123,7 @@ class Export:
     """
 
     def __init__(self, store: Store, to: str, now_ms: int) -> None:
-        self.to = ExportDirectory(to)
+        self.to = ExportDirectory.of(store.spark, to)
         self._snapshot = store.snapshot()
         for table in SPEAK_OF_THE_LOG:  # pin these first, so that they are never newer than the log
             self._snapshot.version(table)
@@ -166,7 +166,7 @@ class Export:
         Raises:
             StoreError: If another export or a broker is using the directory, or has changed it concurrently.
         """
-        with held(self._snapshot.store.spark, self.to.uri):
+        with locked(self._snapshot.store.spark, self.to.uri):
             if self.to.found.read(NOTE) != self._note_found:
                 raise StoreError(
                     f"another export has written to {self.to.uri} concurrently. Nothing was written; it is safe to retry.",

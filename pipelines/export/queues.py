@@ -22,7 +22,7 @@ from commitlake.pipelines.rocketmq.record import FIXED_BYTES
 from commitlake.pipelines.rocketmq.settings import INT_MAX, LONG_MAX
 from commitlake.pipelines.rocketmq.times import within_reach
 from commitlake.pipelines.spark_internals.arrow import frame_of
-from commitlake.pipelines.store.floors import read_floors
+from commitlake.pipelines.store.floors import in_deleted_queue, read_floors
 from commitlake.pipelines.store.head import LogHead
 from commitlake.pipelines.store.progress import covered, followed_rows
 from commitlake.pipelines.store.snapshot import Snapshot
@@ -148,7 +148,7 @@ def queue_entries(snapshot: Snapshot, now_ms: int) -> DataFrame:
     """
     followed, entries = covered(snapshot, CONSUME_QUEUE), followed_rows(snapshot, CONSUME_QUEUE)
     if followed < snapshot.number(COMMITLOG):
-        waiting = snapshot.read_after(COMMITLOG, followed)
+        waiting = snapshot.read_after(COMMITLOG, followed).where(~in_deleted_queue(snapshot))
         entries = entries.unionByName(consume_queue_entries(waiting, snapshot.store.settings.delay_levels_ms))
     if not read_floors(snapshot):
         return entries

@@ -9,7 +9,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.broker_files.directory import FileEntry
 from commitlake.pipelines.broker_files.export_note import UNDER_WAY
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.export.directory import ExportDirectory, expect_outside_store, held
+from commitlake.pipelines.export.directory import ExportDirectory, expect_outside_store, locked
 from commitlake.pipelines.retry.redrive import DROPPED
 from commitlake.pipelines.rocketmq.flags import TRANSACTION_BITS
 from commitlake.pipelines.rocketmq.names import SEND_FORBIDDEN
@@ -79,9 +79,9 @@ def write_rows(snapshot: Snapshot, part: MessageSelection, to: str, format: str)
         StoreError: If another export is writing to it.
     """
     expect_outside_store(snapshot, to)
-    directory = ExportDirectory(to)
+    directory = ExportDirectory.of(snapshot.store.spark, to)
     _leftovers(directory)  # validate before creating the lock file
-    with held(snapshot.store.spark, directory.uri, ROWS_LOCK):
+    with locked(snapshot.store.spark, directory.uri, ROWS_LOCK):
         return _write_rows(snapshot, part, directory, format)
 
 
@@ -121,15 +121,15 @@ def _write_rows(
     rows = snapshot.read(COMMITLOG).where(part.condition)
     ordered = rows.repartitionByRange("physical_offset").sortWithinPartitions("physical_offset")
     as_input(ordered, format).write.mode("append").format(FORMATS[format]).save(directory.for_spark)
-    files, found = part_files(directory.uri), snapshot.store.spark.read.format(FORMATS[format])
+    files, found = _part_files(directory), snapshot.store.spark.read.format(FORMATS[format])
     written = found.load(literal_path(directory.for_spark)).count() if files else 0
     directory.delete(UNDER_WAY)
     directory.delete(BEGUN)
     return written, len(files)
 
 
-def part_files(to: str) -> list[str]:
-    return [entry.name for entry in ExportDirectory(to).found.entries("") if entry.name.startswith("part-")]
+def _part_files(directory: ExportDirectory) -> list[str]:
+    return [entry.name for entry in directory.found.entries("") if entry.name.startswith("part-")]
 
 
 def as_input(rows: DataFrame, format: str) -> DataFrame:

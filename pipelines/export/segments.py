@@ -21,6 +21,7 @@ from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.export.directory import ExportDirectory
 from commitlake.pipelines.export.record_bytes import COLUMNS, blank_record, record_bytes
 from commitlake.pipelines.rocketmq.record import ENTRY_HEADER_BYTES
+from commitlake.pipelines.spark_internals.hadoop_s3 import S3Options, s3_options
 from commitlake.pipelines.store.head import LogHead
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
@@ -39,12 +40,14 @@ class SegmentFiles:
     Attributes:
         log_uri: The commit log table's directory.
         log_end: The log end offset. Segments that end before it are closed with a blank record.
+        log_s3: The connection settings if the store is on S3.
     """
 
     to: ExportDirectory
     log_uri: str
     segment_bytes: int
     log_end: int
+    log_s3: S3Options | None = None
 
     def write(self, segment: int, paths: Sequence[str]) -> tuple[int, int]:
         """Write one segment from its Parquet files, and return the numbers of messages and bytes written."""
@@ -60,7 +63,11 @@ def segment_path(segment: int) -> str:
 def write_segments(snapshot: Snapshot, to: ExportDirectory, head: LogHead, from_segment: int) -> DataFrame:
     """Return a DataFrame that writes the segments from `from_segment` on when evaluated, with one SUMMARY row each."""
     files = SegmentFiles(
-        to, snapshot.store.path(COMMITLOG), snapshot.store.settings.segment_bytes, head.next_offset
+        to,
+        snapshot.store.path(COMMITLOG),
+        snapshot.store.settings.segment_bytes,
+        head.next_offset,
+        s3_options(snapshot.store.spark, snapshot.store.uri),
     )
     segment = F.col("partitionValues")["segment"].cast("long")
     by_segment = (
@@ -106,7 +113,7 @@ class _Records:
         self._is_closed = files.log_end >= self._segment_end
         self._log_end = files.log_end
         self._next_offset = segment
-        self._log, self._base = resolved(files.log_uri)
+        self._log, self._base = resolved(files.log_uri, files.log_s3)
         self._paths = [unquote(path) for path in paths]
         self._open: dict[str, pq.ParquetFile] = {}
         self.messages = 0

@@ -113,9 +113,12 @@ def test_values_no_broker_writes_are_refused_with_their_file(config: Path, file:
     [
         ("", "is not JSON"),
         ("[]", r"holds \[\], expected a JSON object"),
-        ('{"end_offset":null}', "has end_offset null, expected a whole number from 0 on"),
+        ('{"end_offset":null}', "has end_offset null, expected a whole number of at least 0"),
         ('{"end_offset":9223372036854775808}', "has end_offset 9223372036854775808, expected"),
-        ('{"end_offset":5,"under_way_to":"6"}', 'has under_way_to "6", expected a whole number from 0 on'),
+        (
+            '{"end_offset":5,"under_way_to":"6"}',
+            'has under_way_to "6", expected a whole number of at least 0',
+        ),
         ('{"timer":["a",2]}', "has timer .*, expected a list of whole numbers"),
         ('{"subscriptions":[1]}', r"has subscriptions \[1\], expected lists of group, topic and tags"),
         ('{"subscriptions":[["g","t"]]}', "has subscriptions .*, expected lists of group, topic and tags"),

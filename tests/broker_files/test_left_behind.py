@@ -24,8 +24,8 @@ def test_files_of_a_broker_that_are_not_taken_along_are_said(tmp_path: Path) -> 
     assert [line.split()[0] for line in said] == [
         "config/messageRequestMode.json", "config/topics", "config/consumerOffsets"
     ]  # fmt: skip
-    assert "it is left out" in said[1]
-    assert "consumerOffset.json beside it is read" in said[2]
+    assert "no JSON fallback" in said[1]
+    assert "Using consumerOffset.json" in said[2]
 
 
 @pytest.mark.quick
@@ -38,7 +38,7 @@ def test_databases_instead_of_files_are_said(tmp_path: Path) -> None:
     queues, config = left_behind(BrokerDirectory(str(tmp_path)), {})
     assert "consumequeue is a RocksDB database" in queues
     assert "config/rdb is a RocksDB database" in config
-    assert "topics.json beside it are read" in config
+    assert "Using topics.json" in config
     (tmp_path / "consumequeue" / "T" / "0").mkdir(
         parents=True
     )  # with rocksdbCQDoubleWriteEnable both are there
@@ -69,7 +69,7 @@ def test_what_no_table_has_a_place_for_is_said(tmp_path: Path) -> None:
 def test_an_export_that_was_cut_short_is_said(tmp_path: Path) -> None:
     (tmp_path / UNDER_WAY).mkdir()
     (said,) = left_behind(BrokerDirectory(str(tmp_path)), {})
-    assert "is an export that was cut short" in said
+    assert "interrupted export" in said
 
 
 @pytest.mark.quick

@@ -109,7 +109,7 @@ def test_names_that_are_no_offsets_and_no_queues_are_none(spark: SparkSession, b
     assert again.end == log.end
     broker.segments[0] = bytearray(SEGMENT_BYTES)
     (broker.root / "commitlog" / "99999999999999999424").write_bytes(bytes(SEGMENT_BYTES))
-    with pytest.raises(BadInput, match="no offset is above 9223372036854775807"):
+    with pytest.raises(BadInput, match="offsets cannot exceed 9223372036854775807"):
         broker.log(spark)
 
 
@@ -321,7 +321,7 @@ def test_a_log_in_several_directories_is_one_log(spark: SparkSession, broker: Br
     with pytest.raises(BadInput, match="00000000000000001024 is in two directories"):
         read_segments(BrokerDirectory(str(broker.root)), conf)
     conf["storePathCommitLog"] = f"/broker/store/log,{tmp_path}/gone"
-    with pytest.raises(BadInput, match="/gone is not there"):
+    with pytest.raises(BadInput, match="/gone does not exist"):
         read_segments(BrokerDirectory(str(broker.root)), conf)
 
 
@@ -341,13 +341,13 @@ def test_a_log_of_several_directories_goes_on_in_those_that_are_only_read(
     assert log.end == whole.end
     assert records_of(log) == [record.physical_offset for record in broker.records]
     assert list(left_behind(directory, several)) == []
-    with pytest.raises(BadInput, match=r"^readOnlyCommitLogStorePaths is .*/gone is not there"):
+    with pytest.raises(BadInput, match=r"^readOnlyCommitLogStorePaths is .*/gone does not exist"):
         read_segments(directory, {**several, "readOnlyCommitLogStorePaths": f"{tmp_path}/gone"})
 
     # As at the broker itself, which takes the log's only directory then.
     one = {**conf, "storePathCommitLog": "/broker/store/log"}
     assert read_segments(directory, one)[0][0].start_offset == 2 * SEGMENT_BYTES
-    assert f"{read_only} is left out" in next(left_behind(directory, one))
+    assert f"{read_only} is not imported" in next(left_behind(directory, one))
 
 
 def test_a_log_that_was_copied_into_the_directory_is_read_there(spark: SparkSession, broker: Broker):
@@ -372,4 +372,4 @@ def test_a_log_that_was_copied_is_read_also_where_commitlog_was_one_of_its_direc
     conf["readOnlyCommitLogStorePaths"] = read_only
     assert BrokerLog.read(spark, directory, conf).end == whole.end
     left = list(left_behind(directory, conf))
-    assert "/broker/disk2/log, where the broker has files of its log, is not there" in left[-1]
+    assert "/broker/disk2/log does not exist" in left[-1]

@@ -91,7 +91,7 @@ def test_a_message_that_fits_no_segment_in_its_topic_holds_no_other_up(life: Cal
     assert store.rows()[0].size_bytes == 4096 - 8
     run = store.job("deliver", B + 1_000)
     assert (run.result["delivered"], run.result["skipped"]) == (1, 1)
-    assert f"stays where it waits: the message at offset 0 of queue 0 of {SCHEDULE} (byte 0)" in run.stderr
+    assert f"remains pending: the message at offset 0 of queue 0 of {SCHEDULE} (byte 0)" in run.stderr
     assert [row.topic for row in store.by_key("b")] == [SCHEDULE, topic]
     assert [row.topic for row in store.by_key("a")] == [SCHEDULE]
 

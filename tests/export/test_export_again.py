@@ -162,7 +162,7 @@ def test_an_export_whose_groups_have_read_on_with_a_broker_is_refused(
     offsets.write_text(read)
     refused = commitlake("export_store", *at, *to)
     assert refused.exit_status == 2
-    assert "groups have read on with a broker" in refused.stderr
+    assert "changed the consumer offsets" in refused.stderr
     assert offsets.read_text() == read
 
 
@@ -235,7 +235,7 @@ def test_a_second_export_that_was_cut_short_goes_on(
     assert (tmp_path / "export" / "abort").exists()
     again = commitlake("export_store", *at, *to)
     assert again.exit_status == 0, again.stderr
-    assert "2 waiting messages are due at another time" in again.stderr
+    assert "2 waiting messages" in again.stderr
     assert not (tmp_path / "export" / "abort").exists()
 
 

@@ -284,7 +284,7 @@ def test_a_directory_in_the_store_is_refused(commitlake: Callable[..., JobRun], 
         for more in ((), ("--format", "jsonl")):
             run = commitlake("export_store", "--store", store.uri, "--to", to, *more)
             assert run.exit_status == 2
-            assert "lies in the store itself" in run.stderr
+            assert "is inside the store" in run.stderr
 
 
 def test_rows_are_not_written_over_a_table(
@@ -341,7 +341,7 @@ def test_rows_that_were_cut_short_are_written_again_and_nothing_else_is_deleted(
         before = sorted(to.rglob("*"))
         refused = commitlake(*arguments)
         assert refused.exit_status == 2, refused.stderr
-        assert f"has {name} beside what" in refused.stderr
+        assert f"has {name} in addition" in refused.stderr
         assert sorted(to.rglob("*")) == before
         (to / name).rename(tmp_path / name)
     written = commitlake(*arguments)

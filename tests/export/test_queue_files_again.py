@@ -121,6 +121,6 @@ def test_a_store_that_was_put_back_and_has_gone_on_is_not_added_to_an_export(
     put(earlier, "third")
     refused = commitlake("export_store", "--store", earlier, "--to", export)
     assert refused.exit_status == 2
-    assert "was put back as it was earlier, and has gone on since" in " ".join(refused.stderr.split())
+    assert "restored to an earlier state" in " ".join(refused.stderr.split())
     assert files_of(export) == whole
     assert commitlake("export_store", "--store", store.uri, "--to", export).exit_status == 0

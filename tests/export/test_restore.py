@@ -137,7 +137,7 @@ def test_an_import_that_has_not_ended_is_not_exported(life: Callable[..., Life],
     )
     end = row.physical_offset + row.size_bytes
     one.write_floors(**{"schedule:1": 1, LOG_OF_FLOORS: end + 1})
-    with pytest.raises(StoreError, match="run `commitlake import_store` again, then this"):
+    with pytest.raises(StoreError, match="`commitlake import_store`"):
         Export(one.store, str(tmp_path / "export"), B)
     one.append({"topic": "T", "append_id": "import:1-2"})
     Export(one.store, str(tmp_path / "export"), B)
@@ -239,5 +239,5 @@ def test_a_queue_whose_last_file_has_no_name_is_refused(life: Callable[..., Life
     export = Export(one.store, str(tmp_path / "export"), B)
     far = {("T", 0): 2**62}
     export.head = replace(export.head, min_queue_offsets=far, next_queue_offsets={("T", 0): 2**62 + 1})
-    with pytest.raises(BadInput, match="a damaged record was imported"):
+    with pytest.raises(BadInput, match="an imported record is corrupt"):
         export.write(lambda _: None)

@@ -32,7 +32,7 @@ def test_a_larger_one_is_refused_before_it_fills_the_memory(sys_flag, pack):
     bomb = pack(bytes(256 * MIB))
     tracemalloc.start()
     before = pa.total_allocated_bytes()
-    with pytest.raises(BodyTooLarge, match=f"of {len(bomb)} bytes unpacks to more than {MIB} "):
+    with pytest.raises(BodyTooLarge, match=f"of {len(bomb)} bytes expands to more than {MIB} "):
         unpacked(bomb, sys_flag, MIB)
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()

@@ -111,9 +111,9 @@ def test_an_unknown_name_is_refused_with_the_nearest_known_one(misspelt, meant):
         ("autoCreateTopicEnable", "yes", "true or false"),
         ("brokerRole", "MASTER", "one of ASYNC_MASTER, SYNC_MASTER, SLAVE"),
         ("deleteWhen", "24", 'hours from 00 to 23 separated by ";"'),
-        ("topicReservedTime", "a:1;b", 'TOPIC:HOURS, several separated by ";"; one is "b"'),
+        ("topicReservedTime", "a:1;b", 'TOPIC:HOURS entries separated by ";", found "b"'),
         ("storeHost", "broker:10911", "an address and a port, 10.0.0.1:10911 or [2001:db8::1]:10911"),
-        ("brokerName", " ", "some text"),
+        ("brokerName", " ", "a non-empty value"),
     ],
 )
 def test_a_value_that_cannot_be_is_refused(name, text, expected):
@@ -178,7 +178,7 @@ def test_store_host(given, expected):
 
 def test_a_broker_known_by_name_only_needs_a_store_host():
     assert refusal(brokerIP1="a.name.example") == (
-        'brokerIP1 is "a.name.example"; records hold an address, not a name: set storeHost to ip:port'
+        'brokerIP1 is "a.name.example", but records store an IP address; set storeHost to ip:port'
     )
 
 
