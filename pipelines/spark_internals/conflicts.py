@@ -2,20 +2,19 @@
 
 from typing import Any
 
-from delta import exceptions
-
 from commitlake.pipelines.spark_internals.jvm import is_java, java_causes
 
-# In Java the first is the base class of the others, but their Python counterparts are unrelated classes.
+# In Java the first is the base class of the others, but their Python counterparts are unrelated classes. They are
+# matched by name, because importing delta.exceptions patches PySpark, and delta-spark 4.0.0 lacks that module.
 CONFLICTS = (
-    exceptions.DeltaConcurrentModificationException,
-    exceptions.ConcurrentAppendException,
-    exceptions.ConcurrentDeleteDeleteException,
-    exceptions.ConcurrentDeleteReadException,
-    exceptions.ConcurrentTransactionException,
-    exceptions.ConcurrentWriteException,
-    exceptions.MetadataChangedException,
-    exceptions.ProtocolChangedException,
+    "DeltaConcurrentModificationException",
+    "ConcurrentAppendException",
+    "ConcurrentDeleteDeleteException",
+    "ConcurrentDeleteReadException",
+    "ConcurrentTransactionException",
+    "ConcurrentWriteException",
+    "MetadataChangedException",
+    "ProtocolChangedException",
 )
 JAVA_CONFLICT = "org.apache.spark.sql.delta.DeltaConcurrentModificationException"
 # Raised by a LogStore when its put-if-absent finds an existing commit file.
@@ -27,7 +26,9 @@ FILE_EXISTS = (
 
 def is_conflict(failure: BaseException) -> bool:
     """Return whether Delta rejected a commit because of a concurrent one."""
-    if isinstance(failure, CONFLICTS) or any(_is_java_conflict(cause) for cause in java_causes(failure)):
+    kind = type(failure)
+    is_python_conflict = kind.__module__.startswith("delta.exceptions") and kind.__name__ in CONFLICTS
+    if is_python_conflict or any(_is_java_conflict(cause) for cause in java_causes(failure)):
         return True
     inner = getattr(failure, "_cause", None) or failure.__cause__
     return inner is not None and is_conflict(inner)

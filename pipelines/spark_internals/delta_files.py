@@ -18,13 +18,13 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.spark_internals.conflicts import is_conflict
+from commitlake.pipelines.spark_internals.delta_file_lists import NOT_BELOW, ListedFile
 from commitlake.pipelines.spark_internals.delta_log import (
-    NOT_BELOW,
     DeltaSnapshot,
     DeltaTable,
-    ListedFile,
     commit_file,
 )
+from commitlake.pipelines.spark_internals.delta_log_stores import SessionLogStore
 from commitlake.pipelines.spark_internals.files import hadoop_path, move_path
 from commitlake.pipelines.spark_internals.jvm import is_java, java_session, jvm
 from commitlake.pipelines.uris import literal_path
@@ -259,11 +259,8 @@ class TableFiles:
 
     def write_commit(self, version: int, actions: Sequence[Mapping[str, Any]]) -> None:
         """Write a missing commit file through the LogStore, which fails instead of overwriting a concurrent commit."""
-        target, files = hadoop_path(self._spark, f"{self.path}/_delta_log/{commit_file(version)}")
-        text = "".join(json.dumps(action, ensure_ascii=False) + "\n" for action in actions)
-        stream = files.create(target, False)
-        stream.write(bytearray(text.encode()))
-        stream.close()
+        log_store = SessionLogStore(self._spark, f"{self.path}/_delta_log/{commit_file(version)}")
+        log_store.create([json.dumps(action, ensure_ascii=False) for action in actions])
 
     def set_aside(self, name: str, directory: str) -> None:
         """Quarantine a Delta log file in `directory` if it exists. `_last_checkpoint` moves with a checkpoint."""

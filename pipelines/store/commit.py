@@ -22,7 +22,8 @@ from tenacity import (
 
 from commitlake.pipelines.errors import CommitConflictError, StoreError
 from commitlake.pipelines.spark_internals.conflicts import is_conflict
-from commitlake.pipelines.spark_internals.delta_log import CommitInfo, DeltaSnapshot, commit_file
+from commitlake.pipelines.spark_internals.delta_commits import CommitInfo
+from commitlake.pipelines.spark_internals.delta_log import DeltaSnapshot, commit_file
 from commitlake.pipelines.store.floors import LOG_OF_FLOORS, read_floors
 from commitlake.pipelines.store.head import head_as_found
 from commitlake.pipelines.store.lock import under_lock
@@ -33,6 +34,7 @@ from commitlake.pipelines.store.snapshot import ALL_GROUPS, Snapshot, app_id
 from commitlake.pipelines.store.store import Store
 from commitlake.pipelines.store.tables import create_missing
 from commitlake.pipelines.store.threads import spark_thread_pool
+from commitlake.pipelines.store.transaction_versions import expect_no_retention
 from commitlake.schemas import COMMITLOG
 
 log = logging.getLogger(__name__)
@@ -224,6 +226,7 @@ def _files_known(store: Store, write: Write, newest: DeltaSnapshot | None) -> Ab
 
 def _expect_last(store: Store, write: Write, newest: DeltaSnapshot) -> None:
     table = store.delta(write.table)
+    expect_no_retention(table.path, newest)
     if table.has_lost_commit(newest.version):
         name, lost = write.table.name, commit_file(newest.version + 1)
         what = "the log's last append" if write.table is COMMITLOG else "the table's last commit"

@@ -16,7 +16,7 @@ LOG_OF_FLOORS = "log"
 # Watermark at the end of an exported log, in bytes. Due times before it were computed by commitlake and are trusted. Those
 # of rows that a broker appended to the export are checked against the delay levels.
 OF_AN_EXPORT = "export"
-# Watermark `deleted:TOPIC:QUEUE_ID`: the queue's rows before this physical offset belong to a topic that was deleted.
+# Watermark `deleted:TOPIC`: the topic's rows before this physical offset predate its deletion on the broker.
 DELETED_PREFIX = "deleted:"
 
 
@@ -25,16 +25,19 @@ def read_floors(snapshot: Snapshot) -> Mapping[str, int]:
     return {row.follower: row.position for row in snapshot.rows(FLOORS)}
 
 
-def in_deleted_queue(snapshot: Snapshot) -> Column:
-    """Return whether a log row belongs to a queue that the imported broker deleted. Such rows have no queue slot."""
-    ends = {
+def deleted_topics(snapshot: Snapshot) -> dict[str, int]:
+    """Return, for each topic that the imported broker deleted, the physical offset at which its deleted rows end."""
+    return {
         name.removeprefix(DELETED_PREFIX): position
         for name, position in read_floors(snapshot).items()
         if name.startswith(DELETED_PREFIX)
     }
+
+
+def in_deleted_queue(snapshot: Snapshot) -> Column:
+    """Return whether a log row belongs to a topic that the imported broker deleted. Such rows have no queue slot."""
+    ends = deleted_topics(snapshot)
     if not ends:
         return F.lit(False)
-    queue = F.concat_ws(":", "topic", F.col("queue_id").cast("string"))
-    end = F.try_element_at(F.from_json(F.lit(json.dumps(ends)), "map<string,bigint>"), queue)
-    topics = sorted({name.rpartition(":")[0] for name in ends})
-    return F.coalesce(F.col("topic").isin(topics) & (F.col("physical_offset") < end), F.lit(False))
+    end = F.try_element_at(F.from_json(F.lit(json.dumps(ends)), "map<string,bigint>"), F.col("topic"))
+    return F.coalesce(F.col("physical_offset") < end, F.lit(False))

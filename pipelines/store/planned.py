@@ -13,7 +13,8 @@ from typing import Any
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.spark_internals.delta_log import AddedRows, CommitInfo, DeltaSnapshot
+from commitlake.pipelines.spark_internals.delta_commits import AddedRows, CommitInfo
+from commitlake.pipelines.spark_internals.delta_log import DeltaSnapshot
 from commitlake.pipelines.spark_internals.lost_rows import LostRows
 from commitlake.pipelines.store.plan import PlannedContents, Write
 from commitlake.pipelines.store.snapshot import Snapshot, app_id

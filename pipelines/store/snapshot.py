@@ -15,13 +15,15 @@ from pyspark.sql.types import StringType, StructType
 from commitlake.pipelines.errors import TableMissingError
 from commitlake.pipelines.rocketmq.settings import Settings
 from commitlake.pipelines.spark_internals.arrow import frame_of
-from commitlake.pipelines.spark_internals.delta_log import DeltaSnapshot, DeltaTable, ListedFile
+from commitlake.pipelines.spark_internals.delta_file_lists import ListedFile
+from commitlake.pipelines.spark_internals.delta_log import DeltaSnapshot, DeltaTable
 from commitlake.pipelines.spark_internals.files import read_bytes
 from commitlake.pipelines.spark_internals.lost_rows import LostRows
 from commitlake.pipelines.store.cache import StoreCache
 from commitlake.pipelines.store.format_version import FORMAT_PROPERTY, supported_format
 from commitlake.pipelines.store.plan import PlannedContents, Write
 from commitlake.pipelines.store.sql_text import quoted_name, text_literal
+from commitlake.pipelines.store.transaction_versions import expect_not_expired
 from commitlake.pipelines.uris import literal_path
 from commitlake.schemas import DERIVED, PROGRESS, STORE_SETTINGS, Table
 
@@ -67,7 +69,11 @@ class Snapshot:
 
     def number(self, table: Table, key: str = "") -> int:
         """Return the latest transaction version of the table or of one key, or -1 before the first commit."""
-        return self._pin(table).number(app_id(table, key))
+        pinned = self._pin(table)
+        number = pinned.number(app_id(table, key))
+        if number < 0 and pinned.version > 0:
+            expect_not_expired(table, self.store.path(table), pinned)
+        return number
 
     def table_property(self, table: Table, name: str) -> str | None:
         """Return a table property such as `delta.appendOnly`, or None if it is not set."""
@@ -152,7 +158,7 @@ class Snapshot:
         """Read one file with pyarrow, which is about 100 times faster than a Spark job for a few rows."""
         assert all(table.columns[name].dataType == StringType() for name in table.partition_by), table.name
         row_of = Row(*table.names)
-        data = read_bytes(self.store.spark, f"{self.store.path(table)}/{file.name}")
+        data = read_bytes(self.store.spark, f"{self.store.path(table)}/{file.name}", file.size)
         for stored in pq.read_table(pa.BufferReader(data)).to_pylist(maps_as_pydicts="strict"):
             values = {**stored, **file.partition}
             yield row_of(*(values.get(name) for name in table.names))

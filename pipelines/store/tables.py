@@ -62,6 +62,7 @@ def create_missing(store: Store, tables: Sequence[Table]) -> None:
     is_new = len(missing) == len(TABLES)
     session = cloned(store.spark)
     session.conf.set(*NO_QUERY_FOR_FILES)
+    session.conf.unset("spark.databricks.delta.properties.defaults.setTransactionRetentionDuration")
     with ThreadPoolExecutor(max_workers=4) as pool:
         for generation in sorted({0 if is_new else table.generation for table in missing}):
             batch = [table for table in missing if is_new or table.generation == generation]

@@ -16,7 +16,7 @@ from commitlake.pipelines.consume.offsets import OffsetAdvance, plan_commit, rea
 from commitlake.pipelines.delay.operation import deliver
 from commitlake.pipelines.dispatch.operation import dispatch
 from commitlake.pipelines.metadata.topics import TopicConfig, plan_create_topic, read_topics
-from commitlake.pipelines.produce.put_input import PutOptions, put_input
+from commitlake.pipelines.produce.operation import put_messages
 from commitlake.pipelines.store.commit import commit
 from tests.life import B, Life
 from tests.races import in_threads, meet_before_saving
@@ -40,7 +40,7 @@ def test_two_puts_at_once_are_both_in_the_log(store: Life, monkeypatch: pytest.M
     ]
     meet_before_saving(monkeypatch, 2, "commitlog")
     results = in_threads(
-        *[lambda path=path: put_input(run(store, "put_messages"), PutOptions(str(path))) for path in inputs]
+        *[lambda path=path: put_messages(run(store, "put_messages"), str(path)).as_dict() for path in inputs]
     )
     assert [result["appended"] for result in results] == [5, 5]
     assert Counter(bytes(row.body).decode() for row in store.rows()) == Counter(
@@ -54,7 +54,7 @@ def test_the_same_input_put_twice_at_once_is_in_the_log_once(
 ) -> None:
     path = str(store.input(*[{"topic": "T", "body": str(row)} for row in range(5)]))
     meet_before_saving(monkeypatch, 2, "commitlog")
-    results = in_threads(*[lambda: put_input(run(store, "put_messages"), PutOptions(path, batch_id="b"))] * 2)
+    results = in_threads(*[lambda: put_messages(run(store, "put_messages"), path, batch_id="b").as_dict()] * 2)
     assert sorted(result["appended"] for result in results) == [0, 5]
     assert len(store.rows()) == 5
 

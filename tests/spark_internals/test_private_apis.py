@@ -52,7 +52,14 @@ pytestmark = pytest.mark.quick
 WRITTEN_FOR = {"pyspark": "4.1.4", "delta-spark": "4.4.0", "py4j": "0.10.9.9"}
 NO_END = np.full(1, 2**62, np.int64)
 # Modules and functions with test files of their own.
-TESTED_SEPARATELY = {"fast_paths", "partitioning", "python_workers.enable_quick_ack"}
+TESTED_SEPARATELY = {
+    "delta_file_lists",
+    "delta_log_stores",
+    "hadoop_s3",
+    "fast_paths",
+    "partitioning",
+    "python_workers.enable_quick_ack",
+}
 # They work on damaged tables, and no check here damages one: see tests/quality/test_damage.py.
 OF_DAMAGED_TABLES = {
     "delta_files.forget_logs",
@@ -60,6 +67,7 @@ OF_DAMAGED_TABLES = {
     "delta_files.take_out",
     "delta_log.DeltaTable.at_version",
     "delta_log.DeltaTable.has_lost_commit",
+    "delta_log.history_expired",
 }
 
 
@@ -153,7 +161,7 @@ def _(ground: Ground) -> None:
     for value in (1.5, 1.0, True, "7", 2**31):
         with pytest.raises((PySparkTypeError, PySparkValueError)):
             arrow.frame_of(ground.spark, [(value,)], "number int")
-    with pytest.raises(BadInput, match="not text in UTF-8"):
+    with pytest.raises(BadInput, match="UTF-8"):
         arrow.frame_of(ground.spark, [("\udcff",)], "name string")
 
 
@@ -295,7 +303,7 @@ def _(ground: Ground) -> None:
 
 @check("lost_rows.loses_rows", "`path`, `partitionValues` and `stats` in `add` and `remove`")
 def _(ground: Ground) -> None:
-    (added,) = [action["add"] for action in ground.table._actions(ground.snapshot.version) if "add" in action]
+    (added,) = [action["add"] for action in ground.table._commit(ground.snapshot.version).actions if "add" in action]
     removed = {"remove": added}
     assert lost_rows.loses_rows([removed], "id")
     assert not lost_rows.loses_rows([removed, {"add": added}], "id")
@@ -528,7 +536,7 @@ def _(ground: Ground) -> None:
             else:
                 assert snapshot.replace_rows(rows, "token", ("app", 9), partitions, where)
                 removed = {
-                    action["remove"]["path"] for action in own.table._actions(1) or () if "remove" in action
+                    action["remove"]["path"] for action in own.table._commit(1).actions if "remove" in action
                 }
                 assert removed == {
                     file.name
@@ -606,7 +614,7 @@ def _(ground: Ground) -> None:
         assert own.snapshot.version == version + 1
     now = own.snapshot
     now.load_state()
-    with pytest.raises(StoreError, match="found some of"):
+    with pytest.raises(StoreError, match="'part': '2'"):
         now.replace_rows(rows, "token", ("app", 10), {"part": ["0"]}, "`part` IN ('0')")
     assert own.snapshot.version == now.version
 
@@ -643,7 +651,7 @@ def _(ground: Ground) -> None:
     assert not list(commit.parent.glob("*.checkpoint*"))
 
 
-@check("delta_log.log_store_class", "DelegatingLogStore.getDelegate and LogStoreAdaptor.logStoreImpl")
+@check("delta_log.DeltaTable.delta_log", "DelegatingLogStore.getDelegate and LogStoreAdaptor.logStoreImpl")
 def _(ground: Ground) -> None:
     path, _ = files.hadoop_path(ground.spark, ground.path)
     assert delta_log.log_store_class(ground.table.delta_log.store(), path) in delta_log.PUTS_A_FILE
@@ -906,6 +914,20 @@ def _(ground: Ground) -> None:
     active.clearActiveSession()
     sessions.make_active(ground.spark)
     assert active.getActiveSession().get().equals(jvm.java_session(ground.spark))
+
+
+@check("files.move_path", "the return value of Hadoop's FileSystem.rename")
+def _(ground: Ground) -> None:
+    root = Path(f"{ground.path}-moves")
+    root.mkdir()
+    (root / "a").write_text("moved")
+    files.move_path(ground.spark, f"{root}/a", f"{root}/new/b")
+    assert (root / "new" / "b").read_text() == "moved"
+
+
+@check("files.is_not_found", "FileNotFoundException from Hadoop's FileSystem.open")
+def _(ground: Ground) -> None:
+    assert ground.table.commit_id(99) is None
 
 
 @check("sessions.moved", "Dataset.ofRows and Dataset.logicalPlan")

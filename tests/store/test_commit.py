@@ -198,7 +198,7 @@ def test_an_empty_append_with_a_number_is_a_fence(store: Store) -> None:
     assert store.cuts.count() == 0
 
 
-@pytest.mark.parametrize("name", [conflict.__name__ for conflict in CONFLICTS[1:]])
+@pytest.mark.parametrize("name", CONFLICTS[1:])
 def test_each_of_deltas_conflicts_is_one_bare_and_wrapped(spark: SparkSession, name: str) -> None:
     """The first of the eight is abstract in Java: what the others are made of."""
     java = spark._jvm

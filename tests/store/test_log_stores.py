@@ -4,7 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.spark_internals.delta_log import PUTS_A_FILE, DeltaTable, log_store_class
+from commitlake.pipelines.spark_internals.delta_log import DeltaTable
+from commitlake.pipelines.spark_internals.delta_log_stores import PUTS_A_FILE, log_store_class
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.plan import Plan
 from commitlake.pipelines.store.store import Store
@@ -16,7 +17,7 @@ from commitlake.schemas import CUTS
     [
         ("file:/s/cuts/_delta_log", "LocalLogStore"),
         ("hdfs://host/s/cuts/_delta_log", "HDFSLogStore"),
-        ("s3a://bucket/s/cuts/_delta_log", "S3SingleDriverLogStore"),
+        ("s3n://bucket/s/cuts/_delta_log", "S3SingleDriverLogStore"),
         ("abfss://c@account.dfs.core.windows.net/s", "AzureLogStore"),
         ("gs://bucket/s", "GCSLogStore"),
     ],

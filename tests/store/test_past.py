@@ -43,13 +43,14 @@ def test_a_store_of_a_past_time_has_what_was_there_then_and_takes_no_commit(stor
         lambda: commit(then, lambda at: Plan()),
         lambda: make_tables(then),
     ):
-        with pytest.raises(BadInput, match="a past time takes no commit"):
+        with pytest.raises(BadInput, match="read-only"):
             write()
 
 
 def test_a_time_before_the_store_was_made_is_refused(store: Store) -> None:
-    with pytest.raises(BadInput, match="was made at"):
+    with pytest.raises(BadInput, match="1999-01-01") as raised:
         Store(store.spark, store.uri, as_of="1999-01-01")
+    assert raised.value.code == "AS_OF_TOO_EARLY"
     with pytest.raises(BadInput, match="no store at"):
         Store(store.spark, f"{store.uri}-elsewhere", as_of=1)
 

@@ -1,0 +1,80 @@
+"""Interpret the JSON actions of one Delta commit file. Needs no JVM."""
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+
+@dataclass(frozen=True)
+class CommitInfo:
+    """Summary of a commit: its version, user metadata (`token`), number of rows written and operation."""
+
+    version: int
+    token: str
+    rows: int
+    operation: str
+
+
+@dataclass(frozen=True)
+class AddedRows:
+    """The number of rows that a commit added, and the minimum and maximum of one column among them."""
+
+    rows: int
+    least: int | None
+    greatest: int | None
+
+
+@dataclass(frozen=True)
+class DeltaCommit:
+    """The actions of one table version."""
+
+    version: int
+    actions: Sequence[Mapping[str, Any]]
+
+    @classmethod
+    def parse(cls, version: int, text: str) -> "DeltaCommit":
+        return cls(version, [json.loads(line) for line in text.split("\n") if line])
+
+    @property
+    def id(self) -> str:
+        """Delta's txnId, or "" if the writer set none."""
+        return str(self._commit_info.get("txnId") or "")
+
+    @property
+    def info(self) -> CommitInfo:
+        info = self._commit_info
+        rows = (info.get("operationMetrics") or {}).get("numOutputRows", 0)
+        return CommitInfo(
+            self.version, info.get("userMetadata") or "", int(rows), info.get("operation") or ""
+        )
+
+    @property
+    def changes_rows(self) -> bool:
+        """False for OPTIMIZE, VACUUM and changes of table properties."""
+        files = (action.get("add") or action.get("remove") or {} for action in self.actions)
+        return any(file.get("dataChange", False) for file in files)
+
+    def number(self, app_id: str) -> int | None:
+        """Return the transaction version that the commit sets for `app_id`, if any."""
+        transactions = (action["txn"] for action in self.actions if "txn" in action)
+        return next((int(txn["version"]) for txn in transactions if txn["appId"] == app_id), None)
+
+    def added_rows(self, column: str | None) -> AddedRows | None:
+        """Sum up the statistics of the added files. Return None if a file lacks them."""
+        added = [json.loads(action["add"].get("stats") or "{}") for action in self.actions if "add" in action]
+        rows = [file.get("numRecords") for file in added]
+        if None in rows:
+            return None
+        with_rows = [file for file in added if file["numRecords"] and column is not None]
+        least, greatest = (
+            [file.get(side, {}).get(column) for file in with_rows] for side in ("minValues", "maxValues")
+        )
+        if None in least or None in greatest:
+            return None
+        return AddedRows(sum(rows), min(least, default=None), max(greatest, default=None))
+
+    @property
+    def _commit_info(self) -> Mapping[str, Any]:
+        """Delta writes this action first. Other writers may put it elsewhere or omit it."""
+        return next((action["commitInfo"] for action in self.actions if action.get("commitInfo")), {})

@@ -1,0 +1,32 @@
+"""Detect Delta's expiry of transaction versions, on which append numbers and conflict detection depend."""
+
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.spark_internals.delta_log import DeltaSnapshot
+from commitlake.pipelines.store.sql_text import delta_table
+from commitlake.schemas import COMMITLOG, Table
+
+TRANSACTION_RETENTION = "delta.setTransactionRetentionDuration"
+
+
+def expect_no_retention(path: str, version: DeltaSnapshot) -> None:
+    """Raise StoreError if the table is configured to expire transaction versions."""
+    if version.table_property(TRANSACTION_RETENTION) is not None:
+        raise StoreError(
+            f"{path} has the property {TRANSACTION_RETENTION}, which expires the transaction versions that prevent "
+            f"duplicate writes. Remove it in Spark SQL: ALTER TABLE {delta_table(path)} UNSET TBLPROPERTIES "
+            f"('{TRANSACTION_RETENTION}')",
+            code="TRANSACTION_RETENTION_SET",
+        )
+
+
+def expect_not_expired(table: Table, path: str, version: DeltaSnapshot) -> None:
+    """Raise StoreError if a table that has no transaction version may have lost it, rather than never had one."""
+    expect_no_retention(path, version)
+    if table is COMMITLOG and version.file_count:
+        raise StoreError(
+            f"{path} has rows but no transaction version, so append numbers would be reused. It was written by another "
+            f"tool, or {TRANSACTION_RETENTION} expired the version. To restore it, append an empty DataFrame with the "
+            "options txnAppId=commitlog and txnVersion=N, where N is the highest append_seq in commitlog, queue_bounds, "
+            "cuts and progress",
+            code="TRANSACTION_VERSION_LOST",
+        )

@@ -1,0 +1,42 @@
+"""Decisions about S3 that need no server."""
+
+import pickle
+
+import pytest
+from pyspark.sql import SparkSession
+
+from commitlake.pipelines.spark_internals.hadoop_s3 import s3_options
+from commitlake.pipelines.store.commit_safety import is_safe_log_store
+
+
+@pytest.mark.parametrize(
+    ("log_store", "scheme", "is_safe"),
+    [
+        ("HDFS", "hdfs", True),
+        ("Azure", "abfss", True),
+        ("GCS", "gs", True),
+        ("S3DynamoDB", "s3a", True),
+        ("S3SingleDriver", "s3a", False),
+        ("HDFS", "s3a", False),
+        ("HDFS", "oss", False),
+        ("Local", "hdfs", False),
+    ],
+)
+def test_log_store_safety(log_store: str, scheme: str, is_safe: bool) -> None:
+    assert is_safe_log_store(f"io.delta.storage.{log_store}LogStore", scheme) is is_safe
+
+
+def test_bucket_settings_override_general_ones(spark: SparkSession) -> None:
+    session = spark.newSession()
+    for name, value in {
+        "endpoint": "127.0.0.1:1",
+        "bucket.special.endpoint": "127.0.0.1:2",
+        "bucket.special.connection.ssl.enabled": "false",
+        "secret.key": "made-up-secret",
+    }.items():
+        session.conf.set(f"fs.s3a.{name}", value)
+    general, special = (s3_options(session, f"s3a://{bucket}/x") for bucket in ("other", "special"))
+    assert (general.endpoint, special.endpoint) == ("https://127.0.0.1:1", "http://127.0.0.1:2")
+    assert pickle.loads(pickle.dumps(special)).secret_key == "made-up-secret"
+    assert "made-up-secret" not in repr(special)
+    assert s3_options(session, "/local") is None

@@ -1,0 +1,7 @@
+"""Listeners for store tests, in a module that workers can import cheaply."""
+
+from commitlake.pipelines.consume import ConsumeStatus
+
+
+def accept(_: object) -> ConsumeStatus:
+    return ConsumeStatus.CONSUME_SUCCESS
