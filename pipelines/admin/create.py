@@ -12,7 +12,7 @@ from commitlake.pipelines.admin.change_settings import setting_text
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.metadata.groups import plan_first_groups
 from commitlake.pipelines.metadata.topics import plan_first_topics
-from commitlake.pipelines.rocketmq.broker_conf import read_broker_conf
+from commitlake.pipelines.rocketmq.broker_conf import read_broker_conf, usable_settings
 from commitlake.pipelines.rocketmq.settings import Settings
 from commitlake.pipelines.spark_internals.sessions import cloned
 from commitlake.pipelines.store.commit import commit
@@ -63,7 +63,7 @@ def create_store(
     Raises:
         BadInput: If a setting is invalid, or a store with different settings exists at the location.
     """
-    from_file = {} if broker_conf is None else _read_settings(context.spark, Path(broker_conf))
+    from_file = {} if broker_conf is None else _read_settings(context, Path(broker_conf))
     explicit = {name: setting_text(name, value) for name, value in (settings or {}).items()}
     requested = Settings.of(from_file | explicit)
     for line in requested.not_acting_told:
@@ -82,17 +82,22 @@ def create_store(
     return CreateStoreResult(settings=len(requested.given))
 
 
-def _read_settings(spark: SparkSession, broker_conf: Path) -> dict[str, str]:
+def _read_settings(context: JobContext, broker_conf: Path) -> dict[str, str]:
     try:
         text = broker_conf.read_text(encoding="utf-8")
-    except (OSError, UnicodeDecodeError) as failure:
-        problem = (
-            f"cannot be read ({failure.strerror})" if isinstance(failure, OSError) else "is not UTF-8 text"
-        )
+    except UnicodeDecodeError:
+        text = broker_conf.read_text(
+            encoding="iso-8859-1"
+        )  # as Java's Properties does; comments are often in GBK
+    except OSError as failure:
         raise BadInput(
-            f"{broker_conf} {problem}; expected a broker.conf", code="BROKER_CONF_UNREADABLE"
+            f"{broker_conf} cannot be read ({failure.strerror}); expected a broker.conf",
+            code="BROKER_CONF_UNREADABLE",
         ) from None
-    return read_broker_conf(spark, text, str(broker_conf))
+    settings, warnings = usable_settings(read_broker_conf(context.spark, text, str(broker_conf)))
+    for warning in warnings:
+        context.warn(warning)
+    return settings
 
 
 def _plan_system_metadata(snapshot: Snapshot, settings: Settings) -> Plan:

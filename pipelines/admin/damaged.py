@@ -1,12 +1,12 @@
 """Detect missing or damaged files from Delta logs and file sizes, without reading rows."""
 
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
 from commitlake.pipelines.admin.create import lost_of, recorded_generation
 from commitlake.pipelines.spark_internals.delta_files import DataFile, LogDamage, TableFiles
 from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.store.threads import spark_thread_pool
 from commitlake.schemas import COMMITLOG, DERIVED, PROGRESS, QUEUE_BOUNDS, STORE_SETTINGS, TABLES, Table
 
 # A store cannot work without these tables, and only a backup can restore them.
@@ -101,7 +101,7 @@ def describe_damage(damaged: Sequence[DamagedTable], uri: str) -> str:
 
 def damaged_tables(store: Store) -> list[DamagedTable]:
     """Find the tables with missing or damaged files. Tables that the store never had are not reported."""
-    with ThreadPoolExecutor(4) as pool:
+    with spark_thread_pool(store.spark, 4) as pool:
         found = [
             each for each in pool.map(lambda table: _damage_of(store, table), TABLES) if each is not None
         ]

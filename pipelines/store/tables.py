@@ -2,7 +2,6 @@
 
 import os
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 
@@ -14,6 +13,7 @@ from commitlake.pipelines.spark_internals.sessions import cloned
 from commitlake.pipelines.store.format_version import FORMAT_PROPERTY, FORMAT_VERSION
 from commitlake.pipelines.store.lock import under_lock
 from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.store.threads import spark_thread_pool
 from commitlake.pipelines.uris import local_path
 from commitlake.schemas import STORE_SETTINGS, TABLES, Table
 
@@ -63,7 +63,7 @@ def create_missing(store: Store, tables: Sequence[Table]) -> None:
     session = cloned(store.spark)
     session.conf.set(*NO_QUERY_FOR_FILES)
     session.conf.unset("spark.databricks.delta.properties.defaults.setTransactionRetentionDuration")
-    with ThreadPoolExecutor(max_workers=4) as pool:
+    with spark_thread_pool(session, 4) as pool:
         for generation in sorted({0 if is_new else table.generation for table in missing}):
             batch = [table for table in missing if is_new or table.generation == generation]
             list(pool.map(partial(_create, store, session), batch))

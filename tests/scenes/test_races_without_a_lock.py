@@ -54,7 +54,9 @@ def test_the_same_input_put_twice_at_once_is_in_the_log_once(
 ) -> None:
     path = str(store.input(*[{"topic": "T", "body": str(row)} for row in range(5)]))
     meet_before_saving(monkeypatch, 2, "commitlog")
-    results = in_threads(*[lambda: put_messages(run(store, "put_messages"), path, batch_id="b").as_dict()] * 2)
+    results = in_threads(
+        *[lambda: put_messages(run(store, "put_messages"), path, batch_id="b").as_dict()] * 2
+    )
     assert sorted(result["appended"] for result in results) == [0, 5]
     assert len(store.rows()) == 5
 

@@ -303,7 +303,9 @@ def _(ground: Ground) -> None:
 
 @check("lost_rows.loses_rows", "`path`, `partitionValues` and `stats` in `add` and `remove`")
 def _(ground: Ground) -> None:
-    (added,) = [action["add"] for action in ground.table._commit(ground.snapshot.version).actions if "add" in action]
+    (added,) = [
+        action["add"] for action in ground.table._commit(ground.snapshot.version).actions if "add" in action
+    ]
     removed = {"remove": added}
     assert lost_rows.loses_rows([removed], "id")
     assert not lost_rows.loses_rows([removed, {"add": added}], "id")

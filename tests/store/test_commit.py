@@ -201,6 +201,8 @@ def test_an_empty_append_with_a_number_is_a_fence(store: Store) -> None:
 @pytest.mark.parametrize("name", CONFLICTS[1:])
 def test_each_of_deltas_conflicts_is_one_bare_and_wrapped(spark: SparkSession, name: str) -> None:
     """The first of the eight is abstract in Java: what the others are made of."""
+    import delta.exceptions  # noqa: F401  (registers the Python classes)
+
     java = spark._jvm
     thrown = getattr(java.io.delta.exceptions, name)("another commit")
     converted = captured.convert_exception(thrown)
