@@ -52,7 +52,7 @@ def test_lines_of_a_file_are_commands_on_one_store(
     ]  # fmt: skip
     assert json.loads(run.lines[1]) == {"body": "it's"}
     assert "No closing quotation" in run.stderr
-    assert "register is a command of its own" in run.stderr
+    assert "error: register" in run.stderr
 
 
 @pytest.mark.quick

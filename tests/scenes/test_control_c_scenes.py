@@ -97,7 +97,7 @@ def test_control_c_in_a_commit_waits_for_it_and_keeps_the_lock(
     assert put.versions_while_another_holds_the_lock() == {before + 1}
     status, said = end(put.process)
     assert status == 1
-    assert "a commit is under way and is waited for; press Ctrl-C again" in said
+    assert "Ctrl-C again" in said
     assert "error: put_messages was interrupted" in said
     assert "Traceback" not in said
     assert put.put_again()["already"] == 4

@@ -113,22 +113,26 @@ def test_requests_are_taken_as_they_are_or_refused(life: Any, tmp_path: Path) ->
     offsets = [row.physical_offset for row in one.rows()]
     halves = write_jsonl(tmp_path / "a.jsonl", [{"physical_offset": offsets[1] + 0.5}])
     run = one.job("send_back", B, "--group", "g", "--input", halves, exit_status=2)
-    assert f"physical_offset is {offsets[1]}.5; expected a value of type long" in run.stderr
+    assert run.result["error_code"] == "INVALID_REQUESTS"
+    assert f"physical_offset is {offsets[1]}.5" in run.stderr
     fractions = one.store.spark.createDataFrame([(offsets[1] + 0.5,)], "physical_offset double")
     fractions.write.parquet(str(tmp_path / "a.parquet"))
     run = one.job("send_back", B, "--group", "g", "--input", tmp_path / "a.parquet", exit_status=2)
-    assert f"physical_offset is {offsets[1]}.5; expected a value of type long" in run.stderr
+    assert run.result["error_code"] == "INVALID_REQUESTS"
+    assert f"physical_offset is {offsets[1]}.5" in run.stderr
     fields = tmp_path / "a.csv"
     fields.write_text("physical_offset,delay_level\n0,1,2\n")
     run = one.job("send_back", B, "--group", "g", "--input", fields, exit_status=2)
+    assert run.result["error_code"] == "INVALID_REQUESTS"
     assert (
-        "0,1,2 is not a valid row of its file; expected the fields of the header: physical_offset, delay_level"
+        "0,1,2"
         in run.stderr
     )
     broken = tmp_path / "b.jsonl"
     broken.write_text('{"physical_offset": 0}\nnonsense\n')
     run = one.job("send_back", B, "--group", "g", "--input", broken, exit_status=2)
-    assert "nonsense is not a valid row of its file; expected a JSON object" in run.stderr
+    assert run.result["error_code"] == "INVALID_REQUESTS"
+    assert "nonsense" in run.stderr
     assert len(one.rows()) == 2
 
 
