@@ -80,6 +80,7 @@ def _command(
             job=function.__name__,
             store_uri=common["store"],
             quiet=common["quiet"],
+            options=options | {"result_path": common["result_path"]},
             workload=Workload.of(function.__name__, common["store"], options),
         )
         has_begun.set()

@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass, field
 from functools import cached_property
 from types import FrameType
+from typing import Any
 
 from pyspark.sql import SparkSession
 from rich.console import Console
@@ -19,6 +20,7 @@ from commitlake.jobs.launch.printable import printable
 from commitlake.jobs.launch.progress_bar import progress_bar
 from commitlake.jobs.launch.session import session
 from commitlake.jobs.launch.size_of_work import Workload
+from commitlake.pipelines.execution.locations import enable_file_systems
 from commitlake.pipelines.execution.run import BaseRun
 from commitlake.pipelines.execution.settings import engine_settings
 from commitlake.pipelines.store.commit import CommitResult
@@ -33,6 +35,7 @@ class Run(BaseRun):
     Attributes:
         quiet: Print only the result, warnings and errors.
         workload: The expected size of the job, which selects session settings.
+        options: The parsed command-line options.
         interruptions: Number of Ctrl-C presses. After one, any exception counts as an interruption.
         exit_status: The exit status if the command raises nothing; see `end_with`.
         session_settings: Additional Spark settings, effective if set before the session starts.
@@ -41,6 +44,7 @@ class Run(BaseRun):
 
     quiet: bool = False
     workload: Workload = field(default_factory=Workload)
+    options: dict[str, Any] = field(default_factory=dict)
     interruptions: int = 0
     exit_status: int = EXIT_DONE
     session_settings: dict[str, str] = field(default_factory=dict)
@@ -64,6 +68,7 @@ class Run(BaseRun):
         # A user's own SQL follows the dialect and time zone of their profile.
         if self.job not in ("sql", "shell"):
             self.at_end.enter_context(engine_settings(spark))
+        enable_file_systems(spark, self.options)
         return spark
 
     def _notice_control_c(self) -> None:

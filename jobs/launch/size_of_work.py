@@ -7,12 +7,13 @@ they are turned off only if local file sizes show that the job is small. Remote 
 import json
 import os
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from itertools import accumulate, chain
 from pathlib import Path
 from typing import Any
 
+from commitlake.pipelines.execution.locations import text_values
 from commitlake.pipelines.uris import local_path
 
 # Up to this size, code generation and JIT optimization gain nothing.
@@ -69,7 +70,7 @@ class Workload:
         is_lasting = job == "shell" or any(options.get(name) for name in ("watch", "every", "follow"))
         is_short = not is_lasting and (small or is_moderate(job, store_uri, options))
         # Any value with a colon, except a URI, may be MODULE:NAME.
-        names_code = any(":" in one and not _URI.match(one) for one in _text_values(options.values()))
+        names_code = any(":" in one and not _URI.match(one) for one in text_values(options.values()))
         return cls(small, is_short, is_lasting or job in RUN_USERS_CODE or names_code)
 
 
@@ -85,11 +86,11 @@ def is_moderate(job: str, store_uri: str, options: Mapping[str, Any]) -> bool:
 
 def _is_within(limit: int, job: str, store_uri: str, options: Mapping[str, Any]) -> bool:
     is_unsized = any(
-        path == "-" or re.search(r"[*?[{]", path) for path in _text_values([options.get("input_")])
+        path == "-" or re.search(r"[*?[{]", path) for path in text_values([options.get("input_")])
     )
     if is_unsized or options.get("cluster"):  # stdin, a glob, or stores named in a file
         return False
-    named = _text_values(options.values())
+    named = text_values(options.values())
     places = [local_path(value) if _URI.match(value) else value for value in (store_uri, *named)]
     if any(place is None for place in places):
         return False
@@ -101,14 +102,6 @@ def _is_within(limit: int, job: str, store_uri: str, options: Mapping[str, Any])
     elif job not in READ_LITTLE:
         sizes.append(_bytes_in(store))
     return all(total <= limit for total in accumulate(chain.from_iterable(sizes)))
-
-
-def _text_values(values: Iterable[Any]) -> Iterator[str]:
-    for value in values:
-        if isinstance(value, list | tuple):
-            yield from _text_values(value)
-        elif isinstance(value, str | Path):
-            yield str(value)
 
 
 def _committed(log: Path) -> float:

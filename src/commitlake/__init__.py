@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from commitlake.pipelines.errors import TableMissingError as TableMissingError
     from commitlake.pipelines.filter import FilterSyntaxError as FilterSyntaxError
     from commitlake.pipelines.filter import sql92_condition as sql92_condition
+    from commitlake.pipelines.inputs.options import InputOptions as InputOptions
     from commitlake.pipelines.transaction import TransactionState as TransactionState
 
 __version__ = "0.2.0"
@@ -27,6 +28,7 @@ _MODULE_OF = {
     "spark_session": "api.session",
     "Store": "api.store",
     "Cluster": "api.cluster",
+    "InputOptions": "pipelines.inputs.options",
     "Message": "pipelines.consume",
     "ConsumeStatus": "pipelines.consume",
     "ConsumeContext": "pipelines.consume.status",

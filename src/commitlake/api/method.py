@@ -7,6 +7,7 @@ from functools import wraps
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
 
 from commitlake.api.run import LibraryRun, Result
+from commitlake.pipelines.execution.locations import enable_file_systems
 from commitlake.pipelines.store.context import JobContext
 
 Arguments = ParamSpec("Arguments")
@@ -50,7 +51,12 @@ class OperationMethod(Generic[Arguments, Result]):
             run = target._prepare(job or operation.__name__, call)
             if now_ms is not None:
                 run.fix_clock("now_ms", now_ms)
-            return run.execute(lambda context: function(context, *call.args, **call.kwargs))
+
+            def invoke(context: JobContext) -> Result:
+                enable_file_systems(context.spark, call.arguments)
+                return function(context, *call.args, **call.kwargs)
+
+            return run.execute(invoke)
 
         clock = inspect.Parameter("now_ms", context.KEYWORD_ONLY, default=None, annotation=int | None)
         public = [

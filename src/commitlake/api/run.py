@@ -17,6 +17,7 @@ from commitlake.pipelines.execution.result_line import result_line
 from commitlake.pipelines.execution.run import BaseRun, system_time_ms
 from commitlake.pipelines.execution.settings import configured_settings, engine_overrides
 from commitlake.pipelines.spark_internals.sessions import cloned, make_active, moved
+from commitlake.pipelines.store.connect import is_connect
 from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.result import OperationResult
 
@@ -85,7 +86,7 @@ class LibraryRun(BaseRun):
 
 
 def _expect_supported(spark: SparkSession, job: str) -> None:
-    if type(spark).__module__.startswith("pyspark.sql.connect"):
+    if is_connect(spark):
         raise BadInput(
             f"{job} needs a classic Spark session. Over Spark Connect you can only read tables and views, such as "
             "store.messages. Use the CLI, spark-submit or commitlake.spark_session()",

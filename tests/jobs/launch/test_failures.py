@@ -124,10 +124,7 @@ def test_requests_are_taken_as_they_are_or_refused(life: Any, tmp_path: Path) ->
     fields.write_text("physical_offset,delay_level\n0,1,2\n")
     run = one.job("send_back", B, "--group", "g", "--input", fields, exit_status=2)
     assert run.result["error_code"] == "INVALID_REQUESTS"
-    assert (
-        "0,1,2"
-        in run.stderr
-    )
+    assert "0,1,2" in run.stderr
     broken = tmp_path / "b.jsonl"
     broken.write_text('{"physical_offset": 0}\nnonsense\n')
     run = one.job("send_back", B, "--group", "g", "--input", broken, exit_status=2)

@@ -1,0 +1,30 @@
+"""Prepare a session for the files that an operation's arguments name."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from pyspark.sql import SparkSession
+
+from commitlake.pipelines.store.s3 import enable_s3
+
+# Arguments whose text is message content, even if it looks like a URI.
+_CONTENT = frozenset(
+    ("body", "filter", "filter_", "key", "keys", "sharding_key", "tags", "transaction_argument")
+)
+
+
+def text_values(values: Iterable[Any]) -> Iterator[str]:
+    """Yield the strings and paths among argument values, including those of repeated options."""
+    for value in values:
+        if isinstance(value, list | tuple):
+            yield from text_values(value)
+        elif isinstance(value, str | Path):
+            yield str(value)
+
+
+def enable_file_systems(spark: SparkSession, arguments: Mapping[str, Any]) -> None:
+    """Load S3 support if an input or output is on S3. A store does so for its own URI."""
+    for text in text_values(value for name, value in arguments.items() if name not in _CONTENT):
+        if text.lower().startswith("s3"):
+            enable_s3(spark, text)
