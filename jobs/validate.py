@@ -9,7 +9,6 @@ from commitlake.jobs.launch.findings import show_findings
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.output import Output
 from commitlake.jobs.launch.run import Run
-from commitlake.jobs.send_back import send_requests
 from commitlake.pipelines.quality import operation
 from commitlake.pipelines.quality.operation import FailedTo, FailOn
 from commitlake.pipelines.quality.suites import SUITES
@@ -85,7 +84,6 @@ def validate(
         topic=topic,
         failed_to=failed_to,
         group=group,
-        send_requests=send_requests,
     )
     if result.findings:
         show_findings(result.findings, output, run.quiet)

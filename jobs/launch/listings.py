@@ -10,12 +10,9 @@ from rich.table import Table
 from commitlake.jobs.launch.output import Output, terminal
 from commitlake.jobs.launch.printable import printable
 from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig
-from commitlake.pipelines.metadata.ignored import describe_ignored
 from commitlake.pipelines.metadata.topics import TopicConfig, is_system_topic, permission_letters
 from commitlake.pipelines.rocketmq.setting_names import OLD_SPELLINGS
 from commitlake.pipelines.rocketmq.settings import KNOWN_NAMES, OF_AN_IMPORT, SETTINGS, Settings
-
-told_without_effect = describe_ignored
 
 
 def list_topics(configs: Sequence[TopicConfig], settings: Settings, output: Output, quiet: bool) -> None:

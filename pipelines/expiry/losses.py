@@ -46,7 +46,7 @@ def group_losses(snapshot: Snapshot, last_segment: int) -> GroupLosses:
     )
     dead_letters = (
         read_view(snapshot, "dead_letters")
-        .where(expires)
+        .where(expires & ~F.col("redriven"))
         .select("group", F.lit("dead_letters").alias("kind"), F.lit(1).alias("messages"))
     )
     totals = unread.unionByName(dead_letters).where("messages > 0").groupBy("group", "kind").sum("messages")

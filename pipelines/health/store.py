@@ -16,6 +16,7 @@ from commitlake.pipelines.formatting import moment, plural
 from commitlake.pipelines.health.check import Check, Look, bad, ok, warn
 from commitlake.pipelines.spark_internals.delta_log import is_delta_table
 from commitlake.pipelines.spark_internals.files import hadoop_path
+from commitlake.pipelines.store.commit_safety import REMEDY, declares_single_writer, unsafe_commit_reason
 from commitlake.pipelines.store.floors import read_floors
 from commitlake.pipelines.store.lock import LOCK_FILE
 from commitlake.pipelines.store.progress import covered
@@ -158,10 +159,10 @@ def retention(store: Store) -> Check:
 
 
 def writing(store: Store) -> Check:
-    """Check write permission and whether another job holds the commit lock."""
+    """Check a local store's write permission and commit lock, or that a remote store's commits are atomic."""
     directory = local_path(store.uri)
     if directory is None:
-        return ok("writing", "no lock is needed on this kind of store; writing was not tried")
+        return _commit_safety(store)
     lock = Path(directory) / LOCK_FILE
     denied = [path for path in (Path(directory), lock) if path.exists() and not os.access(path, os.W_OK)]
     if denied:
@@ -180,6 +181,17 @@ def writing(store: Store) -> Check:
                 "no action is needed unless this lasts for minutes",
             )
     return ok("writing", "the directory is writable and the lock is free")
+
+
+def _commit_safety(store: Store) -> Check:
+    reason = unsafe_commit_reason(store.spark, store.uri)
+    if reason is None:
+        return ok("writing", "commits are atomic")
+    if declares_single_writer(store.spark):
+        return ok("writing", f"a single writer is declared; {reason}")
+    # Stores created before format 3 still accept unsafe writes, with a warning.
+    verdict = warn if store.format_version < 3 else bad
+    return verdict("writing", f"concurrent writers can lose commits: {reason}", REMEDY)
 
 
 def dispatch(store: Store) -> Check:

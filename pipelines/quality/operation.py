@@ -36,6 +36,7 @@ from commitlake.pipelines.quality.scope import Scope, scopes_of
 from commitlake.pipelines.quality.suites import SUITES, chosen_suites
 from commitlake.pipelines.quality.validation import plan_record, validate_suites
 from commitlake.pipelines.query.queues import expect_topic
+from commitlake.pipelines.retry.operation import send_requests
 from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.result import OMIT_IF_NONE, PYTHON_ONLY, OperationResult
 from commitlake.pipelines.store.store import Store
@@ -108,7 +109,6 @@ def validate(
     topic: str | None = None,
     failed_to: str | None = None,
     group: str | None = None,
-    send_requests: Any = None,
 ) -> ValidateResult:
     """Check the store's invariants and record the findings in `validations`.
 
@@ -158,9 +158,7 @@ def validate(
             raise BadInput(message, code="CONFLICTING_OPTIONS")
     after = -1 if full else since_append_seq
     if expectations is not None:
-        result = _validate_content(
-            context, expectations, topic or "", after, failed_to, group or "", send_requests
-        )
+        result = _validate_content(context, expectations, topic or "", after, failed_to, group or "")
     else:
         names = chosen_suites([suite] if isinstance(suite, str) else suite)
         result = _validate_store(context, names, after, repair, cut_damaged, dry_run)
@@ -241,7 +239,6 @@ def _validate_content(
     after: int | None,
     failed_to: str | None,
     group: str,
-    send_requests: Any,
 ) -> ValidateResult:
     """Check a topic's messages against user-defined expectations, and route those that fail."""
     make_tables(context.store)  # also starts the session, which the user's function needs to build Columns
@@ -258,7 +255,7 @@ def _validate_content(
         findings = validator.findings(content)
     counts: dict[str, int] = {}
     if failed_to is not None and any(finding.broken for finding in findings):
-        counts = _route_failed(context, content, messages, failed_to, group, send_requests)
+        counts = _route_failed(context, content, messages, failed_to, group)
     context.commit(
         partial(plan_record, findings=findings, scopes=scopes, run_id=context.run_id, now_ms=context.now_ms)
     )
@@ -266,12 +263,7 @@ def _validate_content(
 
 
 def _route_failed(
-    context: JobContext,
-    content: InvariantCheck,
-    messages: DataFrame,
-    failed_to: str,
-    group: str,
-    send_requests: Any,
+    context: JobContext, content: InvariantCheck, messages: DataFrame, failed_to: str, group: str
 ) -> dict[str, int]:
     """Send failed messages to `failed_to` and return the counts. Idempotent per message."""
     failed = failed_messages(content)
@@ -282,7 +274,7 @@ def _route_failed(
         return {"quarantined": committed.counts.get(REJECTED_MESSAGES.name, 0)}
     requests = send_back_requests(failed, dead_letter=failed_to == FailedTo.dead_letter)
     sent = send_requests(context, group, requests, content.suite)
-    return {name: sent[name] for name in ("sent_back", "dead_lettered", "already")}
+    return {"sent_back": sent.sent_back, "dead_lettered": sent.dead_lettered, "already": sent.already}
 
 
 def _result(findings: Sequence[Finding], scopes: Mapping[str, Scope], **counts: Any) -> ValidateResult:

@@ -21,7 +21,7 @@ from commitlake.pipelines.quality import appends, caches, lineage, records, stat
 from commitlake.pipelines.quality.damage import FILES, LOST
 from commitlake.pipelines.quality.expectations import Finding
 from commitlake.pipelines.quality.invariant import Invariant, at_least
-from commitlake.pipelines.quality.scope import Scope, joined, sound_after, sound_up_to
+from commitlake.pipelines.quality.scope import Scope, joined, sound_after, validated_up_to
 from commitlake.pipelines.quality.suites import SUITES, chosen_suites
 from commitlake.pipelines.quality.validation import DERIVED_INVARIANTS, plan_record
 from commitlake.pipelines.store.commit import commit
@@ -214,7 +214,7 @@ def test_a_real_brokers_log_keeps_every_promise(
 def test_names_severities_and_spans() -> None:
     assert chosen_suites([]) == list(SUITES)
     assert chosen_suites(["index", "log"]) == ["log", "index"]
-    with pytest.raises(BadInput, match="there are log"):
+    with pytest.raises(BadInput, match="expected one of log"):
         chosen_suites(["logs"])
     assert at_least("critical") == ("critical",)
     assert at_least("info") == ("critical", "warning", "info")
@@ -254,10 +254,10 @@ def test_runs_count_in_their_order_where_the_clocks_of_machines_differ(store: St
     failed = [replace(finding, broken=1) for finding in sound]
     sentences = [finding.invariant.description for finding in sound]
     in_order = ((sound, B + 3_600_000, 4), (failed, B, -1), (sound, B - 3_600_000, 4))
-    for number, (findings, now_ms, sound_up_to_append) in enumerate(in_order):
+    for number, (findings, now_ms, validated_up_to_append) in enumerate(in_order):
         record = partial(plan_record, findings=findings, scopes=scopes, run_id=f"run{number}", now_ms=now_ms)
         commit(store, record)
-        assert sound_up_to(store.snapshot(), "log", sentences) == sound_up_to_append
+        assert validated_up_to(store.snapshot(), "log", sentences) == validated_up_to_append
 
 
 @pytest.mark.quick
