@@ -1,17 +1,33 @@
 """The `check_transactions` command."""
 
+from commitlake.jobs.launch.input_options import request_input_options
 from commitlake.jobs.launch.job import job, main
-from commitlake.jobs.launch.put_options import Checker, Outcomes
+from commitlake.jobs.launch.put_options import Checker, CheckTimeout, Outcomes, ProducerGroup, parse_checkers
 from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.inputs.options import InputOptions
 from commitlake.pipelines.transaction import operation
+from commitlake.pipelines.transaction.state_source import CHECK_TIMEOUT_SECONDS
 
 
 @job
+@request_input_options
 def check_transactions(
-    run: Run, checker: Checker = None, outcomes: Outcomes = None
+    run: Run,
+    input_options: InputOptions,
+    checker: Checker = None,
+    outcomes: Outcomes = None,
+    producer_group: ProducerGroup = None,
+    check_timeout: CheckTimeout = CHECK_TIMEOUT_SECONDS,
 ) -> operation.CheckTransactionsResult:
     """Resolve timed-out half messages, and discard those that ran out of checks."""
-    return operation.check_transactions(run, checker=checker, outcomes=outcomes)
+    return operation.check_transactions(
+        run,
+        checker=parse_checkers(checker),
+        outcomes=outcomes or None,
+        producer_group=producer_group or None,
+        check_timeout_seconds=check_timeout,
+        input_options=input_options,
+    )
 
 
 if __name__ == "__main__":

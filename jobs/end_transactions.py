@@ -4,25 +4,30 @@ from typing import Annotated
 
 import typer
 
+from commitlake.jobs.launch.input_options import request_input_options
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.inputs.options import InputOptions
 from commitlake.pipelines.transaction import operation
 
 
 @job
+@request_input_options
 def end_transactions(
     run: Run,
+    input_options: InputOptions,
     input_: Annotated[
-        str,
+        list[str],
         typer.Option(
             "--input",
             metavar="PATH",
-            help="File of end requests: producer_group, message_id (or queue_offset and physical_offset) and state.",
+            help="File of end requests: producer_group, message_id (or queue_offset and physical_offset) and state. "
+            "Repeatable.",
         ),
     ],
 ) -> operation.EndTransactionsResult:
     """Commit or roll back half messages."""
-    return operation.end_transactions(run, input_)
+    return operation.end_transactions(run, input_, input_options=input_options)
 
 
 if __name__ == "__main__":

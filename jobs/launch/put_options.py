@@ -1,12 +1,17 @@
 """Options that `run_cycle` shares with the commands that put messages and check transactions."""
 
+from collections.abc import Sequence
 from typing import Annotated
 
 import typer
 
-Format = Annotated[str, typer.Option("--format", help="jsonl, parquet, delta or csv.")]
+from commitlake.pipelines.errors import BadInput
+
 BatchId = Annotated[
-    str | None, typer.Option(help="Idempotency key: put the whole input exactly once under this id.")
+    str | None,
+    typer.Option(
+        help="Put the whole input exactly once under this id. Default: put only new files and Delta commits."
+    ),
 ]
 ForceClock = Annotated[
     bool,
@@ -19,14 +24,53 @@ OnBad = Annotated[
         "put the rest."
     ),
 ]
-Checker = Annotated[
-    str | None,
-    typer.Option(metavar="MODULE:NAME", help="Function check(message) -> TransactionState."),
+SkipChangeCommits = Annotated[
+    bool,
+    typer.Option("--skip-change-commits", help="Skip commits that update or delete rows of a Delta input."),
 ]
-Outcomes = Annotated[
-    str | None,
+Checker = Annotated[
+    list[str] | None,
     typer.Option(
-        metavar="PATH",
-        help="File to use instead of a checker, with state and one of unique_key, transaction_id or message_id.",
+        metavar="MODULE:NAME",
+        help="Function check(message) -> TransactionState. Repeat as GROUP=MODULE:NAME for one per producer group.",
     ),
 ]
+Outcomes = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="PATH",
+        help="File to use instead of a checker, with state and one of unique_key, transaction_id or message_id. Repeatable.",
+    ),
+]
+ProducerGroup = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="GROUP",
+        help="Check only this producer group's transactions. Repeatable. Default: all groups.",
+    ),
+]
+CheckTimeout = Annotated[
+    float, typer.Option(metavar="SECONDS", help="Time limit per checker call; 0 for none.")
+]
+
+
+def parse_checkers(values: Sequence[str] | None) -> str | dict[str, str] | None:
+    """Parse `--checker` into a single checker or a checker per producer group."""
+    if not values:
+        return None
+    if len(values) == 1 and "=" not in values[0]:
+        return values[0]
+    return parse_assignments("--checker", "GROUP=MODULE:NAME", values)
+
+
+def parse_assignments(option: str, form: str, values: Sequence[str]) -> dict[str, str]:
+    """Parse a repeated NAME=VALUE option. `form` describes the syntax in errors."""
+    parsed: dict[str, str] = {}
+    for assignment in values:
+        name, equals, value = assignment.partition("=")
+        if not name or not equals or name in parsed:
+            raise BadInput(
+                f"{option} is {assignment!r}; expected {form}, with each name once.", code="INVALID_ARGUMENT"
+            )
+        parsed[name] = value
+    return parsed

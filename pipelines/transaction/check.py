@@ -1,14 +1,14 @@
-"""Check transactions: check half messages that have waited too long with their producers, and discard old ones.
+"""Plan transaction checks: re-append timed-out half messages for a check, and discard exhausted ones.
 
-docs/rocketmq/delay-retry-transaction.md 5.7, with 5.8 corrected: immunity delays the first check and uses up none, and an
-end settles the newest copy, whichever it names. A check first puts the half back, as a copy with one more
-TRANSACTION_CHECK_TIMES, and only then the producer checks the copy.
+This follows docs/rocketmq/delay-retry-transaction.md 5.7 with the corrections in 5.8: immunity delays the first check
+without using one up, and an end request settles the newest record of a half message. As in the broker, a message is
+re-appended with an incremented TRANSACTION_CHECK_TIMES before its producer is asked.
 
-A broker passes once every transactionCheckInterval, so that its checks are that far apart (5.6). Here the job may run at any
-time, so the copy itself decides when the half may be checked again: an interval after the copy was stored.
+A broker scans once per transactionCheckInterval (5.6). This job can run at any time, so it measures the interval from the
+store timestamp of each message's newest record.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Sequence
 from functools import partial
 
 import pyarrow as pa
@@ -17,57 +17,59 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.log.claims import SETTLE, lies_in, spans_of, unclaimed
 from commitlake.pipelines.log.copies import COPIES_OF_AN_APPEND, copies_of, plan_copies
-from commitlake.pipelines.log.message import Message, StoredMessage, message_columns, messages_of
 from commitlake.pipelines.log.park import immunity_seconds, parked_messages
-from commitlake.pipelines.plugins.loading import expect_no_control_c
 from commitlake.pipelines.rocketmq.names import DISCARD_TOPIC, HALF_TOPIC
 from commitlake.pipelines.rocketmq.properties import property_value, without
 from commitlake.pipelines.rocketmq.record import property_pair
-from commitlake.pipelines.rocketmq.settings import MAX_UNPACKED_BYTES
 from commitlake.pipelines.store.head import read_head
 from commitlake.pipelines.store.plan import Plan
 from commitlake.pipelines.store.progress import ClockProgress, seen_by, seen_write
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.transaction.halves import CHECK, DISCARD, halves, has_imports, settled_before_import
-from commitlake.pipelines.transaction.state import TransactionState
 from commitlake.schemas import COMMITLOG, PROGRESS
-
-Checker = Callable[[Message], TransactionState | None]
 
 CHECK_TIMES = "TRANSACTION_CHECK_TIMES"
 HOUR_MS = 3_600_000
-# The job's row in `progress`: of the appends up to `append_seq`, halves due at `clock_ms` are settled, or put back since.
+# Key of the watermark in `progress`: every half message up to `append_seq` that was due at `clock_ms` has been handled.
 FOLLOWER = "check_transactions"
 
 
 def plan_check(
-    snapshot: Snapshot, now_ms: int, run_id: str, last_append: int, limit: int = COPIES_OF_AN_APPEND
+    snapshot: Snapshot,
+    now_ms: int,
+    run_id: str,
+    last_append: int,
+    limit: int = COPIES_OF_AN_APPEND,
+    groups: Sequence[str] | None = None,
 ) -> Plan:
-    """The plan that puts back the halves to be checked, and discards those that are checked often enough or too old.
+    """Plan to re-append the half messages that are due for a check, and to discard the exhausted ones.
 
-    A half is due when it is older than its limit, or born in the future; one stored at this clock or later waits for the
-    next job run. One that was checked before waits until transactionCheckInterval has passed since its newest copy was
-    stored, also to be discarded. The result: `checked`, `discarded`, `more`.
+    A message is due if its timeout has passed or it was born in the future, and it was stored before `now_ms`. It is
+    exhausted after transactionCheckMax checks, or after at least one if it is older than fileReservedTime. Both a further
+    check and a discard wait for transactionCheckInterval. The plan's result has `checked`, `discarded`, `groups` (the
+    affected producer groups), `too_large` and `more`.
 
-    last_append  halves of later appends wait, so that the parts and rounds of one step do not check a half twice
+    Args:
+        last_append: Later appends are ignored, so that one step never checks a message twice.
+        groups: The producer groups to check; None for all.
     """
     settings = snapshot.store.settings
     seen = seen_by(snapshot, FOLLOWER)
-    # A half that is due at that very clock was not checked yet: it has to be older than its limit.
+    # A message due exactly at the watermark was not checked then, because the timeout must be exceeded.
     is_new = (F.col("append_seq") > seen.append_seq) | (F.col("due_ms") >= seen.clock_ms)
     due = halves(snapshot, is_new & (F.col("due_ms") < now_ms)).unionByName(
         _born_in_the_future(snapshot, now_ms, seen.append_seq)
     )
     if read_head(snapshot).last_store_timestamp > now_ms or seen.clock_ms > now_ms:
-        due = halves(snapshot, F.lit(True))  # the clock went back: some may be born in the future
+        due = halves(snapshot, F.lit(True))  # the clock went backwards, so any may now be born in the future
     candidates = due.select(
         "segment", F.col("physical_offset").alias("source_offset"), F.lit(SETTLE).alias("claim")
     )
     spans = spans_of(candidates)
-    nothing = {"checked": 0, "discarded": 0, "too_large": (), "more": False}
+    nothing = {"checked": 0, "discarded": 0, "groups": (), "too_large": (), "more": False}
     if not spans:
         return Plan((), nothing)
-    slim = (
+    details = (
         snapshot.read(COMMITLOG)
         .where(lies_in("physical_offset", spans))
         .select(
@@ -78,27 +80,29 @@ def plan_check(
             "store_timestamp",
             "born_timestamp",
             "due_ms",
+            F.coalesce(property_value(F.col("properties"), "PGROUP"), F.lit("(none)")).alias("group"),
             property_value(F.col("properties"), CHECK_TIMES).try_cast("int").alias("times"),
             immunity_seconds(F.col("properties")).isNotNull().alias("is_immune"),
         )
     )
-    waiting = unclaimed(snapshot, candidates, spans).drop("segment").join(slim, "source_offset")
+    waiting = unclaimed(snapshot, candidates, spans).drop("segment").join(details, "source_offset")
     if has_imports(snapshot):
         waiting = waiting.join(settled_before_import(snapshot, waiting), "source_offset", "left_anti")
-    # Born timestamps are compared, not subtracted: that of an imported half may be any 64 bits.
+    # Compare instead of subtracting: an imported born timestamp can be any 64-bit value and could overflow.
     born = F.col("born_timestamp")
     times = F.coalesce("times", F.lit(0))
     is_old = (times >= settings["transactionCheckMax"]) | (
-        born < now_ms - settings["fileReservedTime"] * HOUR_MS
+        (times > 0) & (born < now_ms - settings["fileReservedTime"] * HOUR_MS)
     )
     is_due = (F.col("due_ms") < now_ms) | ((born > now_ms) & ~F.col("is_immune"))
-    # What this step has put back is of a later append. The id of the job run would not do: with `run_cycle --every` one
-    # job run takes this step for days.
-    is_there = (F.col("store_timestamp") < now_ms) & (F.col("append_seq") <= last_append)
+    # Exclude this step's own re-appends by number. The run id would not work: `run_cycle --every` keeps one for days.
+    is_eligible = (F.col("store_timestamp") < now_ms) & (F.col("append_seq") <= last_append)
+    if groups is not None:
+        is_eligible &= F.col("group").isin(*groups)
     was_checked_lately = (times > 0) & (
         F.col("store_timestamp") > now_ms - settings["transactionCheckInterval"]
     )
-    is_ready = is_there & ~was_checked_lately & (is_old | is_due)
+    is_ready = is_eligible & ~was_checked_lately & (is_old | is_due)
     decided = waiting.select(
         "source_offset",
         "claim",
@@ -106,10 +110,11 @@ def plan_check(
         F.when(is_ready, F.when(is_old, DISCARD).otherwise(CHECK)).alias("purpose"),
         times.alias("times"),
         "append_seq",
+        "group",
         is_due.alias("is_due"),
     ).toArrow()
     ready = decided.filter(decided.column("purpose").is_valid()).sort_by("order")
-    chosen = ready.slice(0, limit).drop_columns(["append_seq", "is_due"])
+    chosen = ready.slice(0, limit).drop_columns(["append_seq", "is_due", "group"])
     planned = plan_copies(snapshot, chosen, checked_copies, now_ms, run_id, leaves_out_too_large=True)
     if not planned.writes:
         return Plan((), {**nothing, "too_large": planned.too_large})
@@ -117,7 +122,7 @@ def plan_check(
     all_seen = None
     more = ready.num_rows > limit
     if not more:
-        # Halves that are due and wait for the next job run must be read again by it.
+        # Keep the watermark below due messages that were skipped, including those of other producer groups.
         too_large = pa.array([offset for offset, _ in planned.too_large], pa.int64())
         is_left = pa.compute.or_(
             pa.compute.and_(decided.column("is_due"), decided.column("purpose").is_null()),
@@ -137,6 +142,7 @@ def plan_check(
         {
             "checked": counts.get(CHECK, 0),
             "discarded": counts.get(DISCARD, 0),
+            "groups": ready.column("group").unique().to_pylist(),
             "too_large": planned.too_large,
             "more": more,
         },
@@ -145,18 +151,19 @@ def plan_check(
 
 
 def _born_in_the_future(snapshot: Snapshot, now_ms: int, seen_appends: int) -> DataFrame:
-    """Halves of the appends after one, born later than now and not due, with the columns of `parked`."""
-    is_such = (
+    """Return half messages after append `seen_appends` that are born in the future, with the schema of `parked`."""
+    is_future = (
         (F.col("topic") == HALF_TOPIC) & (F.col("born_timestamp") > now_ms) & (F.col("due_ms") >= now_ms)
     )
     log = snapshot.read(COMMITLOG).where(F.col("append_seq") > seen_appends)
-    return parked_messages(log.where(is_such))
+    return parked_messages(log.where(is_future))
 
 
 def checked_copies(rows: DataFrame) -> DataFrame:
-    """Copies as column C of 0.5 (put back, one check more) or column X (discarded).
+    """Build the records for a check or a discard (columns C and X in section 0.5).
 
-    rows  halves with `order`, `purpose`, `claim`, `times`: how often they have been checked
+    Args:
+        rows: Half messages with `order`, `purpose`, `claim` and `times`, the number of checks so far.
     """
     is_discarded = F.col("purpose") == DISCARD
     properties = F.col("properties")
@@ -174,37 +181,3 @@ def checked_copies(rows: DataFrame) -> DataFrame:
             "due_ms": F.when(~is_discarded, F.col("due_ms")),
         },
     )
-
-
-def answers(
-    halves_asked: DataFrame, check: Checker, max_unpacked_bytes: int = MAX_UNPACKED_BYTES
-) -> DataFrame:
-    """The states that `check` returns for rows of the log, on the executors: `physical_offset`, `state`.
-
-    A state is UNKNOWN where `check` raises or returns nothing.
-    """
-
-    def checked(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        for batch in batches:
-            states = [_state(check, message) for message in messages_of(batch)]
-            yield pa.RecordBatch.from_pydict(
-                {"physical_offset": batch.column("physical_offset"), "state": pa.array(states, pa.string())}
-            )
-
-    columns = message_columns(max_unpacked_bytes)
-    return halves_asked.select(*columns).mapInArrow(checked, "physical_offset long, state string")
-
-
-def _state(check: Checker, half: StoredMessage) -> str:
-    """What `check` returns for a half, which it gets as it was sent: with its own topic and queue."""
-    try:
-        state = check(
-            half.placed(
-                half.properties.get("REAL_TOPIC", half.topic),
-                int(half.properties.get("REAL_QID", half.queue_id or 0)),
-            )
-        )
-    except BaseException as failure:
-        expect_no_control_c(failure)
-        return TransactionState.UNKNOWN.value
-    return state.value if isinstance(state, TransactionState) else TransactionState.UNKNOWN.value

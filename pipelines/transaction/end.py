@@ -1,7 +1,7 @@
-"""End transactions: commit or roll back half messages as their producer says, each once.
+"""Plan commits and rollbacks of half messages, exactly once each (docs/rocketmq/delay-retry-transaction.md 5.3 to 5.5).
 
-docs/rocketmq/delay-retry-transaction.md 5.3 to 5.5. A commit appends the message and an op mark side by side, a rollback the
-mark alone, which settles the half. An end that names an older copy of a half settles its newest one.
+A commit atomically appends the message and an op message; a rollback appends only the op message. A request may refer to
+any record of a half message and always settles the newest one.
 """
 
 from collections.abc import Mapping
@@ -30,7 +30,7 @@ from commitlake.pipelines.transaction.halves import (
     settling_claims,
 )
 
-# Columns of a request to end a half message, and their types.
+# The columns of an end request and their types.
 REQUEST_COLUMNS: Mapping[str, str] = {
     "producer_group": "string",
     "physical_offset": "long",
@@ -42,12 +42,14 @@ REASONS_SHOWN = 20
 
 
 def ends_of(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
-    """One row an end request that is not UNKNOWN, with its outcome.
+    """Decide the outcome of each end request whose state is not UNKNOWN.
 
-    requests  `request`, `state`, `producer_group` (null: not checked), `asked_queue_offset` (null: not checked),
-              `from_check` (boolean), and the slim columns of the row it names, as with_rows returns them
-    adds      the row's `source_offset` (null where the log lacks it); `newest` (long): the half's newest copy; `outcome`:
-              `do` (to be carried out), `same` (it has ended like that), `refused`; `reason` where refused
+    Args:
+        requests: The output of `with_rows`. A null `producer_group` or `asked_queue_offset` is not verified.
+
+    Returns:
+        Rows with `source_offset` (null if the message is not in the log), `newest` (the offset of its newest record),
+        `outcome` (`do`, `same` if it already ended this way, or `refused`) and the `reason` for a refusal.
     """
     properties = F.col("properties")
     limit_ms = F.greatest(
@@ -61,20 +63,20 @@ def ends_of(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
     )
     group = property_value(properties, "PGROUP")
     is_end = F.coalesce(F.col("state").isin("COMMIT", "ROLLBACK"), F.lit(False))
-    wrong = F.coalesce(
-        # A state that is not known must never end a half: readers of requests refuse it, and so does this.
+    violation = F.coalesce(
+        # Request readers validate the state too, but an unrecognized one must never end a transaction.
         F.when(
             ~is_end,
             F.format_string(
                 "its state is %s; expected COMMIT or ROLLBACK", F.coalesce("state", F.lit("missing"))
             ),
         ),
-        missing_message(),  # before the others: they are about the message's row
+        missing_message(),  # the remaining checks need the message's row
         F.when(
             F.col("topic") != HALF_TOPIC,
-            F.format_string("it lies in topic %s, not among half messages", "topic"),
+            F.format_string("it is in topic %s and is not a half message", "topic"),
         ),
-        F.when(is_late, F.lit("its immunity is over; it is for the check to end it")),
+        F.when(is_late, F.lit("its check immunity has expired, so only check_transactions can end it")),
         F.when(
             F.col("producer_group").isNotNull() & ~F.col("producer_group").eqNullSafe(group),
             F.format_string(
@@ -88,7 +90,7 @@ def ends_of(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
     )
     ends = (
         requests.where(~F.col("state").eqNullSafe("UNKNOWN"))
-        .withColumn("wrong", wrong)
+        .withColumn("violation", violation)
         .withColumn("origin", F.coalesce("origin_offset", "source_offset"))
         .select(
             "request",
@@ -97,12 +99,12 @@ def ends_of(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
             "asked_offset",
             "queue_offset",
             "append_id",
-            "wrong",
+            "violation",
             "origin",
             "due_ms",
         )
     )
-    # All copies of a half have its due time, so only that part of `parked` is read.
+    # All records of a half message share its due time, so only that range of `parked` is read.
     due = ends.agg(F.min("due_ms").alias("first"), F.max("due_ms").alias("last")).first()
     assert due is not None, "an aggregate has one row"
     is_near = F.lit(False) if due["first"] is None else F.col("due_ms").between(due["first"], due["last"])
@@ -128,19 +130,21 @@ def ends_of(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
         )
     wanted = F.when(F.col("state") == "COMMIT", COMMIT).when(F.col("state") == "ROLLBACK", ROLLBACK)
     settled = F.col("settled_as")
-    # Of several requests for one half in the same input the first counts, and the others are judged by it.
+    # If several requests refer to one half message, the first valid one wins and the rest are compared with it.
     good = known.withColumn("wanted", wanted).withColumn(
-        "first_wanted", F.min_by(F.when(F.col("wrong").isNull(), wanted), "request").over(_of_one_half())
+        "first_wanted", F.min_by(F.when(F.col("violation").isNull(), wanted), "request").over(_of_one_half())
     )
     good = good.withColumn("is_first", F.col("request") == F.min("request").over(_of_one_half()))
     ended = F.coalesce(settled, F.when(~F.col("is_first"), F.col("first_wanted")))
     outcome = (
-        F.when(F.col("wrong").isNotNull(), "refused")
+        F.when(F.col("violation").isNotNull(), "refused")
         .when(ended.isNull(), "do")
         .when(ended == F.col("wanted"), "same")
         .otherwise("refused")
     )
-    reason = F.coalesce("wrong", F.when(ended.isNotNull(), F.format_string("it has ended before: %s", ended)))
+    reason = F.coalesce(
+        "violation", F.when(ended.isNotNull(), F.format_string("it already ended with a %s", ended))
+    )
     return good.select(
         "request",
         "source_offset",
@@ -153,7 +157,7 @@ def ends_of(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
 
 
 def _of_one_half() -> WindowSpec:
-    return Window.partitionBy("origin", F.col("wrong").isNull())
+    return Window.partitionBy("origin", F.col("violation").isNull())
 
 
 def plan_end(
@@ -163,11 +167,9 @@ def plan_end(
     append_id: str,
     limit: int = COPIES_OF_AN_APPEND // 2,
 ) -> Plan:
-    """The plan that carries out the end requests that are not refused, at most `limit` of them, in their order.
+    """Plan to apply up to `limit` valid end requests, in order. `requests` is as for `ends_of`.
 
-    requests  as ends_of takes them
-
-    The result: `committed`, `rolled_back`, `refused` (how many), `reasons` (of the first of them), `more`.
+    The plan's result has the counts `committed`, `rolled_back` and `refused`, the first refusal `reasons`, and `more`.
     """
     ends = ends_of(snapshot, requests, now_ms)
     refused = ends.where(F.col("outcome") == "refused")
@@ -203,7 +205,7 @@ def plan_end(
     return Plan(
         planned.writes,
         {
-            # A commit is two rows: the message and its mark.
+            # A commit writes two rows: the message and its op message.
             "committed": counts.get(COMMIT, 0) // 2,
             "rolled_back": counts.get(ROLLBACK, 0),
             "refused": refused.count() if reasons else 0,
@@ -218,9 +220,10 @@ def _copy(rank: int, claim: str) -> Column:
 
 
 def ending_rows(rows: DataFrame, now_ms: int, settings: Settings) -> DataFrame:
-    """Committed messages (column F of 0.5, `rank` 0) and op marks (5.5, `rank` 1).
+    """Build committed messages (`rank` 0; column F in section 0.5) and op messages (`rank` 1; section 5.5).
 
-    rows  halves with `order`, `purpose`, `claim`, `rank`, `asked_offset`: the copy the request names
+    Args:
+        rows: Half messages with `order`, `purpose`, `claim`, `rank` and `asked_offset`, the offset in the request.
     """
     is_mark = F.col("rank") == 1
     topic, queue_id = real_place(F.col("properties"))

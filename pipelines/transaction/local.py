@@ -1,25 +1,59 @@
 """Run the producer's local transaction for each half message of a put."""
 
+import inspect
 from collections.abc import Callable
+from functools import partial
+from operator import itemgetter
 from typing import Any
 
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.plugins.loading import UserFunction, load_function
 from commitlake.pipelines.store.context import JobContext
-from commitlake.pipelines.transaction.check import answers
+from commitlake.pipelines.transaction.callbacks import Checker, call_for_states
 from commitlake.pipelines.transaction.operation import end_by_states
 from commitlake.pipelines.transaction.requests import open_halves_of
 from commitlake.pipelines.transaction.state import TransactionState
 
 
-def run_local_transactions(context: JobContext, batch_id: str, execute: Callable[..., Any]) -> dict[str, int]:
+def load_local_transaction(target: UserFunction | None, argument: Any) -> Checker | None:
+    """Load a local transaction function and bind its second argument, like RocketMQ's `executeLocalTransaction`."""
+    if target is None:
+        if argument is not None:
+            raise BadInput("--transaction-arg needs --local-transaction.", code="INVALID_ARGUMENT")
+        return None
+    execute = load_function("--local-transaction", target)
+    if argument is None and _accepts(execute, 1):
+        return execute
+    if not _accepts(execute, 2):
+        expected = (
+            "(message) or (message, arg)" if argument is None else "(message, arg) to use --transaction-arg"
+        )
+        raise BadInput(f"--local-transaction must accept the arguments {expected}.", code="USER_CODE_INVALID")
+    # Ship the argument like code, because it may be an instance of a class in the user's project.
+    shipped = load_function("--transaction-arg", partial(itemgetter(0), [argument]))
+    return lambda message: execute(message, shipped())
+
+
+def _accepts(function: Callable[..., Any], arguments: int) -> bool:
+    try:
+        inspect.signature(function).bind(*[None] * arguments)
+    except TypeError:
+        return False
+    except ValueError:  # some built-in functions have no signature
+        pass
+    return True
+
+
+def run_local_transactions(context: JobContext, batch_id: str, execute: Checker) -> dict[str, int]:
     """Call `execute` for each unresolved half message of a batch and end the message with the returned state.
 
     Returns:
         The counts `committed`, `rolled_back`, `refused` and `unknown`.
     """
     open_halves = open_halves_of(context.store.snapshot(), batch_id)
-    states = answers(open_halves, execute, context.store.settings["maxUnpackedBytes"]).toArrow()
+    states = call_for_states(context, open_halves, execute, "local transaction")
     ended = end_by_states(context, states, from_check=False).as_dict()
     return {**ended, "unknown": states.num_rows - sum(ended.values())}
 

@@ -1,33 +1,41 @@
 """The operations that end half messages and check unresolved ones."""
 
-from collections.abc import Callable
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from functools import partial
+from typing import Any
 
 import pyarrow as pa
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.inputs.requests import with_rows
+from commitlake.pipelines.inputs.options import InputOptions
+from commitlake.pipelines.inputs.requests import RequestSource, with_rows
+from commitlake.pipelines.inputs.stdin import spooled
 from commitlake.pipelines.log.copies import warn_of_no_copy
-from commitlake.pipelines.plugins.loading import load_function
+from commitlake.pipelines.rocketmq.names import DISCARD_TOPIC
+from commitlake.pipelines.rocketmq.properties import property_value
 from commitlake.pipelines.store.commit_in_parts import commit_in_parts
 from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.result import OperationResult
-from commitlake.pipelines.store.role import expect_master
-from commitlake.pipelines.transaction.check import Checker, answers, plan_check
+from commitlake.pipelines.store.role import expect_master, expect_not_mirror, is_mirror
+from commitlake.pipelines.transaction.check import plan_check
 from commitlake.pipelines.transaction.end import plan_end
-from commitlake.pipelines.transaction.halves import CHECK
+from commitlake.pipelines.transaction.halves import CHECK, DISCARD
 from commitlake.pipelines.transaction.requests import (
     read_end_requests,
-    read_outcomes,
     requests_by_states,
-    states_by_outcomes,
+    with_expired_redirected,
+)
+from commitlake.pipelines.transaction.state_source import (
+    CHECK_TIMEOUT_SECONDS,
+    Checkers,
+    StateSource,
+    state_source,
 )
 from commitlake.schemas import COMMITLOG
 
-StatesOf = Callable[[DataFrame], DataFrame]
+_DISCARDS_NAMED = 20
 
 
 @dataclass(frozen=True)
@@ -55,34 +63,53 @@ class CheckTransactionsResult(OperationResult):
         rolled_back: Checked messages that were rolled back.
         unknown: Checked messages that remain unresolved.
         discarded: Half messages moved to `TRANS_CHECK_MAX_TIME_TOPIC` because they ran out of checks or time.
+        errors: Checker calls that raised, timed out or returned the wrong type. They also count as `unknown`. The result
+            line has this key only if it is not 0.
     """
 
-    checked: int
-    committed: int
-    rolled_back: int
-    unknown: int
-    discarded: int
+    checked: int = 0
+    committed: int = 0
+    rolled_back: int = 0
+    unknown: int = 0
+    discarded: int = 0
+    errors: int = 0
+
+    def as_dict(self) -> dict[str, Any]:
+        return {name: value for name, value in super().as_dict().items() if value or name != "errors"}
 
 
-def end_transactions(context: JobContext, requests: str) -> EndTransactionsResult:
+def end_transactions(
+    context: JobContext, requests: RequestSource, *, input_options: InputOptions | None = None
+) -> EndTransactionsResult:
     """Commit or roll back half messages.
 
     Idempotent: a repeated request has no effect and is not counted.
 
     Args:
-        requests: Path of a file with the columns `producer_group`, `state` (COMMIT, ROLLBACK or UNKNOWN) and either
+        requests: A DataFrame or files with the columns `producer_group`, `state` (COMMIT, ROLLBACK or UNKNOWN) and either
             `message_id` or `physical_offset`. An optional `queue_offset` must match the message's.
+        input_options: How to parse the files. The format is detected by default.
 
     Raises:
-        BadInput: If the file is invalid or the store is a slave.
+        BadInput: If a request is malformed, or the store is a slave or a mirror.
     """
-    return apply_end_requests(context, read_end_requests(context.spark, requests))
+    with spooled_requests(context, requests) as source:
+        return apply_end_requests(context, read_end_requests(context.spark, source, input_options))
+
+
+def spooled_requests(context: JobContext, source: RequestSource | None) -> AbstractContextManager[Any]:
+    """Replace stdin and pipes in a request source with temporary files."""
+    return (
+        nullcontext(source) if source is None or isinstance(source, DataFrame) else spooled(context, source)
+    )
 
 
 def apply_end_requests(context: JobContext, requests: DataFrame) -> EndTransactionsResult:
     """Apply validated end requests, which have the columns described in the `requests` module."""
-    expect_master(context.store.snapshot())
-    located = with_rows(context.store.snapshot(), requests)
+    snapshot = context.store.snapshot()
+    expect_master(snapshot)
+    expect_not_mirror(snapshot)
+    located = with_rows(snapshot, with_expired_redirected(snapshot, requests))
     # Every commit finds all refused requests again, so `refused` is taken from the last one and not summed.
     result = commit_in_parts(
         context.commit,
@@ -101,54 +128,87 @@ def end_by_states(context: JobContext, states: pa.Table, from_check: bool) -> En
 
 
 def check_transactions(
-    context: JobContext, *, checker: Checker | str | None = None, outcomes: str | None = None
+    context: JobContext,
+    *,
+    checker: Checkers | None = None,
+    outcomes: RequestSource | None = None,
+    producer_group: str | Sequence[str] | None = None,
+    check_timeout_seconds: float = CHECK_TIMEOUT_SECONDS,
+    input_options: InputOptions | None = None,
 ) -> CheckTransactionsResult:
     """Resolve half messages whose transactions timed out, and discard those that ran out of checks.
 
+    A message is discarded, with a warning, after `transactionCheckMax` inconclusive checks, or after one if it is older
+    than `fileReservedTime`. On a mirror this does nothing, because the broker checks its own transactions.
+
     Args:
-        checker: A function `check(message) -> TransactionState`, or its "MODULE:NAME".
-        outcomes: Path of a file with `state` and one of `unique_key`, `transaction_id` or `message_id`.
+        checker: A function `check(message) -> TransactionState`, its "MODULE:NAME", or a dict of these by producer group.
+            With a dict, other groups are not checked. A failed call is reported and counts as UNKNOWN.
+        outcomes: Instead of a checker, a DataFrame or files with `state` and one of `unique_key`, `transaction_id` or
+            `message_id`.
+        producer_group: Check only these producer groups. By default all are checked, with a warning that names them.
+        check_timeout_seconds: Time limit per checker call; 0 for none.
+        input_options: How to parse `outcomes`. The format is detected by default.
 
     Raises:
         BadInput: Unless exactly one of `checker` and `outcomes` is given and valid, or if the store is a slave.
     """
-    states_of = state_source(context, checker, outcomes)
-    return check_halves(context, states_of, context.store.snapshot().number(COMMITLOG))
+    with spooled_requests(context, outcomes) as rows:
+        source = state_source(context, checker, rows, producer_group, check_timeout_seconds, input_options)
+        return check_halves(context, source, context.store.snapshot().number(COMMITLOG))
 
 
-def state_source(context: JobContext, checker: Checker | str | None, outcomes: str | None) -> StatesOf:
-    """Return a function from half messages to their `physical_offset` and `state`."""
-    if outcomes is not None and checker is None:
-        return partial(states_by_outcomes, outcomes=read_outcomes(context.spark, outcomes))
-    if checker is None or outcomes is not None:
-        raise BadInput("Pass either --checker MODULE:NAME or --outcomes PATH.", code="INVALID_ARGUMENT")
-    check = load_function("--checker", checker) if isinstance(checker, str) else checker
-    return partial(answers, check=check, max_unpacked_bytes=context.store.settings["maxUnpackedBytes"])
-
-
-def check_halves(context: JobContext, states_of: StatesOf, checked_to: int) -> CheckTransactionsResult:
+def check_halves(context: JobContext, source: StateSource, checked_to: int) -> CheckTransactionsResult:
     """Check the due half messages of the appends up to `checked_to`."""
-    expect_master(context.store.snapshot())
-    last_append = context.store.snapshot().number(COMMITLOG)
+    snapshot = context.store.snapshot()
+    expect_master(snapshot)
+    if is_mirror(snapshot):
+        context.info("this store is a mirror, so transaction checks are left to the broker")
+        return CheckTransactionsResult()
+    # A run id can span many rounds, so this call's rows are also identified by their append number.
+    is_own = (F.col("append_seq") > snapshot.number(COMMITLOG)) & (F.col("append_id") == context.run_id)
+    groups: set[str] = set()
+
+    def after_each(part: Mapping[str, Any]) -> None:
+        groups.update(part["groups"])
+        consequence = "a half message cannot be checked and remains pending until end_transactions settles it"
+        warn_of_no_copy(context, consequence, part)
+
+    def appended_for(purpose: str) -> DataFrame:
+        return context.store.snapshot().read_in_tasks(COMMITLOG).where(is_own & (F.col("purpose") == purpose))
+
     result = commit_in_parts(
         context.commit,
-        lambda snapshot, _: plan_check(snapshot, context.now_ms, context.run_id, checked_to),
-        ("checked", "discarded"),
-        after_each=partial(
-            warn_of_no_copy,
-            context,
-            "a half message cannot be re-appended for a check and remains pending until end_transactions resolves it",
+        lambda snapshot, _: plan_check(
+            snapshot, context.now_ms, context.run_id, checked_to, groups=source.groups
         ),
+        ("checked", "discarded"),
+        after_each=after_each,
     )
-    checked, ended = result["checked"], EndTransactionsResult()
-    if checked:
-        # A run id can span many rounds, so select only the messages that this call re-appended.
-        is_checked = (
-            (F.col("append_seq") > last_append)
-            & (F.col("append_id") == context.run_id)
-            & (F.col("purpose") == CHECK)
-        )
-        halves = context.store.snapshot().read_in_tasks(COMMITLOG).where(is_checked)
-        ended = end_by_states(context, states_of(halves).toArrow(), from_check=True)
+    checked, discarded = result["checked"], result["discarded"]
+    if discarded:
+        _warn_of_discards(context, appended_for(DISCARD), discarded)
+    if not checked:
+        return CheckTransactionsResult(discarded=discarded)
+    source.warn_if_unscoped(context, groups)
+    states = source.states_of(context, appended_for(CHECK))
+    ended = end_by_states(context, states, from_check=True)
     unknown = checked - ended.committed - ended.rolled_back
-    return CheckTransactionsResult(checked, ended.committed, ended.rolled_back, unknown, result["discarded"])
+    errors = states.num_rows - states.column("error").null_count
+    return CheckTransactionsResult(checked, ended.committed, ended.rolled_back, unknown, discarded, errors)
+
+
+def _warn_of_discards(context: JobContext, discards: DataFrame, count: int) -> None:
+    names = ("UNIQ_KEY", "PGROUP", "REAL_TOPIC", "TRANSACTION_CHECK_TIMES")
+    details = discards.orderBy("physical_offset").select(
+        *[property_value(F.col("properties"), name) for name in names]
+    )
+    lines = "".join(
+        f"\n  {key}: producer group {group}, topic {topic}, {checks or 0} checks"
+        for key, group, topic, checks in details.limit(_DISCARDS_NAMED).collect()
+    )
+    more = f"\n  … and {count - _DISCARDS_NAMED:,} more" if count > _DISCARDS_NAMED else ""
+    context.warn(
+        f"{count:,} unresolved half messages were discarded to {DISCARD_TOPIC} after reaching transactionCheckMax or "
+        f"fileReservedTime. Use `commitlake redrive` for any that should have been committed:{lines}{more}"
+    )

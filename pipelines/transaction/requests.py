@@ -1,21 +1,23 @@
-"""Requests to end half messages: read from a file, or made from the states that producers return.
+"""Build end requests from files, or from the states that checkers and local transactions return.
 
-A request has the columns of REQUEST_COLUMNS and those `with_rows` adds; `asked_queue_offset`, the queue offset it names; and
-`from_check` (boolean), whether it comes from a check.
+A request has REQUEST_COLUMNS, with `queue_offset` renamed to `asked_queue_offset`, plus its position `request` and the
+boolean `from_check`.
 """
 
 import pyarrow as pa
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.inputs.requests import read_requests, refuse
+from commitlake.pipelines.inputs.options import InputOptions
+from commitlake.pipelines.inputs.requests import RequestSource, describe_source, read_requests, refuse
 from commitlake.pipelines.log.append_ids import is_put_by
-from commitlake.pipelines.rocketmq.message_ids import message_id
+from commitlake.pipelines.rocketmq.message_ids import OFFSET_DIGITS, message_id, offset_in_id
 from commitlake.pipelines.rocketmq.names import HALF_TOPIC
 from commitlake.pipelines.rocketmq.properties import property_value
+from commitlake.pipelines.store.head import read_head
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.transaction.end import REQUEST_COLUMNS
-from commitlake.pipelines.transaction.halves import COMMIT, DISCARD, ROLLBACK, settling_claims
+from commitlake.pipelines.transaction.halves import COMMIT, DISCARD, ROLLBACK, halves, settling_claims
 from commitlake.pipelines.transaction.state import TransactionState
 from commitlake.schemas import COMMITLOG
 
@@ -28,59 +30,103 @@ OUTCOME_COLUMNS = {
 }
 
 
-def read_end_requests(spark: SparkSession, path: str) -> DataFrame:
-    """The requests in a file. Raises BadInput for a state that is unknown and for a producer group that is missing."""
-    requests = read_requests(spark, path, REQUEST_COLUMNS).withColumn("state", F.upper(F.trim("state")))
-    is_missing = F.col("producer_group").isNull()
-    complaint = F.coalesce(_state_violation(), F.when(is_missing, F.lit("producer_group is missing")))
-    refuse(requests.select(complaint.alias("complaint")).where(F.col("complaint").isNotNull()), path)
-    renamed = requests.withColumnRenamed("queue_offset", "asked_queue_offset")
-    return renamed.withColumn("from_check", F.lit(False))
+def read_end_requests(
+    spark: SparkSession, source: RequestSource, options: InputOptions | None = None
+) -> DataFrame:
+    """Read end requests. Raise BadInput for an invalid state or a missing producer group."""
+    requests = read_requests(spark, source, REQUEST_COLUMNS, options)
+    requests = _validated(
+        requests, source, F.when(F.col("producer_group").isNull(), "producer_group is missing")
+    )
+    return requests.withColumnRenamed("queue_offset", "asked_queue_offset").withColumn(
+        "from_check", F.lit(False)
+    )
 
 
-def read_outcomes(spark: SparkSession, path: str) -> DataFrame:
-    """The outcomes of checked transactions in a file, with OUTCOME_COLUMNS. Raises BadInput as `read_end_requests`."""
-    outcomes = read_requests(spark, path, OUTCOME_COLUMNS).withColumn("state", F.upper(F.trim("state")))
-    names = [F.col(name) for name in ("unique_key", "transaction_id", "message_id")]
-    nameless = F.lit("an outcome names no message: give unique_key, transaction_id or message_id")
-    complaint = F.coalesce(_state_violation(), F.when(F.coalesce(*names).isNull(), nameless))
-    refuse(outcomes.select(complaint.alias("complaint")).where(F.col("complaint").isNotNull()), path)
-    return outcomes
+def read_outcomes(
+    spark: SparkSession, source: RequestSource, options: InputOptions | None = None
+) -> DataFrame:
+    """Read transaction outcomes. Raise BadInput for an invalid state or a row that identifies no message."""
+    has_no_id = F.coalesce("unique_key", "transaction_id", "message_id").isNull()
+    violation = F.when(has_no_id, "an outcome needs one of unique_key, transaction_id or message_id")
+    return _validated(read_requests(spark, source, OUTCOME_COLUMNS, options), source, violation)
+
+
+def _validated(rows: DataFrame, source: RequestSource, violation: Column) -> DataFrame:
+    """Normalize `state`, and raise BadInput if it is invalid or `violation` is not null."""
+    rows = rows.withColumn("state", F.upper(F.trim("state")))
+    refuse(
+        rows.select(F.coalesce(_state_violation(), violation).alias("violation")).dropna(),
+        describe_source(source),
+    )
+    return rows
+
+
+def with_expired_redirected(snapshot: Snapshot, requests: DataFrame) -> DataFrame:
+    """Redirect requests for expired half messages to the records that retention or a check re-appended.
+
+    The original queue offset has expired too, so it is not verified for these requests.
+    """
+    log_start = read_head(snapshot).min_offset
+    if not log_start:
+        return requests
+    survivors = (
+        halves(snapshot, (F.col("origin_offset") < log_start) & (F.col("physical_offset") >= log_start))
+        .groupBy("origin_offset")
+        .agg(F.max("physical_offset").alias("survivor"))
+    )
+    origin, survivor, given_id = F.col("origin_offset"), F.col("survivor"), F.col("message_id")
+    redirected = {
+        "physical_offset": F.coalesce(survivor, "physical_offset"),
+        "message_id": F.when(offset_in_id(given_id) == origin, _with_offset(given_id, survivor)).otherwise(
+            given_id
+        ),
+        "asked_queue_offset": F.when(survivor.isNull(), F.col("asked_queue_offset")),
+    }
+    is_requested = F.coalesce("physical_offset", offset_in_id(given_id)) == origin
+    return requests.join(survivors, is_requested, "left").withColumns(redirected).select(*requests.columns)
+
+
+def _with_offset(id_text: Column, offset: Column) -> Column:
+    """Replace the physical offset in a message id."""
+    return F.concat(
+        F.left(id_text, F.length(id_text) - OFFSET_DIGITS), F.lpad(F.hex(offset), OFFSET_DIGITS, "0")
+    )
 
 
 def _state_violation() -> Column:
-    """What is wrong with the column `state` of a request; null where nothing is."""
+    """Return the validation error for `state`, or null."""
     is_known = F.coalesce(F.col("state").isin(*STATES), F.lit(False))
     given = F.coalesce("state", F.lit("missing"))
     return F.when(~is_known, F.format_string(f"state is %s; expected one of {', '.join(STATES)}", given))
 
 
-def states_by_outcomes(halves: DataFrame, outcomes: DataFrame) -> DataFrame:
-    """The `state` of each half that outcomes name, by its `physical_offset`; of several outcomes the first counts."""
+def states_by_outcomes(checked: DataFrame, outcomes: DataFrame) -> DataFrame:
+    """Return the `physical_offset` and `state` of checked messages, from their first COMMIT or ROLLBACK outcome."""
     properties = F.col("properties")
-    half = halves.select(
+    half = checked.select(
         "physical_offset",
         message_id().alias("id"),
         property_value(properties, "UNIQ_KEY").alias("key"),
         property_value(properties, "__transactionId__").alias("transaction"),
         F.coalesce("origin_offset", "physical_offset").alias("origin"),
     )
-    origin_id = F.concat(F.left("id", F.length("id") - 16), F.lpad(F.hex("origin"), 16, "0"))
-    is_it = (
+    origin_id = _with_offset(F.col("id"), F.col("origin"))
+    is_match = (
         (F.col("unique_key") == F.col("key"))
         | (F.col("transaction_id") == F.col("transaction"))
         | (F.upper("message_id") == F.col("id"))
         | (F.upper("message_id") == origin_id)
     )
     return (
-        half.join(F.broadcast(outcomes), is_it)
+        half.join(F.broadcast(outcomes.where(F.col("state") != "UNKNOWN")), is_match)
         .groupBy("physical_offset")
         .agg(F.min_by("state", "request").alias("state"))
     )
 
 
 def requests_by_states(spark: SparkSession, states: pa.Table, from_check: bool) -> DataFrame | None:
-    """Requests to end the halves at `physical_offset` by their `state`; None where every state is UNKNOWN."""
+    """Convert `physical_offset` and `state` pairs to end requests. Return None if every state is UNKNOWN."""
     known = states.filter(pa.compute.not_equal(states.column("state"), TransactionState.UNKNOWN.value))
     if not known.num_rows:
         return None
@@ -96,10 +142,10 @@ def requests_by_states(spark: SparkSession, states: pa.Table, from_check: bool) 
 
 
 def open_halves_of(snapshot: Snapshot, batch_id: str) -> DataFrame:
-    """Log rows, as they were put, of the halves that a batch has put and nothing has ended.
+    """Return the original log rows of a batch's unresolved half messages.
 
-    A half that a check or an expiry has put back is still open, and an end settles its newest copy. So what counts is
-    whether any copy of it was ended.
+    Re-appending by a check or by retention settles a record but not its transaction, so this looks for a commit, rollback
+    or discard anywhere in each message's chain.
     """
     put = snapshot.read_in_tasks(COMMITLOG).where(is_put_by(batch_id) & (F.col("topic") == HALF_TOPIC))
     is_end = F.col("purpose").isin(COMMIT, ROLLBACK, DISCARD)

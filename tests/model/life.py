@@ -289,7 +289,7 @@ class Store:
                 continue
             age = now - half.message.born_timestamp
             assert half.due_ms is not None
-            if times >= CHECK_MAX or age > RESERVED_MS:
+            if times >= CHECK_MAX or (times and age > RESERVED_MS):
                 self.copy(
                     half, "discard", "settle", now, replace(half.message, topic=DISCARD_TOPIC, queue_id=0)
                 )

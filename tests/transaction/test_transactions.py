@@ -429,11 +429,11 @@ def test_the_interval_is_a_setting_and_comes_before_giving_up(
         half("older", born_timestamp=aged - 1),
     )
     clocks = (6_001, 7_000, 7_001, 8_000)
-    assert [checked(store, B + clock) for clock in clocks] == [2, 0, 1, 0]
+    assert [checked(store, B + clock) for clock in clocks] == [3, 0, 1, 0]
     result = store.job("check_transactions", B + 8_001, "--checker", "answers_of_a_test:unknown").result
     assert (result["checked"], result["discarded"]) == (0, 1)
     assert [[row.purpose for row in store.by_key(key)[1:]] for key in ("h", "aged", "older")] == [
-        ["check", "check", "discard"], ["check", "discard"], ["discard"],
+        ["check", "check", "discard"], ["check", "discard"], ["check", "discard"],
     ]  # fmt: skip
 
 
@@ -629,4 +629,4 @@ def test_a_local_transaction_ends_nothing_of_a_batch_whose_id_goes_on_after_its_
     taken = ("--batch-id", "import:0-5")
     for job in ("put_messages", "run_cycle"):
         run = store.job(job, B + 2, "--input", store.input(half("c")), *taken, exit_status=2)
-        assert "ids that begin with import: are the store's own" in run.stderr
+        assert run.result["error_code"] == "INVALID_BATCH_ID"
