@@ -4,20 +4,36 @@ from typing import Annotated
 
 import typer
 
+from commitlake.jobs.launch.input_options import INPUT_PATHS, message_input_options
 from commitlake.jobs.launch.job import job, main
-from commitlake.jobs.launch.put_options import BatchId, ForceClock, Format, OnBad
+from commitlake.jobs.launch.put_options import (
+    BatchId,
+    ForceClock,
+    OnBad,
+    SkipChangeCommits,
+)
 from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.inputs.options import InputOptions
 from commitlake.pipelines.produce import operation
 from commitlake.pipelines.rocketmq.compression import Codec
 
 
 @job
+@message_input_options
 def put_messages(
     run: Run,
-    input_: Annotated[str, typer.Option("--input", metavar="PATH", help="A file or directory of messages.")],
-    format_: Format = "jsonl",
+    input_options: InputOptions,
+    input_: Annotated[list[str], INPUT_PATHS],
     batch_id: BatchId = None,
     on_bad: OnBad = "reject",
+    dispatch: Annotated[
+        bool, typer.Option("--dispatch", help="Dispatch afterwards, so that consumers see the messages.")
+    ] = False,
+    starting_version: Annotated[
+        int | None,
+        typer.Option(metavar="VERSION", help="Skip the commits of a Delta input before this version."),
+    ] = None,
+    skip_change_commits: SkipChangeCommits = False,
     selector: Annotated[
         str, typer.Option(help="Queue selector: round_robin, hash (of sharding_key), random or MODULE:NAME.")
     ] = "round_robin",
@@ -42,6 +58,12 @@ def put_messages(
             "SEND_OK, the messages are rolled back without calling it.",
         ),
     ] = None,
+    transaction_arg: Annotated[
+        str | None,
+        typer.Option(
+            metavar="TEXT", help="Second argument for the local transaction: execute(message, arg)."
+        ),
+    ] = None,
     hook: Annotated[
         str | None,
         typer.Option(
@@ -61,23 +83,32 @@ def put_messages(
     ] = None,
     force_clock: ForceClock = False,
 ) -> operation.PutResult:
-    """Validate messages and append them to the commit log."""
-    return operation.put_messages(
+    """Append the messages of new files or Delta commits to the commit log."""
+    result = operation.put_messages(
         run,
         input_,
-        format=format_,
         batch_id=batch_id,
         on_bad=on_bad,
+        dispatch=dispatch,
+        starting_version=starting_version,
+        skip_change_commits=skip_change_commits,
         selector=selector,
         compress_over=compress_over,
         compression=compression,
         split_batches=split_batches,
         local_transaction=local_transaction,
+        transaction_arg=transaction_arg,
         hook=hook,
         trace=trace,
         wait_for_replicas_ms=wait_for_replicas,
         force_clock=force_clock,
+        **vars(input_options),
     )
+    if result.appended and not dispatch:
+        run.info(
+            f"{result.appended:,} messages await `commitlake dispatch`; --dispatch does both steps at once"
+        )
+    return result
 
 
 if __name__ == "__main__":

@@ -1,33 +1,50 @@
 """The `run_cycle` command."""
 
-from dataclasses import replace
 from functools import partial
 from typing import Annotated
 
 import typer
 
+from commitlake.jobs.launch.input_options import INPUT_PATHS, message_input_options
 from commitlake.jobs.launch.job import job, main
-from commitlake.jobs.launch.put_options import BatchId, Checker, ForceClock, Format, OnBad, Outcomes
+from commitlake.jobs.launch.put_options import (
+    BatchId,
+    Checker,
+    CheckTimeout,
+    ForceClock,
+    OnBad,
+    Outcomes,
+    ProducerGroup,
+    SkipChangeCommits,
+    parse_checkers,
+)
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.ticks import expect_sense, repeat
 from commitlake.pipelines.cycle import operation
+from commitlake.pipelines.cycle.repeating import RepeatingCycle
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.inputs.options import InputOptions
+from commitlake.pipelines.inputs.stdin import is_stream
+from commitlake.pipelines.transaction.state_source import CHECK_TIMEOUT_SECONDS
 
 
 @job
+@message_input_options
 def run_cycle(
     run: Run,
-    input_: Annotated[
-        str | None,
-        typer.Option("--input", metavar="PATH", help="Put these messages first: a file or directory."),
-    ] = None,
-    format_: Format = "jsonl",
+    input_options: InputOptions,
+    input_: Annotated[list[str] | None, INPUT_PATHS] = None,
     batch_id: BatchId = None,
     on_bad: OnBad = "reject",
+    skip_change_commits: SkipChangeCommits = False,
     ends: Annotated[
-        str | None, typer.Option(metavar="PATH", help="File of end requests, as for end_transactions.")
+        list[str] | None,
+        typer.Option(metavar="PATH", help="File of end requests, as for end_transactions. Repeatable."),
     ] = None,
     checker: Checker = None,
     outcomes: Outcomes = None,
+    producer_group: ProducerGroup = None,
+    check_timeout: CheckTimeout = CHECK_TIMEOUT_SECONDS,
     until_quiet: Annotated[
         bool, typer.Option("--until-quiet", help="Repeat the round until it appends nothing.")
     ] = False,
@@ -51,27 +68,30 @@ def run_cycle(
     cycle = partial(
         operation.run_cycle,
         run,
-        format=format_,
+        messages=input_ or None,
         batch_id=batch_id,
         on_bad=on_bad,
-        ends=ends,
-        checker=checker,
-        outcomes=outcomes,
+        skip_change_commits=skip_change_commits,
+        ends=ends or None,
+        checker=parse_checkers(checker),
+        outcomes=outcomes or None,
+        producer_group=producer_group or None,
+        check_timeout_seconds=check_timeout,
+        input_options=input_options,
         until_quiet=until_quiet,
         force_clock=force_clock,
     )
     if every is None:
-        return cycle(input_)
-    total: operation.CycleResult | None = None
-
-    def tick() -> None:
-        nonlocal total
-        run.store.read_settings_again()
-        total = cycle(input_) if total is None else total.followed_by(cycle())
-
-    ticks = repeat(run, every, for_, tick)
-    assert total is not None
-    return replace(total, ticks=len(ticks))
+        return cycle()
+    if any(is_stream(path) for paths in (input_, ends, outcomes) for path in paths or ()):
+        raise BadInput(
+            "--every reads its inputs repeatedly, so they cannot be stdin or pipes.", code="INVALID_ARGUMENT"
+        )
+    cycles = RepeatingCycle(run, cycle, puts_once=batch_id is not None)
+    repeat(run, every, for_, cycles.tick)
+    if cycles.error is not None:
+        raise StoreError(f"The last cycle skipped an invalid input. {cycles.error}", code=cycles.error.code)
+    return cycles.total
 
 
 if __name__ == "__main__":

@@ -1,33 +1,38 @@
 """The run_cycle operation: the recurring jobs of a store, in order and in one Spark session."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
+from pyspark.sql import DataFrame
+
 from commitlake.pipelines.delay.operation import DeliverResult, deliver
 from commitlake.pipelines.dispatch.operation import DispatchResult, dispatch
+from commitlake.pipelines.inputs.files import InputPaths
+from commitlake.pipelines.inputs.options import InputOptions
+from commitlake.pipelines.inputs.requests import RequestSource
 from commitlake.pipelines.log.append_ids import expect_batch_id
 from commitlake.pipelines.produce.operation import PutResult, put_messages
 from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.result import OMIT_IF_NONE, OperationResult
 from commitlake.pipelines.store.role import expect_master
-from commitlake.pipelines.transaction.check import Checker
 from commitlake.pipelines.transaction.operation import (
     CheckTransactionsResult,
     EndTransactionsResult,
     apply_end_requests,
     check_halves,
-    state_source,
+    spooled_requests,
 )
 from commitlake.pipelines.transaction.requests import read_end_requests
+from commitlake.pipelines.transaction.state_source import CHECK_TIMEOUT_SECONDS, Checkers, state_source
 from commitlake.schemas import COMMITLOG
 
 # Limit of `until_quiet`. A message with a level list advances one level per round, so rounds soon append nothing unless
 # messages become due as fast as rounds complete.
 MAX_ROUNDS = 100
-# Result fields that describe a state, which every round reports afresh. All other fields are counters.
-_GAUGES = ("dispatched_to", "next_due_ms", "refused", "already", "next_offset", "send_status")
+# Result fields that describe a state, which every round reports afresh.
+_GAUGES = ("dispatched_to", "next_due_ms", "refused", "next_offset", "send_status")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,44 +64,78 @@ class CycleResult(OperationResult):
 
 def run_cycle(
     context: JobContext,
-    messages: str | None = None,
+    messages: DataFrame | InputPaths | None = None,
     *,
-    format: str = "jsonl",
+    input_options: InputOptions | None = None,
     batch_id: str | None = None,
     on_bad: str = "reject",
-    ends: str | None = None,
-    checker: Checker | str | None = None,
-    outcomes: str | None = None,
+    skip_change_commits: bool = False,
+    ends: RequestSource | None = None,
+    checker: Checkers | None = None,
+    outcomes: RequestSource | None = None,
+    producer_group: str | Sequence[str] | None = None,
+    check_timeout_seconds: float = CHECK_TIMEOUT_SECONDS,
     until_quiet: bool = False,
     force_clock: bool = False,
 ) -> CycleResult:
-    """Put an input, then run a round: dispatch, deliver, end and check transactions, and dispatch again."""
+    """Put new messages, then run a round: dispatch, deliver, end and check transactions, and dispatch again.
+
+    Args:
+        messages: Input for `put_messages`. By default nothing is put.
+        input_options: How to parse and map `messages`.
+        batch_id: See `put_messages`.
+        on_bad: See `put_messages`.
+        skip_change_commits: See `put_messages`.
+        ends: Requests for `end_transactions`, read again each round.
+        checker: See `check_transactions`. Without it or `outcomes`, transactions are not checked.
+        outcomes: See `check_transactions`. Read again each round.
+        producer_group: See `check_transactions`.
+        check_timeout_seconds: See `check_transactions`.
+        until_quiet: Repeat the round until it appends nothing, at most 100 times.
+        force_clock: See `put_messages`.
+
+    Raises:
+        BadInput: If an argument or input is invalid, or the store is a slave.
+    """
     expect_batch_id(batch_id)
     expect_master(context.store.snapshot())
-    # Validate the request files and load the checker before anything is written.
-    requests = None if ends is None else read_end_requests(context.spark, ends)
-    states = None if checker is None and outcomes is None else state_source(context, checker, outcomes)
-    put = None
-    if messages is not None:
-        put = put_messages(
-            context, messages, format=format, batch_id=batch_id, on_bad=on_bad, force_clock=force_clock
-        )
-        context.info(
-            f"put: {put.appended:,} messages appended, {put.already:,} already stored, {put.rejected:,} rejected; "
-            f"log end offset {put.next_offset:,}"
-        )
-    steps: dict[str, Callable[[], Any]] = {}
-    if requests is not None:
-        steps["end_transactions"] = partial(apply_end_requests, context, requests)
-    last_append = _last_append(context)
-    if states is not None:
+    with spooled_requests(context, ends) as end_rows, spooled_requests(context, outcomes) as outcome_rows:
+
+        def transaction_steps() -> dict[str, Callable[[], Any]]:
+            steps: dict[str, Callable[[], Any]] = {}
+            if ends is not None:
+                requests = read_end_requests(context.spark, end_rows)
+                steps["end_transactions"] = partial(apply_end_requests, context, requests)
+            if checker is not None or outcomes is not None or producer_group is not None:
+                source = state_source(context, checker, outcome_rows, producer_group, check_timeout_seconds)
+                steps["check_transactions"] = lambda: check_halves(context, source, checked_to)
+            return steps
+
+        first_steps = (
+            transaction_steps()
+        )  # validates the request files and the checker before anything is written
+        put = None
+        if messages is not None:
+            put = put_messages(
+                context,
+                messages,
+                batch_id=batch_id,
+                on_bad=on_bad,
+                skip_change_commits=skip_change_commits,
+                force_clock=force_clock,
+                **vars(input_options or InputOptions()),
+            )
+            context.info(
+                f"put: {put.appended:,} messages appended, {put.already:,} already stored, {put.rejected:,} rejected; "
+                f"log end offset {put.next_offset:,}"
+            )
         # Check each half message at most once per cycle. With a short transactionCheckInterval, every round would
         # otherwise check it again, and `until_quiet` would continue until the message is discarded.
-        steps["check_transactions"] = partial(check_halves, context, states, last_append)
-    result = _run_round(context, steps)
-    while until_quiet and result.rounds < MAX_ROUNDS and (latest := _last_append(context)) != last_append:
-        last_append = latest
-        result = result.followed_by(_run_round(context, steps))
+        checked_to = last_append = _last_append(context)
+        result = _run_round(context, first_steps)
+        while until_quiet and result.rounds < MAX_ROUNDS and (latest := _last_append(context)) != last_append:
+            last_append = latest
+            result = result.followed_by(_run_round(context, transaction_steps()))
     return replace(result, put_messages=put)
 
 
@@ -122,8 +161,10 @@ def _combined(earlier: Any, later: Any, name: str = "") -> Any:
     """Combine two results, or two values of the result field `name`."""
     if name in _GAUGES or earlier is None:
         return later
-    if name == "first_offset" or later is None:
+    if name in ("first_offset", "already") or later is None:
         return earlier
+    if name == "rejected":  # each put also counts the rows of its input that earlier puts quarantined
+        return max(earlier, later)
     if isinstance(earlier, OperationResult):
         values = {key: _combined(value, getattr(later, key), key) for key, value in vars(earlier).items()}
         return replace(earlier, **values)

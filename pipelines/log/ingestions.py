@@ -72,10 +72,20 @@ class JournalInput:
     size_bytes: int | None = None
     modified_ms: int | None = None
     fingerprint: str | None = None
-    from_version: int | None = None
+    position: int | None = None
     version: int | None = None
     messages: int = 0
     rejected: int = 0
+
+    @property
+    def uri(self) -> str:
+        return self.name.partition("#")[0]
+
+
+def input_name(uri: str, identity: str) -> str:
+    """Return the journal name of a file or table, given `InputOptions.identity`."""
+    # Hadoop writes a local URI with either one slash or three.
+    return uri.replace(":///", ":/", 1) + (f"#{identity}" if identity else "")
 
 
 _INPUT_FIELDS = itemgetter(*(field.name for field in fields(JournalInput)))

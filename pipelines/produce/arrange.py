@@ -11,10 +11,10 @@ import numpy as np
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.inputs.message_values import with_typed_columns
 from commitlake.pipelines.inputs.messages import staged_input
 from commitlake.pipelines.log.count import ARRIVAL_OF_NONE, ROWS_OF_A_SAMPLE, CountedSplit
 from commitlake.pipelines.log.place import input_row, last_not_above
-from commitlake.pipelines.produce.accept import with_typed_columns
 from commitlake.pipelines.produce.accepted_input import AcceptedInput
 from commitlake.pipelines.produce.counted_input import CountedInput
 from commitlake.pipelines.produce.selectors import Selector, with_selected_queues

@@ -97,11 +97,13 @@ class Put:
     """A counted input and its batch id.
 
     Attributes:
+        listed: The counts of the original files. Differs from `counted` if the input was sorted or has a selector.
         is_own_id: Whether the user chose the id, in which case existing appends must be compared with the input.
         journaled: Appends of the batch according to the ingestion journal.
     """
 
     counted: CountedInput
+    listed: CountedInput
     batch_id: str
     is_own_id: bool
     journaled: Mapping[InputRows, int] | None = None
@@ -139,7 +141,11 @@ class Put:
             return Plan((), {"next_offset": head.next_offset})
         expect_whole_import(snapshot, head.next_offset)
         placement = self.counted.place(splits, first_row, head, max(clock(), head.last_store_timestamp))
-        self.counted.expect_unchanged(splits)
+        if found.parts:
+            self.counted.expect_unchanged(splits)
+        else:
+            # Until its first append, another put may abandon this batch because any of its files has changed.
+            self.listed.source.expect_unchanged(snapshot.store.spark, range(len(self.listed.source.files)))
         writes = append_writes(snapshot, self.log_rows(placement), placement.planned, placement.head)
         result = {"next_offset": placement.head.next_offset, "placement": placement, "found": found}
         return Plan(writes, result)

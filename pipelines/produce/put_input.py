@@ -1,37 +1,37 @@
-"""Put an input: freeze, accept, count, arrange where needed, append. The job put_messages reports the counts."""
+"""Put one batch: validate and count its input, sort it if necessary, and append the rows that the log lacks."""
 
-from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput, StoreError
-from commitlake.pipelines.inputs.messages import freeze
+from commitlake.pipelines.inputs.files import InputListing
+from commitlake.pipelines.inputs.messages import open_input
+from commitlake.pipelines.inputs.options import InputOptions
 from commitlake.pipelines.log.append_ids import is_put_by
 from commitlake.pipelines.log.place import off_count
 from commitlake.pipelines.metadata.groups import read_groups
 from commitlake.pipelines.metadata.permissions import expect_store_writable
 from commitlake.pipelines.metadata.topics import plan_make_topics, read_topics
-from commitlake.pipelines.plugins.loading import load_function
 from commitlake.pipelines.produce.accepted_input import AcceptedInput
 from commitlake.pipelines.produce.arrange import arrange
 from commitlake.pipelines.produce.counted_input import CountedInput, count_for, count_input, overrun_queues
-from commitlake.pipelines.produce.put import BatchProgress, Put, QueuesChangedError, end_of, find
+from commitlake.pipelines.produce.put import BatchProgress, InputRows, Put, QueuesChangedError, find
 from commitlake.pipelines.produce.put_topics import PutTopics
 from commitlake.pipelines.produce.quarantine import first_bad_rows, plan_quarantine
+from commitlake.pipelines.produce.selectors import Selector
 from commitlake.pipelines.produce.send_hooks import call_after_hook, call_before_hook
-from commitlake.pipelines.produce.send_status import await_replicas
 from commitlake.pipelines.produce.violations import AcceptRules
 from commitlake.pipelines.retry.send_back import plan_group
 from commitlake.pipelines.rocketmq.compression import Codec
 from commitlake.pipelines.store.context import JobContext
-from commitlake.pipelines.store.head import read_head
 from commitlake.pipelines.store.replicas import expect_enough_copies
-from commitlake.pipelines.store.role import expect_master
+from commitlake.pipelines.store.role import expect_master, expect_not_mirror
+from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.store.threads import spark_thread_pool
 from commitlake.schemas import COMMITLOG, QUEUE_BOUNDS
 
@@ -40,24 +40,15 @@ BAD_ROWS_LISTED = 20
 
 @dataclass(frozen=True)
 class PutOptions:
-    """The input of a put, and the options for it.
+    """The validated options of `put_messages` that apply to each of its batches."""
 
-    selector       round_robin, hash, random, or MODULE:NAME
-    compress_over  compress bodies of at least this many bytes; None: never
-    hook           an object with send_message_before and send_message_after
-    wait_for_replicas_ms  how long to wait until slaves have the messages; None: not at all
-    """
-
-    path: str
-    format: str = "jsonl"
-    batch_id: str | None = None
+    input: InputOptions = field(default_factory=InputOptions)
     on_bad: str = "reject"
-    selector: str = "round_robin"
+    selector: str | Selector = "round_robin"
     compress_over: int | None = None
     compression: Codec = Codec.zlib
     split_batches: bool = False
     hook: Any = None
-    wait_for_replicas_ms: int | None = None
 
     @property
     def selects(self) -> bool:
@@ -65,20 +56,65 @@ class PutOptions:
         return self.selector not in ("round_robin", "hash")
 
 
-def put_input(context: JobContext, options: PutOptions) -> dict[str, Any]:
-    """The counts that put_messages reports, and `batch_id`, after putting an input into the store."""
-    _expect_one_of("--on-bad", options.on_bad, ("reject", "quarantine"))
-    select = None
-    if options.selects and options.selector != "random":
-        select = load_function("--selector", options.selector, "round_robin, hash, random or ")
+@dataclass
+class BatchCounts:
+    """The outcome of one batch, with the fields of PutResult. The offsets are None if nothing was appended.
+
+    Attributes:
+        is_skipped: The counts come from the journal and describe inputs that were not read.
+    """
+
+    batch_id: str
+    appended: int = 0
+    already: int = 0
+    rejected: int = 0
+    first_offset: int | None = None
+    next_offset: int | None = None
+    is_skipped: bool = False
+
+
+class InvalidRowsError(BadInput):
+    """Some input rows are invalid. `reasons` holds the validation errors of the first ones."""
+
+    code = "INVALID_ROWS"
+
+    def __init__(self, message: str, reasons: tuple[str, ...] = ()) -> None:
+        super().__init__(message)
+        self.reasons = reasons
+
+
+def expect_accepts_puts(snapshot: Snapshot) -> None:
+    """Raise if the store is a slave, a mirror, read-only, or short of in-sync replicas."""
+    expect_master(snapshot)
+    expect_not_mirror(snapshot)
+    expect_store_writable(snapshot.store.settings)
+    expect_enough_copies(snapshot)
+
+
+def put_input(
+    context: JobContext,
+    listing: InputListing,
+    options: PutOptions,
+    batch_id: str | None = None,
+    *,
+    journaled: Mapping[InputRows, int] | None = None,
+    before_append: Callable[[Put], None] | None = None,
+) -> BatchCounts:
+    """Put the listed files as one batch. The caller must have checked `expect_accepts_puts`.
+
+    Args:
+        batch_id: Defaults to the digest of the files.
+        journaled: When resuming a journaled batch, its earlier appends. These are trusted to match the input.
+        before_append: Called after validation and before the first append.
+    """
     store = context.store
     snapshot = store.snapshot()
-    expect_master(snapshot)
-    expect_store_writable(store.settings)
-    expect_enough_copies(snapshot)
     snapshot.preload(COMMITLOG)
-    source = freeze(context.spark, options.path, options.format)
-    batch_id = options.batch_id or source.digest
+    source = open_input(context.spark, listing, options.input)
+    for warning in source.warnings:
+        context.warn(warning)
+    is_own_id = batch_id is not None and journaled is None
+    batch_id = batch_id or source.digest
     topics = PutTopics(read_topics(snapshot), store.settings, read_groups(snapshot).keys())
     rules = AcceptRules(
         store.settings,
@@ -90,196 +126,178 @@ def put_input(context: JobContext, options: PutOptions) -> dict[str, Any]:
         multi_tag_topics=topics.multi_tag,
         new_are_multi_tag=topics.new_are_multi_tag,
     )
-    staging = f"{store.path_of('_staging')}/{context.run_id}"
-    with ExitStack() as at_end:
+    with ExitStack() as cleanup:
         with spark_thread_pool(context.spark) as thread, context.progress("counting", None, "rows"):
-            before = thread.submit(find, store.snapshot(), batch_id)
+            lookup = thread.submit(find, store.snapshot(), batch_id, journaled)
             counted = count_input(AcceptedInput(context.spark, source, rules), topics, options.split_batches)
-            if options.on_bad == "reject" and counted.bad_rows:
-                counted = _revalidate_started_batch(counted, before.result(), topics, options)
-            # Before a copy is written: its rows have no file and no line. Whether a batch has one queue is known only after
-            # the selector has chosen.
+            progress = lookup.result()
+            if options.on_bad == "reject":
+                counted = _revalidate_started_batch(counted, progress, topics, options)
+            # Report errors before staging, which loses file names and line numbers. Message batches must wait for the
+            # selector, because it decides whether they have a single queue.
             if not (options.selects and "batch" in source.columns):
-                _refuse_bad_rows(counted, options, before)
-            if options.selects or counted.is_out_of_order:
+                _reject_invalid_rows(counted, options, progress)
+            listed = counted
+            if counted.rows and (options.selects or counted.is_out_of_order):
                 context.info(
-                    "writing the input down once, in order"
+                    "sorting the input by arrival"
                     if counted.is_out_of_order
-                    else "calling the selector once for each row"
+                    else "calling the selector for each row"
                 )
-                at_end.callback(store.remove, staging)
-                with _as_counted():
+                staging = f"{store.path_of('_staging')}/{context.run_id}"
+                cleanup.callback(store.remove, staging)
+                select = None if isinstance(options.selector, str) else options.selector
+                with _detecting_changed_input():
                     arranged = arrange(counted, rules, staging, batch_id, options.selects, select)
                 counted = count_input(arranged, topics, options.split_batches)
-        if counted.bad_rows:
-            counted = _revalidate_started_batch(counted, before.result(), topics, options)
-        _refuse_bad_rows(counted, options, before)
-        put = Put(counted, batch_id, is_own_id=options.batch_id is not None)
-        return _put_counted(context, put, topics, before.result(), options)
+        counted = _revalidate_started_batch(counted, progress, topics, options)
+        _reject_invalid_rows(counted, options, progress)
+        put = Put(counted, listed, batch_id, is_own_id, journaled)
+        with _detecting_changed_input():
+            progress = put.known(store.snapshot(), progress)
+            if counted.bad_rows:
+                context.commit(lambda snapshot: plan_quarantine(snapshot, counted, put.batch_id))
+        if before_append is not None:
+            before_append(put)
+        return _put_counted(context, put, topics, progress, options)
 
 
 def _revalidate_started_batch(
-    counted: CountedInput, found: BatchProgress, topics: PutTopics, options: PutOptions
+    counted: CountedInput, progress: BatchProgress, topics: PutTopics, options: PutOptions
 ) -> CountedInput:
-    """The counted input, where rows that the log holds are not bad because of what has changed since they were put.
+    """Count again without the rules that may have changed since the batch's first append.
 
-    found  what the log holds of the batch
-
-    Since then the time of a cancel may have passed, or a topic may have become read-only or lost queues. The rows of a batch
-    that has begun were accepted together, so a late cancel among them is put as if the put had not been cut short.
+    A cancellation may now be late, or a topic may have become read-only or lost queues. The batch was validated as a
+    whole, so a resumed put appends a late cancellation as if it had not been interrupted.
     """
-    if not counted.bad_rows or not found.parts:
+    if not counted.bad_rows or not progress.parts:
         return counted
     rules = replace(counted.given.rules, has_begun=True)
-    if found.covers(counted.rows):
+    if progress.covers(counted.rows):
         whole = replace(rules, is_whole=True, topic_violations=None, queues_by_topic=None)
-        again = count_for(replace(counted.given, rules=whole), topics, options.split_batches)
+        relaxed = count_for(replace(counted.given, rules=whole), topics, options.split_batches)
     else:
-        again = count_input(replace(counted.given, rules=rules), topics, options.split_batches)
+        relaxed = count_input(replace(counted.given, rules=rules), topics, options.split_batches)
     if options.on_bad == "reject":
-        return again
-    # Other bad rows were set aside when the batch was put, and are as bad now.
-    return again if again.agrees_with(found.parts) and not counted.agrees_with(found.parts) else counted
+        return relaxed
+    # Rows that the first run quarantined must stay invalid, so use the count that matches the log.
+    return (
+        relaxed
+        if relaxed.agrees_with(progress.parts) and not counted.agrees_with(progress.parts)
+        else counted
+    )
 
 
 def _put_counted(
-    context: JobContext, put: Put, topics: PutTopics, found: BatchProgress, options: PutOptions
-) -> dict[str, Any]:
-    """The counts, after appending the rows that the log does not hold.
-
-    found  what the log held of the batch when counting began
-    """
-    hook = options.hook
-    counted = put.counted
-    with _as_counted():
-        found = put.known(context.store.snapshot(), found)
-        if counted.bad_rows:
-            context.commit(lambda snapshot: plan_quarantine(snapshot, counted, put.batch_id))
-    # Nothing is made for a batch that is there: its topics may have been deleted since.
-    appends = () if found.covers(counted.rows) else counted.topics
-    for group in topics.missing_groups(appends):
+    context: JobContext, put: Put, topics: PutTopics, progress: BatchProgress, options: PutOptions
+) -> BatchCounts:
+    """Create missing topics and groups, and append the remaining rows between the send hook's two calls."""
+    hook, counted = options.hook, put.counted
+    # Repeating a completed batch must not recreate topics that were deleted since.
+    targets = () if progress.covers(counted.rows) else counted.topics
+    for group in topics.missing_groups(targets):
         context.commit(partial(plan_group, group=group))
-    if new := topics.missing(appends):
+    if new := topics.missing(targets):
         context.commit(lambda snapshot: plan_make_topics(snapshot, new))
-        made = ", ".join(f"{topic.topic} ({topic.write_queue_nums} queues)" for topic in new)
-        context.info(f"made on the fly: {made}")
-    if hook is not None and appends and found.rows < counted.good_rows:
+        created = ", ".join(f"{topic.topic} ({topic.write_queue_nums} queues)" for topic in new)
+        context.info(f"created topics: {created}")
+    if hook is not None and targets and progress.rows < counted.good_rows:
         call_before_hook(counted.given.given_rows(), hook)
-    counts = _append(context, put, found)
-    if hook is not None and counts["appended"]:
-        new_rows = F.col("physical_offset") >= counts["first_offset"]
-        put_rows = context.store.snapshot().read(COMMITLOG).where(is_put_by(put.batch_id) & new_rows)
-        call_after_hook(put_rows, hook, context.store.settings["maxUnpackedBytes"])
-
-    def end() -> int:
-        if counts["appended"]:
-            return int(counts["next_offset"])
-        return end_of(context.store.snapshot(), put.batch_id)
-
-    return {
-        "appended": counts["appended"],
-        # Also rows that another put of this id has appended meanwhile.
-        "already": counted.good_rows - counts["appended"],
-        "rejected": counted.bad_rows,
-        **counts,
-        "send_status": str(await_replicas(context, end, options.wait_for_replicas_ms)),
-        "batch_id": put.batch_id,
-    }
-
-
-def _append(context: JobContext, put: Put, found: BatchProgress) -> dict[str, Any]:
-    counts: dict[str, Any] = {"appended": 0, "first_offset": None, "next_offset": None}
-    with context.progress("appending", put.counted.good_rows) as advance:
+    counts = BatchCounts(put.batch_id, rejected=counted.bad_rows)
+    with context.progress("appending", counted.good_rows) as advance:
         while True:
             try:
-                with _as_counted():
-                    _append_all(context, put, found, counts, advance)
+                with _detecting_changed_input():
+                    _append_remaining(context, put, progress, counts, advance)
                 break
             except QueuesChangedError:
-                put = replace(put, counted=_counted_again(context, put))
-    if counts["next_offset"] is None:
-        counts["next_offset"] = read_head(context.store.snapshot()).next_offset
+                put = replace(put, counted=_recount(context, put))
+    # This includes rows that a concurrent put of the same batch appended.
+    counts.already = counted.good_rows - counts.appended
+    if hook is not None and counts.first_offset is not None:
+        is_new = is_put_by(put.batch_id) & (F.col("physical_offset") >= counts.first_offset)
+        stored = context.store.snapshot().read(COMMITLOG).where(is_new)
+        call_after_hook(stored, hook, context.store.settings["maxUnpackedBytes"])
     return counts
 
 
 @contextmanager
-def _as_counted() -> Iterator[None]:
-    """A context in which the input is read again. Raises StoreError where it is not as it was counted."""
+def _detecting_changed_input() -> Iterator[None]:
+    """Raise StoreError if a second read of the input fails because its rows differ from the counts."""
     try:
         yield
     except Exception as failure:
         if (difference := off_count(failure)) is None:
             raise
         raise StoreError(
-            f"the input changed while it was put: it holds other rows than were counted ({difference}). This append was "
-            "not written; put again once nobody writes to the input any more"
+            f"The input changed during the put: its rows differ from those counted ({difference}). The current append "
+            "was not committed. Retry when the input is no longer being written.",
+            code="INPUT_CHANGED",
         ) from failure
 
 
-def _append_all(
+def _append_remaining(
     context: JobContext,
     put: Put,
-    found: BatchProgress,
-    counts: dict[str, Any],
+    progress: BatchProgress,
+    counts: BatchCounts,
     advance: Callable[[int], None],
 ) -> None:
-    """Append the rows that are not in the log yet, and add them to `counts`."""
+    """Append the rows that are not yet in the log, updating `counts` after each commit."""
     for first_row, splits in put.counted.appends():
         sized, end = put.counted.with_sizes(splits), first_row + sum(split.rows for split in splits)
         appended_to = first_row
         while appended_to < end:
-            planner = partial(
-                put.plan, found=found, first_row=first_row, splits=sized, clock=lambda: context.now_ms
+            committed = context.commit(
+                partial(
+                    put.plan, found=progress, first_row=first_row, splits=sized, clock=lambda: context.now_ms
+                )
             )
-            committed = context.commit(planner)
-            counts["next_offset"] = committed.result["next_offset"]
             placement = committed.result.get("placement")
+            if placement is not None or counts.appended:
+                counts.next_offset = committed.result["next_offset"]
             if placement is None:
                 break
-            found = committed.result["found"].and_also(placement, QUEUE_BOUNDS.name in committed.counts)
+            progress = committed.result["found"].and_also(placement, QUEUE_BOUNDS.name in committed.counts)
             appended_to = placement.to_row
-            counts["appended"] += placement.rows
-            if counts["first_offset"] is None:
-                counts["first_offset"] = placement.first_offset
+            counts.appended += placement.rows
+            if counts.first_offset is None:
+                counts.first_offset = placement.first_offset
             advance(placement.rows)
 
 
-def _counted_again(context: JobContext, put: Put) -> CountedInput:
-    """The input counted with its topics' queues of now. Raises StoreError where a topic no longer takes its messages."""
-    context.info("topics have other queues than when the input was counted: counting again")
+def _recount(context: JobContext, put: Put) -> CountedInput:
+    """Count the input with the current queue counts. Raise StoreError if a topic no longer accepts its messages."""
+    context.info("a topic's queue count changed; counting the input again")
     snapshot = context.store.snapshot()
     topics = PutTopics(read_topics(snapshot), context.store.settings, read_groups(snapshot).keys())
     counted = count_for(put.counted.given, topics, put.counted.rules.split_batches)
     violations = [
         *topics.violations(counted.topics).values(),
         *(
-            f"topic {topic} has {queues} queues now"
+            f"topic {topic} now has {queues} queues"
             for topic, queues in overrun_queues(counted, topics).items()
         ),
     ]
     if violations:
         raise StoreError(
-            f"topics changed while their messages were put: {'; '.join(violations)}. What was appended before stays; "
-            f"make room for the others, then put the same input with --batch-id {put.batch_id}"
+            f"Topics changed during the put: {'; '.join(violations)}. Completed appends are kept. Restore the topics, "
+            f"then repeat the put to resume batch {put.batch_id}.",
+            code="TOPIC_CHANGED",
         )
     return counted
 
 
-def _refuse_bad_rows(counted: CountedInput, options: PutOptions, found: Future[BatchProgress]) -> None:
-    """Raises BadInput with the first bad rows, where --on-bad is reject."""
+def _reject_invalid_rows(counted: CountedInput, options: PutOptions, progress: BatchProgress) -> None:
+    """Raise BadInput listing the first invalid rows, unless they are to be quarantined."""
     if not counted.bad_rows or options.on_bad != "reject":
         return
     listed = first_bad_rows(counted, BAD_ROWS_LISTED)
-    lines = "".join(f"\n  {row.where}: {row.reason}" for row in listed)
+    lines = "".join(f"\n  {location}: {reason}" for location, reason in listed)
     more = f"\n  … and {counted.bad_rows - len(listed)} more" if counted.bad_rows > len(listed) else ""
-    there = found.result().rows
-    none = f"none was but the {there} that are in the log already" if there else "none was"
-    raise BadInput(
-        f"{counted.bad_rows} of {counted.rows} rows cannot be put, so {none}; "
-        f"fix them, or put the others with --on-bad quarantine:{lines}{more}"
+    earlier = f" ({progress.rows} messages were appended earlier)" if progress.rows else ""
+    raise InvalidRowsError(
+        f"{counted.bad_rows} of {counted.rows} rows are invalid; nothing was written{earlier}. "
+        f"Fix them, or put the valid rows with --on-bad quarantine:{lines}{more}",
+        tuple(reason for _, reason in listed),
     )
-
-
-def _expect_one_of(option: str, value: str, words: Sequence[str]) -> None:
-    if value not in words:
-        raise BadInput(f"{option} is {value!r}; expected one of {', '.join(words)}")

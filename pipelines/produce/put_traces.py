@@ -3,10 +3,12 @@
 from pyspark.sql import DataFrame
 
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.inputs.options import InputOptions
 from commitlake.pipelines.log.append_ids import TRACE_PREFIX, is_put_by
 from commitlake.pipelines.metadata.permissions import expect_store_writable
 from commitlake.pipelines.metadata.topics import TopicConfig, plan_make_topics, read_topics
-from commitlake.pipelines.produce.put_input import PutOptions, put_input
+from commitlake.pipelines.produce.put_dataframe import put_unjournaled
+from commitlake.pipelines.produce.put_input import PutOptions, expect_accepts_puts
 from commitlake.pipelines.produce.trace import traces_of_sends
 from commitlake.pipelines.rocketmq.names import TRACE_TOPIC
 from commitlake.pipelines.store.context import JobContext
@@ -58,14 +60,12 @@ def put_traces(context: JobContext, traces: DataFrame, batch_id: str) -> None:
     trace topic with one queue regardless of autoCreateTopicEnable. A trace can be larger than its message; oversized
     traces are quarantined with a warning.
     """
+    expect_accepts_puts(context.store.snapshot())
     context.commit(lambda snapshot: plan_make_topics(snapshot, [TopicConfig(TRACE_TOPIC, 1, 1)]))
-    written = f"{context.store.path_of('_staging')}/traces-{context.run_id}"
-    try:
-        traces.write.mode("overwrite").parquet(written)
-        counts = put_input(context, PutOptions(written, "parquet", batch_id, on_bad="quarantine"))
-    finally:
-        context.store.remove(written)
-    if counts["rejected"]:
+    counts = put_unjournaled(
+        context, traces, PutOptions(InputOptions("parquet"), on_bad="quarantine"), batch_id
+    )
+    if counts.rejected:
         context.warn(
-            f"{counts['rejected']:,} messages were not traced; see batch_id {batch_id} in rejected_messages for the reasons"
+            f"{counts.rejected:,} messages were not traced; see batch_id {batch_id} in rejected_messages for the reasons"
         )

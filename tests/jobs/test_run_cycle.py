@@ -207,3 +207,33 @@ def test_a_session_of_rounds_ends_when_it_is_told_to(
     assert (run.result["ticks"], len(calls)) == (1, 1)
     assert "after 1 ticks" in run.stderr
     assert signal.getsignal(signal.SIGTERM) is before
+
+
+@pytest.mark.slow
+def test_every_tick_reads_new_files_and_outcomes(
+    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, landing = life(), tmp_path / "landing"
+    landing.mkdir()
+    store.put(
+        B, {"topic": "T", "body": "half", "unique_key": "h", "transaction": True, "producer_group": "p"}
+    )
+    outcomes = store.input({"unique_key": "h", "state": "UNKNOWN"})
+
+    def three_ticks(run: Run, every: float, lasting: float | None, tick: Callable[[], None]) -> None:
+        tick()
+        run.fixed_now_ms = B + 50_000
+        outcomes.write_text(outcomes.read_text() + '{"unique_key": "h", "state": "COMMIT"}\n')
+        (landing / "a.jsonl").write_text('{"topic": "T", "bo')
+        tick()  # the half-written file must not block the check
+        (landing / "a.jsonl").write_text('{"topic": "T", "body": "arrived"}\n')
+        tick()
+
+    monkeypatch.setattr("commitlake.jobs.run_cycle.repeat", three_ticks)
+    run = store.job("run_cycle", B + 10_000, "--every", 1, "--input", landing, "--outcomes", outcomes)
+    assert (run.result["ticks"], run.result["put_messages"]["appended"], "a.jsonl" in run.stderr) == (
+        3,
+        1,
+        True,
+    )
+    assert [bytes(row.body) for row in store.rows() if row.topic == "T"] == [b"half", b"arrived"]

@@ -122,7 +122,7 @@ def test_a_trace_that_is_too_large_leaves_the_others_and_the_local_transactions_
     arguments = ("--input", source, "--trace", "--local-transaction", "local_transaction:commits")
     put = store.job("put_messages", B, *arguments)
     assert (put.result["appended"], put.result["committed"]) == (2, 2)
-    assert "messages that are not traced: 1; rejected_messages says why" in put.stderr
+    assert "1 messages were not traced" in put.stderr
     assert [records[0][5] for _, records in traces(store)] == ["U2"]
     (rejected,) = store.store.rejected_messages.collect()
     assert "at most 300 (maxMessageSize)" in rejected.reason
@@ -141,7 +141,7 @@ def test_a_trace_that_fails_is_a_warning_about_a_put_that_has_been_done(
     store = life()
     put = store.job("put_messages", B, "--input", store.input({"topic": "T", "body": "b"}), "--trace")
     assert put.result["appended"] == 1
-    assert "what was put is not traced: no trace today; the same put again traces it" in put.stderr
+    assert "Cause: no trace today" in put.stderr
 
 
 def test_a_hook_and_a_selector_get_the_body_and_the_properties_whichever_columns_hold_them(

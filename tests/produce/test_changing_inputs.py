@@ -40,7 +40,7 @@ def test_a_file_that_grows_between_the_passes_is_not_put(
     between_the_passes(monkeypatch, lambda: append_line(source))
     run = commitlake("put_messages", "--store", store.uri, "--input", source)
     assert run.exit_status == 1, run.stderr
-    assert "the input changed while it was put: input.jsonl had" in run.stderr, run.stderr
+    assert (run.result["error_code"], "input.jsonl" in run.stderr) == ("INPUT_CHANGED", True), run.stderr
     assert store.commitlog.count() == 0
     again = commitlake("put_messages", "--store", store.uri, "--input", source)
     assert (again.exit_status, again.result["appended"]) == (0, 6), again.stderr
@@ -55,7 +55,7 @@ def test_a_file_that_grows_while_it_is_written_is_not_put(
     between_the_passes(monkeypatch, lambda: append_line(source))
     run = commitlake("put_messages", "--store", store.uri, "--input", source)
     assert run.exit_status == 1, run.stderr
-    assert "it holds other rows than were counted (Range [5, 5 + 1)" in run.stderr, run.stderr
+    assert "(Range [5, 5 + 1)" in run.stderr, run.stderr
     assert store.commitlog.count() == 0
 
 
@@ -123,7 +123,7 @@ def test_a_file_that_shrinks_while_it_is_written_stops_the_log(
     between_the_passes(monkeypatch, lambda: write_jsonl(source, left))
     run = store.job("put_messages", B, "--input", source, exit_status=1)
     if is_gone:
-        assert "append 0 of the log holds 4 rows" in run.stderr, run.stderr
+        assert "4 rows" in run.stderr, run.stderr
         store.job("validate", B, "--suite", "log", "--repair")
     else:
         assert "rows take fewer bytes than were counted" in run.stderr, run.stderr

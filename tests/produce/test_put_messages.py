@@ -2,6 +2,7 @@
 
 import base64
 import json
+import re
 import zlib
 from collections.abc import Callable
 from pathlib import Path
@@ -50,7 +51,7 @@ def test_a_batch_id_stands_for_one_input(commitlake: Commitlake, store: Store, t
     other = write_jsonl(tmp_path / "c.jsonl", [{"topic": "orders", "body": "a", "tags": "y"}])
     refused = put(commitlake, store, other, "--batch-id", "B:1")
     assert refused.exit_status == 2
-    assert "batch id B:1 has put another input" in refused.stderr
+    assert refused.result["error_code"] == "BATCH_ID_REUSED"
     assert put(commitlake, store, other, "--batch-id", "B").result["appended"] == 1  # B is not B:1
     assert bodies(store) == ["a", "a"]
 
@@ -113,7 +114,7 @@ def test_bad_rows_of_a_batch_id_are_kept_once_and_those_of_another_input_are_ref
         source.write_text("".join(f"{line}\n" for line in lines))
         run = put(commitlake, store, source, "--on-bad", "quarantine", "--batch-id", "orders")
         if run.exit_status:
-            assert "batch id orders has set rows of another input aside" in run.stderr
+            assert run.result["error_code"] == "BATCH_ID_REUSED"
         kept = store.rejected_messages.orderBy("arrival").collect()
         assert [row.arrival for row in kept] == list(range(len(kept)))
         return run.exit_status, [row.raw for row in kept]
@@ -130,7 +131,7 @@ def test_one_bad_row_and_nothing_is_put(commitlake: Commitlake, store: Store, tm
     rows = [{"topic": "orders", "body": "a"}] * 30 + [{"topic": "orders"}] * 25
     run = put(commitlake, store, write_jsonl(tmp_path / "a.jsonl", rows))
     assert run.exit_status == 2
-    assert "25 of 55 rows cannot be put, so none was" in run.stderr
+    assert (run.result["error_code"], "25 of 55 rows" in run.stderr) == ("INVALID_ROWS", True)
     assert "a.jsonl line 31: body is missing" in run.stderr
     assert "a.jsonl line 50: body is missing" in run.stderr
     assert "line 51:" not in run.stderr
@@ -148,7 +149,7 @@ def test_bad_rows_of_an_input_to_be_arranged_are_named_by_their_lines(
     run = put(commitlake, store, write_jsonl(tmp_path / "a.jsonl", rows), *options)
     assert run.exit_status == 2
     assert "a.jsonl line 2: body is missing" in run.stderr
-    assert "writing the input down" not in run.stderr
+    assert "sorting the input" not in run.stderr
     assert "calling the selector" not in run.stderr
 
 
@@ -179,7 +180,7 @@ def test_each_bad_row_is_told_with_its_line(
     run = put(commitlake, store, write_jsonl(tmp_path / "a.jsonl", rows))
     assert run.exit_status == 2
     for line, complaint in (
-        (1, "its body is 1001 bytes; at most 1000 (maxMessageSize)"),
+        (1, "its body is 1001 bytes; the limit is 1000 (maxMessageSize)"),
         (3, "queue_id is 4; topic T has queues 0 to 3"),
         (4, "unknown column tagz"),
     ):
@@ -231,7 +232,7 @@ def test_what_is_put_to_retries_is_for_a_group_and_no_batch(
     batch = write_jsonl(tmp_path / "batch.jsonl", [{**retry, "batch": "1"}, {**retry, "batch": "1"}])
     refused = put(commitlake, store, batch)
     assert refused.exit_status == 2
-    assert "a batch cannot be sent to retries (topic %RETRY%billing)" in refused.stderr
+    assert re.search(r"line 1: .*batch.*%RETRY%billing", refused.stderr)
     assert store.subscription_groups.where("`group` = 'billing'").isEmpty()
     assert put(commitlake, store, alone).result["appended"] == 1
     assert store.subscription_groups.where("`group` = 'billing'").count() == 1
@@ -305,7 +306,7 @@ def test_what_is_compressed_a_rocketmq_consumer_can_read(
     assert bytes(opened.readAllBytes()) == body
     assert SYS_FLAG_BITS[Codec(compression)] | 1 == sys_flag
     assert unpacked(bytes(packed), sys_flag, len(body)) == body
-    with pytest.raises(BodyTooLarge, match=f"unpacks to more than {len(body) - 1} "):
+    with pytest.raises(BodyTooLarge, match=f"more than {len(body) - 1} "):
         unpacked(bytes(packed), sys_flag, len(body) - 1)
 
 
@@ -357,7 +358,7 @@ def test_a_selector_of_ones_own_chooses(
     ]
     missing = put(commitlake, store, source, "--selector", "my_selectors:nothing")
     assert missing.exit_status == 2
-    assert "has no function nothing" in missing.stderr
+    assert missing.result["error_code"] == "USER_CODE_NOT_FOUND"
 
 
 @pytest.mark.slow

@@ -1,0 +1,147 @@
+"""Read the commit history of a Delta input, to select its new files and keep them in commit order."""
+
+import json
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import cache
+from urllib.parse import unquote
+
+from pyspark.sql import SparkSession
+
+from commitlake.pipelines.inputs.files import InputFile, InputListing, list_input
+from commitlake.pipelines.spark_internals.delta_log import DeltaTable
+from commitlake.pipelines.spark_internals.files import length_of, read_bytes, sizes_and_times
+
+
+@dataclass(frozen=True)
+class SourceCommit:
+    """One commit of a Delta input. File paths are decoded.
+
+    Attributes:
+        added: Files that the commit added, sorted.
+        removed: Files that the commit removed.
+        adds_rows: Whether the added files hold new data, unlike those of a compaction.
+        changes_rows: Whether it updated, deleted, overwrote or restored rows.
+    """
+
+    version: int
+    operation: str = ""
+    added: tuple[str, ...] = ()
+    removed: frozenset[str] = frozenset()
+    adds_rows: bool = False
+    changes_rows: bool = False
+
+
+class DeltaSource:
+    """A Delta input up to the version of the listing `latest`."""
+
+    def __init__(self, spark: SparkSession, latest: InputListing) -> None:
+        assert latest.version is not None
+        self._spark, self.latest, self.version = spark, latest, latest.version
+        self.table = DeltaTable(spark, latest.path)
+        self._commit = cache(self._read_commit)
+
+    def commits(self, first: int, last: int) -> list[SourceCommit]:
+        """Return the commits `first` to `last`, inclusive, without those that Delta's log cleanup has deleted."""
+        commits = []
+        for version in range(last, first - 1, -1):
+            if (commit := self._commit(version)) is None:
+                break
+            commits.append(commit)
+        return commits[::-1]
+
+    def listing(self, version: int) -> InputListing | None:
+        """List a version's files by URI. Return None if the version can no longer be reconstructed."""
+        if version == self.version:
+            return self.latest
+        if self.table.at_version(version) is None:
+            return None
+        return list_input(self._spark, self.latest.path, delta_version=version)
+
+    def appended_by(self, commits: Sequence[SourceCommit]) -> InputListing | None:
+        """List the files of one of the `append_runs` in commit order. Return None if they are no longer readable."""
+        listing = self.listing(commits[-1].version)
+        if listing is None:
+            return None
+        paths = [path for commit in commits for path in commit.added]
+        appended = listing.with_files(files_by_path(listing.files, paths).values())
+        return appended if len(appended.files) == len(paths) and self.is_readable(appended) else None
+
+    def is_readable(self, listing: InputListing) -> bool:
+        """Return whether VACUUM has left all listed files in place."""
+        removed = {file.uri for file in listing.files} - {file.uri for file in self.latest.files}
+        return None not in sizes_and_times(self._spark, sorted(removed))
+
+    def in_commit_order(self, listing: InputListing) -> InputListing:
+        """Sort a full snapshot by the commit that added each file's oldest rows.
+
+        Files that predate the retained history come first, by modification time.
+        """
+        assert listing.version is not None
+        added_in: dict[str, int] = {}
+        for commit in self.commits(0, listing.version):
+            oldest = min((added_in.get(path, -1) for path in commit.removed), default=commit.version)
+            added_in |= {path: added_in.get(path, oldest) for path in commit.added}
+        rank = {
+            file.uri: (added_in[path], 0) for path, file in files_by_path(listing.files, added_in).items()
+        }
+        older = [file.uri for file in listing.files if file.uri not in rank]
+        for uri, status in zip(older, sizes_and_times(self._spark, older), strict=True):
+            rank[uri] = (-1, status[1] if status else 0)
+        return listing.with_files(sorted(listing.files, key=lambda file: rank[file.uri]))
+
+    def _read_commit(self, version: int) -> SourceCommit | None:
+        path = f"{self.latest.path}/_delta_log/{version:020d}.json"
+        if length_of(self._spark, path) is None:
+            return None
+        actions = [json.loads(line) for line in read_bytes(self._spark, path).splitlines() if line.strip()]
+        adds, removes, infos = (
+            [action[name] for action in actions if action.get(name)]
+            for name in ("add", "remove", "commitInfo")
+        )
+        operation = next((info.get("operation") for info in infos), None) or "unknown operation"
+        adds_rows = any(add["dataChange"] for add in adds)
+        return SourceCommit(
+            version,
+            operation,
+            tuple(sorted(_decoded(add["path"]) for add in adds)),
+            frozenset(_decoded(remove["path"]) for remove in removes),
+            adds_rows,
+            any(remove["dataChange"] for remove in removes) or (adds_rows and operation == "RESTORE"),
+        )
+
+
+def append_runs(commits: Iterable[SourceCommit]) -> Iterator[list[SourceCommit]]:
+    """Group the append-only commits into runs whose files are all live in the run's last version."""
+    run, paths = list[SourceCommit](), set[str]()
+    for commit in commits:
+        if not paths.isdisjoint(commit.removed):
+            yield run
+            run, paths = [], set()
+        if commit.adds_rows and not commit.changes_rows:
+            run.append(commit)
+            paths.update(commit.added)
+    if run:
+        yield run
+
+
+def files_by_path(files: Iterable[InputFile], paths: Iterable[str]) -> dict[str, InputFile]:
+    """Match the paths of commits with listed files, in the order of `paths`. Unlisted paths are omitted."""
+    by_name = defaultdict(list)
+    for file in files:
+        uri = _decoded(file.uri)
+        by_name[uri.rpartition("/")[2]].append((uri, file))
+    return {
+        path: file
+        for path in paths
+        for uri, file in by_name.get(path.rpartition("/")[2], ())
+        if f"/{uri}".endswith(f"/{path.lstrip('/')}")
+    }
+
+
+def _decoded(path: str) -> str:
+    """Remove all percent-encoding. Partition values, the Delta log and Spark's listings each add a layer."""
+    while (decoded := unquote(path)) != path:
+        path = decoded
+    return path.replace(":///", ":/", 1)

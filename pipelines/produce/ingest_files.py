@@ -1,0 +1,138 @@
+"""Incremental ingestion of files: put those that the journal does not know, and reject those that have changed."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.inputs.files import InputFile, InputListing
+from commitlake.pipelines.log.ingestions import (
+    FILE,
+    Journal,
+    JournalBatch,
+    JournalInput,
+    input_name,
+    plan_abandon,
+)
+from commitlake.pipelines.produce.fingerprints import fingerprints
+from commitlake.pipelines.produce.journaled_put import JournalChangedError, JournaledPut
+from commitlake.pipelines.produce.legacy_batches import legacy_file_batches
+from commitlake.pipelines.produce.put_input import BatchCounts, PutOptions
+from commitlake.pipelines.spark_internals.files import sizes_and_times
+from commitlake.pipelines.store.context import JobContext
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.threads import spark_thread_pool
+
+_FILES_NAMED = 5
+
+
+def ingest_files(
+    context: JobContext, snapshot: Snapshot, listing: InputListing, options: PutOptions
+) -> Iterator[BatchCounts]:
+    """Resume interrupted batches of the listed files, then put the new files as one batch."""
+    identity = options.input.identity
+    files = {input_name(file.uri, identity): file for file in listing.files}
+    puts = JournaledPut(context, options, snapshot, FILE, list(files))
+    journal, known = puts.journal, dict(puts.known)
+    touched, changed = _touched_and_changed(context, files, known)
+    pending = {batch.batch_id: batch for entry in known.values() if (batch := journal.pending(entry))}
+    resumable = [
+        (batch, _files_to_resume(context, journal, batch, files, changed)) for batch in pending.values()
+    ]
+    if changed:
+        raise BadInput(
+            f"Files changed after they were put: {_describe([files[name].name for name in changed])}. Nothing was "
+            "written. Restore or remove them and deliver new messages in new files. To put a changed file again in full, "
+            "rename it or pass a new --batch-id.",
+            code="INGESTED_FILE_CHANGED",
+        )
+    if touched:
+        puts.record(touched)  # so that the next run need not read them again
+    yield from puts.completed(entry for entry in known.values() if entry.batch_id not in pending)
+    for batch, batch_files in resumable:
+        context.info(f"resuming batch {batch.batch_id}")
+        yield puts.put(listing.with_files(batch_files), resumes=batch)
+
+    def put_files(chosen: Sequence[InputFile], resumes: JournalBatch | None = None) -> BatchCounts:
+        with spark_thread_pool(context.spark) as thread:
+            entries = thread.submit(_entries, context, chosen, identity)
+            return puts.put(listing.with_files(chosen), entries.result, resumes=resumes)
+
+    def unknown() -> list[InputFile]:
+        return [file for name, file in files.items() if name not in puts.known]
+
+    legacy = {} if identity else journal.legacy
+    for batch, legacy_files in legacy_file_batches(listing.files, unknown(), legacy):
+        yield put_files(legacy_files, batch)
+    if new := unknown():
+        last_legacy_ms = max((batch.modified_ms or 0 for batch in legacy.values()), default=0)
+        if old := [file.name for file in new if file.modified_ms < last_legacy_ms]:
+            context.warn(
+                f"Treating as new: {_describe(old)}. These files predate the last put by an earlier release, but match "
+                "none of its batches. If it put them along with files that have since changed, they are now duplicated."
+            )
+        yield put_files(new)
+
+
+def _entries(context: JobContext, files: Sequence[InputFile], identity: str) -> list[JournalInput]:
+    checksums = fingerprints(context.spark, files)
+    return [
+        JournalInput(
+            FILE, input_name(file.uri, identity), None, file.size_bytes, file.modified_ms, checksum, position
+        )
+        for position, (file, checksum) in enumerate(zip(files, checksums, strict=True))
+    ]
+
+
+def _touched_and_changed(
+    context: JobContext, files: Mapping[str, InputFile], known: Mapping[str, JournalInput]
+) -> tuple[list[JournalInput], list[str]]:
+    """Return updated entries for files that differ only in modification time, and the names of changed files."""
+    modified = [
+        entry
+        for name, entry in known.items()
+        if not files[name].has_status(entry.size_bytes or 0, entry.modified_ms or 0)
+    ]
+    same_size = [entry for entry in modified if entry.size_bytes == files[entry.name].size_bytes]
+    checksums = fingerprints(context.spark, [files[entry.name] for entry in same_size])
+    touched = {
+        entry.name: replace(entry, modified_ms=files[entry.name].modified_ms)
+        for entry, checksum in zip(same_size, checksums, strict=True)
+        if checksum is not None and checksum == entry.fingerprint
+    }
+    return list(touched.values()), [entry.name for entry in modified if entry.name not in touched]
+
+
+def _files_to_resume(
+    context: JobContext,
+    journal: Journal,
+    batch: JournalBatch,
+    files: Mapping[str, InputFile],
+    changed: Sequence[str],
+) -> list[InputFile]:
+    """Return the files of an incomplete batch in their original order.
+
+    Raises:
+        JournalChangedError: After abandoning a batch whose files changed before it appended anything.
+        StoreError: If the batch can be neither resumed nor abandoned.
+    """
+    entries = sorted(journal.inputs_of(batch), key=lambda entry: entry.position or 0)
+    unlisted = [entry.uri for entry in entries if entry.name not in files]
+    modified = [entry.uri for entry in entries if entry.name in changed]
+    if not unlisted and not modified:
+        return [files[entry.name] for entry in entries]
+    if not batch.appends and (modified or None in sizes_and_times(context.spark, unlisted)):
+        context.commit(partial(plan_abandon, batch_id=batch.batch_id))
+        raise JournalChangedError
+    raise StoreError(
+        f"Batch {batch.batch_id} is incomplete, with {sum(append.messages for append in batch.appends):,} messages "
+        f"appended, and some of its files are changed or not in this input: {_describe([*modified, *unlisted])}. Repeat "
+        "the put with the original files. If they are gone, remove the batch's other files from the input (the "
+        "ingestions table lists them) and put the missing rows under a new --batch-id.",
+        code="BATCH_NOT_RESUMABLE",
+    )
+
+
+def _describe(names: Sequence[str]) -> str:
+    more = len(names) - _FILES_NAMED
+    return ", ".join(names[:_FILES_NAMED]) + (f" and {more:,} more" if more > 0 else "")

@@ -1,0 +1,129 @@
+"""Put batches whose inputs are recorded in the ingestion journal before the first append."""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from itertools import accumulate
+
+from commitlake.pipelines.inputs.files import InputListing
+from commitlake.pipelines.log.ingestions import Journal, JournalBatch, JournalInput, read_journal
+from commitlake.pipelines.produce.counted_input import CountedInput
+from commitlake.pipelines.produce.put import InputRows, Put
+from commitlake.pipelines.produce.put_input import BatchCounts, PutOptions, put_input
+from commitlake.pipelines.store.context import JobContext
+from commitlake.pipelines.store.head import read_head
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas.ingestions import INGESTIONS
+
+
+class JournalChangedError(Exception):
+    """The journal entries from which a put was planned are out of date, so it must be planned again."""
+
+
+class JournaledPut:
+    """Puts the batches that were planned from one reading of the journal.
+
+    Attributes:
+        journal: That reading.
+        known: The current entry of each named input, including those written through this object.
+    """
+
+    def __init__(
+        self, context: JobContext, options: PutOptions, snapshot: Snapshot, kind: str, names: Sequence[str]
+    ) -> None:
+        self._context, self._options, self._kind, self._names = context, options, kind, names
+        self.journal = read_journal(snapshot, kind, names)
+        self.known = self.journal.current()
+
+    def put(
+        self,
+        listing: InputListing,
+        entries: Callable[[], Sequence[JournalInput]] = tuple,
+        *,
+        resumes: JournalBatch | None = None,
+        batch_id: str | None = None,
+    ) -> BatchCounts:
+        """Validate a batch, journal it and append it.
+
+        Args:
+            entries: Returns the inputs to journal: one per listed file, or one for all. A resumed batch needs none.
+            resumes: The batch under which some or all of the rows may already be appended.
+            batch_id: A user-chosen id for a new batch.
+
+        Raises:
+            JournalChangedError: If a concurrent put has claimed one of the inputs.
+        """
+
+        def journal_batch(put: Put) -> None:
+            batch = JournalBatch(put.batch_id, _end_row(put.counted), resumes.appends if resumes else ())
+            self.record(_with_counts(entries(), put), batch)
+
+        return put_input(
+            self._context,
+            listing,
+            self._options,
+            resumes.batch_id if resumes else batch_id,
+            journaled=_appended_rows(resumes) if resumes else None,
+            before_append=journal_batch,
+        )
+
+    def record(self, entries: Sequence[JournalInput], batch: JournalBatch | None = None) -> None:
+        """Journal inputs and a batch. Raise JournalChangedError if another put has journaled one of the named inputs."""
+
+        def plan(snapshot: Snapshot) -> Plan:
+            journal = self._refreshed(snapshot)
+            if batch is None:
+                return Plan((journal.write(entries),))
+            appends = journal.batches.get(batch.batch_id, batch).appends
+            verified = replace(batch, appends=appends, verified_offset=read_head(snapshot).next_offset)
+            return Plan((journal.write(entries, verified),))
+
+        self._context.commit(plan)
+        self.known |= {entry.name: entry for entry in entries}
+
+    def completed(self, entries: Iterable[JournalInput]) -> list[BatchCounts]:
+        """Return the counts of inputs that need no put, per batch and oldest first."""
+        counts: dict[str, BatchCounts] = {}
+        for entry in entries:
+            if entry.batch_id:
+                batch = counts.setdefault(entry.batch_id, BatchCounts(entry.batch_id, is_skipped=True))
+                batch.already += entry.messages
+                batch.rejected += entry.rejected
+        return list(counts.values())
+
+    def _refreshed(self, snapshot: Snapshot) -> Journal:
+        if snapshot.version(INGESTIONS) == self.journal.snapshot.version(INGESTIONS):
+            return self.journal
+        journal = read_journal(snapshot, self._kind, self._names)
+        if journal.current() != self.known:
+            raise JournalChangedError
+        return journal
+
+
+def _appended_rows(batch: JournalBatch) -> dict[InputRows, int]:
+    parts = {(append.first_row, append.end_row): append.messages for append in batch.appends}
+    # Appends are made in input order, so any rows before the first known one were invalid or have expired.
+    first_row = min((first for first, _ in parts), default=0)
+    return {(0, first_row): 0, **parts} if first_row else parts
+
+
+def _end_row(counted: CountedInput) -> int:
+    """Return the end of the last split that has a valid row. The batch's last append reaches at least this row."""
+    ends = accumulate(split.rows for split in counted.splits)
+    return max((end for end, split in zip(ends, counted.splits, strict=True) if split.good_rows), default=0)
+
+
+def _with_counts(entries: Sequence[JournalInput], put: Put) -> list[JournalInput]:
+    valid, invalid = Counter[int](), Counter[int]()
+    if len(entries) == 1:
+        valid[0], invalid[0] = put.counted.good_rows, put.counted.bad_rows
+    else:
+        for split in put.listed.splits:
+            file = put.listed.source.hashes[split.id[0]]
+            valid[file] += split.good_rows
+            invalid[file] += split.bad_rows
+    return [
+        replace(entry, batch_id=put.batch_id, messages=valid[index], rejected=invalid[index])
+        for index, entry in enumerate(entries)
+    ]

@@ -1,0 +1,156 @@
+"""Incremental ingestion of a landing directory."""
+
+import os
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from pyspark.sql import SparkSession
+
+from commitlake.pipelines.inputs.files import InputFile, files_at, input_digest
+from commitlake.pipelines.log.ingestions import JournalBatch
+from commitlake.pipelines.produce.fingerprints import fingerprints, scanned_checksums
+from commitlake.pipelines.produce.legacy_batches import legacy_file_batches
+from commitlake.schemas import INGESTIONS
+from tests.conftest import write_jsonl
+from tests.life import B, Life
+from tests.produce.conftest import CrashAfter
+from tests.produce.puts import expire_first_segment, put, put_error, put_without_journal
+from tests.races import in_threads
+
+
+@pytest.fixture
+def landing(tmp_path: Path) -> Path:
+    directory = tmp_path / "landing zone"
+    directory.mkdir()
+    return directory
+
+
+def arrive(landing: Path, *names: str) -> None:
+    for name in names:
+        write_jsonl(landing / f"{name}.jsonl", [{"topic": "T", "body": name}])
+
+
+def test_only_new_files_are_put(life: Callable[..., Life], landing: Path) -> None:
+    store = life()
+    assert put(store, landing) == (0, 0)
+    arrive(landing, "b", "c")
+    assert put(store, landing) == (2, 0)
+    arrive(landing, "a")
+    assert put(store, landing) == (1, 2)
+    assert put(store, landing / "c.jsonl") == (0, 1)
+    assert store.bodies() == ["b", "c", "a"]
+
+
+def test_touched_file_is_skipped_and_changed_file_is_rejected(
+    life: Callable[..., Life], landing: Path
+) -> None:
+    store = life()
+    arrive(landing, "a")
+    put(store, landing)
+    os.utime(landing / "a.jsonl", (1_000, 1_000))
+    assert put(store, landing) == (0, 1)
+    for body in ("z", "longer"):
+        write_jsonl(landing / "a.jsonl", [{"topic": "T", "body": body}])
+        assert put_error(store, landing) == "INGESTED_FILE_CHANGED"
+    assert put(store, landing, batch_id="corrected") == (1, 0)
+    assert store.bodies() == ["a", "longer"]
+
+
+@pytest.mark.slow
+def test_interrupted_batch_resumes_before_new_files(
+    life: Callable[..., Life], landing: Path, crash_after: CrashAfter
+) -> None:
+    store = life()
+    arrive(landing, "b", "c")
+    with crash_after(1):
+        put(store, [landing / "c.jsonl", landing / "b.jsonl"])
+    assert put_error(store, landing / "b.jsonl") == "BATCH_NOT_RESUMABLE"
+    arrive(landing, "a")
+    os.utime(landing / "b.jsonl", (1_000, 1_000))
+    assert put(store, landing) == (2, 1)
+    assert store.bodies() == ["c", "b", "a"]
+
+
+@pytest.mark.slow
+def test_batch_without_appends_is_abandoned_if_a_file_disappears(
+    life: Callable[..., Life], landing: Path, crash_after: CrashAfter
+) -> None:
+    store = life()
+    arrive(landing, "a", "b")
+    with crash_after(0):
+        put(store, landing)
+    (landing / "a.jsonl").unlink()
+    assert put(store, landing) == (1, 0)
+    arrive(landing, "a")
+    assert put(store, landing, dispatch=True) == (1, 1)
+    assert store.bodies() == ["b", "a"]
+    store.expect_promises()
+
+
+@pytest.mark.slow
+def test_progress_survives_retention(
+    life: Callable[..., Life], landing: Path, crash_after: CrashAfter
+) -> None:
+    store = life(mappedFileSizeCommitLog=4096)
+    arrive(landing, "a", "b")
+    with crash_after(1):
+        put(store, landing)
+    arrive(landing, "c")
+    put(store, landing / "c.jsonl")
+    expire_first_segment(store)
+    assert put(store, landing) == (1, 2)
+    assert put(store, landing) == (0, 3)
+    assert [bytes(row.body) for row in store.rows() if row.topic == "T"] == [b"b"]
+
+
+@pytest.mark.slow
+def test_files_lost_in_a_failover_are_put_again(life: Callable[..., Life], landing: Path) -> None:
+    store = life()
+    arrive(landing, "a")
+    put(store, landing)
+    lagging = store.copied("lagging")
+    for name in "bcde":
+        arrive(landing, name)
+        put(store, landing)
+    shutil.copytree(store.store.path(INGESTIONS), lagging.store.path(INGESTIONS), dirs_exist_ok=True)
+    assert put(lagging, landing) == (4, 1)
+    assert lagging.bodies() == list("abcde")
+
+
+@pytest.mark.slow
+def test_concurrent_puts_ingest_each_file_once(life: Callable[..., Life], landing: Path) -> None:
+    store = life()
+    arrive(landing, "a", "b")
+    reverse = [landing / "b.jsonl", landing / "a.jsonl"]
+    results = in_threads(lambda: put(store, landing), lambda: put(store, reverse))
+    assert sorted(results) == [(0, 2), (2, 0)]
+    assert sorted(store.bodies()) == ["a", "b"]
+
+
+@pytest.mark.slow
+def test_files_put_before_the_journal_are_not_repeated(life: Callable[..., Life], landing: Path) -> None:
+    store = life()
+    arrive(landing, "b", "c")
+    put_without_journal(store, landing)
+    store.put(B, {"topic": "T", "body": "unrelated"})
+    arrive(landing, "a")
+    assert put(store, landing) == (1, 2)
+    assert put(store, landing) == (0, 3)
+    assert store.bodies() == ["b", "c", "unrelated", "a"]
+
+
+def test_legacy_batches_match_single_files_and_subdirectories() -> None:
+    files = [InputFile(name, f"file:///{name}", name, 1, 5) for name in ("a", "day/1", "day/2", "y", "z")]
+    digests = [input_digest("csv", None, batch) for batch in (files[1:3], files[4:])]
+    matched = legacy_file_batches(files, files, {digest: JournalBatch(digest, 1) for digest in digests})
+    assert [batch_files for _, batch_files in matched] == [files[1:3], files[4:]]
+
+
+def test_executors_and_driver_compute_the_same_checksums(spark: SparkSession, landing: Path) -> None:
+    arrive(landing, "a", "b%20#")
+    files = files_at(spark, str(landing))
+    scanned = scanned_checksums(spark, files)
+    assert [scanned[file.uri] for file in files] == fingerprints(spark, files)
+    assert len(set(scanned.values())) == 2
