@@ -1,11 +1,11 @@
-"""put_messages against a plain Delta append of the same finished columns.
+"""Compare put_messages, from Parquet and from a DataFrame, with a plain Delta append of the finished log rows.
 
     python benchmarks/put_messages.py [--messages 2000000] [--rounds 5] [--warm-ups 12] | --small
 
-Messages of 300 bytes from Parquet, over 20 topics × 8 queues, then with 90 % of them in one queue. Plain is what a user
-would do without a message store: read the finished columns from Parquet and append them to a Delta table partitioned alike,
-with Parquet's own zstd level (3) and with the one spark-conf sets (1). All are timed warm, in turn, in one process.
-Then (--small): ten messages to a log of 50 appends and to one of 1,000, in turn.
+The 300-byte messages are spread over 20 topics × 8 queues, then skewed with 90 % in one queue. The DataFrame reads the same
+Parquet files. The baseline appends to an identically partitioned Delta table at Parquet's default zstd level (3) and at the
+level in spark-conf (1). All variants alternate in one warm session.
+--small instead times a put of ten messages to logs of 50 and 1,000 appends.
 """
 
 import argparse
@@ -22,18 +22,18 @@ from pyspark.sql import functions as F
 
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.session import session
-from commitlake.pipelines.admin.create import PLAIN_DELTA, make_store
+from commitlake.pipelines.admin.create import make_store
 from commitlake.pipelines.metadata.topics import TopicConfig, plan_first_topics, plan_make_topics
-from commitlake.pipelines.produce.put_input import PutOptions, put_input
+from commitlake.pipelines.produce.operation import put_messages
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.store.tables import PLAIN_DELTA
 from commitlake.schemas import COMMITLOG
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 from benchmarks.figures import keep
 
-# The first put of a session takes nearly twice as long as the fifth, which takes a tenth more than the eleventh: the JVM
-# compiles what it runs, Spark's planner last.
+# JIT compilation makes the first put nearly twice as slow as the fifth, and the fifth 10 % slower than the eleventh.
 WARM_UPS = 12
 SHORT_LOG, LONG_LOG = 50, 1_000
 
@@ -65,10 +65,12 @@ def new_store(spark: SparkSession, directory: Path) -> Store:
     return store
 
 
-def put(spark: SparkSession, store: Store, path: Path, batch_id: str, format: str = "parquet") -> float:
+def put(
+    spark: SparkSession, store: Store, source: Path | DataFrame, batch_id: str | None, format: str = "parquet"
+) -> float:
     run = Run("put_messages", store.uri, 1_700_000_000_000, quiet=True)
     started = time.monotonic()
-    put_input(run, PutOptions(str(path), format, batch_id))
+    put_messages(run, source, format=format, batch_id=batch_id)
     return time.monotonic() - started
 
 
@@ -103,9 +105,11 @@ def compare(spark: SparkSession, work: Path, count: int, hot: bool, rounds: int,
     )
     for _ in range(warm_ups):
         plain_append(spark, finished, plain, "3")
-    puts, plains, tuned = [], [], []
+    put(spark, store, spark.read.parquet(str(source)), "warm-up-dataframe")
+    puts, frames, plains, tuned = [], [], [], []
     for number in range(rounds):
         puts.append(put(spark, store, source, f"round-{number}"))
+        frames.append(put(spark, store, spark.read.parquet(str(source)), f"dataframe-{number}"))
         plains.append(plain_append(spark, finished, plain, "3"))
         tuned.append(plain_append(spark, finished, plain, "1"))
     ours = statistics.median(puts)
@@ -113,12 +117,13 @@ def compare(spark: SparkSession, work: Path, count: int, hot: bool, rounds: int,
     print(f"{count:,} messages, {kind}, {log_bytes / count:.0f} bytes of log each, median of {rounds} rounds")
     for name, times in (
         ("put_messages", puts),
+        ("from a DataFrame", frames),
         ("plain, zstd level 3", plains),
         ("plain, zstd level 1", tuned),
     ):
         median = statistics.median(times)
         rounds_text = ", ".join(f"{seconds:.2f}" for seconds in times)
-        share = "" if times is puts else f"   put / plain {median / ours:.2f} ×"
+        share = "" if times is puts else f"   put speed / this {median / ours:.2f} ×"
         print(
             f"  {name:20} {median:6.2f} s {count / median:>9,.0f} messages/s  ({rounds_text}){share}",
             flush=True,
@@ -126,6 +131,7 @@ def compare(spark: SparkSession, work: Path, count: int, hot: bool, rounds: int,
     plain_level_1 = statistics.median(tuned)
     kind = "90 % in one queue" if hot else "evenly"
     keep(f"put, {kind}", count / ours, "messages/s", plain_Delta_append_zstd_1=count / plain_level_1)
+    keep(f"DataFrame put, {kind}", count / statistics.median(frames), "messages/s", Parquet_put=count / ours)
 
 
 def small_appends(spark: SparkSession, work: Path) -> None:
@@ -164,10 +170,10 @@ def main() -> None:
             for hot in (False, True):
                 compare(spark, Path(directory), options.messages, hot, options.rounds, options.warm_ups)
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
-    print(f"driver's Python at most {peak:,.0f} MiB")
+    print(f"peak memory of the Python driver: {peak:,.0f} MiB")
     print(
-        "bound by: the write itself (Parquet encoding, zstd) on all cores, as plain is; on top of it the input is read "
-        "a first time to be counted, and two tables are committed, one after the other"
+        "bottleneck: Parquet encoding and zstd on all cores, as in the baseline. A put adds a counting pass and a second "
+        "commit; a DataFrame is also staged."
     )
 
 

@@ -111,7 +111,7 @@ class History:
             offsets = [row.physical_offset for row in chance.sample(plain, min(3, len(plain)))]
             self.note(f"send back at {clock - B}, {limit} an append: {offsets}")
             path = self.store.input(*[{"physical_offset": offset} for offset in offsets])
-            with few_an_append("commitlake.jobs.send_back", "plan_send_back", limit):
+            with few_an_append("commitlake.pipelines.retry.operation", "plan_send_back", limit):
                 self.store.job("send_back", clock, "--group", "g", "--input", path)
             model.send_back("g", offsets, clock)
         elif step == "end" and halves:

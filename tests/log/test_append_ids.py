@@ -19,9 +19,9 @@ def test_names_a_batch_can_have(name: str | None) -> None:
 @pytest.mark.parametrize(
     ("name", "said"),
     [
-        ("import:0-100", "ids that begin with import: are the store's own"),
-        ("trace:orders", "ids that begin with trace: are the store's own"),
-        ("orders:0-5", "an id that ends with :NUMBER-NUMBER names one append of a batch"),
+        ("import:0-100", "import: and trace: are reserved"),
+        ("trace:orders", "trace: are reserved"),
+        ("orders:0-5", ":NUMBER-NUMBER is reserved"),
         ("", "expected 1 to 200 letters"),
         ("orders\n", "expected 1 to 200 letters"),
         ("or ders", "expected 1 to 200 letters"),

@@ -63,9 +63,9 @@ def test_a_parked_message_keeps_where_it_is_parked() -> None:
 @pytest.mark.parametrize(
     ("rows", "complaint"),
     [
-        ([{}, {"topic": "U"}], r"batch 'b' has messages of 2 topics (T, U); one is allowed"),
-        ([{"queue_id": 0}, {"queue_id": 1}], "batch 'b' has messages for different queues; one is allowed"),
-        ([{"shard": 1}, {"shard": 2}], "batch 'b' has messages for different queues; one is allowed"),
+        ([{}, {"topic": "U"}], r"batch 'b' spans 2 topics (T, U); expected one"),
+        ([{"queue_id": 0}, {"queue_id": 1}], "batch 'b' has messages for different queues; expected one queue"),
+        ([{"shard": 1}, {"shard": 2}], "batch 'b' has messages for different queues; expected one queue"),
         ([{"topic": "%RETRY%g"}, {"topic": "%RETRY%g"}], "batch 'b' is for the retry topic %RETRY%g; a batch cannot be"),
     ],
     ids=["two topics", "two queues", "two keys", "retry topic"],
@@ -78,8 +78,8 @@ def test_a_bad_message_of_a_batch_keeps_its_own_reason_and_the_others_get_one() 
     assert units({}, {"reason": "bad"}, {}) == (
         [],
         [
-            (0, 1, "another message of its batch 'b' is bad"),
-            (2, 3, "another message of its batch 'b' is bad"),
+            (0, 1, "another message in batch 'b' is invalid"),
+            (2, 3, "another message in batch 'b' is invalid"),
         ],
     )
 
@@ -92,7 +92,7 @@ def test_a_batch_of_exactly_the_limit_is_put_whole() -> None:
     ("limits", "said"),
     [
         ({"on_wire": 99}, "is 100 bytes; at most 99 (maxMessageSize)"),
-        ({"in_log": 199}, "is 200 bytes in the log; at most 199 (mappedFileSizeCommitLog less 8)"),
+        ({"in_log": 199}, "is 200 bytes in the log; at most 199 (mappedFileSizeCommitLog minus 8)"),
     ],
 )
 def test_a_byte_more_is_refused_or_cut(limits: dict[str, int], said: str) -> None:

@@ -115,7 +115,7 @@ def copied(store: Life, now: int, *chosen: dict[str, Any]) -> CopyPlan:
 def test_what_is_chosen_twice_is_not_copied(life: Callable[..., Life], ranks: tuple[int, int]) -> None:
     store = life()
     store.append({"topic": "orders"})
-    with pytest.raises(StoreError, match="expected one copy of the message at byte 0"):
+    with pytest.raises(StoreError, match="offset 0 was selected 2 times"):
         copied(store, B, *[{"source_offset": 0, "order": n, "rank": rank} for n, rank in enumerate(ranks)])
 
 

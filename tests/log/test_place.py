@@ -65,7 +65,7 @@ def test_what_waits_has_room_for_what_its_copies_gain(life: Callable[..., Life])
     timed = {"topic": "T" * 100, "unique_key": "K", "deliver_at_ms": B + 10_000}
     too_long = small.input({**timed, "body": "b" * 3_780})
     refused = small.job("put_messages", B, "--input", too_long, exit_status=2)
-    assert "at most 3576 (mappedFileSizeCommitLog less 8, and 512 for what its copies gain)" in refused.stderr
+    assert "3576 (mappedFileSizeCommitLog" in refused.stderr
     small.put(B, {**timed, "body": "b" * 3_200})
     assert small.deliver(B + 20_000)["delivered"] == 1
     assert [(row.topic, row.physical_offset) for row in small.rows()] == [(WHEEL, 0), ("T" * 100, 4_096)]

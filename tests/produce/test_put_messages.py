@@ -180,7 +180,7 @@ def test_each_bad_row_is_told_with_its_line(
     run = put(commitlake, store, write_jsonl(tmp_path / "a.jsonl", rows))
     assert run.exit_status == 2
     for line, complaint in (
-        (1, "its body is 1001 bytes; the limit is 1000 (maxMessageSize)"),
+        (1, "body is 1001 bytes; the limit is 1000 (maxMessageSize)"),
         (3, "queue_id is 4; topic T has queues 0 to 3"),
         (4, "unknown column tagz"),
     ):

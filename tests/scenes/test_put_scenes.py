@@ -77,7 +77,7 @@ def test_control_c_ends_a_put_with_one_sentence(new_store: Callable[..., Store],
     status, said = end(process)
     assert status == 1
     assert '"job": "put_messages", "status": "failed"' in said
-    assert "error: put_messages was interrupted; nothing is lost, it is safe to run again" in said
+    assert "error: put_messages was interrupted; completed commits are kept and it is safe to retry" in said
     assert "Traceback" not in said
 
 
@@ -105,11 +105,11 @@ def test_two_processes_put_at_once_and_both_are_in_the_log(
 
 def put_in_thread(store: Store, source: Path, batch_id: str | None = None) -> Callable[[], dict[str, Any]]:
     from commitlake.jobs.launch.run import Run
-    from commitlake.pipelines.produce.put_input import PutOptions, put_input
+    from commitlake.pipelines.produce.operation import put_messages
 
-    return lambda: put_input(
-        Run("put_messages", store.uri, 1_000, quiet=True), PutOptions(str(source), batch_id=batch_id)
-    )
+    return lambda: put_messages(
+        Run("put_messages", store.uri, 1_000, quiet=True), source, batch_id=batch_id
+    ).as_dict()
 
 
 def test_two_threads_put_at_once_and_both_are_in_the_log(

@@ -15,9 +15,18 @@ from tests.life import DISCARDED, OP, SCHEDULE, B, Life, raw
 from tests.scenes.processes import Moment, end, kill_at, start
 
 KEPT_WAITING = 30
+# The module that calls each command's planner.
+OPERATIONS = {
+    "deliver": "delay.operation",
+    "send_back": "retry.operation",
+    "redrive": "retry.redrive_operation",
+    "end_transactions": "transaction.operation",
+    "check_transactions": "transaction.operation",
+}
 # A job's plan takes a few rows at a time, so that a kill finds some of them appended and others not.
 FOUR_AT_A_TIME = (
-    "import functools, commitlake.jobs.{job} as job; job.{plan} = functools.partial(job.{plan}, limit=4)"
+    "import functools, commitlake.pipelines.{module} as job; "
+    "job.{plan} = functools.partial(job.{plan}, limit=4)"
 )
 
 # How a job is killed in a scene: at which moment of its commit, and whether the JVM goes with it.
@@ -35,7 +44,7 @@ def kill_in_the_middle(
     nth: int = 1,
 ) -> None:
     """Start a job whose plan takes four rows at a time, and kill it at its nth append."""
-    few, log = FOUR_AT_A_TIME.format(job=job, plan=plan), Path(store.store.uri) / "commitlog"
+    few, log = FOUR_AT_A_TIME.format(module=OPERATIONS[job], plan=plan), Path(store.store.uri) / "commitlog"
     command = (job, "--store", store.store.uri, "--now", now, *arguments)
     kill_at(moment, log, *command, with_jvm=with_jvm, nth=nth, before=few)
 
@@ -113,9 +122,9 @@ def test_two_threads_send_back_the_same_failures_and_each_counts_once(life: Call
 
     def once(_: int) -> dict[str, int]:
         from commitlake.jobs.launch.run import Run
-        from commitlake.jobs.send_back import send_failures
+        from commitlake.pipelines.retry.operation import send_back
 
-        return send_failures(Run("send_back", store.store.uri, B, quiet=True), "g", str(path))
+        return send_back(Run("send_back", store.store.uri, B, quiet=True), str(path), group="g").as_dict()
 
     with ThreadPoolExecutor(2) as pool:
         results = list(pool.map(once, range(2)))
@@ -200,7 +209,7 @@ def test_a_check_killed_at_any_moment_ends_each_transaction_once(life: Callable[
 # A run that sleeps between its plan and its commit, as a driver does whose machine is suspended.
 SLEEPS_AFTER_PLANNING = """
 import os, pathlib, signal
-import commitlake.jobs.{job} as job
+import commitlake.pipelines.{module} as job
 plan, flag = job.{plan}, pathlib.Path({flag!r})
 def planned(*arguments, **more):
     made = plan(*arguments, **more)
@@ -219,7 +228,7 @@ def test_a_deliver_that_wakes_up_late_adds_nothing_others_have_done(
     store = life()
     fill(store)
     flag = tmp_path / "asleep"
-    sleeps = SLEEPS_AFTER_PLANNING.format(job="deliver", plan="plan_deliver", flag=str(flag))
+    sleeps = SLEEPS_AFTER_PLANNING.format(module=OPERATIONS["deliver"], plan="plan_deliver", flag=str(flag))
     process = start("deliver", "--store", store.store.uri, "--now", B + 30_000, before=sleeps)
     deadline = time.monotonic() + 120
     while not flag.exists():
