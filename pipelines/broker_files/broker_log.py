@@ -1,32 +1,42 @@
-"""A broker's log, recovered: its segments, its end, and its next rows for an append."""
+"""A broker's recovered commit log: its segments, its end offset and the batches in which it is imported."""
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.broker_files.chain import CorruptRange, RecordChain, RecordChecks
+from commitlake.pipelines.broker_files.deleted_topics import find_deleted_topics
 from commitlake.pipelines.broker_files.directory import BrokerDirectory
 from commitlake.pipelines.broker_files.queue_bounds import QueueBounds, queue_names, read_queue_bounds
-from commitlake.pipelines.broker_files.recovery import ABORT, LogEnd, RecoveryRules, first_recovered, log_end
+from commitlake.pipelines.broker_files.recovery import (
+    ABORT,
+    LogEnd,
+    RecoveryRules,
+    first_recovered,
+    live_log_end,
+    log_end,
+)
 from commitlake.pipelines.broker_files.rows import SegmentSplit
 from commitlake.pipelines.broker_files.segments import Segment, read_segments
-from commitlake.pipelines.broker_files.survey import SegmentSurvey, SurveyTask, survey_segments
+from commitlake.pipelines.broker_files.survey import QueueExtent, SegmentSurvey, SurveyTask, survey_segments
+from commitlake.pipelines.store.head import LogHead, Queue
 from commitlake.pipelines.store.plan import PlannedContents
 
-# Bytes of a split: some seconds of work for a task, and a file of a few dozen megabytes in the table.
+# The size of a split: a few seconds of work per task, and a table file of a few dozen megabytes.
 PIECE_BYTES = 64 * 1024 * 1024
 
 
 @dataclass(frozen=True)
 class ImportBatch:
-    """The rows of one append: the log's records in [from_offset, to_offset).
+    """The records in [from_offset, to_offset), which are imported in one append.
 
-    pieces        the splits that they are read in
-    records       their number, by the survey; None where the survey began before them or went on after them
-    first_offset  physical offset of the first; None where it is not known
+    Attributes:
+        pieces: The splits to read.
+        records: The record count; None if the surveys cover a different range.
+        first_offset: Physical offset of the first record, if known.
     """
 
     pieces: list[SegmentSplit]
@@ -37,7 +47,7 @@ class ImportBatch:
 
     @property
     def planned(self) -> PlannedContents:
-        """What the append of these rows holds."""
+        """The expected contents of the append."""
         return PlannedContents(self.records, self.first_offset, None, self.to_offset)
 
     @property
@@ -47,11 +57,13 @@ class ImportBatch:
 
 @dataclass
 class BrokerLog:
-    """The log in a broker's directory as its own recovery would leave it.
+    """The log in a broker's directory, as the broker's own recovery would leave it.
 
-    recovered_from  index of the segment at which recovery starts; damage before it is skipped and reported
-    surveys         surveys of segments so far, by the segment's start offset
-    queues          bounds of the queues that have files
+    Attributes:
+        recovered_from: Index of the segment at which recovery starts. Earlier corruption is skipped and reported.
+        queues: The bounds of the queues that have files.
+        deleted: Per deleted topic, the physical offset before which its records belong to no queue.
+        surveys: The surveys made so far, by segment start offset.
     """
 
     spark: SparkSession
@@ -61,7 +73,9 @@ class BrokerLog:
     recovered_from: int
     end: LogEnd
     queues: list[QueueBounds]
+    deleted: Mapping[str, int] = field(default_factory=dict)
     surveys: dict[int, SegmentSurvey] = field(default_factory=dict)
+    _tasks: dict[int, SurveyTask] = field(default_factory=dict)
 
     @classmethod
     def read(
@@ -70,8 +84,19 @@ class BrokerLog:
         directory: BrokerDirectory,
         conf: Mapping[str, str],
         piece_bytes: int = PIECE_BYTES,
+        *,
+        deleted: Mapping[str, int] | None = None,
+        may_be_live: bool = False,
     ) -> "BrokerLog":
-        """The log; its end is found in its last segments with a broker's checks. BadInput where a broker would not start."""
+        """Open the log and find its end by verifying its last segments.
+
+        Args:
+            deleted: The deleted topics that earlier imports found.
+            may_be_live: Treat the `abort` marker as the sign of a running broker rather than a crashed one.
+
+        Raises:
+            BadInput: If a broker would not start on this directory.
+        """
         segments, segment_bytes = read_segments(directory, conf)
         names = queue_names(directory)
         if not segments:
@@ -93,12 +118,18 @@ class BrokerLog:
             )
             for segment in segments[recovered_from:]
         ]
-        surveys = survey_segments(spark, directory, tasks)
-        end = log_end(surveys)
-        if queues_end > end.offset:
-            queues = read_queue_bounds(spark, directory, names, start, end.offset)
-        by_start = {survey.start_offset: survey for survey in surveys}
-        return cls(spark, directory, segments, segment_bytes, recovered_from, end, queues, by_start)
+        log = cls(
+            spark, directory, segments, segment_bytes, recovered_from, LogEnd(start), queues, deleted or {}
+        )
+        surveys = log._survey(tasks)
+        log.end = (
+            live_log_end(surveys, queues_end) if may_be_live and directory.exists(ABORT) else log_end(surveys)
+        )
+        if queues_end > log.end.offset:
+            log.queues = read_queue_bounds(spark, directory, names, start, log.end.offset)
+        # The last survey must not count a record that the broker is still writing.
+        log._survey_again([one for one in surveys if one.start_offset <= log.end.offset < one.end_offset])
+        return log
 
     @property
     def start_offset(self) -> int:
@@ -109,30 +140,78 @@ class BrokerLog:
         """Physical offset up to which the consume queues cover the log."""
         return max([0, *(queue.last_end for queue in self.queues)])
 
-    def queue_ends(self) -> dict[tuple[str, int], int]:
-        """The next offset of each queue, by its files and by the records surveyed so far."""
+    def extents(self) -> list[QueueExtent]:
+        """Return the queue extents of the segments surveyed so far, in log order."""
+        return [one for survey in self.surveyed(self.start_offset, self.end.offset) for one in survey.queues]
+
+    def queue_ends(self) -> dict[Queue, int]:
+        """Return each queue's next offset, from its files and the records surveyed so far."""
         ends = {(queue.topic, queue.queue_id): queue.next_offset for queue in self.queues}
-        for survey in self.surveyed(self.start_offset, self.end.offset):
-            for topic, queue_id, _, next_offset, _ in survey.queues:
-                ends[topic, queue_id] = max(next_offset, ends.get((topic, queue_id), 0))
+        for one in self.extents():
+            ends[one.topic, one.queue_id] = max(one.next_offset, ends.get((one.topic, one.queue_id), 0))
         return ends
 
-    def begun_again(self) -> list[tuple[str, int]]:
-        """Queues, in the segments surveyed so far, that began again at 0: their topic was deleted and made again.
+    def queue_starts(self) -> dict[Queue, int]:
+        """Return each queue's first retained offset, from its files or else from the records surveyed so far."""
+        surveyed = {(one.topic, one.queue_id): one.min_offset for one in reversed(self.extents())}
+        return surveyed | {(queue.topic, queue.queue_id): queue.min_offset for queue in self.queues}
 
-        Of those the log has more messages than there are offsets, or messages after where the broker's own files end.
+    def detect_deleted_topics(self, configured: Collection[str] | None, imported: LogHead) -> None:
+        """Update `deleted` from the surveyed and the already imported records, and correct the affected surveys.
+
+        Args:
+            configured: The topics in topics.json, or None if that file is absent.
+            imported: The store's log head.
+        """
+        if not self.queues_end:  # without queue files there is no evidence
+            return
+        records = [(one.topic, one.queue_id, one.physical_offset) for one in self.extents()]
+        records += [
+            (*queue, imported.next_offset - 1) for queue, end in imported.next_queue_offsets.items() if end
+        ]
+        dispatched_to = self.queues_end if self.directory.exists(ABORT) else self.end.offset
+        deleted = find_deleted_topics(
+            self.directory, self.queues, configured, records, self.deleted, dispatched_to
+        )
+        if deleted != self.deleted:
+            self.deleted = deleted
+            changed = [
+                one
+                for one in self.surveys.values()
+                if one.end_offset > imported.next_offset
+                or any(queue.topic in deleted for queue in one.queues)
+            ]
+            self._survey_again([one for one in changed if one.start_offset < self.end.offset])
+
+    def lag_bytes(self, conf: Mapping[str, str]) -> int:
+        """Return the size of the complete records that the broker has appended since this log was read."""
+        current_end = self.end.offset
+        for segment in read_segments(self.directory, conf)[0]:
+            if segment.end_offset > self.end.offset:
+                begin = max(self.end.offset - segment.start_offset, 0)
+                with self.directory.open(segment.path) as file:
+                    for position, records in RecordChain(file, segment, begin, segment.size_bytes).pieces():
+                        current_end = (
+                            segment.start_offset + position + int(records.starts[-1] + records.sizes[-1])
+                        )
+        return current_end - self.end.offset
+
+    def queues_with_reused_offsets(self) -> list[Queue]:
+        """Return the surveyed queues whose offsets restart although no topic deletion could be confirmed.
+
+        Such a queue has more records than offsets, or records beyond the end of its files.
         """
         first: dict[tuple[str, int], int] = {}
         following: dict[tuple[str, int], int] = {}
         taken = Counter[tuple[str, int]]()
         ends = {(queue.topic, queue.queue_id): queue.next_offset for queue in self.queues}
         found = set()
-        # Queue files of a broker that runs, or was killed, are not all of one moment.
+        # The queue files of a running or killed broker are not a consistent snapshot.
         are_whole = not self.directory.exists(ABORT)
         for survey in self.surveyed(self.start_offset, self.end.offset):
-            # What follows the queues' end had not been dispatched when the broker went down.
+            # Records beyond the queues' end had not been dispatched when the broker stopped.
             is_dispatched = min(survey.end_offset, self.end.offset) <= self.queues_end
-            for topic, queue_id, least, next_offset, count in survey.queues:
+            for topic, queue_id, least, next_offset, count, _ in survey.queues:
                 queue = (topic, queue_id)
                 first[queue] = min(least, first.get(queue, least))
                 following[queue] = max(next_offset, following.get(queue, 0))
@@ -143,10 +222,12 @@ class BrokerLog:
         return sorted(found)
 
     def next_rows(self, from_offset: int, append_bytes: int) -> ImportBatch:
-        """The records from `from_offset` on: whole segments until `append_bytes` are reached or the log ends.
+        """Return the next batch: whole segments until it has `append_bytes` or the log ends.
 
-        from_offset  where a record starts, or the blank or the end after the last one
+        Args:
+            from_offset: A record boundary, or an offset before the log's start.
         """
+        from_offset = max(from_offset, self.start_offset)
         pieces: list[SegmentSplit] = []
         records: int | None = 0
         first_offset = None
@@ -170,45 +251,44 @@ class BrokerLog:
         return ImportBatch(pieces, from_offset, to_offset, records, first_offset)
 
     def _first_record(self, piece: SegmentSplit, survey: SegmentSurvey) -> int | None:
-        """Physical offset of the first record of a split; None where damage may come before it."""
+        """Return the physical offset of a split's first record, or None if corrupt data may precede it."""
         first = survey.borders[0]
         if piece.from_offset <= first:
             return first + piece.segment.header_bytes
         return None if piece.skip_damage else piece.from_offset
 
     def _survey_from(self, index: int, begin: int) -> SegmentSurvey:
-        """A survey of a segment that says which record is the first from `begin` on, and whether there is one."""
+        """Return a survey of a segment that identifies the first record at or after `begin`, if any."""
         segment = self.segments[index]
         survey = self.surveys[segment.start_offset]
         end = min(survey.end_offset, self.end.offset)
         if not segment.header_bytes or begin <= survey.from_offset or begin >= end:
             return survey
-        # A whole entry of DLedger may hold no record, also where the log is sound by its recovery: the first record may
-        # come later than the entry at `begin`, or not at all.
+        # A valid DLedger entry may hold no record, so the first record may come after the entry at `begin`, or not exist.
         task = SurveyTask(segment, begin, end, RecordChecks(), index < self.recovered_from, PIECE_BYTES)
         (following,) = survey_segments(self.spark, self.directory, [task])
         return following
 
     def surveyed(self, from_offset: int, to_offset: int) -> list[SegmentSurvey]:
-        """Surveys of the segments of an append, as far as they exist."""
+        """Return the existing surveys of the segments that overlap a range."""
         starts = [segment.start_offset for segment in self.segments if segment.end_offset > from_offset]
         return [self.surveys[start] for start in starts if start < to_offset and start in self.surveys]
 
     def damage(self) -> list[CorruptRange]:
-        """Damage that was skipped in the segments surveyed so far, in order."""
+        """Return the corrupt ranges skipped in the surveyed segments, in order."""
         return [skipped for start in sorted(self.surveys) for skipped in self.surveys[start].skipped]
 
     def displaced(self) -> int:
-        """Number of records, in the segments surveyed so far, whose own offset is not where they lie."""
+        """Count the surveyed records whose stored offset differs from their position."""
         return sum(survey.displaced for survey in self.surveys.values())
 
     def torn(self) -> tuple[int, int] | None:
-        """(number, offset of the first) of records that end in zeros in the segments surveyed so far; None without any."""
+        """Return the number of surveyed torn records and the offset of the first, or None if there are none."""
         firsts = [survey.first_torn for survey in self.surveys.values() if survey.first_torn is not None]
         return (sum(survey.torn for survey in self.surveys.values()), min(firsts)) if firsts else None
 
     def record_at(self, offset: int) -> tuple[int, int, int, int, int] | None:
-        """(length, body CRC, queue, queue offset, store time) of the record at an offset; None where there is none."""
+        """Return the size, body CRC, queue id, queue offset and store time of the record at an offset, if any."""
         segment = next((one for one in self.segments if one.start_offset <= offset < one.end_offset), None)
         if segment is None:
             return None
@@ -233,7 +313,7 @@ class BrokerLog:
         return max((offset - self.start_offset) // self.segment_bytes, 0) if self.segments else 0
 
     def _survey_ahead(self, first: int, from_offset: int, append_bytes: int) -> None:
-        """Survey in parallel the segments of one append that lie before the recovered ones."""
+        """Survey the next append's segments that precede the recovered ones, in parallel."""
         count = max(-(-append_bytes // self.segment_bytes), 1)
         ahead = self.segments[first : self.recovered_from][:count]
         tasks = [
@@ -243,8 +323,20 @@ class BrokerLog:
             for one in ahead
             if one.start_offset not in self.surveys
         ]
-        for found in survey_segments(self.spark, self.directory, tasks):
-            self.surveys[found.start_offset] = found
+        self._survey(tasks)
+
+    def _survey(self, tasks: Sequence[SurveyTask]) -> list[SegmentSurvey]:
+        surveys = survey_segments(
+            self.spark, self.directory, [replace(task, deleted=self.deleted) for task in tasks]
+        )
+        for task, survey in zip(tasks, surveys, strict=True):
+            self._tasks[survey.start_offset], self.surveys[survey.start_offset] = task, survey
+        return surveys
+
+    def _survey_again(self, surveys: Sequence[SegmentSurvey]) -> None:
+        """Repeat surveys, ignoring anything that the broker has written beyond this log's end."""
+        tasks = [self._tasks[survey.start_offset] for survey in surveys]
+        self._survey([replace(task, to_offset=min(task.to_offset, self.end.offset)) for task in tasks])
 
     def _pieces(self, index: int, begin: int, survey: SegmentSurvey) -> list[SegmentSplit]:
         segment = self.segments[index]

@@ -32,7 +32,8 @@ SEGMENT_SIZE = "mappedFileSizeCommitLog"
 class RocketmqStore(DataSource):
     """Reads the commit log below the path given to `load()`, a broker's storePathRootDir, as one row per record.
 
-    The option `mappedFileSizeCommitLog` sets the segment size in bytes, which defaults to the size of the files.
+    The option `mappedFileSizeCommitLog` sets the segment size in bytes, which defaults to the size of the files. A Python
+    data source cannot read the session's `fs.s3a.*` settings, so S3 paths use the AWS environment variables.
     """
 
     @classmethod

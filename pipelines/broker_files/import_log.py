@@ -1,20 +1,21 @@
-"""Plans of an import: a broker's state first, then its log, append by append, each from where the store's log ends."""
+"""Plan an import: first the broker's state, then its log in appends that each resume at the store's log end."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
-from functools import cached_property
 from typing import Any
 
 import pyarrow as pa
-from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import DataFrame, Row, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.pandas.types import from_arrow_schema
 
 from commitlake.pipelines.broker_files.broker_config import BrokerConfig, QueueOfGroup, floor_queue
 from commitlake.pipelines.broker_files.broker_log import BrokerLog
+from commitlake.pipelines.broker_files.chain import RecordChecks
 from commitlake.pipelines.broker_files.columns import SCHEMA_WITH_DUE_TIMES, LogColumns
 from commitlake.pipelines.broker_files.directory import BrokerDirectory
 from commitlake.pipelines.broker_files.due import DelaySettings, DueTimes
+from commitlake.pipelines.broker_files.recovery import first_record
 from commitlake.pipelines.broker_files.rows import SegmentSplit, piece_rows
 from commitlake.pipelines.broker_files.survey import are_short
 from commitlake.pipelines.errors import BadInput
@@ -25,13 +26,13 @@ from commitlake.pipelines.metadata.topics import first_topics
 from commitlake.pipelines.rocketmq.settings import Settings
 from commitlake.pipelines.store.commit import CommitResult
 from commitlake.pipelines.store.floors import IMPORT_PREFIX, LOG_OF_FLOORS
-from commitlake.pipelines.store.head import LogHead, Queue, bounds_write, read_head
+from commitlake.pipelines.store.head import LogHead, bounds_write, read_head
 from commitlake.pipelines.store.plan import Plan, Write
+from commitlake.pipelines.store.role import settings_now
 from commitlake.pipelines.store.small_tables import write_if_changed
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import (
     COMMITLOG,
-    CONSUMER_OFFSETS,
     FLOORS,
     QUEUE_BOUNDS,
     SUBSCRIPTION_GROUPS,
@@ -40,48 +41,55 @@ from commitlake.schemas import (
     Table,
 )
 
-# Bytes of one append: at most this much is repeated after a job run was killed, some fifteen seconds on two cores.
+# The size of one append, which bounds the work that a killed import repeats: about 15 seconds on two cores.
 APPEND_BYTES = 1024 * 1024 * 1024
 
 
 @dataclass(frozen=True)
 class BrokerStore:
-    """All that is imported of a broker: its recovered log and its config, which is read first.
+    """A broker's recovered log and its config, which must have been read before the log.
 
-    A broker may go on meanwhile. Offsets of groups and floors in its config must not be ahead of the log's rows: a row
-    that comes below them would never be delivered or consumed. Where recovery cuts the log they are set back to the cut.
+    Consumer offsets and watermarks must never be ahead of the log, or rows appended below them would be skipped. They are
+    therefore capped at the queue ends if recovery truncates the log.
 
-    heads  the store's log head after each append that this job run has checked or made, by the number of that append and
-           the version of queue_bounds. No number is used twice, but an expiry moves where the log and its queues begin by
-           a commit of queue_bounds alone
+    Attributes:
+        heads: Cache of verified log heads, keyed by append number and queue_bounds version. The version is needed because
+            retention moves the log's start by changing only queue_bounds.
     """
 
     log: BrokerLog
     config: BrokerConfig
     heads: dict[tuple[int, int], LogHead] = field(default_factory=dict)
 
-    @cached_property
-    def _queue_ends(self) -> dict[Queue, int]:
-        return self.log.queue_ends()
+    @property
+    def gone_topics(self) -> set[str]:
+        """The topics that the broker deleted and has not recreated."""
+        return self.log.deleted.keys() - {
+            *(self.config.topics or ()),
+            *(queue.topic for queue in self.log.queues),
+        }
 
     @property
     def floors(self) -> dict[str, int]:
-        """Position by follower, none after its queue's end."""
+        """The import watermarks, capped at their queues' ends."""
+        ends = self.log.queue_ends()
         return {
-            follower: self._within(floor_queue(follower), position)
-            for follower, position in self.config.floors.items()
+            name: min(position, ends.get(queue, position)) if (queue := floor_queue(name)) else position
+            for name, position in self.config.floors.items()
         }
 
     @property
     def consumer_offsets(self) -> dict[QueueOfGroup, int]:
-        """Next offset by (group, topic, queue), none after its queue's end."""
+        """The next offset per (group, topic, queue id), capped at the queue's end. Omits topics that are gone."""
+        ends, gone = self.log.queue_ends(), self.gone_topics
+        # An unknown queue's messages may have expired, unless its topic was recreated.
         return {
-            (group, topic, queue_id): self._within((topic, queue_id), offset)
+            (group, topic, queue_id): min(
+                offset, ends.get((topic, queue_id), 0 if topic in self.log.deleted else offset)
+            )
             for (group, topic, queue_id), offset in self.config.consumer_offsets.items()
+            if topic not in gone
         }
-
-    def _within(self, queue: Queue | None, offset: int) -> int:
-        return offset if queue is None else min(offset, self._queue_ends.get(queue, offset))
 
 
 def waits(settings: Settings) -> DelaySettings:
@@ -91,9 +99,9 @@ def waits(settings: Settings) -> DelaySettings:
 
 
 def plan_broker_state(snapshot: Snapshot, broker: BrokerStore) -> Plan:
-    """A plan for a broker's topics, groups, subscriptions, floors and bounds: all that rows need first, besides offsets.
+    """Plan to merge the broker's topics, groups, subscriptions, watermarks and initial queue bounds into the store.
 
-    What the store has and the broker has not stays. The plan is empty when nothing changes.
+    Entries that exist only in the store are kept. The plan is empty if nothing changes.
     """
     checked_head(snapshot, broker)
     config = broker.config
@@ -118,10 +126,10 @@ def plan_broker_state(snapshot: Snapshot, broker: BrokerStore) -> Plan:
 
 
 def plan_import(snapshot: Snapshot, broker: BrokerStore, append_bytes: int) -> Plan:
-    """A plan for the next rows of the broker's log as one append, followed by the bounds as of it.
+    """Plan the next append of the broker's records, followed by the updated queue bounds.
 
-    The plan's result: `to_offset`, up to which the log is read; `segments`, the start offsets of those with rows; `head`,
-    the log head after the plan is written; `bounds_version`, the version of queue_bounds that the plan was made from.
+    The result has `to_offset` (the end of the imported range), `segments` (the start offsets of those with rows), `head`
+    (the resulting log head) and `bounds_version` (the version of queue_bounds that the plan is based on).
     """
     log, head = broker.log, checked_head(snapshot, broker)
     following = log.next_rows(head.next_offset, append_bytes)
@@ -141,16 +149,18 @@ def plan_import(snapshot: Snapshot, broker: BrokerStore, append_bytes: int) -> P
     result: dict[str, Any] = {"to_offset": following.to_offset, "segments": following.segments, "head": after}
     result["bounds_version"] = snapshot.version(QUEUE_BOUNDS)
     return Plan(
-        (snapshot.append(COMMITLOG, rows, planned=following.planned), bounds_write(snapshot, after)), result
+        (snapshot.append(COMMITLOG, rows, planned=following.planned), bounds_write(snapshot, after)),
+        result,
+        is_import=True,
     )
 
 
 def read_rows(
     spark: SparkSession, directory: BrokerDirectory, pieces: Sequence[SegmentSplit], waits: DelaySettings
 ) -> DataFrame:
-    """One row per record, with the columns of `commitlog` that the record decides; a task for each split of a long log.
+    """Read splits as `commitlog` rows, with one task per split unless they are small.
 
-    Columns that are the same for a whole append are null.
+    Columns that do not come from the record are null.
     """
     records = _records(spark, directory, pieces, waits)
     absent = {
@@ -179,18 +189,20 @@ def _records(
         for batch in batches:
             yield from rows(batch.column(0).to_pylist())
 
-    # A data source written in Python would ask Python processes on the driver for its schema and its splits first: 0.4 s of
-    # each append, and seconds of the first.
+    # A Python data source would start Python processes on the driver for its schema and splits, which costs 0.4 s per
+    # append and several seconds the first time.
     return spark.range(0, len(pieces), 1, len(pieces)).mapInArrow(rows_of_task, schema)
 
 
 def _plan_end(snapshot: Snapshot, head: LogHead, log: BrokerLog) -> Plan:
-    """A plan for when no rows are left: the log's end may still be after the last row, by a blank or an interrupted run."""
+    """Plan the final bounds when no rows remain. They may be outdated after a blank record or an interrupted run."""
     at_end = replace(
         _with_queues(head, _broker_queues(log)), next_offset=max(head.next_offset, log.end.offset)
     )
     is_known = at_end == head and head.bounds_append_seq == head.append_seq
-    writes = () if is_known or not log.segments else (bounds_write(snapshot, at_end),)
+    # The log end moves past a gap only together with a row, which identifies the broker to the next import.
+    is_before_gap = head.next_offset < log.start_offset
+    writes = () if is_known or is_before_gap or not log.segments else (bounds_write(snapshot, at_end),)
     after = replace(at_end, bounds_append_seq=head.append_seq) if writes else head
     result: dict[str, Any] = {"to_offset": log.end.offset, "segments": set(), "head": after}
     return Plan(writes, {**result, "bounds_version": snapshot.version(QUEUE_BOUNDS)})
@@ -201,7 +213,7 @@ def _broker_queues(log: BrokerLog) -> list[tuple[str, int, int, int]]:
 
 
 def _with_queues(head: LogHead, queues: Iterable[tuple[str, int, int, int]]) -> LogHead:
-    """A head that also covers these queues: (topic, queue_id, first offset, next offset); a known first offset stays."""
+    """Extend a head with (topic, queue id, first offset, next offset) ranges, keeping known first offsets."""
     least, following = dict(head.min_queue_offsets), dict(head.next_queue_offsets)
     for topic, queue_id, first, next_offset in queues:
         name = (topic, queue_id)
@@ -211,25 +223,25 @@ def _with_queues(head: LogHead, queues: Iterable[tuple[str, int, int, int]]) -> 
 
 
 def checked_head(snapshot: Snapshot, broker: BrokerStore) -> LogHead:
-    """The store's log head, where the broker's log continues the store's. Raises BadInput as check_goes_on does."""
-    # Pinned before the log: it may be older than the log, never newer.
+    """Return the store's log head, after verifying with `expect_continuation` that the broker's log continues it."""
+    # Pin the bounds first, so that they are never newer than the log.
     bounds_version = snapshot.version(QUEUE_BOUNDS)
     as_of = snapshot.number(COMMITLOG), bounds_version
     if as_of not in broker.heads:
         head = read_head(snapshot) if snapshot.number(COMMITLOG) >= 0 else first_head(broker.log)
-        check_goes_on(snapshot, head, broker.log)
+        expect_continuation(snapshot, head, broker.log)
         broker.heads[as_of] = head
     return broker.heads[as_of]
 
 
 def first_head(log: BrokerLog) -> LogHead:
-    """The head before any row: the log's start, where queues with rows begin, and where empty queues end."""
+    """Return the head before the first imported row."""
     return LogHead(
         append_seq=-1,
         min_offset=log.start_offset,
         next_offset=log.start_offset,
         last_store_timestamp=0,
-        # A queue with rows to come starts at the first of them; its next offset grows as they are appended.
+        # A non-empty queue starts at its first offset and advances as its rows are appended.
         next_queue_offsets={
             (queue.topic, queue.queue_id): queue.next_offset if queue.is_empty else queue.min_offset
             for queue in log.queues
@@ -243,57 +255,74 @@ def import_next(
     broker: BrokerStore,
     append_bytes: int = APPEND_BYTES,
 ) -> CommitResult:
-    """The next append, committed. Its head is kept in `broker.heads`, so that the next plan need not read it."""
+    """Commit the next append, and cache the resulting head for the following plan."""
     appended = commit(lambda snapshot: plan_import(snapshot, broker, append_bytes))
-    if QUEUE_BOUNDS.name in appended.counts:  # else another writer's came first, and the head is read
+    if QUEUE_BOUNDS.name in appended.counts:  # otherwise a concurrent writer updated the bounds
         head: LogHead = appended.result["head"]
         broker.heads[head.append_seq, appended.result["bounds_version"] + 1] = head
     return appended
 
 
-def check_goes_on(snapshot: Snapshot, head: LogHead, log: BrokerLog) -> None:
-    """Raises BadInput where the store's log does not end with this broker's rows: it is another's, or was written to."""
+def expect_continuation(snapshot: Snapshot, head: LogHead, log: BrokerLog) -> None:
+    """Raise BadInput unless the broker's log continues the store's: the same broker, and no local appends."""
     settings = snapshot.store.settings
     if log.segments and settings.segment_bytes != log.segment_bytes:
-        raise BadInput(
-            f"the store's segments have {settings.segment_bytes} bytes (mappedFileSizeCommitLog), the broker's files "
-            f"{log.segment_bytes}; import into a store of its own"
+        raise _diverged(
+            f"the store's segments have {settings.segment_bytes} bytes (mappedFileSizeCommitLog), but the broker's have "
+            f"{log.segment_bytes}"
         )
     if snapshot.number(COMMITLOG) < 0:
         return
     if not can_import(snapshot, head.next_offset):
         raise BadInput(
-            f"the store was written to after its last import (append {head.append_seq}); an import goes on only while "
-            "the last append is an import's. Import into a new store"
-        )
-    here = f"the store's log ends at {head.next_offset}"
-    if head.next_offset > log.end.offset and log.end.left_out is not None:
-        raise BadInput(
-            f"{here}, the broker's at {log.end.offset}: {log.end.left_out}. Import again when it has"
+            f"The store has local appends (up to append {head.append_seq}), so the broker's offsets are already in use. "
+            "Import into a new store, with --follow to prevent local appends.",
+            code="IMPORT_AFTER_LOCAL_APPEND",
         )
     if head.next_offset > log.end.offset:
-        raise BadInput(
-            f"{here}, the broker's at {log.end.offset}: it was recovered to less than was imported, or it is another "
-            "broker's. Import into a new store"
-        )
-    if head.next_offset < log.start_offset:
-        raise BadInput(
-            f"{here}, the broker's files start at {log.start_offset}: those between have expired. "
-            "Import into a new store"
-        )
+        ends = f"the store's log ends at {head.next_offset}, but the broker's at {log.end.offset}"
+        if log.end.left_out is not None:
+            raise BadInput(
+                f"{ends}: {log.end.left_out}. Retry when the broker has caught up.", code="BROKER_BEHIND"
+            )
+        raise _diverged(f"{ends}, so it was truncated by recovery or belongs to another broker")
     last = last_row(snapshot, head.next_offset)
-    if last is None or last.physical_offset < log.start_offset:
+    if last is None:
         return
-    found = log.record_at(last.physical_offset)
-    if found != (last.size_bytes, last.body_crc, last.queue_id, last.queue_offset, last.store_timestamp):
-        raise BadInput(
-            f"the store's last row, at {last.physical_offset}, is not what the broker has there: it is another broker's "
-            "log. Import into a new store"
+    if head.next_offset < log.start_offset:
+        _expect_same_broker(snapshot, last, log)
+    elif last.physical_offset >= log.start_offset:
+        expected = (last.size_bytes, last.body_crc, last.queue_id, last.queue_offset, last.store_timestamp)
+        if log.record_at(last.physical_offset) != expected:
+            raise _diverged(
+                f"the store's last row, at {last.physical_offset}, differs from the broker's record there"
+            )
+
+
+def _expect_same_broker(snapshot: Snapshot, last: Row, log: BrokerLog) -> None:
+    """Identify the broker across a gap, where no record can be compared: by the mirrored directory or by its address."""
+    first = first_record(log.directory, log.segments[0], RecordChecks())
+    settings = settings_now(snapshot)
+    if first is None or settings["mirrorOf"] == log.directory.uri:
+        return
+    last_rows = snapshot.read(COMMITLOG).where(F.col("physical_offset") == last.physical_offset)
+    host = last_rows.select("store_host").collect()[0].store_host
+    if first.store_host != host or first.store_timestamp < last.store_timestamp:
+        raise _diverged(
+            f"the broker's log starts at {log.start_offset}, after the store's ends, and appears to be another broker's: "
+            f"its first record was stored by {first.store_host} at {first.store_timestamp}, the store's last by {host} at "
+            f"{last.store_timestamp}"
         )
+
+
+def _diverged(difference: str) -> BadInput:
+    return BadInput(
+        f"Cannot continue the import: {difference}. Import into a new store.", code="BROKER_LOG_DIVERGED"
+    )
 
 
 def _merged(snapshot: Snapshot, table: Table, rows: Iterable[Mapping[str, Any]]) -> tuple[Write, ...]:
-    """Writes that make these rows replace those with the same key; none when the table has them already."""
+    """Return the write that upserts rows by key, or none if the table already has them."""
 
     def by_key(rows: Iterable[Mapping[str, Any]]) -> dict[tuple[Any, ...], Mapping[str, Any]]:
         return {tuple(row[name] for name in table.key): row for row in rows}
@@ -302,22 +331,7 @@ def _merged(snapshot: Snapshot, table: Table, rows: Iterable[Mapping[str, Any]])
     return write_if_changed(snapshot, table, known, {**known, **by_key(rows)})
 
 
-def groups_further_on(snapshot: Snapshot, offsets: Mapping[QueueOfGroup, int]) -> dict[str, dict[Queue, int]]:
-    """Group -> queue offsets from the broker, where they are after the store's or the store has none."""
-    known = {}
-    if offsets and not snapshot.is_empty(CONSUMER_OFFSETS):
-        # Collects one row a group and queue, as many as the broker's own file has.
-        rows = snapshot.read(CONSUMER_OFFSETS).where(F.col("client_id") == "").collect()
-        known = {(row.group, row.topic, row.queue_id): row for row in rows}
-    found: dict[str, dict[Queue, int]] = {}
-    for (group, topic, queue_id), offset in sorted(offsets.items()):
-        row = known.get((group, topic, queue_id))
-        if row is None or (row.generation == 0 and row.next_offset < offset):
-            found.setdefault(group, {})[topic, queue_id] = offset
-    return found
-
-
 def _first_bounds(snapshot: Snapshot, log: BrokerLog) -> tuple[Write, ...]:
-    """The write of queue_bounds before the first row; appends write later ones."""
+    """Return the initial write of queue_bounds, if the store has neither rows nor bounds."""
     is_first = snapshot.number(COMMITLOG) < 0 and log.segments and snapshot.number(QUEUE_BOUNDS) < 0
     return (bounds_write(snapshot, first_head(log)),) if is_first else ()

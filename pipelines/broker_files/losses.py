@@ -1,9 +1,13 @@
-"""Sentences for the operator about what an import leaves out, skips or sets back."""
+"""Warnings about data that an import skips, truncates or cannot interpret."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
+from commitlake.pipelines.broker_files.broker_config import BrokerConfig
 from commitlake.pipelines.broker_files.broker_log import BrokerLog
+from commitlake.pipelines.broker_files.deleted_topics import is_deletable
+from commitlake.pipelines.broker_files.export_note import NOTE
 from commitlake.pipelines.broker_files.import_log import BrokerStore
+from commitlake.pipelines.broker_files.recovery import ABORT
 from commitlake.pipelines.rocketmq.names import (
     LIGHT_PREFIX,
     REVIVE_GROUP,
@@ -13,88 +17,111 @@ from commitlake.pipelines.rocketmq.names import (
 )
 from commitlake.pipelines.rocketmq.settings import Settings
 
-# Sentences of one kind at most: damaged parts, offsets that are set back, names that are refused.
+# The maximum number of warnings of each kind. Further ones are only counted.
 LISTED = 20
 
 
-def damage_stepped_over(log: BrokerLog) -> Iterator[str]:
-    """Sentences about parts of the log without a record, and about records that are not as they were written."""
+def skipped_config(config: BrokerConfig, invalid_names: Sequence[str]) -> Iterator[str]:
+    """Yield warnings about the subscriptions, topics and groups that are not imported."""
+    yield from _violations(
+        config.refused_subscriptions(), "it is not imported, so record it with `commitlake subscribe`"
+    )
+    yield from _violations(invalid_names, "its config and consumer offsets are not imported")
+
+
+def topics_deleted(deleted: Mapping[str, int], gone: Collection[str]) -> Iterator[str]:
+    """Yield a warning per topic that the broker has deleted."""
+    for topic, offset in sorted(deleted.items()):
+        yield (
+            f"The broker {'deleted' if topic in gone else 'deleted and recreated'} topic {topic}. Its messages before byte "
+            f"{offset} remain visible in SQL, but are not consumed and do not count as lag."
+        )
+
+
+def log_warnings(broker: BrokerStore, settings: Settings, invalid_names: Sequence[str]) -> Iterator[str]:
+    """Yield the warnings about an imported log. `invalid_names` are the violations already reported for the config."""
+    yield from _capped_offsets(broker)
+    yield from _pop_checkpoints(broker)
+    yield from _queue_warnings(broker)
+    yield from corruption_warnings(broker.log)
+    topics = {topic for topic, _ in broker.log.queue_ends() if not is_system_topic(topic, settings)}
+    violations = [topic_name_violation(name) for name in sorted(topics) if not name.startswith(LIGHT_PREFIX)]
+    unreported = [violation for violation in violations if violation and violation not in invalid_names]
+    yield from _violations(unreported, "its messages are imported, but the topic is not created")
+
+
+def corruption_warnings(log: BrokerLog) -> Iterator[str]:
+    """Yield warnings about corrupt ranges, displaced records and torn records."""
     damaged = log.damage()
     for damage in damaged[:LISTED]:
         hold = "hold no record" if damage.parts == 1 else f"have {damage.parts} parts that hold no record"
         yield (
-            f"bytes {damage.from_at} to {damage.to_at} {hold} ({damage.reason}) and were stepped over; they lie before the "
-            "part of the log a broker recovers"
+            f"bytes {damage.from_at} to {damage.to_at} {hold} ({damage.reason}) and were skipped. A broker's recovery does "
+            "not check this part of the log."
         )
     if len(damaged) > LISTED:
         rest = sum(damage.parts for damage in damaged[LISTED:])
-        yield f"{rest} more parts like these were stepped over, the last before byte {damaged[-1].to_at}"
+        yield f"{rest} more corrupt ranges were skipped, the last before byte {damaged[-1].to_at}."
     if log.displaced():
-        yield (
-            f"{log.displaced()} records say another physical offset than where they lie; they are imported where they lie"
-        )
+        yield f"{log.displaced()} records store a wrong physical offset and were imported at their actual position."
     if (torn := log.torn()) is not None:
         count, first = torn
         yield (
-            f"{count} records end in zeros, the first at {first}: they had not reached the disk whole when the broker went "
-            "down. Its own recovery keeps them, and so does the import; properties they had are lost"
+            f"{count} records end in zeros, the first at {first}: the broker stopped before flushing them completely. They "
+            "are imported, as the broker's recovery keeps them, but some of their properties are lost."
         )
 
 
-def offsets_set_back(broker: BrokerStore) -> Iterator[str]:
-    """Sentences about groups' offsets that are after the end of their queue."""
+def _capped_offsets(broker: BrokerStore) -> Iterator[str]:
+    committed = broker.config.consumer_offsets
     ahead = [
-        (*queue, offset, broker.consumer_offsets[queue])
-        for queue, offset in sorted(broker.config.consumer_offsets.items())
-        if broker.consumer_offsets[queue] < offset
+        (*queue, committed[queue], end)
+        for queue, end in sorted(broker.consumer_offsets.items())
+        if end < committed[queue]
     ]
     for group, topic, queue_id, offset, end in ahead[:LISTED]:
-        yield f"group {group} has read queue {topic}:{queue_id} up to {offset}, which ends at {end}; it goes on there"
+        yield f"group {group} has offset {offset} in queue {topic}:{queue_id}, which ends at {end}. It resumes at {end}."
     if len(ahead) > LISTED:
-        yield f"{len(ahead) - LISTED} more offsets of groups are set back to the ends of their queues"
+        yield f"{len(ahead) - LISTED} more consumer offsets were moved back to the ends of their queues."
 
 
-def queues_begun_again(log: BrokerLog) -> Iterator[str]:
-    """A sentence about queues in which messages of before a deletion of their topic lie beside those of after it."""
-    found = log.begun_again()
-    if found:
+def _queue_warnings(broker: BrokerStore) -> Iterator[str]:
+    log = broker.log
+    if reused := log.queues_with_reused_offsets():
         yield (
-            f"{_listed(found)}: the topic was deleted and made again, or its records are damaged. The broker's queue has "
-            "what came after that; here it has what came before it too, at the same offsets, and groups read both. Once the "
-            "older messages have expired at the broker, import into a new store"
+            f"{_listed(reused)} reuse offsets: the topic was deleted and recreated, or its records are corrupt. The queue "
+            "files do not show where it restarts, so groups read both old and new messages. Import into a new store once "
+            "the broker has deleted the old ones."
         )
+    # The messages of a light queue are dispatched only to their own topics (docs/rocketmq/store.md 3.3).
+    if light := [
+        (one.topic, one.queue_id)
+        for one in log.queues
+        if one.topic.startswith(LIGHT_PREFIX) and not one.is_empty
+    ]:
+        yield f"{_listed(light)} are light queues and cannot be consumed here. Read the messages from their own topics."
+    if log.queues_end and not log.directory.exists(ABORT) and not log.directory.exists(NOTE):
+        topics = set(filter(is_deletable, broker.config.topics or ())) - {queue.topic for queue in log.queues}
+        if orphans := sorted({(one.topic, one.queue_id) for one in log.extents() if one.topic in topics}):
+            yield (
+                f"{_listed(orphans)} have records but no queue files, and were rebuilt from the log. If the topic was "
+                "deleted and recreated, skip its old messages with `commitlake reset_offsets`."
+            )
 
 
-def light_queues(log: BrokerLog) -> Iterator[str]:
-    """A sentence about light queues with messages: the messages are in the queues of their own topics alone (3.3)."""
-    light = sorted(
-        (queue.topic, queue.queue_id)
-        for queue in log.queues
-        if queue.topic.startswith(LIGHT_PREFIX) and not queue.is_empty
-    )
-    if light:
-        yield (
-            f"{_listed(light)} are light queues, which have bounds here and no entries: their messages are read from the "
-            "topics that they were sent to"
-        )
-
-
-def popped(broker: BrokerStore) -> Iterator[str]:
-    """A sentence where POP consumers may hold messages: a broker commits the group's offset when it hands messages over, and
-    has them revived later from these queues (docs/rocketmq/delay-retry-transaction.md)."""
+def _pop_checkpoints(broker: BrokerStore) -> Iterator[str]:
     offsets = broker.config.consumer_offsets
-    waiting = {
+    unprocessed = {
         queue.topic
         for queue in broker.log.queues
-        # The offset is that of the last entry that was worked through, not of the one after it.
+        # The revive group commits the last processed offset rather than the next one.
         if queue.topic.startswith(REVIVE_PREFIX)
         and queue.next_offset > offsets.get((REVIVE_GROUP, queue.topic, queue.queue_id), queue.min_offset) + 1
     }
-    for topic in sorted(waiting):
+    for topic in sorted(unprocessed):
         yield (
-            f"{topic} has entries that the broker had not worked through: groups that receive by POP may have been given "
-            "messages that they did not acknowledge, and those count as consumed here. `commitlake reset_offsets` takes a "
-            "group back"
+            f"{topic} has unprocessed entries, so groups that receive by POP may have unacknowledged messages. Those "
+            "count as consumed until the broker or `commitlake deliver` revives them."
         )
 
 
@@ -103,16 +130,8 @@ def _listed(queues: Sequence[tuple[str, int]]) -> str:
     return f"queues {names}" + (f" and {len(queues) - LISTED} more" if len(queues) > LISTED else "")
 
 
-def names_refused(violations: Sequence[str], consequence: str) -> Iterator[str]:
-    """Each complaint about a name with its consequence; those after the first LISTED as a number."""
+def _violations(violations: Sequence[str], consequence: str) -> Iterator[str]:
     for violation in violations[:LISTED]:
-        yield f"{violation}; {consequence}"
+        yield f"{violation}; {consequence}."
     if len(violations) > LISTED:
-        yield f"{len(violations) - LISTED} more names are refused like these"
-
-
-def topic_violations(log: BrokerLog, settings: Settings, known: Sequence[str]) -> list[str]:
-    """Complaints about topic names in records, without those that are `known` from the config."""
-    names = {topic for topic, _ in log.queue_ends() if not is_system_topic(topic, settings)}
-    violations = [topic_name_violation(name) for name in sorted(names) if not name.startswith(LIGHT_PREFIX)]
-    return [violation for violation in violations if violation is not None and violation not in known]
+        yield f"{len(violations) - LISTED} more entries are invalid in the same way."

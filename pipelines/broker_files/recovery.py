@@ -9,9 +9,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from commitlake.pipelines.broker_files.chain import RecordChain, RecordChecks
+from commitlake.pipelines.broker_files.columns import hosts
 from commitlake.pipelines.broker_files.directory import BrokerDirectory
 from commitlake.pipelines.broker_files.segments import Segment
 from commitlake.pipelines.broker_files.survey import SegmentSurvey
+from commitlake.pipelines.rocketmq.flags import STORE_HOST_IPV6
 
 ABORT = "abort"
 CHECKPOINT = "checkpoint"
@@ -74,7 +76,7 @@ def first_recovered(
     was_aborted = directory.exists(ABORT)
     checkpoint = FlushCheckpoint.read(directory)
     for index in range(len(segments) - 1, 0, -1):
-        first = _first_record(directory, segments[index], rules.checks)
+        first = first_record(directory, segments[index], rules.checks)
         if first is None or first.store_timestamp == 0:
             continue
         if rules.index_is_safe and first.store_timestamp > checkpoint.index_ms:
@@ -93,23 +95,28 @@ def _first_with_entries(directory: BrokerDirectory, segments: Sequence[Segment])
     sound = (
         index
         for index in reversed(candidates)
-        if _first_record(directory, segments[index], RecordChecks()) is not None
+        if first_record(directory, segments[index], RecordChecks()) is not None
     )
     return next(sound, first)
 
 
 @dataclass(frozen=True)
-class _FirstRecord:
+class RecordHeader:
+    """Where, when and by which broker a record was stored."""
+
     physical_offset: int
     store_timestamp: int
+    store_host: str
 
 
-def _first_record(directory: BrokerDirectory, segment: Segment, checks: RecordChecks) -> _FirstRecord | None:
+def first_record(directory: BrokerDirectory, segment: Segment, checks: RecordChecks) -> RecordHeader | None:
+    """Return the header of a segment's first record, or None if that record is missing or invalid."""
     with directory.open(segment.path) as file:
         # A one-byte range makes the scan stop after the first record.
         chain = RecordChain(file, segment, 0, 1, checks=checks, piece_bytes=64 * 1024)
         for _, fields in chain.pieces():
-            return _FirstRecord(int(fields.physical_offset[0]), int(fields.store_timestamp[0]))
+            host = hosts(fields, fields.store_host_at, STORE_HOST_IPV6)[0].as_py()
+            return RecordHeader(int(fields.physical_offset[0]), int(fields.store_timestamp[0]), host)
     return None
 
 

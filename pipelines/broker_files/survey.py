@@ -1,43 +1,57 @@
-"""Surveys of segments: how far the chain of records goes, and where it may be cut into splits."""
+"""Survey segments before importing them: find the valid records, the split boundaries and the queue offset ranges."""
 
 import json
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
+from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.broker_files.chain import CorruptRange, RecordChain, RecordChecks, is_zero_from
 from commitlake.pipelines.broker_files.columns import text
 from commitlake.pipelines.broker_files.directory import BrokerDirectory
-from commitlake.pipelines.broker_files.records import RecordFields, ends_in_zero, properties, topics
+from commitlake.pipelines.broker_files.records import Ints, RecordFields, ends_in_zero, properties, topics
 from commitlake.pipelines.broker_files.rows import SegmentSplit
 from commitlake.pipelines.broker_files.segments import Segment
 from commitlake.pipelines.rocketmq.flags import INNER_BATCH
 from commitlake.pipelines.rocketmq.queue_slots import records_with_queue_slot, slots_of_batches
 from commitlake.pipelines.rocketmq.times import LAST_MS
 
-# As much of a log is read on the driver: Python workers of executors take two seconds to start.
+# Up to this many bytes are read on the driver, because Python workers take two seconds to start.
 BYTES_ON_THE_DRIVER = 4 * 1024 * 1024
+
+
+class QueueExtent(NamedTuple):
+    """A queue's records in one segment: their offset range, the offsets they occupy, and the first one's position."""
+
+    topic: str
+    queue_id: int
+    min_offset: int
+    next_offset: int
+    slots: int
+    physical_offset: int
 
 
 @dataclass(frozen=True)
 class SegmentSurvey:
-    """What a segment holds, found by a walk that copies nothing. Offsets are physical.
+    """A summary of a segment, from a scan that copies no bodies. All offsets are physical.
 
-    from_offset    where the walk began
-    end_offset     where the last whole record ends; where the blank lies, if `stopped` is `blank`
-    stopped        `end`, `blank`, `broken` or `uncommitted`, as RecordChain has it
-    reason         why the chain is broken there
-    rest_is_zero   whether nothing was ever written after a broken end
-    records        number of whole records
-    displaced      number of records whose own physical offset is not where they lie
-    torn           number of records that end in zeros; `first_torn` is where the first of them lies
-    borders        offsets at which a split may start: the first record (or entry), then one every `border_bytes`
-    skipped        damage that was skipped; here from_at and to_at are physical offsets
-    queues         (topic, queue_id, first, next, taken): the queue offsets of its records, and how many they take
-    last_store_timestamp  the greatest store timestamp, epoch milliseconds; 0 without records
+    Attributes:
+        from_offset: Where the scan started.
+        end_offset: The end of the last valid record, which is also the position of a blank record.
+        stopped: Why the scan ended; see RecordChain.
+        reason: Description of the invalid data at `end_offset`.
+        rest_is_zero: Whether the file is unwritten from `end_offset` on.
+        records: The number of valid records.
+        displaced: The number of records whose stored offset differs from their position.
+        torn: The number of torn records, the first of which is at `first_torn`.
+        borders: Possible split boundaries: the first record or entry, then one per `border_bytes`.
+        skipped: The corrupt ranges that were skipped.
+        queues: The extent of each queue, without the records of deleted topics.
+        last_store_timestamp: The latest store time; 0 if there are no records.
     """
 
     start_offset: int
@@ -52,20 +66,24 @@ class SegmentSurvey:
     first_torn: int | None = None
     borders: list[int] = field(default_factory=list)
     skipped: list[CorruptRange] = field(default_factory=list)
-    queues: list[tuple[str, int, int, int, int]] = field(default_factory=list)
+    queues: list[QueueExtent] = field(default_factory=list)
     last_store_timestamp: int = 0
 
     @classmethod
     def of_json(cls, text: str) -> "SegmentSurvey":
         found = json.loads(text)
         found["skipped"] = [CorruptRange(**one) for one in found["skipped"]]
-        found["queues"] = [tuple(one) for one in found["queues"]]
+        found["queues"] = [QueueExtent(*one) for one in found["queues"]]
         return cls(**found)
 
 
 @dataclass(frozen=True)
 class SurveyTask:
-    """One segment to survey, from `from_offset` up to `to_offset` or its end."""
+    """A range of one segment to survey.
+
+    Attributes:
+        deleted: Per deleted topic, the physical offset before which its records belong to no queue.
+    """
 
     segment: Segment
     from_offset: int
@@ -73,17 +91,18 @@ class SurveyTask:
     checks: RecordChecks
     skip_damage: bool
     border_bytes: int
+    deleted: Mapping[str, int] = field(default_factory=dict)
 
 
 def are_short(parts: Iterable[SurveyTask | SegmentSplit]) -> bool:
-    """Whether parts of a log are read on the driver."""
+    """Return whether the ranges are small enough to read on the driver."""
     return sum(part.to_offset - part.from_offset for part in parts) <= BYTES_ON_THE_DRIVER
 
 
 def survey_segments(
     spark: SparkSession, directory: BrokerDirectory, tasks: Sequence[SurveyTask]
 ) -> list[SegmentSurvey]:
-    """Surveys of segments, made in parallel, a task each; they come to the driver as a few numbers a segment."""
+    """Survey segments in parallel, one task each. Only the summaries are collected."""
     if are_short(tasks):
         return [survey(directory, task) for task in tasks]
 
@@ -94,7 +113,7 @@ def survey_segments(
                 yield pa.RecordBatch.from_pydict({"number": [number], "survey": [text]})
 
     numbers = spark.range(0, len(tasks), 1, len(tasks))
-    # Collects one row a segment.
+    # One row per segment.
     found = numbers.mapInArrow(survey_tasks, "number long, survey string").collect()
     return [SegmentSurvey.of_json(row.survey) for row in sorted(found, key=lambda row: row.number)]
 
@@ -104,7 +123,7 @@ def survey(directory: BrokerDirectory, task: SurveyTask) -> SegmentSurvey:
     records = displaced = torn = last_store_timestamp = 0
     first_torn: int | None = None
     borders: list[int] = []
-    places: list[pa.Table] = []
+    extents: list[pa.Table] = []
     with directory.open(task.segment.path) as file:
         chain = RecordChain(
             file,
@@ -123,7 +142,7 @@ def survey(directory: BrokerDirectory, task: SurveyTask) -> SegmentSurvey:
             first_torn = int(in_zeros[0]) if first_torn is None and len(in_zeros) else first_torn
             of_a_calendar = fields.store_timestamp[fields.store_timestamp <= LAST_MS]
             last_store_timestamp = int(of_a_calendar.max(initial=last_store_timestamp))
-            places.append(queue_places(fields))
+            extents.append(_queue_extents(fields, offset, task.deleted))
             border = int(offset[0]) - task.segment.header_bytes
             if not borders or border >= borders[-1] + task.border_bytes:
                 borders.append(border)
@@ -145,16 +164,13 @@ def survey(directory: BrokerDirectory, task: SurveyTask) -> SegmentSurvey:
         first_torn,
         borders,
         skipped,
-        _merged(places),
+        _merged(extents),
         last_store_timestamp,
     )
 
 
-def queue_places(fields: RecordFields) -> pa.Table:
-    """Queue offsets of each queue in which records of a piece lie: `topic`, `queue_id`, `first`, `next`, `taken`.
-
-    The log head has the same of rows of the log (rocketmq/queue_slots.py).
-    """
+def _queue_extents(fields: RecordFields, physical_offset: Ints, deleted: Mapping[str, int]) -> pa.Table:
+    """Return the fields of QueueExtent for each queue in a buffer, by the rules of `rocketmq.queue_slots`."""
     has_queue_slot = records_with_queue_slot(
         fields.sys_flag, fields.queue_offset, fields.topic_end - fields.topic_at
     )
@@ -169,19 +185,25 @@ def queue_places(fields: RecordFields) -> pa.Table:
             "first": fields.queue_offset,
             "next": fields.queue_offset + slots,
             "taken": slots,
+            "physical_offset": physical_offset,
         }
     )
+    if deleted:
+        ends = pa.array(deleted.values(), pa.int64()).take(
+            pc.index_in(table["topic"], pa.array(list(deleted)))
+        )
+        has_queue_slot &= physical_offset >= np.asarray(ends.fill_null(0))
     return _by_queue(table if has_queue_slot.all() else table.filter(pa.array(has_queue_slot)))
 
 
-def _by_queue(places: pa.Table) -> pa.Table:
-    counted = [("first", "min"), ("next", "max"), ("taken", "sum")]
-    grouped = places.group_by(["topic", "queue_id"]).aggregate(counted)
-    return grouped.rename_columns(["topic", "queue_id", "first", "next", "taken"])
+def _by_queue(extents: pa.Table) -> pa.Table:
+    counted = [("first", "min"), ("next", "max"), ("taken", "sum"), ("physical_offset", "min")]
+    grouped = extents.group_by(["topic", "queue_id"]).aggregate(counted)
+    return grouped.rename_columns(["topic", "queue_id", "first", "next", "taken", "physical_offset"])
 
 
-def _merged(places: list[pa.Table]) -> list[tuple[str, int, int, int, int]]:
-    if not places:
+def _merged(extents: list[pa.Table]) -> list[QueueExtent]:
+    if not extents:
         return []
-    columns = _by_queue(pa.concat_tables(places)).to_pydict()
-    return list(zip(*columns.values(), strict=True))
+    columns = _by_queue(pa.concat_tables(extents)).to_pydict()
+    return [QueueExtent(*row) for row in zip(*columns.values(), strict=True)]

@@ -14,7 +14,7 @@ import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.delay.imported import roll_times, settled_by_import  # noqa: F401
+from commitlake.pipelines.delay.imported import settled_by_import
 from commitlake.pipelines.delay.level_lists import levels_of, rest_of
 from commitlake.pipelines.log.claims import (
     SETTLE,
@@ -34,7 +34,7 @@ from commitlake.pipelines.log.park import (
     real_place,
 )
 from commitlake.pipelines.rocketmq.names import HALF_TOPIC, REVIVE_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
-from commitlake.pipelines.rocketmq.properties import NAME_END, property_value, without
+from commitlake.pipelines.rocketmq.properties import LONGEST, NAME_END, property_value, without
 from commitlake.pipelines.rocketmq.record import property_pair
 from commitlake.pipelines.rocketmq.times import FARTHEST_MS, within_reach
 from commitlake.pipelines.store.floors import IMPORT_PREFIX, OF_AN_EXPORT, read_floors
@@ -54,6 +54,8 @@ WAITING_KINDS = ("schedule", "timer")
 MANY = 500_000
 # Pending rows to read per batch when searching for the next due time.
 NEXT_DUE_PAGE = 1_000
+# The maximum size of the properties TIMER_ENQUEUE_MS and TIMER_DEQUEUE_MS together.
+TIMER_STAMP_BYTES = 76
 
 
 @dataclass(frozen=True)
@@ -297,7 +299,9 @@ def delivered_copies(
         property_pair("TIMER_ENQUEUE_MS", enqueued.cast("string")),
         property_pair("TIMER_DEQUEUE_MS", F.lit(now_ms).cast("string")),
     )
-    back = F.when(F.col("topic") == TIMER_TOPIC, timed)
+    # The two timestamps are informational. Omit them rather than exceed the limit, which would block exports.
+    has_room = F.octet_length(properties) <= LONGEST - TIMER_STAMP_BYTES
+    back = F.when((F.col("topic") == TIMER_TOPIC) & has_room, timed)
     if levels_ms is None:
         return copies_of(
             returning.withColumn("purpose", F.when(goes_on, DELIVER)),

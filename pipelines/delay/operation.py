@@ -4,12 +4,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from commitlake.pipelines.broker_files.group_offsets import plan_advance_offsets
 from commitlake.pipelines.delay.deliver import next_due_ms, plan_deliver
+from commitlake.pipelines.delay.revive import plan_revive, unread_revive_ranges
 from commitlake.pipelines.log.copies import warn_of_no_copy
 from commitlake.pipelines.store.commit_in_parts import commit_in_parts
 from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.result import OperationResult
-from commitlake.pipelines.store.role import expect_master
+from commitlake.pipelines.store.role import expect_master, is_mirror
 
 
 @dataclass(frozen=True)
@@ -17,7 +19,7 @@ class DeliverResult(OperationResult):
     """The outcome of a delivery run.
 
     Attributes:
-        delivered: Messages appended to their target topics.
+        delivered: Messages appended to their target topics, including revived POP messages.
         skipped: Due messages that were not delivered, such as cancelled timers.
         next_due_ms: When the next pending message is due; None if there is none.
     """
@@ -30,12 +32,17 @@ class DeliverResult(OperationResult):
 def deliver(context: JobContext) -> DeliverResult:
     """Append delayed, timed and retried messages that are due to their target topics.
 
-    Each message is delivered exactly once, even by concurrent or interrupted runs.
+    Each message is delivered exactly once, even by concurrent or interrupted runs. Also revives the messages that an
+    imported broker's POP consumers did not acknowledge. Does nothing on a mirror, whose broker still delivers.
 
     Raises:
         BadInput: If the store is a slave.
     """
-    expect_master(context.store.snapshot())
+    snapshot = context.store.snapshot()
+    expect_master(snapshot)
+    if is_mirror(snapshot):
+        context.info("The store is a mirror, so its broker delivers scheduled messages until `promote`.")
+        return DeliverResult(0, 0, None)
     with context.progress("delivering", None) as advance:
 
         def after_each(part: Mapping[str, Any]) -> None:
@@ -51,6 +58,28 @@ def deliver(context: JobContext) -> DeliverResult:
         )
     if result["hops"]:
         context.info(f"{result['hops']:,} messages advanced to the next level of their list")
-    return DeliverResult(
-        result["delivered"], result["skipped"], next_due_ms(context.store.snapshot(), context.now_ms)
-    )
+    snapshot = context.store.snapshot()
+    revived, next_revive_ms = _revive(context) if unread_revive_ranges(snapshot) else (0, None)
+    due_times = (next_due_ms(snapshot, context.now_ms), next_revive_ms)
+    earliest = min((due_ms for due_ms in due_times if due_ms is not None), default=None)
+    return DeliverResult(result["delivered"] + revived, result["skipped"], earliest)
+
+
+def _revive(context: JobContext) -> tuple[int, int | None]:
+    """Revive unacknowledged POP messages, and return their number and the time at which the next ones are due."""
+    revived = 0
+    while True:
+        part = context.commit(lambda snapshot: plan_revive(snapshot, context.now_ms, context.run_id)).result
+        revived += part["revived"]
+        if not part["has_more"]:
+            break
+    warn_of_no_copy(context, "an unacknowledged POP message cannot be revived", part)
+    if part["missing"]:
+        context.warn(
+            f"{part['missing']:,} unacknowledged POP messages cannot be revived, because they are no longer in the log or "
+            "their checkpoint is unreadable."
+        )
+    context.commit(lambda snapshot: plan_advance_offsets(snapshot, part["processed"], context.now_ms))
+    if revived:
+        context.info(f"{revived:,} unacknowledged POP messages were revived to their groups' retry topics")
+    return revived, part["next_due_ms"]

@@ -31,6 +31,7 @@ from commitlake.pipelines.export.settled import ResumeOffsets, read_settled
 from commitlake.pipelines.export.timer import write_timer
 from commitlake.pipelines.log.one_row import last_row
 from commitlake.pipelines.log.whole_import import expect_exportable
+from commitlake.pipelines.store.floors import deleted_topics
 from commitlake.pipelines.store.head import read_head
 from commitlake.pipelines.store.holes import holes_of_log, lost_at
 from commitlake.pipelines.store.store import Store
@@ -54,6 +55,7 @@ class ExportManifest:
         timer: The timer's read time and the earliest overdue slot, in epoch milliseconds.
         subscriptions: Tag subscriptions as (group, topic, expression).
         offsets_digest: Digest of the exported consumer offsets.
+        deleted_topics: The topic deletions of an imported broker that the queue files reflect.
     """
 
     log_id: str
@@ -66,6 +68,7 @@ class ExportManifest:
     timer: list[int] = field(default_factory=list)
     subscriptions: list[list[str]] = field(default_factory=list)
     offsets_digest: str = ""
+    deleted_topics: dict[str, int] = field(default_factory=dict)
 
     @classmethod
     def of(cls, content: bytes, directory_uri: str) -> "ExportManifest":
@@ -88,6 +91,8 @@ class ExportManifest:
         """Serialize the manifest as JSON."""
         found = asdict(self)
         index = found.pop("index")
+        if not self.deleted_topics:  # earlier versions reject unknown keys
+            del found["deleted_topics"]
         return json.dumps(
             {
                 **found,
@@ -227,6 +232,7 @@ class Export:
                 timer.times,
                 subscriptions_by_tag(snapshot),
                 offsets_digest(config),
+                deleted_topics(snapshot),
             )
         )
         to.write(CHECKPOINT, [checkpoint(self.head, index.last_full_timestamp)])
@@ -291,6 +297,8 @@ class Export:
 
         Retention changes where queue files start, and a different queue file size changes their names.
         """
+        if note.deleted_topics != deleted_topics(self._snapshot):
+            return False
         if note.queue_file_bytes not in (0, self._queue_file_bytes):
             return False
         segment_bytes = self._snapshot.store.settings.segment_bytes

@@ -280,7 +280,7 @@ def test_an_import_follows_what_the_group_agrees_on(
     earlier = commitlake(*arguments)
     assert earlier.exit_status == 2
     assert "entry 11 is not committed" in earlier.stderr
-    assert "Import again when it has" in earlier.stderr
+    assert "Retry when" in earlier.stderr
     assert "Import into a new store" not in earlier.stderr
 
 

@@ -152,9 +152,7 @@ def test_nothing_else_is_appended_until_an_import_that_was_cut_short_has_ended(
     put = ("put_messages", "--store", store.uri, "--input", rows)
     refused = commitlake(*put)
     assert refused.exit_status == 2
-    assert (
-        f"an import into the store has not ended: the log has {SEGMENT_BYTES * appends} of" in refused.stderr
-    )
+    assert f"{SEGMENT_BYTES * appends} of" in refused.stderr
     assert bodies(store) == list(range(4 * appends))
     assert commitlake("import_store", "--store", store.uri, "--from", broker).exit_status == 0
     assert commitlake(*put).exit_status == 0
@@ -232,7 +230,7 @@ def test_a_store_that_was_written_to_is_not_gone_on_with(commitlake: Commitlake,
     commit(store, lambda at: Plan((at.append(COMMITLOG, rows),)))
     refused = commitlake("import_store", "--store", store.uri, "--from", broker)
     assert refused.exit_status == 2
-    assert "an import goes on only while the last append is an import's" in refused.stderr
+    assert refused.result["error_code"] == "IMPORT_AFTER_LOCAL_APPEND"
 
 
 def test_another_broker_s_log_is_refused(commitlake: Commitlake, store: Store, broker: Path, tmp_path: Path):
@@ -240,18 +238,20 @@ def test_another_broker_s_log_is_refused(commitlake: Commitlake, store: Store, b
 
     def told(directory: Path) -> str:
         refused = commitlake("import_store", "--store", store.uri, "--from", directory)
-        assert refused.exit_status == 2
+        assert (refused.exit_status, refused.result["error_code"]) == (2, "BROKER_LOG_DIVERGED")
         return refused.stderr
 
     shorter = write_broker(tmp_path / "shorter", small_log(9))
-    assert "it was recovered to less than was imported" in told(shorter)
+    assert "2482, but the broker's at 2265" in told(shorter)
     *same, last = small_log(10)
     other = write_broker(tmp_path / "other", [*same, replace(last, body=b"%120d" % 11)])
-    assert "is not what the broker has there" in told(other)
-    expired = write_broker(tmp_path / "expired", small_log(20))
+    assert "at 2265, differs" in told(other)
+    expired = write_broker(
+        tmp_path / "expired", [replace(one, store_host="10.9.9.9:1") for one in small_log(20)]
+    )
     for start in (0, 1_024, 2_048):
         (expired / "commitlog" / f"{start:020d}").unlink()
-    assert "those between have expired" in told(expired)
+    assert "10.9.9.9:1" in told(expired)
     large = tmp_path / "large"
     write_commitlog(large, place(small_log(4), 2 * SEGMENT_BYTES), 2 * SEGMENT_BYTES)
     assert "the store's segments have 1024 bytes" in told(large)
@@ -272,7 +272,7 @@ def test_a_cut_is_said_and_nothing_else_is_lost(commitlake: Commitlake, store: S
         9,
         last.physical_offset,
     )
-    assert f"the log is cut at {last.physical_offset}" in run.stderr
+    assert f"truncated at {last.physical_offset}" in run.stderr
     assert "its CRC does not match" in run.stderr
     assert bodies(store) == list(range(9))
     head = read_head(store.snapshot())
@@ -297,7 +297,8 @@ def test_a_file_that_changes_between_the_look_and_the_reading_stops_the_import(
     changed[small_log(10)[9].physical_offset % SEGMENT_BYTES + 4] ^= 0xFF
     with monkeypatch.context() as meanwhile:
         meanwhile.setattr(
-            "commitlake.pipelines.mirror.operation.tell_end", lambda run, log: file.write_bytes(changed)
+            "commitlake.pipelines.mirror.operation.BrokerImport._report_log",
+            lambda run, log: file.write_bytes(changed),
         )
         stopped = commitlake("import_store", "--store", store.uri, "--from", broker, "--quiet")
     assert stopped.exit_status == 1
@@ -306,7 +307,7 @@ def test_a_file_that_changes_between_the_look_and_the_reading_stops_the_import(
         "import_store failed: "
     )  # which an error of an executor has
     assert told.startswith(f"commitlog/{file.name} changed while it was read: ")
-    assert "at 2265, expected records up to 2482; nothing of this append was written, import again" in told
+    assert "at 2265, expected records up to 2482" in told
     assert bodies(store) == []
     file.write_bytes(sound)
     assert commitlake("import_store", "--store", store.uri, "--from", broker).exit_status == 0
@@ -317,7 +318,7 @@ def test_a_file_that_changes_between_the_look_and_the_reading_stops_the_import(
 @pytest.mark.parametrize(
     ("what", "complaint"),
     [
-        ("delete", "a broker that runs deletes files that expire"),
+        ("delete", "no longer exists"),
         ("cut", "segment 00000000000000000000 ends at byte 300 of 1024: it became shorter while it was read"),
     ],
 )
@@ -335,7 +336,7 @@ def test_a_file_that_goes_away_while_it_is_read_stops_the_import_with_a_sentence
     def change(run: object, log: object) -> None:
         first.unlink() if what == "delete" else first.write_bytes(sound[:300])
 
-    monkeypatch.setattr("commitlake.pipelines.mirror.operation.tell_end", change)
+    monkeypatch.setattr("commitlake.pipelines.mirror.operation.BrokerImport._report_log", change)
     stopped = commitlake("import_store", "--store", store.uri, "--from", broker, "--quiet")
     assert stopped.exit_status == 1
     (told,) = stopped.stderr.splitlines()
@@ -390,23 +391,17 @@ def test_a_broker_without_a_log_gives_its_config(commitlake: Commitlake, store: 
     ("conf", "complaint"),
     [
         ("mappedFileSizeCommitLgo=1024", "the nearest known name is mappedFileSizeCommitLog"),
-        ("mappedFileSizeConsumeQueue=4000", "consume queue files have 6000 bytes, its settings say 4000"),
+        (
+            "mappedFileSizeConsumeQueue=4000",
+            "consume queue files have 6000 bytes, but mappedFileSizeConsumeQueue is 4000",
+        ),
         ("mappedFileSizeCommitLog=big", 'setting mappedFileSizeCommitLog is "big"'),
     ],
 )
 def test_settings_that_cannot_be_are_refused_before_anything_is_made(
     commitlake: Commitlake, broker: Path, tmp_path: Path, conf: str, complaint: str
 ):
-    (tmp_path / "broker.conf").write_text(conf)
-    run = commitlake(
-        "import_store",
-        "--store",
-        tmp_path / "new",
-        "--from",
-        broker,
-        "--broker-conf",
-        tmp_path / "broker.conf",
-    )
+    run = commitlake("import_store", "--store", tmp_path / "new", "--from", broker, "--set", conf)
     assert run.exit_status == 2
     assert complaint in run.stderr
     assert not (tmp_path / "new").exists()
@@ -435,7 +430,7 @@ def test_a_broker_goes_on_by_the_settings_it_was_first_imported_with(
     )
     first = run("--broker-conf", tmp_path / "broker.conf")
     assert first.result["messages"] == 10, first.stderr
-    assert "the store that is made of its files is a master" in first.stderr
+    assert "the imported store is a master" in first.stderr
     assert "kept, but without effect here: flushDiskType\n" in first.stderr
     assert "kept, and read by import_store alone: checkCRCOnRecover\n" in first.stderr
     assert "topics.json: kept, but without effect here: message.type (orders), order (orders)" in first.stderr
@@ -533,7 +528,7 @@ def test_what_a_group_has_read_of_rows_that_were_cut_is_set_back(
     offsets = {row.queue_id: row.next_offset for row in store.consumer_offsets.collect()}
     # Nothing is known of queue 9: its rows may have expired.
     assert offsets == {0: 5, 1: 4, 9: 3}
-    assert "group G has read queue orders:1 up to 5, which ends at 4; it goes on there" in run.stderr
+    assert "group G has offset 5 in queue orders:1, which ends at 4" in run.stderr
 
 
 @pytest.mark.parametrize("has_body", [True, False])

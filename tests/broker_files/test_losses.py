@@ -44,16 +44,20 @@ def again(records: Sequence[Record], count: int) -> list[Record]:
 
 @pytest.mark.parametrize(("before", "after"), [(20, 2), (2, 20)])
 def test_queues_of_a_topic_that_was_made_again_are_named(
-    imported: Import, broker: Path, before: int, after: int
+    imported: Import, store: Store, broker: Path, before: int, after: int
 ) -> None:
     """Whether what came before is more than what came after it, or less."""
     records = again(small_log(before), after)
     write_commitlog(broker, records, SEGMENT_BYTES)
     new = [(one.physical_offset, one.size_bytes, 0) for one in records[before:]]
     write_queue(broker, "orders", 0, new)
-    said = imported().stderr
-    assert "warning: queues orders:0" in said
-    assert "the topic was deleted and made again" in said
+    assert "deleted and recreated topic orders" in imported().stderr
+    assert read_head(store.snapshot()).next_queue_offsets == {("orders", 0): after}
+
+
+def test_reused_offsets_without_queue_files_are_reported(imported: Import, broker: Path) -> None:
+    write_commitlog(broker, again(small_log(4), 2), SEGMENT_BYTES)
+    assert "queues orders:0 reuse offsets" in imported().stderr
 
 
 def test_a_log_whose_end_was_not_dispatched_has_no_queue_that_was_made_again(

@@ -1,0 +1,71 @@
+"""Apply a broker's topic deletions to the store.
+
+The watermark `deleted:TOPIC` keeps the topic's old rows out of the queues. If the store already has rows, its queue bounds,
+consumer offsets and consume queues must be corrected too. That takes several commits, so the watermark is committed together
+with a `resetting:TOPIC` marker, which is removed last. An interrupted import resumes from the marker.
+"""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.broker_files.group_offsets import plan_restart_offsets
+from commitlake.pipelines.broker_files.import_log import BrokerStore
+from commitlake.pipelines.metadata.topics import read_topics
+from commitlake.pipelines.store.floors import DELETED_PREFIX, deleted_topics, in_deleted_queue, read_floors
+from commitlake.pipelines.store.head import LogHead, bounds_of, bounds_write, read_head
+from commitlake.pipelines.store.plan import Plan, Write
+from commitlake.pipelines.store.progress import plan_invalidate_progress
+from commitlake.pipelines.store.small_tables import whole_table_write, write_if_changed
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, FLOORS, TOPICS
+
+RESETTING_PREFIX = "resetting:"
+
+
+def plan_record_deletions(snapshot: Snapshot, deleted: Mapping[str, int]) -> Plan:
+    """Plan the watermarks of deleted topics. The result's `topics` has those that are new or changed."""
+    known = deleted_topics(snapshot)
+    changed = {topic: offset for topic, offset in deleted.items() if known.get(topic) != offset}
+    prefixes = (DELETED_PREFIX, RESETTING_PREFIX) if snapshot.number(COMMITLOG) >= 0 else (DELETED_PREFIX,)
+    added = {prefix + topic: offset for topic, offset in changed.items() for prefix in prefixes}
+    writes = (_floors_write(snapshot, {**read_floors(snapshot), **added}),) if added else ()
+    return Plan(writes, {"topics": changed})
+
+
+def plan_reset_queues(snapshot: Snapshot, broker: BrokerStore, now_ms: int) -> Plan:
+    """Plan to correct the state of the topics marked `resetting:`. The next dispatch rebuilds `consume_queue`."""
+    floors = read_floors(snapshot)
+    markers = {name for name in floors if name.startswith(RESETTING_PREFIX)}
+    if not markers:
+        return Plan()
+    topics = {name.removeprefix(RESETTING_PREFIX) for name in markers}
+    gone, configs = topics & broker.gone_topics, read_topics(snapshot)
+    bounds = bounds_write(snapshot, _recomputed_head(snapshot, topics))
+    return Plan(
+        (
+            *plan_invalidate_progress(snapshot, [CONSUME_QUEUE]).writes,
+            replace(bounds, may_lose=False),
+            *plan_restart_offsets(snapshot, topics - gone, gone, now_ms).writes,
+            *write_if_changed(
+                snapshot, TOPICS, configs, {name: configs[name] for name in configs.keys() - gone}
+            ),
+            _floors_write(snapshot, {name: floors[name] for name in floors.keys() - markers}),
+        )
+    )
+
+
+def _recomputed_head(snapshot: Snapshot, topics: set[str]) -> LogHead:
+    """Return the log head with the queues of `topics` recomputed from the rows after their deletion."""
+    head, in_topics = read_head(snapshot), F.col("topic").isin(sorted(topics))
+    starts = {queue: offset for queue, offset in head.min_queue_offsets.items() if queue[0] not in topics}
+    ends = {queue: offset for queue, offset in head.next_queue_offsets.items() if queue[0] not in topics}
+    current = snapshot.read(COMMITLOG).where(in_topics & ~in_deleted_queue(snapshot))
+    for row in bounds_of(current).where(in_topics).collect():  # one row per queue
+        starts[row.topic, row.queue_id], ends[row.topic, row.queue_id] = row.min_offset, row.next_offset
+    return replace(head, min_queue_offsets=starts, next_queue_offsets=ends)
+
+
+def _floors_write(snapshot: Snapshot, floors: Mapping[str, int]) -> Write:
+    return whole_table_write(snapshot, FLOORS, sorted(floors.items()))

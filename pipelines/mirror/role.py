@@ -1,0 +1,30 @@
+"""The mirror role, kept in the setting `mirrorOf`: absent at first, the broker's directory, then empty after `promote`."""
+
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.role import settings_now
+from commitlake.pipelines.store.small_tables import whole_table_write
+from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.schemas import STORE_SETTINGS
+
+MIRROR_OF = "mirrorOf"
+PROMOTED = ""
+
+
+def expect_not_promoted(snapshot: Snapshot) -> None:
+    """Raise BadInput for a promoted mirror, so that an import that is still scheduled cannot undo the cutover."""
+    if settings_now(snapshot).given.get(MIRROR_OF) == PROMOTED:
+        raise BadInput(
+            f"The store at {snapshot.store.uri} was promoted and no longer follows a broker. Stop the scheduled import. If "
+            f"nothing has been appended since, `commitlake settings unset {MIRROR_OF}` allows following again.",
+            code="MIRROR_PROMOTED",
+        )
+
+
+def plan_mirror_of(snapshot: Snapshot, source: str) -> Plan:
+    """Plan to make the store a mirror of a broker's directory, or to end that role if `source` is PROMOTED."""
+    given = settings_now(snapshot).given
+    if given.get(MIRROR_OF) == source:
+        return Plan()
+    expect_not_promoted(snapshot)
+    return Plan((whole_table_write(snapshot, STORE_SETTINGS, sorted({**given, MIRROR_OF: source}.items())),))
