@@ -21,7 +21,7 @@ def is_compressed() -> Column:
     return (F.col("sys_flag") != 0) & (F.col("sys_flag").bitwiseAND(COMPRESSED) != 0)
 
 
-def with_decompressed_text(messages: DataFrame, max_bytes: int | Column) -> DataFrame:
+def with_decompressed_text(messages: DataFrame, max_bytes: int) -> DataFrame:
     """Set `body_text` of compressed `messages` rows, preserving partitions and order.
 
     It stays NULL if the body is corrupt, is not UTF-8 or expands beyond `max_bytes`. Only compressed bodies are sent to
@@ -31,21 +31,21 @@ def with_decompressed_text(messages: DataFrame, max_bytes: int | Column) -> Data
 
     decode = text_decoder()
 
-    def decompress(batches: Iterator[tuple[pd.Series, pd.Series, pd.Series]]) -> Iterator[pd.Series]:
-        for bodies, flags, limits in batches:
+    def decompress(batches: Iterator[tuple[pd.Series, pd.Series]]) -> Iterator[pd.Series]:
+        for bodies, flags in batches:
             texts: list[str | None] = []
             characters = 0
-            for body, flag, limit in zip(bodies.tolist(), flags.tolist(), limits.tolist(), strict=True):
+            for body, flag in zip(bodies.tolist(), flags.tolist(), strict=True):
                 if characters > _BATCH_CHARACTERS:
                     yield pd.Series(texts, dtype=object)
                     texts, characters = [], 0
-                texts.append(None if body is None else decode(body, flag, limit))
+                texts.append(None if body is None else decode(body, flag, max_bytes))
                 characters += len(texts[-1] or "")
             yield pd.Series(texts, dtype=object)
 
     pandas_udf: Any = F.pandas_udf  # the stubs lack this signature
     text = pandas_udf(decompress, "string")(
-        F.when(is_compressed(), F.col("body")), "sys_flag", F.lit(max_bytes)
+        F.when(is_compressed(), F.col("body")), "sys_flag"
     )
     return messages.withColumn("body_text", F.coalesce("body_text", text))
 

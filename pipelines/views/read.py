@@ -12,6 +12,10 @@ from commitlake.pipelines.views.groups import CONSUMER_PROGRESS, DEAD_LETTERS, R
 from commitlake.pipelines.views.messages import MESSAGE_LINEAGE, MESSAGES
 from commitlake.pipelines.views.topics import TOPIC_STATUS
 from commitlake.pipelines.views.view import View
+from commitlake.pipelines.views.traces import MESSAGE_TRACES
+from commitlake.pipelines.views.bodies import is_compressed, with_decompressed_text
+from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.schemas import STORE_SETTINGS
 from commitlake.pipelines.views.waiting import HALF_MESSAGES, SCHEDULED_MESSAGES
 from commitlake.schemas import TABLES_BY_NAME, Table
 
@@ -27,6 +31,7 @@ VIEWS: Mapping[str, View] = {
         TOPIC_STATUS,
         CONSUMER_PROGRESS,
         MESSAGE_LINEAGE,
+        MESSAGE_TRACES,
     )
 }
 RELATIONS: Mapping[str, Table | View] = {**TABLES_BY_NAME, **VIEWS}
@@ -44,12 +49,18 @@ class TableSource(Protocol):
 
 @dataclass
 class ViewReader:
-    """Builds and caches the DataFrames of one source's tables and views."""
+    """Builds and caches the DataFrames of one source's tables and views.
+
+    Attributes:
+        settings: The store's settings. By default they are read from the source when needed.
+    """
 
     source: TableSource
+    settings: Settings | None = None
     _frames: dict[str, DataFrame] = field(default_factory=dict)
 
     def frame(self, name: str) -> DataFrame:
+        """Return a table, or a view in plain SQL, whose `body_text` is NULL for compressed messages."""
         if name not in self._frames:
             self._frames[name] = (
                 self.source.read(TABLES_BY_NAME[name])
@@ -58,15 +69,31 @@ class ViewReader:
             )
         return self._frames[name]
 
+    def decompressed(self, name: str) -> DataFrame:
+        """Like `frame`, but with the text of compressed messages."""
+        if name == MESSAGE_TRACES.name:
+            messages = self._with_text(self.frame(MESSAGES.name))
+            return messages.sparkSession.sql(MESSAGE_TRACES.text, messages=messages)
+        rows = self.frame(name)
+        if name == MESSAGES.name:
+            # A Python UDF buffers every row that passes through it, so uncompressed messages get their own branch.
+            return rows.where(~is_compressed()).union(self._with_text(rows.where(is_compressed())))
+        return self._with_text(rows) if "body_text" in rows.columns else rows
+
+    def _with_text(self, rows: DataFrame) -> DataFrame:
+        if self.settings is None:
+            self.settings = Settings.of({row.name: row.value for row in self.frame(STORE_SETTINGS.name).collect()})
+        return with_decompressed_text(rows, self.settings["maxUnpackedBytes"])
+
     def _view_frame(self, view: View) -> DataFrame:
         inputs: dict[str, Any] = {name: self.frame(name) for name in view.reads}
         spark = next(iter(inputs.values())).sparkSession
         return spark.sql(view.text, **inputs)
 
 
-def read_view(source: TableSource, name: str) -> DataFrame:
-    """Evaluate a view over the source's tables."""
-    return ViewReader(source).frame(name)
+def read_view(source: TableSource, name: str, settings: Settings | None = None) -> DataFrame:
+    """Evaluate a view over the source's tables, decompressing `body_text`."""
+    return ViewReader(source, settings).decompressed(name)
 
 
 def as_messages(rows: DataFrame) -> DataFrame:

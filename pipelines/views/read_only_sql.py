@@ -1,8 +1,9 @@
 """Run users' SQL over a store's tables and views, and reject anything that is not read-only."""
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import cache
 
 from pyspark.errors import (
     AnalysisException,
@@ -25,7 +26,7 @@ from commitlake.pipelines.spark_internals.parser import (
     reads_of_query,
 )
 from commitlake.pipelines.spark_internals.sessions import cloned, moved
-from commitlake.pipelines.views.read import RELATIONS, STANDALONE, TableSource, ViewReader, union_by_broker
+from commitlake.pipelines.views.read import RELATIONS, STANDALONE, VIEWS, TableSource, ViewReader, union_by_broker
 
 # Errors caused by the query or its data, as opposed to the cluster.
 QUERY_ERRORS = (
@@ -44,24 +45,37 @@ class QuerySession:
 
     Args:
         tables: A snapshot, or one snapshot per broker name.
+        may_be_compressed: Returns False if no message is compressed, which saves the cost of decompression support.
     """
 
-    def __init__(self, spark: SparkSession, tables: TableSource | Mapping[str, TableSource]) -> None:
+    def __init__(self, spark: SparkSession, tables: TableSource | Mapping[str, TableSource], may_be_compressed: Callable[[], bool] = lambda: True) -> None:
         self._spark = cloned(spark)
         for setting in ("spark.sql.runSQLOnFiles", "spark.sql.variable.substitute"):
             self._spark.conf.set(setting, "false")
         sources = tables if isinstance(tables, Mapping) else {STANDALONE: tables}
         self._readers = {broker: ViewReader(source) for broker, source in sources.items()}
-        self._registered: set[str] = set()
+        self._may_be_compressed = cache(may_be_compressed)
+        self._registered: dict[str, bool] = {}  # by name: whether it decompresses
 
     def rows(self, statement: str) -> DataFrame:
         """Plan one query. Raises BadInput if it is invalid or not read-only."""
-        for name in expect_query(self._spark, statement) - self._registered:
-            frame = union_by_broker({broker: reader.frame(name) for broker, reader in self._readers.items()})
-            moved(frame, self._spark).createOrReplaceTempView(name)
-            self._registered.add(name)
+        for name in expect_query(self._spark, statement):
+            decompress = name in VIEWS and may_read_body_text(statement) and self._may_be_compressed()
+            if self._registered.get(name) != decompress:
+                read = ViewReader.decompressed if decompress else ViewReader.frame
+                frame = union_by_broker({broker: read(reader, name) for broker, reader in self._readers.items()})
+                moved(frame, self._spark).createOrReplaceTempView(name)
+                self._registered[name] = decompress
         with spark_faults():
             return self._spark.sql(statement)
+
+
+def may_read_body_text(statement: str) -> bool:
+    """Return False only for a plain SELECT that lists its columns and does not need `body_text`."""
+    text = statement.lower().replace("count(*)", "")
+    # These constructs read columns without naming them. The last is a query that starts with FROM and may omit SELECT.
+    implicit = r"\*|\|>|--|\b(?:table|natural|pivot|message_traces)\b|(?:\(|\b(?:union|all|distinct))\s*from\b"
+    return not text.lstrip().startswith("select") or re.search(f"body_text|{implicit}", text) is not None
 
 
 def expect_query(spark: SparkSession, statement: str) -> set[str]:

@@ -2,6 +2,7 @@
 
 import base64
 import json
+import re
 
 import pytest
 
@@ -164,3 +165,12 @@ def test_unique_keys_of_a_file_are_looked_up_in_all_topics(commitlake, golden_a,
     assert {row["key"] for row in rows} == set(keys)
     monkeypatch.setenv("COLUMNS", "240")  # wide enough for a table
     assert ask(commitlake, golden_a, *by_keys, output="table").stderr.split()[:2] == ["key", "topic"]
+
+
+def test_printed_time_can_be_pasted_back(commitlake, golden_a):
+    queue = ("--topic", "PayTopic", "--queue-id", 0)
+    table = ask(commitlake, golden_a, "by-offset", *queue, "--offset", 3, output="table").stderr
+    printed = re.search(r"2026-\S+ \S+", table)[0]
+    run = ask(commitlake, golden_a, "by-time", *queue, "--timestamp", printed, "--limit", 1)
+    assert rows_of(run)[0]["store_time"] == "2026-11-21T07:20:58.223Z"
+    assert "2026-11-21T07:20:58.223Z" in run.stderr

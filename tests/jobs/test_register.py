@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from commitlake.pipelines.views.read import VIEWS
 from commitlake.schemas import TABLES
 from tests.conftest import PROJECT
 
@@ -16,13 +17,13 @@ def test_tables_and_views_are_in_the_sessions_catalog(commitlake, spark, store, 
     try:
         run = commitlake("register", "--store", store.uri, "--database", "lake_test")
         assert run.exit_status == 0, run.stderr
-        assert (run.result["tables"], run.result["views"]) == (len(TABLES), 8)
+        assert (run.result["tables"], run.result["views"]) == (len(TABLES), len(VIEWS))
         assert spark.sql("SELECT * FROM lake_test.messages").isEmpty()
         again = commitlake("register", "--store", store.uri, "--database", "lake_test")
         assert again.exit_status == 0
         other = commitlake("register", "--store", new_store().uri, "--database", "lake_test")
         assert other.exit_status == 2
-        assert "name another --database" in other.stderr
+        assert other.result["error_code"] == "DATABASE_IN_USE"
     finally:
         spark.sql("DROP DATABASE IF EXISTS lake_test CASCADE")
 
@@ -51,5 +52,5 @@ def test_spark_sql_sees_what_was_registered(store, tmp_path: Path):
     spark_sql = str(Path(sys.executable).parent / "spark-sql")
     queries = "SELECT count(*) FROM lake.messages; SELECT count(*) > 5 FROM lake.topics; SHOW VIEWS IN lake"
     lines = run(spark_sql, "--properties-file", "spark-conf/local.conf", "-e", queries)
-    assert lines[-10:-8] == ["0", "true"]
+    assert lines[-len(VIEWS) - 2 : -len(VIEWS)] == ["0", "true"]
     assert any("scheduled_messages" in line for line in lines)

@@ -2,12 +2,13 @@
 
 import pytest
 
+from commitlake.pipelines.rocketmq.compression import unpacked
 from commitlake.pipelines.rocketmq.properties import properties_map
 from commitlake.pipelines.store.store import Store
 from commitlake.pipelines.views.messages import properties_sql
 from commitlake.pipelines.views.read import VIEWS
 from commitlake.pipelines.views.view import View
-from commitlake.schemas import COMMITLOG
+from commitlake.schemas import COMMITLOG, TABLES
 from tests.reports.golden import cases
 
 NAME_END, END = "\x01", "\x02"
@@ -44,7 +45,7 @@ def test_a_view_says_what_it_reads():
 
 
 def test_every_view_reads_tables_and_earlier_views_only():
-    known = {table.name for table in __import__("schemas").TABLES}
+    known = {table.name for table in TABLES}
     for view in VIEWS.values():
         assert set(view.reads) <= known
         known.add(view.name)
@@ -72,11 +73,11 @@ def test_messages_are_what_the_brokers_own_decoder_reads(golden_a: Store):
         assert row["keys"] == [word for word in properties.get("KEYS", "").split(" ") if word]
 
 
-def test_a_body_is_text_where_it_is_utf8_and_not_compressed(golden_a: Store):
+def test_body_text_is_set_for_utf8_bodies(golden_a: Store):
     rows = golden_a.messages.select("sys_flag", "body", "body_text").collect()
     for row in rows:
         try:
-            text = bytes(row.body).decode() if not row.sys_flag & 1 else None
+            text = unpacked(bytes(row.body), row.sys_flag, 10**8).decode()
         except UnicodeDecodeError:
             text = None
         assert row.body_text == text

@@ -1,0 +1,1 @@
+"""Store metrics in the OpenMetrics format, and Prometheus alert rules for them."""

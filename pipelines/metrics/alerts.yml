@@ -1,0 +1,86 @@
+# Prometheus alert rules for commitlake. The thresholds assume that the jobs run about once a minute.
+groups:
+  - name: commitlake
+    rules:
+      - alert: CommitlakeDispatchLagging
+        expr: commitlake_dispatch_lag_seconds > 300
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            Messages on {{ $labels.broker_name }} have awaited dispatch for over 5 minutes.
+            Check that dispatch or run_cycle is running.
+
+      - alert: CommitlakeDeliveryOverdue
+        expr: commitlake_oldest_overdue_message_age_seconds > 300
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            Delayed messages on {{ $labels.broker_name }} are over 5 minutes late.
+            Check that deliver or run_cycle is running.
+
+      # An imported broker's internal groups never advance here.
+      - alert: CommitlakeConsumerLagging
+        expr: commitlake_consumer_lag_messages{group!~"CID_RMQ_SYS_.*"} > 10000
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Group {{ $labels.group }} is over 10,000 messages behind on {{ $labels.topic }} of {{ $labels.broker_name }}.
+
+      - alert: CommitlakeTransactionStuck
+        expr: commitlake_oldest_open_transaction_age_seconds > 3600
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            A transaction on {{ $labels.broker_name }} has been open for over an hour.
+            Check its producer and check_transactions.
+
+      - alert: CommitlakeDeadLetters
+        expr: commitlake_dead_letters > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Group {{ $labels.group }} has dead letters on {{ $labels.broker_name }}.
+            Query dead_letters, fix the cause and redrive.
+
+      # Idle runs are not recorded and so cannot clear a failure. It expires after an hour instead.
+      - alert: CommitlakeJobFailing
+        expr: >-
+          time() - commitlake_job_last_failure_timestamp_seconds{job_name!~"sql|query|tail|report|doctor|shell"} < 3600
+          unless commitlake_job_last_success_timestamp_seconds > commitlake_job_last_failure_timestamp_seconds
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            The last recorded run of {{ $labels.job_name }} on {{ $labels.broker_name }} failed.
+            Query job_runs for its error code.
+
+      - alert: CommitlakeMetricsStale
+        expr: time() - commitlake_metrics_timestamp_seconds > 900
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            The metrics of {{ $labels.broker_name }} are over 15 minutes old.
+            The job that reads them is stuck or failing.
+
+      - alert: CommitlakeMetricsAbsent
+        expr: absent(commitlake_metrics_timestamp_seconds)
+        for: 15m
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            No store reports metrics.
+            Check run_cycle --metrics-port or the scheduled metrics command.

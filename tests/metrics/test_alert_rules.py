@@ -1,0 +1,80 @@
+"""The packaged alert rules and the exposition, checked by promtool."""
+
+import json
+import re
+import subprocess
+
+import pytest
+from prometheus_client.openmetrics.exposition import generate_latest
+
+from commitlake.pipelines.metrics.gauges import GAUGES, gauges, registry_of
+from commitlake.pipelines.metrics.readings import Backlog, StoreReadings
+from tests.conftest import PROJECT, run_job
+
+pytestmark = pytest.mark.slow  # the first run installs promtool
+
+NOW_MS = 1_200_000
+OLD = Backlog(3, NOW_MS - 7_200_000)
+HEALTHY = StoreReadings(
+    NOW_MS, 9, Backlog(), Backlog(1, NOW_MS + 1), Backlog(), [("g", "T", 5)], [("g", 0)],
+    [("deliver", "failed", 1), ("deliver", "ok", 2)],
+)  # fmt: skip
+FAILING = StoreReadings(
+    -NOW_MS, 9, OLD, OLD, OLD, [("g", 'T"\n', 20_000)], [("g", 1)], [("deliver", "failed", 2), ("deliver", "ok", 1)]
+)  # fmt: skip
+
+
+@pytest.fixture(scope="module")
+def promtool(made_once):
+    def install(directory):
+        path = subprocess.check_output([PROJECT / "scripts" / "promtool.sh"], text=True).strip()
+        (directory / "promtool").symlink_to(path)
+
+    def run(*arguments, stdin=None):
+        command = [made_once("promtool", install) / "promtool", *arguments]
+        return subprocess.run(command, input=stdin, capture_output=True, text=True, check=False)
+
+    return run
+
+
+@pytest.fixture
+def rules(tmp_path):
+    assert run_job(["metrics", "--alert-rules", str(tmp_path / "alerts.yml")]).exit_status == 0
+    return tmp_path / "alerts.yml"
+
+
+def exposition(readings):
+    return generate_latest(registry_of(lambda: gauges(readings))).decode()
+
+
+def test_rules_are_valid_and_use_existing_metrics(promtool, rules):
+    checked = promtool("check", "rules", rules)
+    assert checked.returncode == 0, checked
+    assert set(re.findall(r"commitlake_(\w+)", rules.read_text())) <= set(GAUGES)
+
+
+def test_exposition_passes_lint(promtool):
+    checked = promtool("check", "metrics", stdin=exposition({"a": HEALTHY, "b": FAILING}))
+    assert checked.returncode == 0, checked
+
+
+def test_alerts_fire_only_for_an_unhealthy_store(promtool, rules, tmp_path):
+    def case(readings, firing):
+        samples = [line.rsplit(" ", 1) for line in exposition(readings).splitlines() if line[0] != "#"]
+        return {
+            "interval": "1m",
+            "input_series": [{"series": series, "values": f"{value}+0x30"} for series, value in samples],
+            "promql_expr_test": [
+                {
+                    "expr": 'count by (alertname) (ALERTS{alertstate="firing"})',
+                    "eval_time": "20m",
+                    "exp_samples": [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in firing],
+                }
+            ],
+        }
+
+    alerts, absent = set(re.findall(r"alert: (\w+)", rules.read_text())), {"CommitlakeMetricsAbsent"}
+    cases = [case({"a": HEALTHY}, ()), case({"a": FAILING}, alerts - absent), case({}, absent)]
+    (tmp_path / "cases.json").write_text(json.dumps({"rule_files": [str(rules)], "tests": cases}))
+    checked = promtool("test", "rules", tmp_path / "cases.json")
+    assert checked.returncode == 0, checked

@@ -1,0 +1,102 @@
+"""`sql`: CSV encoding, output files and catalog statements."""
+
+import csv
+import io
+import json
+
+import pyarrow.parquet as pq
+import pytest
+
+from commitlake.pipelines.query.encoding import CsvEncoder
+from commitlake.pipelines.views.read import RELATIONS
+from tests.conftest import run_job
+
+FORMULA = "SELECT '=1+1' AS text, -5 AS number"
+
+
+@pytest.fixture
+def sql(commitlake, store_template):
+    return lambda *arguments: commitlake("sql", "--store", store_template(), *arguments)
+
+
+@pytest.mark.parametrize("value", ["a\rb", "a\r\n", '"', "a,b", ""])
+def test_csv_round_trips(value):
+    line = CsvEncoder(escape_formulas=True).line([value], [False])
+    assert list(csv.reader(io.StringIO(line, newline=""))) == [[value]]
+
+
+@pytest.mark.parametrize("value", ["=1", "+1", "-1", "@a", "\ta", " =1"])
+def test_formulas_are_escaped_but_numbers_are_not(value):
+    assert CsvEncoder(escape_formulas=True).line([value, "-1"], [False, True]) == f"'{value},-1\n"
+
+
+def test_stdout_is_raw_with_a_warning(sql):
+    run = sql(FORMULA, "--output", "csv", "--quiet")
+    assert run.lines[1] == "=1+1,-5"
+    assert "--escape-formulas" in run.stderr
+    assert sql(FORMULA, "--output", "csv", "--escape-formulas").lines[1] == "'=1+1,-5"
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "content"),
+    [
+        ("a.csv", (), "text,number\n'=1+1,-5\n"),
+        ("a.csv", ("--raw",), "text,number\n=1+1,-5\n"),
+        ("a.jsonl", (), '{"text":"=1+1","number":-5}\n'),
+    ],
+)
+def test_file_has_only_the_rows(sql, tmp_path, name, options, content):
+    run = sql(FORMULA, "--out", tmp_path / name, *options)
+    assert (run.lines, run.result["rows"], (tmp_path / name).read_text()) == ([], 1, content)
+
+
+@pytest.mark.slow
+def test_parquet_keeps_types_and_order(sql, tmp_path):
+    query = "SELECT id, map('k', array(id)) AS m, x'ff' AS b, timestamp_millis(1000) AS t, NULL AS n FROM range(9)"
+    run = sql(f"{query} ORDER BY id DESC", "--out", tmp_path / "a.parquet", "--limit", 7)
+    assert (run.result.get("rows"), run.result.get("complete")) == (7, False), run.stderr
+    rows = pq.read_table(tmp_path / "a.parquet").to_pylist()
+    assert [(row["m"], row["b"], row["t"].timestamp()) for row in rows] == [
+        ([("k", [number])], b"\xff", 1) for number in range(8, 1, -1)
+    ]
+    assert sql(f"{query} WHERE id < 0", "--out", tmp_path / "a.parquet").result["rows"] == 0
+    assert pq.read_table(tmp_path / "a.parquet").shape == (0, 5)
+
+
+def test_failed_query_keeps_the_previous_file(sql, tmp_path):
+    (tmp_path / "a.csv").write_text("previous")
+    assert sql("SELECT 1 / id FROM range(2)", "--out", tmp_path / "a.csv").result["error_code"] == "INVALID_SQL"
+    assert [file.read_text() for file in tmp_path.iterdir()] == ["previous"]
+
+
+@pytest.mark.parametrize(
+    ("options", "code"),
+    [
+        (("--out", "a.xlsx"), "INVALID_ARGUMENT"),
+        (("--out", "a.csv", "--output", "json"), "CONFLICTING_OPTIONS"),
+        (("--out", "missing/a.csv"), "OUTPUT_NOT_WRITABLE"),
+        (("--output", "parquet"), "MISSING_OPTION"),
+    ],
+)
+def test_invalid_output_options(options, code):
+    assert run_job(["sql", "--store", "unused", "SELECT 1", *options]).result["error_code"] == code
+
+
+def test_show_tables(sql):
+    def names(statement):
+        return [json.loads(line)["tableName"] for line in sql(statement, "--output", "json").lines]
+
+    assert names("-- all\nshow tables;") == sorted(RELATIONS)
+    assert names("SHOW VIEWS LIKE 'topic*'") == ["topic_status"]
+
+
+def test_describe(sql):
+    assert "body_text,string," in sql("DESCRIBE TABLE `Messages`;", "--output", "csv").lines
+    assert sql("DESC SELECT 1 AS a", "--output", "csv").lines[1:] == ["a,int,"]
+    assert sql("DESCRIBE nowhere").result["error_code"] == "SQL_UNKNOWN_TABLE"
+
+
+def test_error_omits_the_plan(sql):
+    run = sql("SELECT topci FROM topics")
+    assert "`topic`" in run.stderr
+    assert "Project" not in run.stderr

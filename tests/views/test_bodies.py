@@ -1,0 +1,76 @@
+"""Compressed bodies are readable as text."""
+
+import json
+import zlib
+
+import lz4.frame
+import pytest
+import zstandard
+from pyspark import cloudpickle
+
+from commitlake.pipelines.rocketmq.flags import COMPRESSED, LZ4, ZLIB, ZSTD
+from commitlake.pipelines.views import bodies
+from commitlake.pipelines.views.read_only_sql import may_read_body_text
+
+CODECS = {0: zlib.compress, ZLIB: zlib.compress, LZ4: lz4.frame.compress, ZSTD: zstandard.compress}
+TEXT = "订单 " * 30_000
+
+
+@pytest.mark.parametrize("codec", CODECS)
+def test_decompression_is_bounded(codec):
+    body, size = CODECS[codec](TEXT.encode()), len(TEXT.encode())
+    assert bodies.text_decoder()(body, COMPRESSED | codec, size) == TEXT
+    assert bodies.text_decoder()(body, COMPRESSED | codec, size - 1) is None
+
+
+@pytest.mark.parametrize("codec", CODECS)
+def test_corrupt_or_binary_body_has_no_text(codec):
+    for body in (CODECS[codec](TEXT.encode())[:-3], b"not compressed", CODECS[codec](b"\xff")):
+        assert bodies.text_decoder()(body, COMPRESSED | codec, 10**6) is None
+
+
+def test_decoder_is_pickled_by_value():
+    decode = bodies.text_decoder()
+    assert cloudpickle.loads(cloudpickle.dumps(decode)).__globals__ is not decode.__globals__
+
+
+@pytest.mark.parametrize(
+    ("statement", "expected"),
+    [
+        ("SELECT topic, COUNT(*) FROM messages GROUP BY 1", False),
+        ("SELECT count(*) FROM messages WHERE BODY_TEXT LIKE '%a%'", True),
+        ("SELECT to_json(struct(m.*)) FROM messages m", True),
+        ("TABLE messages", True),
+        ("FROM messages |> LIMIT 1", True),
+        ("SELECT count(*) FROM message_traces", True),
+    ],
+)
+def test_statements_that_need_decompression(statement, expected):
+    assert may_read_body_text(statement) is expected
+
+
+@pytest.mark.slow
+def test_every_reader_decompresses(commitlake, life, monkeypatch):
+    monkeypatch.setattr(bodies, "_BATCH_CHARACTERS", 10)  # several output batches per input batch
+    scenario = life(maxUnpackedBytes=str(len(TEXT.encode())))
+    stored = [(COMPRESSED | codec, compress(TEXT.encode())) for codec, compress in CODECS.items()]
+    stored += [(0, b"plain"), (COMPRESSED, zlib.compress(TEXT.encode() + b"!"))]
+    scenario.append(
+        *(
+            {"topic": "%DLQ%g", "queue_offset": offset, "sys_flag": flag, "body": body, "properties": "KEYS\x01k\x02"}
+            for offset, (flag, body) in enumerate(stored)
+        )
+    )
+    expected = dict(enumerate([TEXT] * 4 + ["plain", None]))
+    for view in (scenario.store.messages, scenario.store.dead_letters):
+        assert dict(view.select("queue_offset", "body_text").collect()) == expected
+    for command in (("sql", "SELECT * FROM messages"), ("query", "by-key", "k", "--topic", "%DLQ%g")):
+        run = commitlake(*command, "--store", scenario.store.uri, "--output", "json")
+        assert {row["queue_offset"]: row["body_text"] for row in map(json.loads, run.lines)} == expected, run.stderr
+
+
+@pytest.mark.slow
+def test_bodies_compressed_by_java_clients(real_broker):
+    compressed = real_broker("4.9.7-plain").store.messages.where(bodies.is_compressed())
+    lengths = [row[0] for row in compressed.selectExpr("octet_length(body_text)").collect()]
+    assert min(lengths) >= 4096

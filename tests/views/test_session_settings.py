@@ -1,0 +1,31 @@
+"""Views give the same rows whatever the settings of the user's session."""
+
+import pytest
+
+from commitlake.pipelines.spark_internals.sessions import cloned
+from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.views.read import VIEWS
+
+UNUSUAL = {
+    "spark.sql.ansi.enabled": "false",
+    "spark.sql.session.timeZone": "Asia/Kathmandu",
+    "spark.sql.parser.escapedStringLiterals": "true",
+    "spark.sql.caseSensitive": "true",
+}
+
+
+@pytest.mark.parametrize("name", VIEWS)
+def test_view_sql_has_no_setting_dependent_literals(name):
+    assert not {"\\", '"'} & set(VIEWS[name].text)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", VIEWS)
+def test_rows_do_not_depend_on_session_settings(real_broker, name):
+    store = real_broker("4.9.7-plain").store
+    session = cloned(store.spark)
+    for setting, value in UNUSUAL.items():
+        session.conf.set(setting, value)
+    usual, unusual = (sorted(map(repr, getattr(each, name).collect())) for each in (store, Store(session, store.uri)))
+    assert usual
+    assert unusual == usual
