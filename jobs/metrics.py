@@ -17,12 +17,16 @@ def metrics(
     run: Run,
     out: Annotated[
         str | None,
-        typer.Option(metavar="FILE", help="Write the metrics to a local file, atomically, instead of stdout."),
+        typer.Option(
+            metavar="FILE", help="Write the metrics to a local file, atomically, instead of stdout."
+        ),
     ] = None,
     cluster: ClusterOption = None,
     alert_rules: Annotated[
         str | None,
-        typer.Option(metavar="FILE", help="Write the Prometheus alert rules to this file instead. Needs no store."),
+        typer.Option(
+            metavar="FILE", help="Write the Prometheus alert rules to this file instead. Needs no store."
+        ),
     ] = None,
 ) -> operation.MetricsResult | dict[str, Any]:
     """Print lag, backlog and job metrics in the OpenMetrics format."""

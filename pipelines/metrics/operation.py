@@ -27,7 +27,9 @@ class MetricsResult(OperationResult):
     text: str = field(repr=False, metadata=PYTHON_ONLY)
 
 
-def metrics(context: JobContext, *, out: str | Path | None = None, cluster: ClusterSpec | None = None) -> MetricsResult:
+def metrics(
+    context: JobContext, *, out: str | Path | None = None, cluster: ClusterSpec | None = None
+) -> MetricsResult:
     """Measure dispatch and consumer lag, overdue messages, open transactions, dead letters and job runs.
 
     Args:
@@ -52,4 +54,6 @@ def metrics(context: JobContext, *, out: str | Path | None = None, cluster: Clus
 
 def write_alert_rules(out: str | Path) -> None:
     """Copy the packaged Prometheus alert rules to a local file."""
-    write_text(expect_out_file(out), files("commitlake.pipelines.metrics").joinpath("alerts.yml").read_text("utf-8"))
+    write_text(
+        expect_out_file(out), files("commitlake.pipelines.metrics").joinpath("alerts.yml").read_text("utf-8")
+    )

@@ -55,7 +55,9 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
     def aggregate(name: str, keys: Sequence[str], *values: str) -> list[Row]:
         tables = [TABLES_BY_NAME[table] for table in sorted(_tables_under(name))]
         return snapshot.cached(
-            f"metrics of {name}", tables, lambda: reader.frame(name).groupBy(*keys).agg(*map(F.expr, values)).collect()
+            f"metrics of {name}",
+            tables,
+            lambda: reader.frame(name).groupBy(*keys).agg(*map(F.expr, values)).collect(),
         )
 
     snapshot.version(CONSUME_QUEUE)  # pinned before the log, so that it cannot be ahead of it

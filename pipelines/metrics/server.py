@@ -88,5 +88,7 @@ class _LiveMetrics:
     def _read(self) -> None:
         try:
             self._readings = take_readings(self._store.snapshot(), self._context.now_ms)
-        except Exception as failure:  # monitoring must not stop delivery; the stale timestamp triggers an alert
+        except (
+            Exception
+        ) as failure:  # monitoring must not stop delivery; the stale timestamp triggers an alert
             self._context.warn(f"the metrics could not be refreshed: {describe_failure(failure)}")

@@ -8,8 +8,8 @@ from commitlake.pipelines.election.replicas import copy_to_query
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.store.context import JobContext, resolve_time
 from commitlake.pipelines.store.past import epoch_ms
-from commitlake.pipelines.store.store import Store
 from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.store import Store
 from commitlake.pipelines.views.bodies import is_compressed
 from commitlake.pipelines.views.read_only_sql import QuerySession
 from commitlake.schemas import COMMITLOG
@@ -31,7 +31,10 @@ def _may_be_compressed(snapshot: Snapshot) -> bool:
     """Check for compressed messages if that is cheaper than starting Python workers: the log must have few files."""
     if snapshot.greatest_by_statistics(COMMITLOG, "sys_flag") in (-1, 0):
         return False
-    return snapshot.listed_files(COMMITLOG) is None or not snapshot.read(COMMITLOG).where(is_compressed()).isEmpty()
+    return (
+        snapshot.listed_files(COMMITLOG) is None
+        or not snapshot.read(COMMITLOG).where(is_compressed()).isEmpty()
+    )
 
 
 def resolve_as_of(context: JobContext, store: Store, as_of: int | str | datetime | None) -> int | None:

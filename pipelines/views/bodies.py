@@ -44,9 +44,7 @@ def with_decompressed_text(messages: DataFrame, max_bytes: int) -> DataFrame:
             yield pd.Series(texts, dtype=object)
 
     pandas_udf: Any = F.pandas_udf  # the stubs lack this signature
-    text = pandas_udf(decompress, "string")(
-        F.when(is_compressed(), F.col("body")), "sys_flag"
-    )
+    text = pandas_udf(decompress, "string")(F.when(is_compressed(), F.col("body")), "sys_flag")
     return messages.withColumn("body_text", F.coalesce("body_text", text))
 
 

@@ -8,16 +8,15 @@ from typing import Any, Protocol
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.views.bodies import is_compressed, with_decompressed_text
 from commitlake.pipelines.views.groups import CONSUMER_PROGRESS, DEAD_LETTERS, RETRIES
 from commitlake.pipelines.views.messages import MESSAGE_LINEAGE, MESSAGES
 from commitlake.pipelines.views.topics import TOPIC_STATUS
-from commitlake.pipelines.views.view import View
 from commitlake.pipelines.views.traces import MESSAGE_TRACES
-from commitlake.pipelines.views.bodies import is_compressed, with_decompressed_text
-from commitlake.pipelines.rocketmq.settings import Settings
-from commitlake.schemas import STORE_SETTINGS
+from commitlake.pipelines.views.view import View
 from commitlake.pipelines.views.waiting import HALF_MESSAGES, SCHEDULED_MESSAGES
-from commitlake.schemas import TABLES_BY_NAME, Table
+from commitlake.schemas import STORE_SETTINGS, TABLES_BY_NAME, Table
 
 # In dependency order.
 VIEWS: Mapping[str, View] = {
@@ -82,7 +81,9 @@ class ViewReader:
 
     def _with_text(self, rows: DataFrame) -> DataFrame:
         if self.settings is None:
-            self.settings = Settings.of({row.name: row.value for row in self.frame(STORE_SETTINGS.name).collect()})
+            self.settings = Settings.of(
+                {row.name: row.value for row in self.frame(STORE_SETTINGS.name).collect()}
+            )
         return with_decompressed_text(rows, self.settings["maxUnpackedBytes"])
 
     def _view_frame(self, view: View) -> DataFrame:

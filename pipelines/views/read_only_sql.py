@@ -26,7 +26,14 @@ from commitlake.pipelines.spark_internals.parser import (
     reads_of_query,
 )
 from commitlake.pipelines.spark_internals.sessions import cloned, moved
-from commitlake.pipelines.views.read import RELATIONS, STANDALONE, VIEWS, TableSource, ViewReader, union_by_broker
+from commitlake.pipelines.views.read import (
+    RELATIONS,
+    STANDALONE,
+    VIEWS,
+    TableSource,
+    ViewReader,
+    union_by_broker,
+)
 
 # Errors caused by the query or its data, as opposed to the cluster.
 QUERY_ERRORS = (
@@ -48,7 +55,12 @@ class QuerySession:
         may_be_compressed: Returns False if no message is compressed, which saves the cost of decompression support.
     """
 
-    def __init__(self, spark: SparkSession, tables: TableSource | Mapping[str, TableSource], may_be_compressed: Callable[[], bool] = lambda: True) -> None:
+    def __init__(
+        self,
+        spark: SparkSession,
+        tables: TableSource | Mapping[str, TableSource],
+        may_be_compressed: Callable[[], bool] = lambda: True,
+    ) -> None:
         self._spark = cloned(spark)
         for setting in ("spark.sql.runSQLOnFiles", "spark.sql.variable.substitute"):
             self._spark.conf.set(setting, "false")
@@ -63,7 +75,9 @@ class QuerySession:
             decompress = name in VIEWS and may_read_body_text(statement) and self._may_be_compressed()
             if self._registered.get(name) != decompress:
                 read = ViewReader.decompressed if decompress else ViewReader.frame
-                frame = union_by_broker({broker: read(reader, name) for broker, reader in self._readers.items()})
+                frame = union_by_broker(
+                    {broker: read(reader, name) for broker, reader in self._readers.items()}
+                )
                 moved(frame, self._spark).createOrReplaceTempView(name)
                 self._registered[name] = decompress
         with spark_faults():
@@ -74,7 +88,9 @@ def may_read_body_text(statement: str) -> bool:
     """Return False only for a plain SELECT that lists its columns and does not need `body_text`."""
     text = statement.lower().replace("count(*)", "")
     # These constructs read columns without naming them. The last is a query that starts with FROM and may omit SELECT.
-    implicit = r"\*|\|>|--|\b(?:table|natural|pivot|message_traces)\b|(?:\(|\b(?:union|all|distinct))\s*from\b"
+    implicit = (
+        r"\*|\|>|--|\b(?:table|natural|pivot|message_traces)\b|(?:\(|\b(?:union|all|distinct))\s*from\b"
+    )
     return not text.lstrip().startswith("select") or re.search(f"body_text|{implicit}", text) is not None
 
 

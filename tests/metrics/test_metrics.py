@@ -17,7 +17,10 @@ from tests.life import B
 def samples(text):
     """Values by (name without prefix, label values sorted by label name)."""
     return {
-        (each.name.removeprefix("commitlake_"), *(value for _, value in sorted(each.labels.items()))): each.value
+        (
+            each.name.removeprefix("commitlake_"),
+            *(value for _, value in sorted(each.labels.items())),
+        ): each.value
         for family in text_string_to_metric_families(text)
         for each in family.samples
     }
@@ -37,7 +40,11 @@ def test_cluster_metrics_match_each_store(commitlake, life, real_broker, tmp_pat
     assert run.exit_status == 0, run.stderr
     found = samples("\n".join(run.lines) + "\n")
     assert run.result["metrics"] == len(found)
-    billing = [row for row in broker.answers["consumer_progress"] if (row["group"], row["topic"]) == ("billing", "Orders")]
+    billing = [
+        row
+        for row in broker.answers["consumer_progress"]
+        if (row["group"], row["topic"]) == ("billing", "Orders")
+    ]
     expected = {
         ("dispatch_lag_messages", "a"): 3,
         ("dispatch_lag_seconds", "a"): 100,
@@ -46,7 +53,9 @@ def test_cluster_metrics_match_each_store(commitlake, life, real_broker, tmp_pat
         ("open_transactions", "a"): 1,
         ("oldest_open_transaction_age_seconds", "a"): 100,
         ("dispatch_lag_messages", "b"): 0,
-        ("consumer_lag_messages", "b", "billing", "Orders"): sum(row["max_offset"] - row["next_offset"] for row in billing),
+        ("consumer_lag_messages", "b", "billing", "Orders"): sum(
+            row["max_offset"] - row["next_offset"] for row in billing
+        ),
         ("dead_letters", "b", "billing"): broker.store.commitlog.where("topic = '%DLQ%billing'").count(),
     }
     assert {key: found[key] for key in expected} == expected
@@ -60,7 +69,9 @@ def test_endpoint_reports_idle_rounds_as_successes(store, capsys):
         url = re.search(r"http://127\.0\.0\.1:\d+/metrics", capsys.readouterr().err)[0]
 
         def scrape():
-            request = urllib.request.Request(url, headers={"Accept": "application/openmetrics-text; version=1.0.0"})
+            request = urllib.request.Request(
+                url, headers={"Accept": "application/openmetrics-text; version=1.0.0"}
+            )
             with urllib.request.urlopen(request, timeout=10) as response:
                 return samples(response.read().decode())
 

@@ -18,7 +18,10 @@ GRPC_ID = "01" + "AB" * 16
 @pytest.fixture(scope="module")
 def cluster(spark, store_template, tmp_path_factory):
     directory = tmp_path_factory.mktemp("cluster")
-    for name, time_ms, own in (("a", B, {"topic": "OnlyA"}), ("b", B + 1, {"topic": "T", "unique_key": GRPC_ID})):
+    for name, time_ms, own in (
+        ("a", B, {"topic": "OnlyA"}),
+        ("b", B + 1, {"topic": "T", "unique_key": GRPC_ID}),
+    ):
         store = Store(spark, str(shutil.copytree(store_template(), directory / name)))
         life = Life(lambda *given: run_job(list(map(str, given))), store, tmp_path_factory.mktemp(name))
         life.put(time_ms, {"topic": "T", "keys": "k", "tags": name}, own)
@@ -37,7 +40,10 @@ def test_views_gain_broker_name(spark, cluster, monkeypatch):
     expected = {"broker-a": "a", "broker-b": "b"}
     run, rows = run_on(cluster, "sql", "SELECT broker_name, tags FROM messages WHERE tags > ''")
     assert {row["broker_name"]: row["tags"] for row in rows} == expected, run.stderr
-    assert dict(StoreCluster(spark, cluster).messages.select("broker_name", "tags").dropna().collect()) == expected
+    assert (
+        dict(StoreCluster(spark, cluster).messages.select("broker_name", "tags").dropna().collect())
+        == expected
+    )
 
 
 @pytest.mark.slow
@@ -58,7 +64,10 @@ def test_topic_may_exist_on_one_broker(cluster):
     run, _ = run_on(cluster, "query", "by-time", "--topic", "OnlyA", "--queue-id", "0", "--timestamp", "now")
     assert (run.result["brokers"], run.result["awaiting_dispatch"]) == ({"broker-a": {"offset": 0}}, 1)
     assert f"commitlake dispatch --store {cluster.parent / 'a'}" in run.stderr
-    assert run_on(cluster, "query", "by-key", "k", "--topic", "Nowhere")[0].result["error_code"] == "TOPIC_NOT_FOUND"
+    assert (
+        run_on(cluster, "query", "by-key", "k", "--topic", "Nowhere")[0].result["error_code"]
+        == "TOPIC_NOT_FOUND"
+    )
 
 
 @pytest.mark.nightly
@@ -103,4 +112,7 @@ def test_brokers_need_distinct_databases():
 
 def test_exactly_one_target_is_required():
     assert run_job(["sql", "SELECT 1"]).result["error_code"] == "USAGE"
-    assert run_job(["sql", "SELECT 1", "--store", "s", "--cluster", "c"]).result["error_code"] == "CONFLICTING_OPTIONS"
+    assert (
+        run_job(["sql", "SELECT 1", "--store", "s", "--cluster", "c"]).result["error_code"]
+        == "CONFLICTING_OPTIONS"
+    )

@@ -65,7 +65,9 @@ def test_parquet_keeps_types_and_order(sql, tmp_path):
 
 def test_failed_query_keeps_the_previous_file(sql, tmp_path):
     (tmp_path / "a.csv").write_text("previous")
-    assert sql("SELECT 1 / id FROM range(2)", "--out", tmp_path / "a.csv").result["error_code"] == "INVALID_SQL"
+    assert (
+        sql("SELECT 1 / id FROM range(2)", "--out", tmp_path / "a.csv").result["error_code"] == "INVALID_SQL"
+    )
     assert [file.read_text() for file in tmp_path.iterdir()] == ["previous"]
 
 
@@ -86,7 +88,7 @@ def test_show_tables(sql):
     def names(statement):
         return [json.loads(line)["tableName"] for line in sql(statement, "--output", "json").lines]
 
-    assert names("-- all\nshow tables;") == sorted(RELATIONS)
+    assert names("/* all */ show tables;") == sorted(RELATIONS)
     assert names("SHOW VIEWS LIKE 'topic*'") == ["topic_status"]
 
 

@@ -33,6 +33,8 @@ def test_follow_prints_each_new_message_once(commitlake, life, monkeypatch):
         raise KeyboardInterrupt
 
     monkeypatch.setattr("commitlake.jobs.tail.repeat", poll_around_a_put)
-    run = commitlake("tail", "--store", scenario.store.uri, "--topic", "T", "-n", 0, "--follow", "--output", "json")
+    run = commitlake(
+        "tail", "--store", scenario.store.uri, "--topic", "T", "-n", 0, "--follow", "--output", "json"
+    )
     assert [json.loads(line)["body_text"] for line in run.lines] == ["a", "b"], run.stderr
     assert (run.exit_status, run.result["found"]) == (0, 2)

@@ -1,9 +1,9 @@
-"""Answers to all the page's questions, made by hand: what the page makes of rows can be looked at without a store."""
+"""Answers to all the page's queries, made by hand: what the page makes of rows can be looked at without a store."""
 
 from typing import Any
 
 from commitlake.pipelines.reports.page import failures, log, readers, replicas, upkeep, waiting
-from commitlake.pipelines.reports.page.ask import ReportRows
+from commitlake.pipelines.reports.page.queries import ReportRows
 
 NOW = 1_795_251_600_000  # 2026-11-21 09:00:00 UTC
 # What a page must show as it is: what a broker takes for a topic is narrow, what a log holds may be anything.
@@ -15,7 +15,7 @@ TOPICS_ARE_40 = {"topics": 40, "topics_with_messages": 39}
 EMPTY: dict[str, list[dict[str, Any]]] = {
     "log": [{"messages": 0, "bytes": None, "segments": 0, "first_ms": None, "last_ms": None}],
     "head": [{"next_offset": None}],
-    "unseen": [{"messages": 0, "bytes": None, "oldest_ms": None}],
+    "undispatched": [{"messages": 0, "bytes": None, "oldest_ms": None}],
     "all-groups": [{"groups": 8, "groups_that_read": 0}],
     "topics": [
         {"topic": name, "queues": 1, "messages": 0, "largest_queue": 0, "last_message_ms": None}
@@ -27,7 +27,7 @@ EMPTY: dict[str, list[dict[str, Any]]] = {
 FULL: dict[str, list[dict[str, Any]]] = {
     "log": [{"messages": 700, "bytes": 91_000, "segments": 2, "first_ms": NOW - 3_600_000, "last_ms": NOW - 1_000}],
     "head": [{"next_offset": 91_000}],
-    "unseen": [{"messages": 3, "bytes": 400, "oldest_ms": NOW - 5_000}],
+    "undispatched": [{"messages": 3, "bytes": 400, "oldest_ms": NOW - 5_000}],
     "all-groups": [{"groups": 9, "groups_that_read": 2}],
     "throughput": [
         {"start_ms": NOW - 3_600_000 + 30_000 * n, "messages": 5 + n % 7, "bytes": 700 + 13 * n} for n in range(0, 120, 2)
@@ -56,7 +56,7 @@ FULL: dict[str, list[dict[str, Any]]] = {
         )
     ],
     "halves": [
-        {"age": age, "producer_group": group, "topic": group, "messages": n, "most_questions": 4, "oldest_ms": oldest}
+        {"age": age, "producer_group": group, "topic": group, "messages": n, "max_checks": 4, "oldest_ms": oldest}
         for age, group, n, oldest in (
             ("1 min", None, 2, NOW - 9_000), ("older", None, 1, 1), (None, NASTY, 3, NOW - 9_000)
         )
@@ -67,6 +67,10 @@ FULL: dict[str, list[dict[str, Any]]] = {
     "retries": [
         {"group": NASTY, "original_topic": None, "retries": 9, "messages": 5, "most_failures": 3, "last_ms": NOW}
     ],
+    "newest-dead": [
+        {"store_timestamp": NOW, "group": "g", "original_topic": "T", "message_id": "A", "error": NASTY, "body": NASTY}
+    ],
+    "send-backs": [{"group": "g", "error": NASTY, "outcome": "retry", "times": 9, "last_ms": NOW}],
     "reasons": [{"group": NASTY, "error": f"ValueError: {NASTY}", "times": 9, "last_ms": NOW}],
     "rejected": [{"reason": NASTY, "rows": 2, "batches": 1}],
     "segments": [
@@ -104,12 +108,13 @@ FULL: dict[str, list[dict[str, Any]]] = {
 
 
 def found(rows: dict[str, list[dict[str, Any]]]) -> dict[str, ReportRows]:
-    """The rows as answers; a question without rows has found none."""
+    """The rows as answers; a query without rows has found none."""
     asked = [
-        log.LOG, log.HEAD, log.UNSEEN, log.GROUPS, readers.TOPICS, readers.LAG, *waiting.questions(NOW),
+        log.LOG, log.HEAD, log.UNDISPATCHED, log.GROUPS, readers.TOPICS, readers.LAG, *waiting.queries(NOW),
         failures.DEAD_LETTERS, failures.RETRIES, failures.REASONS, failures.REJECTED,
+        failures.NEWEST_DEAD_LETTERS, failures.SEND_BACKS,
         upkeep.SEGMENTS, upkeep.JOBS, upkeep.RUNS, upkeep.GIVEN_SETTINGS,
-        upkeep.NEWEST_VALIDATION, upkeep.VALIDATIONS_BEFORE, replicas.REPLICAS, replicas.EPOCHS,
+        upkeep.NEWEST_VALIDATION, upkeep.VALIDATION_HISTORY, replicas.REPLICAS, replicas.EPOCHS,
         log.throughput(ReportRows(log.LOG, rows["log"])),
     ]  # fmt: skip
-    return {question.name: ReportRows(question, rows.get(question.name, [])) for question in asked}
+    return {query.name: ReportRows(query, rows.get(query.name, [])) for query in asked}

@@ -6,9 +6,9 @@ from html.parser import HTMLParser
 
 import pytest
 
-from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, ReportRows
-from commitlake.pipelines.reports.page.log import MOST_BUCKETS, bucket_ms
+from commitlake.pipelines.reports.page.log import MAX_BUCKETS, bucket_ms
 from commitlake.pipelines.reports.page.overview import Overview, sections
+from commitlake.pipelines.reports.page.queries import ROWS_SHOWN, ReportRows
 from commitlake.pipelines.reports.page.render import render
 from tests.reports.page_rows import EMPTY, FULL, NASTY, NOW, found
 
@@ -55,17 +55,17 @@ def test_what_a_person_should_look_at_comes_first(full):
     assert "3 dead letters not redriven" in told
     assert "1 transaction pending for more than a day" in told
     assert "The last run of deliver failed" in told
-    assert "1 expectation not met at the newest check." in told
-    assert "has not reported for 1 h and lacks 1.0 kB; run replicate." in told
-    assert "The one that is furthest on lacks 0 bytes." in told
+    assert "1 expectation not met in the latest validation." in told
+    assert "has not reported for 1 h and is 1.0 kB behind; run replicate." in told
+    assert "lag is 0 bytes." in told
     assert told.index("Needs attention") < told.index("Messages stored from")
 
 
 def test_what_expires_next(full):
     told = Read(full).text
-    assert "1 segment is old enough; the next one is at 2026-11-21 10:00:00 UTC." in told
+    assert "1 segment has expired. The next expires at 2026-11-21 10:00:00 UTC." in told
     told = Read(page_of({**FULL, "settings": []})).text
-    assert "No segment expires by itself" in told
+    assert "fileReservedTime is not set" in told
 
 
 def test_an_empty_store_reads_well():
@@ -76,7 +76,7 @@ def test_an_empty_store_reads_well():
         "No group has read anything yet.",
         "No delayed or timed message is waiting.",
         "No transaction is pending.",
-        "The log has no segment that could expire.",
+        "The log has no segments yet.",
         "Nothing has failed: no retries, no dead letters, no rejected input.",
         "No run has written anything yet.",
         "All settings have their defaults.",
@@ -130,7 +130,7 @@ def test_every_number_leads_to_the_sql_that_was_run(full):
     assert {f"sql-{name}" for name in answers} <= set(ids)
     words = read.text
     for answer in answers.values():
-        assert " ".join(answer.question.sql.split()) in words
+        assert " ".join(answer.query.sql.split()) in words
 
 
 def test_a_long_list_says_that_it_was_cut():
@@ -150,7 +150,7 @@ def test_the_section_of_checks_is_left_out_where_there_is_no_table_of_them():
 
 @pytest.mark.parametrize("range_ms", [0, 999, 179_000, 180_000, 86_400_000, 10 * 365 * 86_400_000, 2**53])
 def test_a_chart_over_time_has_a_bounded_number_of_bars(range_ms):
-    assert range_ms // bucket_ms(range_ms) + 1 <= MOST_BUCKETS
+    assert range_ms // bucket_ms(range_ms) + 1 <= MAX_BUCKETS
 
 
 def test_a_chart_has_the_rows_of_its_answer():
@@ -159,7 +159,7 @@ def test_a_chart_has_the_rows_of_its_answer():
     for chart, name in ((messages, "messages"), (sizes, "bytes")):
         values = chart.spec["data"]["values"]
         assert [value[name] for value in values] == [row[name] for row in FULL["throughput"]]
-        assert len(values) <= MOST_BUCKETS
-    assert ReportRows(growth.questions[0], FULL["throughput"]).total("messages") == sum(
+        assert len(values) <= MAX_BUCKETS
+    assert ReportRows(growth.queries[0], FULL["throughput"]).total("messages") == sum(
         value["messages"] for value in messages.spec["data"]["values"]
     )

@@ -4,6 +4,7 @@ import json
 import shutil
 import urllib.error
 import urllib.request
+import zlib
 from pathlib import Path
 
 import pytest
@@ -12,9 +13,9 @@ from pyspark.sql import types as T
 from commitlake.jobs.launch.live_page import LivePage
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.query.out_file import write_text
-from commitlake.pipelines.reports.page import upkeep
-from commitlake.pipelines.reports.page.ask import ask
+from commitlake.pipelines.reports.page import failures, upkeep
 from commitlake.pipelines.reports.page.overview import Overview, overview
+from commitlake.pipelines.reports.page.queries import run_queries
 from commitlake.pipelines.store.store import Store
 from commitlake.schemas import COMMITLOG, TABLES, TABLES_BY_NAME, Table
 from tests.conftest import run_job
@@ -46,6 +47,8 @@ def told_store(spark, store_template, tmp_path_factory) -> Store:
         {
             "topic": "%DLQ%shipping",
             "reconsume_times": 3,
+            "sys_flag": 1,
+            "body": zlib.compress(b"compressed text"),
             "properties": raw(DLQ_ORIGIN_TOPIC=NASTY, DLQ_ORIGIN_MESSAGE_ID="A"),
         },
         {"topic": "%RETRY%shipping", "properties": raw(RETRY_TOPIC="Orders", ORIGIN_MESSAGE_ID="B")},
@@ -84,7 +87,7 @@ def test_the_log_at_a_glance(told, told_store):
     tiles = {tile.label: tile.value for tile in section(told, "glance").tiles}
     last = log.orderBy(log.physical_offset.desc()).first()
     assert tiles["Messages"] == f"{log.count():,}"
-    assert tiles["Head"] == f"{last.physical_offset + last.size_bytes:,}"
+    assert tiles["Log end offset"] == f"{last.physical_offset + last.size_bytes:,}"
     assert tiles["Not dispatched"] == "1"
     (chart, _) = section(told, "throughput").charts
     assert sum(bar["messages"] for bar in chart.spec["data"]["values"]) == log.count()
@@ -97,7 +100,8 @@ def test_topics_groups_and_failures(told):
     assert (by_topic["Orders"]["messages"], by_topic[NASTY]["messages"]) == (6, 1)
     (lag,) = section(told, "groups").tables
     assert {row["topic"]: row["lag"] for row in lag.rows if row["group"] == "shipping"}["Orders"] == 0
-    dead, retries, reasons, rejected = section(told, "failures").tables
+    dead, newest, retries, reasons, rejected = section(told, "failures").tables
+    assert [row["body"] for row in newest.rows] == ["compressed text"]
     assert [(row["group"], row["original_topic"], row["dead_letters"]) for row in dead.rows] == [
         ("shipping", NASTY, 1)
     ]
@@ -109,6 +113,19 @@ def test_topics_groups_and_failures(told):
 
 
 @pytest.mark.slow
+def test_dead_letters_show_their_reason(life):
+    scenario = life()
+    scenario.put(B, {"topic": "T", "body": "order"})
+    scenario.job("dispatch", B)
+    listener = ("--listener", "tests.reports.accepting:refuse", "--max-reconsume-times", 0)
+    scenario.job("consume", B + 1, "--group", "g", "--topic", "T", *listener)
+    found = run_queries(scenario.store.snapshot(), [failures.NEWEST_DEAD_LETTERS, failures.SEND_BACKS])
+    (dead,), (reason,) = found["newest-dead"].rows, found["send-backs"].rows
+    assert (dead["body"], dead["error"]) == ("order", "ValueError: out of stock")
+    assert (reason["outcome"], reason["error"], reason["times"]) == ("dead_letter", dead["error"], 1)
+
+
+@pytest.mark.slow
 def test_what_waits_is_counted_by_when_it_is_due(told):
     (chart,) = section(told, "delays").charts
     due = {row["due"]: row["messages"] for row in chart.spec["data"]["values"]}
@@ -117,12 +134,12 @@ def test_what_waits_is_counted_by_when_it_is_due(told):
     assert [(row["producer_group"], row["topic"], row["messages"]) for row in pending.rows] == [
         ("billing", "Pay", 1)
     ]
-    assert {worry.anchor for worry in told.worries} >= {"glance", "delays", "failures"}
+    assert {warning.anchor for warning in told.warnings} >= {"glance", "delays", "failures"}
 
 
 @pytest.mark.slow
 def test_the_sql_on_the_page_gives_its_numbers_to_who_runs_it(told, told_store, commitlake):
-    asked = section(told, "topics").questions[0]
+    asked = section(told, "topics").queries[0]
     run = commitlake("sql", "--store", told_store.uri, asked.sql, "--output", "json")
     assert [json.loads(line) for line in run.lines] == [
         dict(row) for row in section(told, "topics").tables[0].rows
@@ -165,7 +182,7 @@ def test_the_newest_check_and_those_before(told_store, monkeypatch):
     rows.write.format("delta").mode("overwrite").option("overwriteSchema", "true").save(
         told_store.path(table)
     )
-    found = ask(told_store.snapshot(), [upkeep.NEWEST_VALIDATION, upkeep.VALIDATIONS_BEFORE])
+    found = run_queries(told_store.snapshot(), [upkeep.NEWEST_VALIDATION, upkeep.VALIDATION_HISTORY])
     quality = upkeep.quality(found, NOW)
     newest, before = quality.tables
     assert [(row["expectation"], row["broken"], len(row["complaints"])) for row in newest.rows] == [
@@ -178,7 +195,7 @@ def test_the_newest_check_and_those_before(told_store, monkeypatch):
         ("r3", 0, 5),
         ("r2", 1, 24),
     ]
-    assert quality.worries == ["1 expectation not met at the newest check."]
+    assert quality.warnings == ["1 expectation not met in the latest validation."]
 
 
 @pytest.mark.quick

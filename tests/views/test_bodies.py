@@ -57,7 +57,13 @@ def test_every_reader_decompresses(commitlake, life, monkeypatch):
     stored += [(0, b"plain"), (COMPRESSED, zlib.compress(TEXT.encode() + b"!"))]
     scenario.append(
         *(
-            {"topic": "%DLQ%g", "queue_offset": offset, "sys_flag": flag, "body": body, "properties": "KEYS\x01k\x02"}
+            {
+                "topic": "%DLQ%g",
+                "queue_offset": offset,
+                "sys_flag": flag,
+                "body": body,
+                "properties": "KEYS\x01k\x02",
+            }
             for offset, (flag, body) in enumerate(stored)
         )
     )
@@ -66,7 +72,9 @@ def test_every_reader_decompresses(commitlake, life, monkeypatch):
         assert dict(view.select("queue_offset", "body_text").collect()) == expected
     for command in (("sql", "SELECT * FROM messages"), ("query", "by-key", "k", "--topic", "%DLQ%g")):
         run = commitlake(*command, "--store", scenario.store.uri, "--output", "json")
-        assert {row["queue_offset"]: row["body_text"] for row in map(json.loads, run.lines)} == expected, run.stderr
+        assert {row["queue_offset"]: row["body_text"] for row in map(json.loads, run.lines)} == expected, (
+            run.stderr
+        )
 
 
 @pytest.mark.slow

@@ -26,6 +26,8 @@ def test_rows_do_not_depend_on_session_settings(real_broker, name):
     session = cloned(store.spark)
     for setting, value in UNUSUAL.items():
         session.conf.set(setting, value)
-    usual, unusual = (sorted(map(repr, getattr(each, name).collect())) for each in (store, Store(session, store.uri)))
+    usual, unusual = (
+        sorted(map(repr, getattr(each, name).collect())) for each in (store, Store(session, store.uri))
+    )
     assert usual
     assert unusual == usual

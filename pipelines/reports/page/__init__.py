@@ -1,1 +1,1 @@
-"""One page about a store: what is in it, what waits, what went wrong. Aggregated in Spark, drawn in the browser."""
+"""The report's sections and rendering. Spark computes the aggregates and the browser draws the charts."""

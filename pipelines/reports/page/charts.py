@@ -1,4 +1,4 @@
-"""Charts of aggregates. Colours are the page's own CSS variables, so that light and dark need no second chart."""
+"""Vega-Lite chart specifications. Colours are CSS variables, so one chart serves the light and dark themes."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -9,11 +9,11 @@ from commitlake.pipelines.formatting import moment
 
 Rows = Sequence[Mapping[str, Any]]
 
-# A chart has room for at least this many buckets: fewer are narrow bars on the left and not one block.
-LEAST_BUCKETS = 30
+# The time axis is padded to this many buckets, so that a single bar does not fill the chart.
+MIN_BUCKETS = 30
 BARS_SHOWN = 10
 HEIGHT = 180
-# The font of the page, by name: the library measures labels with it.
+# Vega measures labels, so it needs the font's name rather than a CSS variable.
 FONT = "system-ui, sans-serif"
 
 MUTED, LINE, ACCENT, SECOND, BAD = (
@@ -24,7 +24,7 @@ MUTED, LINE, ACCENT, SECOND, BAD = (
     "var(--bad)",
 )
 
-# Hours of the day as numbers, in UTC as all times on the page.
+# 24-hour labels. All times in the report are UTC.
 TIME_AXIS = alt.Axis(
     tickCount=6,
     labelOverlap=True,
@@ -34,7 +34,7 @@ TIME_AXIS = alt.Axis(
     },
 )  # fmt: skip
 
-# The look of every chart; sent to the browser once.
+# The style shared by all charts, embedded once.
 CONFIG = {
     "background": "transparent",
     "font": FONT,
@@ -53,11 +53,11 @@ CONFIG = {
 
 
 def over_time(rows: Rows, value: str, label: str, bucket_ms: int) -> dict[str, Any]:
-    """Bars over time, from rows with `start_ms` and a value for each bucket; a bucket without a row is a gap, a zero."""
+    """Build a bar chart over time from rows with `start_ms` and a value. Missing buckets are left empty."""
     values = [_bucket(row["start_ms"], bucket_ms, value, row[value]) for row in rows]
     first = values[0]["start"]
-    if values[-1]["end"] < first + LEAST_BUCKETS * bucket_ms:
-        values.append(_bucket(first + (LEAST_BUCKETS - 1) * bucket_ms, bucket_ms, value, 0))
+    if values[-1]["end"] < first + MIN_BUCKETS * bucket_ms:
+        values.append(_bucket(first + (MIN_BUCKETS - 1) * bucket_ms, bucket_ms, value, 0))
     time = alt.Scale(type="utc", nice=False)
     return _spec(
         alt.Chart(alt.Data(values=values))
@@ -74,10 +74,7 @@ def over_time(rows: Rows, value: str, label: str, bucket_ms: int) -> dict[str, A
 
 
 def by_name(rows: Rows, name: str, value: str, label: str, titles: Mapping[str, str]) -> dict[str, Any]:
-    """A bar each for the first rows, in their order.
-
-    titles  what the tooltip calls the columns it shows
-    """
+    """Build a horizontal bar chart of the first rows. `titles` maps tooltip columns to their labels."""
     values = [dict(row) for row in rows[:BARS_SHOWN]]
     return _spec(
         alt.Chart(alt.Data(values=values))
@@ -100,7 +97,7 @@ def by_name(rows: Rows, name: str, value: str, label: str, titles: Mapping[str, 
 def by_step(
     rows: Rows, step: str, steps: Sequence[str], value: str, label: str, colour: str | None = None
 ) -> dict[str, Any]:
-    """A bar for every step, in the order of `steps`, stacked by `colour`."""
+    """Build a bar chart with the categories `steps`, stacked by the column `colour`."""
     encoding: dict[str, Any] = {
         "x": alt.X(
             f"{step}:N",
@@ -122,7 +119,7 @@ def by_step(
 
 
 def runs(rows: Rows) -> dict[str, Any]:
-    """A point for every run of a job: when, which, how long, and whether it failed."""
+    """Build a scatter plot of job runs over time, sized by duration and coloured by status."""
     values = [
         {
             "started": row["started_ms"],
@@ -170,5 +167,5 @@ def _spec(chart: Any, height: int) -> dict[str, Any]:
     fitted = chart.properties(
         width="container", height=height, autosize=alt.AutoSizeParams(type="fit", contains="padding")
     )
-    # The page has its own configuration; Altair's would be added to it.
+    # Drop Altair's default style, which would be merged with CONFIG.
     return {name: value for name, value in fitted.to_dict().items() if name != "config"}

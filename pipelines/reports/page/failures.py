@@ -1,12 +1,12 @@
-"""What failed: messages that a group's listener failed on, and rejected input."""
+"""Report section on retries, dead letters, listener errors and rejected input."""
 
 from collections.abc import Mapping
 
 from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, ReportRows, question
 from commitlake.pipelines.reports.page.parts import ReportColumn, ReportTable, Section, table
+from commitlake.pipelines.reports.page.queries import ROWS_SHOWN, ReportRows, report_query
 
-RETRIES = question(
+RETRIES = report_query(
     "retries",
     f"""
     SELECT `group`, original_topic,
@@ -21,30 +21,51 @@ RETRIES = question(
     """,
 )
 
-DEAD_LETTERS = question(
+DEAD_LETTERS = report_query(
     "dead",
     f"""
-    SELECT dead.`group`, dead.original_topic,
+    SELECT `group`, original_topic,
            count(*) AS dead_letters,
-           count(redriven.source_offset) AS redriven,
-           max(dead.reconsume_times) AS most_failures,
-           max(dead.store_timestamp) AS last_ms
-    FROM dead_letters AS dead
-    LEFT JOIN (SELECT DISTINCT source_offset FROM commitlog WHERE startswith(claim, 'redrive:')) AS redriven
-        ON redriven.source_offset = dead.physical_offset
-    GROUP BY dead.`group`, dead.original_topic
-    ORDER BY dead_letters DESC, dead.`group`, dead.original_topic
+           count_if(redriven) AS redriven,
+           max(reconsume_times) AS most_failures,
+           max(store_timestamp) AS last_ms
+    FROM dead_letters
+    GROUP BY `group`, original_topic
+    ORDER BY dead_letters DESC, `group`, original_topic
     LIMIT {ROWS_SHOWN}
     """,
 )
 
-# The listeners' errors, from the results of consume.
-REASONS = question(
+NEWEST_DEAD_LETTERS = report_query(
+    "newest-dead",
+    f"""
+    SELECT store_timestamp, `group`, original_topic, message_id, error, substring(body_text, 1, 200) AS body
+    FROM dead_letters
+    WHERE NOT redriven
+    ORDER BY physical_offset DESC
+    LIMIT {ROWS_SHOWN}
+    """,
+)
+
+SEND_BACKS = report_query(
+    "send-backs",
+    f"""
+    SELECT `group`, substring(error, 1, 300) AS error, outcome, count(*) AS times, max(failed_ms) AS last_ms
+    FROM failures
+    GROUP BY 1, 2, 3
+    ORDER BY times DESC, 1, 2, 3
+    LIMIT {ROWS_SHOWN}
+    """,
+)
+
+# Run results also cover failures without a send-back, as in broadcasting and orderly groups.
+REASONS = report_query(
     "reasons",
     f"""
-    SELECT get_json_object(result, '$.group') AS `group`, said.error, sum(said.times) AS times, max(started_ms) AS last_ms
+    SELECT get_json_object(result, '$.group') AS `group`, reported.error,
+           sum(reported.times) AS times, max(started_ms) AS last_ms
     FROM job_runs
-    LATERAL VIEW explode(from_json(get_json_object(result, '$.errors'), 'map<string, bigint>')) said AS error, times
+    LATERAL VIEW explode(from_json(get_json_object(result, '$.errors'), 'map<string, bigint>')) reported AS error, times
     WHERE job = 'consume'
     GROUP BY 1, 2
     ORDER BY times DESC, `group`, error
@@ -52,7 +73,7 @@ REASONS = question(
     """,
 )
 
-REJECTED = question(
+REJECTED = report_query(
     "rejected",
     f"""
     SELECT substring(reason, 1, 300) AS reason, count(*) AS rows, count(DISTINCT batch_id) AS batches
@@ -73,10 +94,8 @@ def failures(found: Mapping[str, ReportRows], now_ms: int) -> Section:
         plural(dead.total("dead_letters"), "dead letter"),
         f"{plural(rejected.total('rows'), 'row')} of input rejected",
     ]
-    worries = (
-        [f"{plural(left, 'dead letter')} not redriven: read them, fix the cause, then redrive."]
-        if left
-        else []
+    warnings = (
+        [f"{plural(left, 'dead letter')} not redriven: fix the cause, then run redrive."] if left else []
     )
     tables = []
     if dead.rows:
@@ -85,17 +104,18 @@ def failures(found: Mapping[str, ReportRows], now_ms: int) -> Section:
             ReportColumn("redriven", "Redriven", "count"),
         )
         tables.append(_by_group("Dead letters", dead, *counts))
+    tables += [detail for detail in _reason_tables(found) if detail.rows]
     if retries.rows:
         counts = ReportColumn("retries", "Retries", "count"), ReportColumn("messages", "Messages", "count")
         tables.append(_by_group("Retries", retries, *counts))
     if reasons.rows:
         tables.append(
             table(
-                "Listeners' errors",
+                "Listener errors in consume runs",
                 reasons,
                 ReportColumn("group", "Group"),
                 ReportColumn("error", "Error"),
-                ReportColumn("times", "Times", "count"),
+                ReportColumn("times", "Count", "count"),
                 ReportColumn("last_ms", "Last run, UTC", "moment"),
             )
         )
@@ -114,8 +134,34 @@ def failures(found: Mapping[str, ReportRows], now_ms: int) -> Section:
         if tables
         else "Nothing has failed: no retries, no dead letters, no rejected input."
     )
-    asked = [one.question for one in (dead, retries, reasons, rejected)]
-    return Section("failures", "Retries and dead letters", lead, asked, (), (), tables, worries)
+    queries = [
+        one.query for one in (dead, found["newest-dead"], found["send-backs"], retries, reasons, rejected)
+    ]
+    return Section("failures", "Retries and dead letters", lead, queries, (), (), tables, warnings)
+
+
+def _reason_tables(found: Mapping[str, ReportRows]) -> tuple[ReportTable, ...]:
+    return (
+        table(
+            "Newest dead letters not redriven",
+            found["newest-dead"],
+            ReportColumn("store_timestamp", "Stored, UTC", "moment"),
+            ReportColumn("group", "Group"),
+            ReportColumn("original_topic", "Topic"),
+            ReportColumn("message_id", "Message id"),
+            ReportColumn("error", "Error", "code"),
+            ReportColumn("body", "Start of body", "code"),
+        ),
+        table(
+            "Reasons for retries and dead letters",
+            found["send-backs"],
+            ReportColumn("group", "Group"),
+            ReportColumn("error", "Error"),
+            ReportColumn("outcome", "Outcome"),
+            ReportColumn("times", "Count", "count"),
+            ReportColumn("last_ms", "Last, UTC", "moment"),
+        ),
+    )
 
 
 def _by_group(title: str, found: ReportRows, *counts: ReportColumn) -> ReportTable:
@@ -125,6 +171,6 @@ def _by_group(title: str, found: ReportRows, *counts: ReportColumn) -> ReportTab
         ReportColumn("group", "Group"),
         ReportColumn("original_topic", "Topic"),
         *counts,
-        ReportColumn("most_failures", "Failures, at most", "count"),
+        ReportColumn("most_failures", "Max failures", "count"),
         ReportColumn("last_ms", "Last, UTC", "moment"),
     )

@@ -1,16 +1,17 @@
-"""The store at a glance, and how it grew."""
+"""Report sections with the store's totals and its throughput."""
 
 from collections.abc import Mapping, Sequence
 
 from commitlake.pipelines.formatting import count, duration, moment, plural, size
-from commitlake.pipelines.reports.page.ask import ReportQuery, ReportRows, question
 from commitlake.pipelines.reports.page.charts import over_time
 from commitlake.pipelines.reports.page.parts import Chart, Section, Tile
+from commitlake.pipelines.reports.page.queries import ReportQuery, ReportRows, report_query
 from commitlake.pipelines.reports.page.readers import counted_topics
+from commitlake.pipelines.rocketmq.flags import COMMITTED, PLAIN, TRANSACTION_BITS
 from commitlake.schemas.queue_bounds import LOG_BOUNDS_QUEUE, LOG_TOPIC
 
-# This query runs first: the width of a bucket follows from its result.
-LOG = question(
+# Runs before the other queries, because its time range determines the throughput buckets.
+LOG = report_query(
     "log",
     """
     SELECT count(*) AS messages,
@@ -22,7 +23,7 @@ LOG = question(
     """,
 )
 
-HEAD = question(
+HEAD = report_query(
     "head",
     f"""
     SELECT max(next_offset) AS next_offset
@@ -34,18 +35,18 @@ HEAD = question(
     """,
 )
 
-# Every row of a queue has an entry there, so the newest entry shows how far dispatch has come.
-UNSEEN = question(
-    "unseen",
-    """
+# The newest consume queue entry marks the dispatch position. Prepared and rolled-back records never get one.
+UNDISPATCHED = report_query(
+    "undispatched",
+    f"""
     SELECT count(*) AS messages, sum(size_bytes) AS bytes, min(store_timestamp) AS oldest_ms
     FROM commitlog
-    WHERE sys_flag & 12 IN (0, 8)
+    WHERE sys_flag & {TRANSACTION_BITS} IN ({PLAIN}, {COMMITTED})
       AND append_seq > coalesce((SELECT max(append_seq) FROM consume_queue), -1)
     """,
 )
 
-GROUPS = question(
+GROUPS = report_query(
     "all-groups",
     """
     SELECT count(*) AS groups, count_if(has_read) AS groups_that_read
@@ -67,26 +68,26 @@ BUCKETS_MS = (
     _MINUTE, 2 * _MINUTE, 5 * _MINUTE, 10 * _MINUTE, 30 * _MINUTE,
     _HOUR, 2 * _HOUR, 6 * _HOUR, 12 * _HOUR, _DAY, 2 * _DAY, 7 * _DAY, 30 * _DAY,
 )  # fmt: skip
-MOST_BUCKETS = 180
+MAX_BUCKETS = 180
 
 
 def bucket_ms(range_ms: int) -> int:
-    """The smallest round width of a bucket (ms) that divides a range of times into at most MOST_BUCKETS.
+    """Choose the smallest round bucket width that covers a time range with at most MAX_BUCKETS buckets.
 
     >>> bucket_ms(0), bucket_ms(3_600_000), bucket_ms(400 * 30 * 86_400_000) // 86_400_000
     (1000, 30000, 90)
     """
     for width in BUCKETS_MS:
-        if range_ms <= (MOST_BUCKETS - 1) * width:
+        if range_ms <= (MAX_BUCKETS - 1) * width:
             return width
     longest = BUCKETS_MS[-1]
-    return longest * -(-range_ms // ((MOST_BUCKETS - 1) * longest))
+    return longest * -(-range_ms // ((MAX_BUCKETS - 1) * longest))
 
 
 def throughput(log: ReportRows) -> ReportQuery:
-    """The query for messages and bytes a bucket; its width follows from the log's range of times."""
+    """Build the query for messages and bytes per time bucket."""
     width = _bucket_of(log)
-    return question(
+    return report_query(
         "throughput",
         f"""
         SELECT store_timestamp - store_timestamp % {width} AS start_ms, count(*) AS messages, sum(size_bytes) AS bytes
@@ -102,44 +103,45 @@ def _bucket_of(log: ReportRows) -> int:
 
 
 def glance(found: Mapping[str, ReportRows], now_ms: int) -> Section:
-    log, unseen, groups = found["log"].first, found["unseen"].first, found["all-groups"].first
+    log, undispatched, groups = found["log"].first, found["undispatched"].first, found["all-groups"].first
     topics, with_messages = counted_topics(found["topics"])
-    waiting = unseen["messages"]
+    waiting = undispatched["messages"]
     span = f"from {moment(log['first_ms'])} to {moment(log['last_ms'])} UTC"
     lead = f"Messages stored {span}." if log["messages"] else "The log is empty: nothing has been put yet."
     oldest = "everything is dispatched"
     if waiting:
-        oldest = f"{size(unseen['bytes'])}, the oldest from {duration(now_ms - unseen['oldest_ms'])} ago"
+        oldest = f"{size(undispatched['bytes'])}, the oldest from {duration(now_ms - undispatched['oldest_ms'])} ago"
     tiles = (
-        Tile("Messages", count(log["messages"]), "rows of the log", "log"),
-        Tile("Size", size(log["bytes"] or 0), "as RocketMQ stores them", "log"),
-        Tile("Segments", count(log["segments"]), "of the log, with messages", "log"),
-        Tile(
-            "Head", count(found["head"].first["next_offset"] or 0), "the next byte offset of the log", "head"
-        ),
+        Tile("Messages", count(log["messages"]), "in the commit log", "log"),
+        Tile("Size", size(log["bytes"] or 0), "in RocketMQ's record format", "log"),
+        Tile("Segments", count(log["segments"]), "with messages", "log"),
+        Tile("Log end offset", count(found["head"].first["next_offset"] or 0), "bytes", "head"),
         Tile("Topics", count(topics), f"{count(with_messages)} with messages", "topics"),
         Tile(
-            "Groups", count(groups["groups"]), f"{count(groups['groups_that_read'])} have read", "all-groups"
+            "Groups",
+            count(groups["groups"]),
+            f"{count(groups['groups_that_read'])} with offsets",
+            "all-groups",
         ),
-        Tile("Not dispatched", count(waiting), oldest, "unseen"),
+        Tile("Not dispatched", count(waiting), oldest, "undispatched"),
     )
-    worries = [f"{plural(waiting, 'message')} not dispatched yet: run dispatch."] if waiting else []
-    questions = [found[name].question for name in ("log", "head", "all-groups", "unseen")]
-    return Section("glance", "At a glance", lead, questions, tiles, worries=worries)
+    warnings = [f"{plural(waiting, 'message')} not dispatched yet: run dispatch."] if waiting else []
+    queries = [found[name].query for name in ("log", "head", "all-groups", "undispatched")]
+    return Section("glance", "At a glance", lead, queries, tiles, warnings=warnings)
 
 
 def growth(found: Mapping[str, ReportRows]) -> Section:
     buckets = found["throughput"]
     if not buckets.rows:
-        return Section("throughput", "Throughput", "Nothing has been stored yet.", [buckets.question])
+        return Section("throughput", "Throughput", "Nothing has been stored yet.", [buckets.query])
     width = _bucket_of(found["log"])
     busiest = max(buckets.rows, key=lambda row: row["messages"])
     lead = (
-        f"One bar is {duration(width)}. The busiest began at {moment(busiest['start_ms'])} UTC: "
+        f"Each bar covers {duration(width)}. The peak was at {moment(busiest['start_ms'])} UTC: "
         f"{plural(busiest['messages'], 'message')}, {size(busiest['bytes'])}."
     )
     return Section(
-        "throughput", "Throughput", lead, [buckets.question], charts=_charts(buckets.rows, width, lead)
+        "throughput", "Throughput", lead, [buckets.query], charts=_charts(buckets.rows, width, lead)
     )
 
 

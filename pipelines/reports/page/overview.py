@@ -1,19 +1,19 @@
-"""The page about a store: its queries, the order of its sections, and what a person should read first."""
+"""Assemble the report: run its queries, order its sections and collect their warnings."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from commitlake.pipelines.reports.page import failures, log, readers, replicas, upkeep, waiting
-from commitlake.pipelines.reports.page.ask import ReportRows, ask
 from commitlake.pipelines.reports.page.parts import Section
+from commitlake.pipelines.reports.page.queries import ReportRows, run_queries
 from commitlake.pipelines.spark_internals.delta_log import is_delta_table
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import EPOCHS, REPLICAS, TABLES
 
 
 @dataclass(frozen=True)
-class Worry:
-    """Something that a person should act on, and the section with more about it."""
+class ReportWarning:
+    """A problem that needs action, and the anchor of the section with the details."""
 
     text: str
     anchor: str
@@ -21,10 +21,11 @@ class Worry:
 
 @dataclass(frozen=True)
 class Overview:
-    """The content of the page.
+    """The content of the report.
 
-    store   where the store is
-    now_ms  the moment from which ages and due times are counted, epoch milliseconds
+    Attributes:
+        store: The store's URI.
+        now_ms: The reference time for ages and due times, in epoch milliseconds.
     """
 
     store: str
@@ -32,31 +33,32 @@ class Overview:
     sections: Sequence[Section]
 
     @property
-    def worries(self) -> list[Worry]:
-        return [Worry(text, section.anchor) for section in self.sections for text in section.worries]
+    def warnings(self) -> list[ReportWarning]:
+        return [ReportWarning(text, section.anchor) for section in self.sections for text in section.warnings]
 
 
 def overview(snapshot: Snapshot, now_ms: int) -> Overview:
-    """The overview of a store; everything is aggregated in Spark."""
-    found = ask(snapshot, [log.LOG])
-    questions = [
-        log.HEAD, log.UNSEEN, log.GROUPS, log.throughput(found["log"]),
+    """Compute the report's content from one snapshot."""
+    found = run_queries(snapshot, [log.LOG])
+    queries = [
+        log.HEAD, log.UNDISPATCHED, log.GROUPS, log.throughput(found["log"]),
         readers.TOPICS, readers.LAG,
-        *waiting.questions(now_ms),
-        failures.DEAD_LETTERS, failures.RETRIES, failures.REASONS, failures.REJECTED,
+        *waiting.queries(now_ms),
+        failures.DEAD_LETTERS, failures.NEWEST_DEAD_LETTERS, failures.SEND_BACKS,
+        failures.RETRIES, failures.REASONS, failures.REJECTED,
         upkeep.SEGMENTS, upkeep.JOBS, upkeep.RUNS, upkeep.GIVEN_SETTINGS,
     ]  # fmt: skip
     if _is_validated(snapshot):
-        questions += [upkeep.NEWEST_VALIDATION, upkeep.VALIDATIONS_BEFORE]
+        queries += [upkeep.NEWEST_VALIDATION, upkeep.VALIDATION_HISTORY]
     if not (snapshot.is_empty(REPLICAS) and snapshot.is_empty(EPOCHS)):
-        questions += [replicas.REPLICAS, replicas.EPOCHS]
-    found |= ask(snapshot, questions)
+        queries += [replicas.REPLICAS, replicas.EPOCHS]
+    found |= run_queries(snapshot, queries)
     return Overview(snapshot.store.uri, now_ms, sections(found, now_ms))
 
 
 def sections(found: Mapping[str, ReportRows], now_ms: int) -> list[Section]:
-    """The page's sections in the order in which a person reads them, from the rows of all queries."""
-    told = [
+    """Build the sections from the query results, in display order."""
+    ordered = [
         log.glance(found, now_ms),
         log.growth(found),
         readers.topics(found, now_ms),
@@ -65,15 +67,15 @@ def sections(found: Mapping[str, ReportRows], now_ms: int) -> list[Section]:
         failures.failures(found, now_ms),
         waiting.transactions(found, now_ms),
     ]
-    told.append(upkeep.retention(found, now_ms))
+    ordered.append(upkeep.retention(found, now_ms))
     if upkeep.NEWEST_VALIDATION.name in found:
-        told.append(upkeep.quality(found, now_ms))
+        ordered.append(upkeep.quality(found, now_ms))
     if replicas.REPLICAS.name in found:
-        told.append(replicas.replicas(found, now_ms))
-    return [*told, upkeep.job_runs(found, now_ms), upkeep.settings(found, now_ms)]
+        ordered.append(replicas.replicas(found, now_ms))
+    return [*ordered, upkeep.job_runs(found, now_ms), upkeep.settings(found, now_ms)]
 
 
 def _is_validated(snapshot: Snapshot) -> bool:
-    """Whether the store has a table of checks; an older one may not."""
+    """Return whether the `validations` table exists. Older stores lack it."""
     table = next((table for table in TABLES if table.name == "validations"), None)
     return table is not None and is_delta_table(snapshot.store.spark, snapshot.store.path(table))

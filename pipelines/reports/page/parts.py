@@ -1,73 +1,78 @@
-"""The parts of the page; the template knows these and nothing else."""
+"""The data model that the HTML template renders."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, ReportQuery, ReportRows
+from commitlake.pipelines.reports.page.queries import ROWS_SHOWN, ReportQuery, ReportRows
 
-# How the values of a column are written; words.py formats numbers.
-Kind = Literal["text", "count", "size", "moment", "seconds", "code", "lines"]
+# Selects how the template formats a column's values.
+CellFormat = Literal["text", "count", "size", "moment", "seconds", "code", "lines"]
 
 
 @dataclass(frozen=True)
 class Tile:
-    """One number with its name; `question` names its query."""
+    """A headline number. `query` names the query that produced it."""
 
     label: str
     value: str
     note: str
-    question: str
+    query: str
 
 
 @dataclass(frozen=True)
 class Chart:
-    """A Vega-Lite chart; `says` is its text for readers who cannot see it."""
+    """A Vega-Lite chart, with alternative text for screen readers."""
 
     title: str
     spec: Mapping[str, Any]
-    question: str
-    says: str
+    query: str
+    alt_text: str
 
 
 @dataclass(frozen=True)
 class ReportColumn:
     name: str
     label: str
-    kind: Kind = "text"
+    kind: CellFormat = "text"
 
 
 @dataclass(frozen=True)
 class ReportTable:
-    """Rows to sort and filter; `note` is about those that were cut off."""
+    """A sortable, filterable table. `note` reports truncation."""
 
     title: str
     columns: Sequence[ReportColumn]
     rows: Sequence[Mapping[str, Any]]
-    question: str
+    query: str
     note: str = ""
 
 
 @dataclass(frozen=True)
 class Section:
-    """One part of the page.
+    """A section of the report.
 
-    lead       its sentence; a section with nothing to show consists only of this
-    worries    what a person should act on, for the top of the page
-    questions  the SQL its numbers come from
+    Attributes:
+        lead: The summary sentence, which is all that an empty section shows.
+        queries: The SQL behind its numbers.
+        warnings: Problems to list at the top of the report.
     """
 
     anchor: str
     title: str
     lead: str
-    questions: Sequence[ReportQuery]
+    queries: Sequence[ReportQuery]
     tiles: Sequence[Tile] = ()
     charts: Sequence[Chart] = ()
     tables: Sequence[ReportTable] = ()
-    worries: Sequence[str] = ()
+    warnings: Sequence[str] = ()
 
 
 def table(title: str, found: ReportRows, *columns: ReportColumn) -> ReportTable:
-    """The table of a query's rows, with a note about those that are left out."""
-    note = f"Only the first {ROWS_SHOWN}; the SQL without its LIMIT has them all." if found.was_cut else ""
-    return ReportTable(title, columns, found.rows, found.question.name, note)
+    """Build a table from a query's rows, with a note if they were truncated."""
+    note = (
+        f"Only the first {ROWS_SHOWN} rows are shown. Run the SQL without LIMIT for all."
+        if found.was_cut
+        else ""
+    )
+    return ReportTable(title, columns, found.rows, found.query.name, note)

@@ -1,13 +1,13 @@
-"""Topics with their queues, and the lag of each group."""
+"""Report sections on topics and consumer lag."""
 
 from collections.abc import Mapping
 
 from commitlake.pipelines.formatting import count, plural
-from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, ReportRows, question
 from commitlake.pipelines.reports.page.charts import by_name
 from commitlake.pipelines.reports.page.parts import Chart, ReportColumn, Section, table
+from commitlake.pipelines.reports.page.queries import ROWS_SHOWN, ReportRows, report_query
 
-TOPICS = question(
+TOPICS = report_query(
     "topics",
     f"""
     SELECT topic,
@@ -24,7 +24,7 @@ TOPICS = question(
     """,
 )
 
-LAG = question(
+LAG = report_query(
     "lag",
     f"""
     SELECT `group`, topic, queues, lag, largest_lag, last_read_ms
@@ -44,29 +44,26 @@ LAG = question(
 )
 
 
-def counted_topics(asked: ReportRows) -> tuple[int, int]:
-    """How many topics there are, and how many of them have messages; also those that the list has no room for."""
-    return (asked.first["topics"], asked.first["topics_with_messages"]) if asked.rows else (0, 0)
+def counted_topics(result: ReportRows) -> tuple[int, int]:
+    """Return the number of topics and of non-empty topics, including those beyond the row limit."""
+    return (result.first["topics"], result.first["topics_with_messages"]) if result.rows else (0, 0)
 
 
 def topics(found: Mapping[str, ReportRows], now_ms: int) -> Section:
-    asked = found["topics"]
-    topics, topics_with_messages = counted_topics(asked)
-    with_messages = [row for row in asked.rows if row["messages"]]
-    lead = (
-        f"{plural(topics, 'topic')}, {count(topics_with_messages)} with messages, "
-        "as far as dispatch has come."
-    )
+    result = found["topics"]
+    topics, topics_with_messages = counted_topics(result)
+    with_messages = [row for row in result.rows if row["messages"]]
+    lead = f"{plural(topics, 'topic')}, {count(topics_with_messages)} with dispatched messages."
     titles = {"topic": "topic", "messages": "messages", "queues": "queues"}
     chart = Chart(
-        "Topics with most messages",
+        "Largest topics",
         by_name(with_messages, "topic", "messages", "messages", titles),
         "topics",
-        "Messages of the largest topics, a bar each.",
+        "Bar chart of the message counts of the largest topics.",
     )
     shown = table(
         "Topics",
-        asked,
+        result,
         ReportColumn("topic", "Topic"),
         ReportColumn("queues", "Queues", "count"),
         ReportColumn("messages", "Messages", "count"),
@@ -74,31 +71,31 @@ def topics(found: Mapping[str, ReportRows], now_ms: int) -> Section:
         ReportColumn("last_message_ms", "Last message, UTC", "moment"),
     )
     return Section(
-        "topics", "Topics and queues", lead, [asked.question], (), (chart,) if with_messages else (), (shown,)
+        "topics", "Topics and queues", lead, [result.query], (), (chart,) if with_messages else (), (shown,)
     )
 
 
 def groups(found: Mapping[str, ReportRows], now_ms: int) -> Section:
-    asked = found["lag"]
-    if not asked.rows:
-        return Section("groups", "Groups", "No group has read anything yet.", [asked.question])
-    behind = [{**row, "reader": f"{row['group']} · {row['topic']}"} for row in asked.rows if row["lag"]]
-    lag = asked.total("lag")
+    result = found["lag"]
+    if not result.rows:
+        return Section("groups", "Groups", "No group has read anything yet.", [result.query])
+    behind = [{**row, "reader": f"{row['group']} · {row['topic']}"} for row in result.rows if row["lag"]]
+    lag = result.total("lag")
     lead = (
-        f"{plural(lag, 'message')} to read, most of them for group {behind[0]['group']} of {behind[0]['topic']}."
+        f"Total lag is {plural(lag, 'message')}. Group {behind[0]['group']} is furthest behind, on {behind[0]['topic']}."
         if behind
-        else "Every group has read all messages of its topics."
+        else "Every group is caught up."
     )
-    titles = {"group": "group", "topic": "topic", "lag": "to read"}
-    chart = Chart("Messages still to read", by_name(behind, "reader", "lag", "messages", titles), "lag", lead)
+    titles = {"group": "group", "topic": "topic", "lag": "lag"}
+    chart = Chart("Consumer lag", by_name(behind, "reader", "lag", "messages", titles), "lag", lead)
     shown = table(
         "Lag",
-        asked,
+        result,
         ReportColumn("group", "Group"),
         ReportColumn("topic", "Topic"),
         ReportColumn("queues", "Queues", "count"),
-        ReportColumn("lag", "To read", "count"),
-        ReportColumn("largest_lag", "Most in a queue", "count"),
-        ReportColumn("last_read_ms", "Last progress, UTC", "moment"),
+        ReportColumn("lag", "Lag", "count"),
+        ReportColumn("largest_lag", "Max queue lag", "count"),
+        ReportColumn("last_read_ms", "Last commit, UTC", "moment"),
     )
-    return Section("groups", "Groups", lead, [asked.question], (), (chart,) if behind else (), (shown,))
+    return Section("groups", "Groups", lead, [result.query], (), (chart,) if behind else (), (shown,))

@@ -1,4 +1,4 @@
-"""The page as one HTML file: everything a browser needs is in it, and nothing is loaded from anywhere."""
+"""Render the report as one HTML file with its scripts and styles embedded."""
 
 import base64
 import gzip
@@ -10,22 +10,19 @@ import vl_convert
 from itables.utils import read_package_file
 from jinja2 import Environment, PackageLoader, StrictUndefined, Template
 
-from commitlake.pipelines import formatting as words
+from commitlake.pipelines import formatting
 from commitlake.pipelines.reports.page.charts import CONFIG
 from commitlake.pipelines.reports.page.overview import Overview
 
-# The one function of the charts' libraries that the page calls.
+# The chart bundle's only export.
 DRAW = "window.vegaEmbed = vegaEmbed;"
 
 
-def render(told: Overview, version: str | None = None) -> str:
-    """The page's HTML.
-
-    version  of a served page, which loads itself again when the server has another version; None for a file
-    """
+def render(overview: Overview, version: str | None = None) -> str:
+    """Render the HTML. With a `version`, the page polls its server and reloads when the version changes."""
     return _template().render(
-        overview=told,
-        name=told.store.rstrip("/").rpartition("/")[2] or told.store,
+        overview=overview,
+        name=overview.store.rstrip("/").rpartition("/")[2] or overview.store,
         version=version,
         chart_config=CONFIG,
         packed=libraries(),
@@ -34,14 +31,14 @@ def render(told: Overview, version: str | None = None) -> str:
 
 
 def prepare() -> None:
-    """Make what every page has, so that render() finds it."""
+    """Load the template and libraries ahead of `render`."""
     libraries()
     _template()
 
 
 @cache
 def libraries() -> dict[str, str]:
-    """The JavaScript and CSS of the page, compressed, by their ids in the page."""
+    """Return the compressed JavaScript and CSS libraries by element id."""
     return {
         "packed-charts": _packed(vl_convert.javascript_bundle(DRAW, vl_version=_vega_lite_version())),
         "packed-tables": _packed(read_package_file("html/dt_bundle.js")),
@@ -50,7 +47,7 @@ def libraries() -> dict[str, str]:
 
 
 def _vega_lite_version() -> str:
-    """The version of Vega-Lite that Altair writes (v6.4.1), by vl-convert's name for it (6.4)."""
+    """Convert Altair's Vega-Lite version (v6.4.1) to vl-convert's form (6.4)."""
     return ".".join(altair.SCHEMA_VERSION.lstrip("v").split(".")[:2])
 
 
@@ -67,5 +64,5 @@ def _template() -> Template:
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    pages.filters |= {"count": words.count, "size": words.size, "moment": words.moment}
+    pages.filters |= {"count": formatting.count, "size": formatting.size, "moment": formatting.moment}
     return pages.get_template("page.html")

@@ -1,25 +1,25 @@
-"""The upkeep of the store: how long it keeps messages, checks of its promises, runs of jobs, settings."""
+"""Report sections on retention, validation, job runs and settings."""
 
 from collections.abc import Mapping
 from typing import Any
 
 from commitlake.pipelines.formatting import count, moment, plural
-from commitlake.pipelines.reports.page.ask import ROWS_SHOWN, ReportRows, question
 from commitlake.pipelines.reports.page.charts import runs
 from commitlake.pipelines.reports.page.parts import Chart, ReportColumn, ReportTable, Section, table
+from commitlake.pipelines.reports.page.queries import ROWS_SHOWN, ReportRows, report_query
 from commitlake.pipelines.rocketmq.settings import SETTINGS, Settings
 from commitlake.schemas.job_runs import READERS, is_missed
 
-# Characters of a complaint and complaints of an expectation that are shown: enough to know what is wrong.
+# Display limits: characters per violation, and violations per expectation.
 TEXT_SHOWN, VIOLATIONS_SHOWN = 300, 5
 HOUR_MS = 3_600_000
 
-# Each suite's own newest run: one of a few suites says nothing about the others.
-NEWEST_VALIDATION = question(
+# The latest run is chosen per suite, because a run may cover only some suites.
+NEWEST_VALIDATION = report_query(
     "quality",
     f"""
     SELECT suite, expectation, severity, checked, broken, checked_ms, from_append_seq, to_append_seq,
-           transform(slice(complaints, 1, {VIOLATIONS_SHOWN}), said -> substring(said, 1, {TEXT_SHOWN})) AS complaints
+           transform(slice(complaints, 1, {VIOLATIONS_SHOWN}), text -> substring(text, 1, {TEXT_SHOWN})) AS complaints
     FROM (
         SELECT *, max_by(run_id, struct(checked_ms, run_id)) OVER (PARTITION BY suite) AS newest_run FROM validations
     )
@@ -29,7 +29,7 @@ NEWEST_VALIDATION = question(
     """,
 )
 
-VALIDATIONS_BEFORE = question(
+VALIDATION_HISTORY = report_query(
     "quality-history",
     f"""
     SELECT max(checked_ms) AS checked_ms, run_id,
@@ -41,7 +41,7 @@ VALIDATIONS_BEFORE = question(
     """,
 )
 
-JOBS = question(
+JOBS = report_query(
     "jobs",
     f"""
     SELECT job, count(*) AS runs, count_if(status <> 'ok') AS failed, median(seconds) AS median_seconds,
@@ -53,7 +53,7 @@ JOBS = question(
     """,
 )
 
-RUNS = question(
+RUNS = report_query(
     "runs",
     f"""
     SELECT started_ms, job, status, seconds, substring(result, 1, 1000) AS result
@@ -63,7 +63,7 @@ RUNS = question(
     """,
 )
 
-SEGMENTS = question(
+SEGMENTS = report_query(
     "segments",
     f"""
     SELECT segment, count(*) AS messages, sum(size_bytes) AS bytes,
@@ -75,34 +75,38 @@ SEGMENTS = question(
     """,
 )
 
-GIVEN_SETTINGS = question("settings", "SELECT name, value FROM store_settings ORDER BY name")
+GIVEN_SETTINGS = report_query("settings", "SELECT name, value FROM store_settings ORDER BY name")
 
 
 def retention(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     segments, given = found["segments"], found["settings"]
-    asked = [segments.question]
+    queries = [segments.query]
     if not segments.rows:
-        return Section("retention", "Retention", "The log has no segment that could expire.", asked)
+        return Section("retention", "Retention", "The log has no segments yet.", queries)
     settings = Settings.of({row["name"]: row["value"] for row in given.rows})
     if "fileReservedTime" not in settings.given:
-        said = (
-            "No segment expires by itself: the store was made without fileReservedTime. `maintain --retention-hours N` has "
-            "old ones expire."
+        lead = (
+            "Segments are kept indefinitely, because fileReservedTime is not set. "
+            "To delete old ones, run maintain --retention-hours N."
         )
-        return Section("retention", "Retention", said, asked)
+        return Section("retention", "Retention", lead, queries)
     hours = settings["fileReservedTime"]
     rows = [{**row, "expires_ms": row["last_ms"] + hours * HOUR_MS} for row in segments.rows]
     if not segments.was_cut:
-        rows[-1]["expires_ms"] = None  # the last segment stays whatever its age
+        rows[-1]["expires_ms"] = None  # the active segment is never deleted
     old = [row for row in rows if row["expires_ms"] is not None and row["expires_ms"] <= now_ms]
     following = next((row["expires_ms"] for row in rows if row not in old), None)
     lead = (
         f"The oldest message was stored at {moment(rows[0]['first_ms'])} UTC. Segments are kept for {plural(hours, 'hour')} "
-        f"(fileReservedTime); maintain has them expire at {settings['deleteWhen']} o'clock (deleteWhen, "
+        f"(fileReservedTime), and maintain deletes them during hour {settings['deleteWhen']} (deleteWhen, "
         f"{settings['timeZone']}). "
     )
-    lead += f"{plural(len(old), 'segment is', 'segments are')} old enough; " if old else ""
-    lead += "the last one stays." if following is None else f"the next one is at {moment(following)} UTC."
+    lead += f"{plural(len(old), 'segment has', 'segments have')} expired. " if old else ""
+    lead += (
+        "The active segment is always kept."
+        if following is None
+        else f"The next expires at {moment(following)} UTC."
+    )
     listed = ReportTable(
         "Segments, oldest first",
         (
@@ -111,20 +115,20 @@ def retention(found: Mapping[str, ReportRows], now_ms: int) -> Section:
             ReportColumn("bytes", "Size", "size"),
             ReportColumn("first_ms", "First stored, UTC", "moment"),
             ReportColumn("last_ms", "Last stored, UTC", "moment"),
-            ReportColumn("expires_ms", "Old enough, UTC", "moment"),
+            ReportColumn("expires_ms", "Expires, UTC", "moment"),
         ),
         rows,
-        segments.question.name,
+        segments.query.name,
     )
-    return Section("retention", "Retention", lead, asked, (), (), (listed,))
+    return Section("retention", "Retention", lead, queries, (), (), (listed,))
 
 
 def quality(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     newest, before = found["quality"], found["quality-history"]
-    asked = [newest.question, before.question]
+    queries = [newest.query, before.query]
     if not newest.rows:
         return Section(
-            "quality", "Quality", "The store's promises have not been checked yet: run validate.", asked
+            "quality", "Quality", "The store's invariants have not been checked yet: run validate.", queries
         )
     broken = [row for row in newest.rows if row["broken"]]
     checked_at = moment(max(row["checked_ms"] for row in newest.rows))
@@ -133,42 +137,42 @@ def quality(found: Mapping[str, ReportRows], now_ms: int) -> Section:
         f"{len(broken)} not met, {plural(newest.total('broken'), 'row')}." if broken else "all are met."
     )
     results = table(
-        "Newest check of each suite",
+        "Latest validation per suite",
         newest,
         ReportColumn("suite", "Suite"),
         ReportColumn("expectation", "Expectation"),
         ReportColumn("severity", "Severity"),
         ReportColumn("checked_ms", "Checked at, UTC", "moment"),
         ReportColumn("checked", "Checked", "count"),
-        ReportColumn("broken", "Broken", "count"),
-        ReportColumn("complaints", "Complaints", "lines"),
+        ReportColumn("broken", "Failed rows", "count"),
+        ReportColumn("complaints", "Violations", "lines"),
     )
     history = table(
-        "Checks before",
+        "Validation history",
         before,
         ReportColumn("checked_ms", "Checked, UTC", "moment"),
         ReportColumn("expectations", "Expectations", "count"),
         ReportColumn("not_met", "Not met", "count"),
         ReportColumn("checked", "Rows checked", "count"),
-        ReportColumn("broken", "Broken rows", "count"),
+        ReportColumn("broken", "Failed rows", "count"),
     )
-    worries = [f"{plural(len(broken), 'expectation')} not met at the newest check."] if broken else []
-    return Section("quality", "Quality", lead, asked, (), (), (results, history), worries)
+    warnings = [f"{plural(len(broken), 'expectation')} not met in the latest validation."] if broken else []
+    return Section("quality", "Quality", lead, queries, (), (), (results, history), warnings)
 
 
 def job_runs(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     newest, by_job = found["runs"], found["jobs"]
-    asked = [newest.question, by_job.question]
+    queries = [newest.query, by_job.query]
     if not newest.rows:
-        return Section("runs", "Job runs", "No run has written anything yet.", asked)
+        return Section("runs", "Job runs", "No run has written anything yet.", queries)
     failing = [
         row["job"]
         for row in by_job.rows
         if row["last_status"] != "ok" and is_missed(row["job"], row["last_ms"], now_ms)
     ]
     all_runs, failed = by_job.total("runs"), by_job.total("failed")
-    lead = f"{plural(all_runs, 'run')} that wrote or failed, {count(failed)} failed."
-    chart = Chart("Newest runs: when, how long", runs(newest.rows), "runs", lead)
+    lead = f"{plural(all_runs, 'run')} recorded, {count(failed)} failed. Successful runs without writes are not recorded."
+    chart = Chart("Start and duration of recent runs", runs(newest.rows), "runs", lead)
     summary = table(
         "Jobs",
         by_job,
@@ -176,7 +180,7 @@ def job_runs(found: Mapping[str, ReportRows], now_ms: int) -> Section:
         ReportColumn("runs", "Runs", "count"),
         ReportColumn("failed", "Failed", "count"),
         ReportColumn("median_seconds", "Median seconds", "seconds"),
-        ReportColumn("last_status", "Last"),
+        ReportColumn("last_status", "Last status"),
         ReportColumn("last_ms", "Last run, UTC", "moment"),
     )
     listed = table(
@@ -188,36 +192,41 @@ def job_runs(found: Mapping[str, ReportRows], now_ms: int) -> Section:
         ReportColumn("seconds", "Seconds", "seconds"),
         ReportColumn("result", "Result", "code"),
     )
-    worries = [
-        f"The last recorded run of {job} failed; run it again, unless a later one went well."
+    warnings = [
+        f"The last recorded run of {job} failed. Its successful runs are not recorded, so check for a later one."
         if job in READERS
-        else f"The last run of {job} failed; run it again."
+        else f"The last run of {job} failed; see its result for the error code."
         for job in failing
     ]
-    return Section("runs", "Job runs", lead, asked, (), (chart,), (summary, listed), worries)
+    return Section("runs", "Job runs", lead, queries, (), (chart,), (summary, listed), warnings)
 
 
 def settings(found: Mapping[str, ReportRows], now_ms: int) -> Section:
-    asked = found["settings"]
-    given = Settings.of({row["name"]: row["value"] for row in asked.rows})
+    result = found["settings"]
+    given = Settings.of({row["name"]: row["value"] for row in result.rows})
     rows: list[dict[str, Any]] = [
         {"name": name, "value": str(given[name]), "default": str(setting.default), "meaning": setting.meaning}
         for name, setting in SETTINGS.items()
         if given[name] != setting.default
     ]
     rows += [
-        {"name": name, "value": given.given[name], "default": "", "meaning": "kept, but without effect here"}
+        {
+            "name": name,
+            "value": given.given[name],
+            "default": "",
+            "meaning": "stored, but unused by commitlake",
+        }
         for name in given.without_effect
     ]
     if not rows:
-        return Section("settings", "Settings", "All settings have their defaults.", [asked.question])
-    lead = f"{plural(len(rows), 'setting')} not at RocketMQ's default."
+        return Section("settings", "Settings", "All settings have their defaults.", [result.query])
+    lead = f"{plural(len(rows), 'setting differs', 'settings differ')} from the defaults."
     columns = (
         ReportColumn("name", "Setting"),
         ReportColumn("value", "Value"),
         ReportColumn("default", "Default"),
     )
     shown = ReportTable(
-        "Settings", (*columns, ReportColumn("meaning", "What it is")), rows, asked.question.name
+        "Settings", (*columns, ReportColumn("meaning", "Description")), rows, result.query.name
     )
-    return Section("settings", "Settings", lead, [asked.question], (), (), (shown,))
+    return Section("settings", "Settings", lead, [result.query], (), (), (shown,))

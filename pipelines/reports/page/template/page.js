@@ -1,6 +1,6 @@
 "use strict";
 
-// Libraries lie in the page compressed; each is unpacked and loaded as a module.
+// Libraries are embedded gzip-compressed and loaded as modules.
 async function unpacked(id) {
   const bytes = Uint8Array.from(atob(document.getElementById(id).textContent), (letter) => letter.charCodeAt(0));
   return new Response(new Blob([bytes]).stream().pipeThrough(new DecompressionStream("gzip"))).text();
@@ -20,7 +20,7 @@ async function drawCharts() {
   if (figures.length === 0) return;
   await loaded("packed-charts");
   const config = JSON.parse(document.getElementById("chart-config").textContent);
-  // Expressions are interpreted: the page forbids making code from text.
+  // Use Vega's expression interpreter, because the content security policy forbids eval.
   const options = { config, renderer: "svg", actions: false, ast: true };
   await Promise.all([...figures].map((figure) =>
     vegaEmbed(figure.querySelector(".chart"), JSON.parse(figure.querySelector("script").textContent), options)));
@@ -31,7 +31,7 @@ async function sortAndFilterTables() {
   if (tables.length === 0) return;
   const style = document.createElement("style");
   style.textContent = await unpacked("packed-table-style");
-  document.head.prepend(style); // before the page's own, which has the last word
+  document.head.prepend(style); // first, so that the report's styles override it
   const { ITable } = await loaded("packed-tables");
   const isLive = "version" in document.body.dataset;
   for (const table of tables) {
@@ -44,7 +44,7 @@ async function sortAndFilterTables() {
       lengthChange: false,
       searching: rows > 3,
       info: rows > 10,
-      // A live page keeps order and filter when it loads itself again.
+      // A live report keeps its sort order and filter across reloads.
       stateSave: isLive,
       stateDuration: -1,
       language: { search: "", searchPlaceholder: "Filter", zeroRecords: "No row matches" },
@@ -77,7 +77,7 @@ function copyOnDemand() {
       await navigator.clipboard.writeText(code.textContent);
       button.textContent = "Copied";
     } catch {
-      // No clipboard for this page: the text is selected instead, one key away.
+      // The clipboard is unavailable, so select the text for manual copying.
       getSelection().selectAllChildren(code);
       button.textContent = "Selected";
     }
