@@ -13,6 +13,7 @@ import tempfile
 import time
 import zlib
 from pathlib import Path
+from unittest.mock import patch
 
 PROJECT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(PROJECT))
@@ -23,12 +24,11 @@ from benchmarks.dispatch import append, log_rows  # noqa: E402
 from benchmarks.figures import keep  # noqa: E402
 from commitlake.jobs.launch.session import session  # noqa: E402
 from commitlake.pipelines.admin.create import make_store  # noqa: E402
-from commitlake.pipelines.query.sources import query_session  # noqa: E402
 from commitlake.pipelines.rocketmq.flags import COMPRESSED  # noqa: E402
 from commitlake.pipelines.store.commit import commit  # noqa: E402
 from commitlake.pipelines.store.plan import Plan  # noqa: E402
 from commitlake.pipelines.store.store import Store  # noqa: E402
-from commitlake.pipelines.views.read import STANDALONE, ViewReader  # noqa: E402
+from commitlake.pipelines.views.read import ViewReader  # noqa: E402
 from commitlake.pipelines.views.read_only_sql import QuerySession  # noqa: E402
 from commitlake.schemas import COMMITLOG  # noqa: E402
 
@@ -39,20 +39,19 @@ GROUP = "SELECT topic, count(*) FROM {messages} GROUP BY topic"
 def compare(store: Store, title: str, query: str, rounds: int) -> None:
     """Print the median time of a query through `sql` and through `store.messages`, each with its baseline."""
     spark, statement = store.spark, query.format(messages="messages")
-    variants = {
-        ("sql", "plain"): lambda: QuerySession(spark, store.snapshot(), lambda: False).rows(statement),
-        ("sql", "current"): lambda: query_session({STANDALONE: store.snapshot()}).rows(statement),
-        ("store.messages", "plain"): lambda: spark.sql(query, messages=ViewReader(store).frame("messages")),
-        ("store.messages", "current"): lambda: spark.sql(query, messages=store.messages),
+    readers = {
+        "sql": lambda: QuerySession(spark, store.snapshot()).rows(statement),
+        "store.messages": lambda: spark.sql(query, messages=store.messages),
     }
-    times: dict[tuple[str, str], list[float]] = {variant: [] for variant in variants}
-    for _ in range(1 + rounds):
-        for variant, plan in variants.items():
-            started = time.monotonic()
-            plan().collect()
-            times[variant].append(time.monotonic() - started)
-    for reader in ("sql", "store.messages"):
-        plain, current = (statistics.median(times[reader, view][1:]) for view in ("plain", "current"))
+    for reader, plan in readers.items():
+        times: dict[object, list[float]] = {ViewReader.frame: [], ViewReader.decompressed: []}
+        for _ in range(1 + rounds):
+            for view, seconds in times.items():
+                with patch.object(ViewReader, "decompressed", view):
+                    started = time.monotonic()
+                    plan().collect()
+                    seconds.append(time.monotonic() - started)
+        plain, current = (statistics.median(seconds[1:]) for seconds in times.values())
         print(
             f"{title}, {reader}: {current:.2f} s, plain view {plain:.2f} s ({current / plain - 1:+.0%})",
             flush=True,

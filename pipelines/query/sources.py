@@ -1,6 +1,5 @@
 """Resolve the `cluster`, `replica` and `as_of` arguments to the stores that a query reads."""
 
-from collections.abc import Mapping
 from datetime import datetime
 
 from commitlake.pipelines.admin.cluster import ClusterSpec, open_stores
@@ -8,33 +7,13 @@ from commitlake.pipelines.election.replicas import copy_to_query
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.store.context import JobContext, resolve_time
 from commitlake.pipelines.store.past import epoch_ms
-from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.store.store import Store
-from commitlake.pipelines.views.bodies import is_compressed
-from commitlake.pipelines.views.read_only_sql import QuerySession
-from commitlake.schemas import COMMITLOG
 
 
 def stores_to_read(context: JobContext, cluster: ClusterSpec | None, replica: str | None) -> dict[str, Store]:
     """Open the requested replica of each store, keyed as in `open_stores`."""
     stores = open_stores(context, cluster)
     return {broker: copy_to_query(store, replica, context.info) for broker, store in stores.items()}
-
-
-def query_session(snapshots: Mapping[str, Snapshot]) -> QuerySession:
-    """Open a SQL session over snapshots, keyed as in `open_stores`."""
-    spark = next(iter(snapshots.values())).store.spark
-    return QuerySession(spark, snapshots, lambda: any(map(_may_be_compressed, snapshots.values())))
-
-
-def _may_be_compressed(snapshot: Snapshot) -> bool:
-    """Check for compressed messages if that is cheaper than starting Python workers: the log must have few files."""
-    if snapshot.greatest_by_statistics(COMMITLOG, "sys_flag") in (-1, 0):
-        return False
-    return (
-        snapshot.listed_files(COMMITLOG) is None
-        or not snapshot.read(COMMITLOG).where(is_compressed()).isEmpty()
-    )
 
 
 def resolve_as_of(context: JobContext, store: Store, as_of: int | str | datetime | None) -> int | None:

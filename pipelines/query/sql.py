@@ -8,12 +8,13 @@ from fnmatch import fnmatchcase
 from pyspark.sql import DataFrame, SparkSession
 
 from commitlake.pipelines.admin.cluster import ClusterSpec
-from commitlake.pipelines.query.sources import query_session, resolve_as_of, stores_to_read
+from commitlake.pipelines.query.sources import resolve_as_of, stores_to_read
 from commitlake.pipelines.spark_internals.arrow import frame_of
 from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.result import PYTHON_ONLY, OperationResult
 from commitlake.pipelines.store.store import Store
 from commitlake.pipelines.views.read import RELATIONS, VIEWS
+from commitlake.pipelines.views.read_only_sql import QuerySession
 
 # These are answered here, because Spark would answer them from the session's catalog instead of the store.
 _SHOW = re.compile(r"""(?i)SHOW\s+(?P<kind>TABLES|VIEWS)(?:\s+(?:LIKE\s+)?['"](?P<pattern>[^'"]*)['"])?""")
@@ -58,7 +59,7 @@ def sql(
     as_of_ms = resolve_as_of(context, next(iter(stores.values())), as_of)
     if as_of_ms is not None:
         stores = {broker: Store(context.spark, store.uri, as_of_ms) for broker, store in stores.items()}
-    session = query_session({broker: store.snapshot() for broker, store in stores.items()})
+    session = QuerySession(context.spark, {broker: store.snapshot() for broker, store in stores.items()})
     bare = _LEADING_COMMENTS.sub("", statement).rstrip("; \t\r\n")
     if show := _SHOW.fullmatch(bare):
         return SqlResult(_list_relations(context.spark, show["kind"].lower(), show["pattern"] or "*"))

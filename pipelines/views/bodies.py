@@ -1,18 +1,65 @@
 """Fill `body_text` for compressed messages. Spark SQL cannot decompress, so this needs a Python UDF."""
 
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, Protocol, runtime_checkable
 
-from pyspark.sql import Column, DataFrame
+from pyspark.sql import Column, DataFrame, Row
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.rocketmq.flags import COMPRESSED, COMPRESSION_BITS, LZ4, ZSTD
+from commitlake.schemas import COMMITLOG, Table
 
 # Arrow's gzip codec also reads zlib, which is RocketMQ's default.
 _CODECS, _DEFAULT_CODEC = {LZ4: "lz4", ZSTD: "zstd"}, "gzip"
 _CHUNK_BYTES = 64 * 1024
 # A small input batch can expand to gigabytes, so output batches end after this many characters.
 _BATCH_CHARACTERS = 16 * 1024**2
+
+
+@runtime_checkable
+class LogMetadata(Protocol):
+    """The methods of a store snapshot that views use to plan decompression."""
+
+    def read(self, table: Table) -> DataFrame: ...
+
+    def rows(self, table: Table) -> Sequence[Row]: ...
+
+    def listed_files(self, table: Table) -> Sequence[object] | None: ...
+
+    def greatest_by_statistics(self, table: Table, column: str) -> int | None: ...
+
+    def cached(self, name: str, tables: Sequence[Table], compute: Callable[[], bool], /) -> bool: ...
+
+
+def may_be_compressed(snapshot: LogMetadata) -> bool:
+    """Return False if the log is known to have no compressed message.
+
+    A log of many files is not searched: that could cost more than the fixed overhead of decompression.
+    """
+    if snapshot.listed_files(COMMITLOG) is None:
+        return True
+    greatest = snapshot.greatest_by_statistics(COMMITLOG, "sys_flag")
+    if greatest in (-1, 0):  # an empty log, or only plain messages
+        return False
+    if greatest is not None and greatest & COMPRESSED:
+        return True
+    return snapshot.cached(
+        "has compressed messages",
+        (COMMITLOG,),
+        lambda: not snapshot.read(COMMITLOG).where(is_compressed()).isEmpty(),
+    )
+
+
+def without_decompression(messages: DataFrame) -> DataFrame:
+    """Make reading the `body_text` of a compressed message fail instead of silently returning NULL.
+
+    A DataFrame over a live table also sees messages that are appended after it was planned.
+    """
+    error = F.raise_error(
+        "the store received its first compressed message after this DataFrame was created; "
+        "get the view from the store again to read its body_text"
+    )
+    return messages.withColumn("body_text", F.when(is_compressed(), error).otherwise(F.col("body_text")))
 
 
 def is_compressed() -> Column:

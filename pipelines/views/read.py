@@ -1,22 +1,29 @@
-"""The registry of views, and their evaluation as DataFrames. Uses no JVM access, so it works over Spark Connect."""
+"""The registry of views, and their evaluation as DataFrames in classic and Spark Connect sessions."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from functools import reduce
-from typing import Any, Protocol
+from functools import cached_property, reduce
+from typing import Any, Protocol, runtime_checkable
 
-from pyspark.sql import DataFrame
+from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.rocketmq.settings import Settings
-from commitlake.pipelines.views.bodies import is_compressed, with_decompressed_text
-from commitlake.pipelines.views.groups import CONSUMER_PROGRESS, DEAD_LETTERS, RETRIES
+from commitlake.pipelines.views.bodies import (
+    LogMetadata,
+    is_compressed,
+    may_be_compressed,
+    with_decompressed_text,
+    without_decompression,
+)
+from commitlake.pipelines.views.groups import CONSUMER_PROGRESS
 from commitlake.pipelines.views.messages import MESSAGE_LINEAGE, MESSAGES
+from commitlake.pipelines.views.retries import DEAD_LETTERS, RETRIES
 from commitlake.pipelines.views.topics import TOPIC_STATUS
 from commitlake.pipelines.views.traces import MESSAGE_TRACES
 from commitlake.pipelines.views.view import View
 from commitlake.pipelines.views.waiting import HALF_MESSAGES, SCHEDULED_MESSAGES
-from commitlake.schemas import STORE_SETTINGS, TABLES_BY_NAME, Table
+from commitlake.schemas import COMMITLOG, STORE_SETTINGS, TABLES_BY_NAME, Table
 
 # In dependency order.
 VIEWS: Mapping[str, View] = {
@@ -46,16 +53,16 @@ class TableSource(Protocol):
     def read(self, table: Table) -> DataFrame: ...
 
 
+@runtime_checkable
+class _HasSnapshots(Protocol):
+    def snapshot(self) -> LogMetadata: ...
+
+
 @dataclass
 class ViewReader:
-    """Builds and caches the DataFrames of one source's tables and views.
-
-    Attributes:
-        settings: The store's settings. By default they are read from the source when needed.
-    """
+    """Builds and caches the DataFrames of one source's tables and views."""
 
     source: TableSource
-    settings: Settings | None = None
     _frames: dict[str, DataFrame] = field(default_factory=dict)
 
     def frame(self, name: str) -> DataFrame:
@@ -74,17 +81,31 @@ class ViewReader:
             messages = self._with_text(self.frame(MESSAGES.name))
             return messages.sparkSession.sql(MESSAGE_TRACES.text, messages=messages)
         rows = self.frame(name)
+        if "body_text" not in rows.columns:
+            return rows
+        if self._metadata is not None and not may_be_compressed(self._metadata):
+            return without_decompression(rows)
         if name == MESSAGES.name:
             # A Python UDF buffers every row that passes through it, so uncompressed messages get their own branch.
             return rows.where(~is_compressed()).union(self._with_text(rows.where(is_compressed())))
-        return self._with_text(rows) if "body_text" in rows.columns else rows
+        return self._with_text(rows)
+
+    @cached_property
+    def _metadata(self) -> LogMetadata | None:
+        """The source's snapshot, or None over Spark Connect, which has no access to the JVM."""
+        if not isinstance(self.frame(COMMITLOG.name).sparkSession, SparkSession):
+            return None
+        snapshot = self.source.snapshot() if isinstance(self.source, _HasSnapshots) else self.source
+        return snapshot if isinstance(snapshot, LogMetadata) else None
 
     def _with_text(self, rows: DataFrame) -> DataFrame:
-        if self.settings is None:
-            self.settings = Settings.of(
-                {row.name: row.value for row in self.frame(STORE_SETTINGS.name).collect()}
-            )
-        return with_decompressed_text(rows, self.settings["maxUnpackedBytes"])
+        stored = (
+            self._metadata.rows(STORE_SETTINGS)
+            if self._metadata
+            else self.frame(STORE_SETTINGS.name).collect()
+        )
+        settings = Settings.of({row.name: row.value for row in stored})
+        return with_decompressed_text(rows, settings["maxUnpackedBytes"])
 
     def _view_frame(self, view: View) -> DataFrame:
         inputs: dict[str, Any] = {name: self.frame(name) for name in view.reads}
@@ -92,9 +113,9 @@ class ViewReader:
         return spark.sql(view.text, **inputs)
 
 
-def read_view(source: TableSource, name: str, settings: Settings | None = None) -> DataFrame:
+def read_view(source: TableSource, name: str) -> DataFrame:
     """Evaluate a view over the source's tables, decompressing `body_text`."""
-    return ViewReader(source, settings).decompressed(name)
+    return ViewReader(source).decompressed(name)
 
 
 def as_messages(rows: DataFrame) -> DataFrame:

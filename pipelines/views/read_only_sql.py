@@ -1,9 +1,8 @@
 """Run users' SQL over a store's tables and views, and reject anything that is not read-only."""
 
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from functools import cache
 
 from pyspark.errors import (
     AnalysisException,
@@ -52,27 +51,20 @@ class QuerySession:
 
     Args:
         tables: A snapshot, or one snapshot per broker name.
-        may_be_compressed: Returns False if no message is compressed, which saves the cost of decompression support.
     """
 
-    def __init__(
-        self,
-        spark: SparkSession,
-        tables: TableSource | Mapping[str, TableSource],
-        may_be_compressed: Callable[[], bool] = lambda: True,
-    ) -> None:
+    def __init__(self, spark: SparkSession, tables: TableSource | Mapping[str, TableSource]) -> None:
         self._spark = cloned(spark)
         for setting in ("spark.sql.runSQLOnFiles", "spark.sql.variable.substitute"):
             self._spark.conf.set(setting, "false")
         sources = tables if isinstance(tables, Mapping) else {STANDALONE: tables}
         self._readers = {broker: ViewReader(source) for broker, source in sources.items()}
-        self._may_be_compressed = cache(may_be_compressed)
         self._registered: dict[str, bool] = {}  # by name: whether it decompresses
 
     def rows(self, statement: str) -> DataFrame:
         """Plan one query. Raises BadInput if it is invalid or not read-only."""
         for name in expect_query(self._spark, statement):
-            decompress = name in VIEWS and may_read_body_text(statement) and self._may_be_compressed()
+            decompress = name in VIEWS and may_read_body_text(statement)
             if self._registered.get(name) != decompress:
                 read = ViewReader.decompressed if decompress else ViewReader.frame
                 frame = union_by_broker(

@@ -136,7 +136,7 @@ DOES_MORE = [
         "SELECT from_xml(body_text, 'a INT', map('rowValidationXSDPath', 'x')) FROM messages",
         "call of from_xml",
     ),
-    ("SELECT no_such_function(1)", "which is not a function of Spark's own"),
+    ("SELECT no_such_function(1)", "a call of no_such_function"),
     ("SELECT * FROM table_changes('messages', 0)", "this is a call of table_changes"),
     (f"SELECT * FROM text.{FILE}", "there is no table or view text./etc/hosts"),
     (f"WITH a AS (SELECT * FROM csv.{FILE}) SELECT * FROM a", "there is no table or view csv./etc/hosts"),
@@ -231,7 +231,7 @@ def test_as_of_a_past_time(commitlake, store):
         ("1999-01-01", "the store"),
         ("1000000", "there is nothing to read"),
         ("9223372036854775808", "expected epoch milliseconds of the years 1970 to 9999"),
-        ("99999999999999999999999", "expected a timestamp"),
+        ("99999999999999999999999", "1970 to 9999"),
         ("²²²²²", "expected a timestamp"),
     ],
 )

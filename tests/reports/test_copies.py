@@ -40,7 +40,7 @@ def test_the_slave_that_has_most_of_the_log_answers(trio: tuple[Life, Life, Life
     for each in trio:
         each.job("settings", B, "set", "slaveReadEnable=true")
     assert asked(master, "auto") == asked(slow, "auto") == fast.store.uri
-    assert said[-1] == f"reading the copy at {fast.store.uri}"
+    assert said[-1] == f"reading the replica at {fast.store.uri}"
     fast.job("settings", B, "set", "slaveReadEnable=false")
     assert asked(master, "auto") == slow.store.uri
     row = json.loads(
@@ -111,7 +111,7 @@ def test_a_copy_that_has_other_messages_than_its_master_is_not_read(trio: tuple[
         store.job("settings", B, "set", "slaveReadEnable=true")
     shutil.rmtree(master.store.uri)
     shutil.copytree(earlier.store.uri, master.store.uri)
-    for reason in ("goes on to byte", "has another record at byte"):
+    for reason in ("ends at byte", "has another record at byte"):
         put_back = Life(master.commitlake, Store(master.store.spark, master.store.uri), master.directory)
         with pytest.raises(BadInput, match=reason):
             copy_to_query(put_back.store, "1", print)

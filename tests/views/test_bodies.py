@@ -78,6 +78,17 @@ def test_every_reader_decompresses(commitlake, life, monkeypatch):
 
 
 @pytest.mark.slow
+def test_older_dataframe_never_hides_a_compressed_body(life):
+    scenario = life()
+    older = scenario.store.messages
+    scenario.append({"sys_flag": COMPRESSED, "body": zlib.compress(b"text")})
+    assert older.count() == 1
+    with pytest.raises(Exception, match="USER_RAISED_EXCEPTION"):
+        older.select("body_text").collect()
+    assert scenario.store.messages.first().body_text == "text"
+
+
+@pytest.mark.slow
 def test_bodies_compressed_by_java_clients(real_broker):
     compressed = real_broker("4.9.7-plain").store.messages.where(bodies.is_compressed())
     lengths = [row[0] for row in compressed.selectExpr("octet_length(body_text)").collect()]

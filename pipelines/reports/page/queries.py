@@ -7,10 +7,9 @@ from typing import Any
 
 from pyspark.sql import DataFrame
 
-from commitlake.pipelines.query.sources import query_session
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.store.threads import spark_thread_pool
-from commitlake.pipelines.views.read import STANDALONE
+from commitlake.pipelines.views.read_only_sql import QuerySession
 
 # The row limit of each table in the report.
 ROWS_SHOWN = 200
@@ -64,7 +63,7 @@ def report_query(name: str, sql: str) -> ReportQuery:
 
 def run_queries(snapshot: Snapshot, queries: Iterable[ReportQuery]) -> dict[str, ReportRows]:
     """Run the queries on one snapshot and return their rows by query name."""
-    session = query_session({STANDALONE: snapshot})
+    session = QuerySession(snapshot.store.spark, snapshot)
 
     def rows_of(frame: DataFrame) -> list[dict[str, Any]]:
         return [row.asDict(recursive=True) for row in frame.collect()]  # aggregates, bounded by the query
