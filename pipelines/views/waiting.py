@@ -28,7 +28,8 @@ RETURNED_COLUMNS = (
     "topic AS back_topic",
     f"{_UNIQUE_KEY} AS back_key",
     "physical_offset AS back_offset",
-    "store_timestamp AS back_timestamp",
+    # The RocksDB timer delivers during the slot TIMER_OUT_MS, which lasts up to a second, rather than at its end.
+    f"greatest(store_timestamp, try_add(try_cast({_property_sql('TIMER_OUT_MS')} AS BIGINT), 1000L)) AS back_timestamp",
 )
 
 
