@@ -49,7 +49,8 @@ def test_no_command_keeps_or_shows_one(job: str, commitlake, store) -> None:
     run = commitlake(job, *where)
     assert run.exit_status == 2, run.stderr
     assert "SECRET" not in run.stderr + str(run.result)
-    assert "s3a://***@bucket/there has a password or a key" in run.stderr
+    assert "s3a://***@bucket/there" in run.stderr
+    assert run.result["error_code"] == "CREDENTIALS_IN_URI"
 
 
 def test_a_store_whose_name_is_not_text_is_refused(commitlake, tmp_path) -> None:

@@ -50,11 +50,8 @@ def test_a_creation_that_was_cut_short_goes_on(commitlake, new_store, tmp_path):
 def test_made_again_with_other_settings_it_is_refused(commitlake, store):
     run = commitlake("create_store", "--store", store.uri, "--set", "mappedFileSizeCommitLog=4096")
     assert (run.exit_status, run.result["status"]) == (2, "failed")
-    assert run.stderr.strip() == (
-        f"error: there is a store at {store.uri} with other settings: mappedFileSizeCommitLog is 1073741824, "
-        "requested 4096. Nothing was changed; give the same settings, or another --store; `commitlake settings` changes "
-        "this one's"
-    )
+    assert run.result["error_code"] == "STORE_SETTINGS_DIFFER"
+    assert "mappedFileSizeCommitLog is 1073741824, requested 4096" in run.stderr
 
 
 @pytest.mark.parametrize(
@@ -66,8 +63,8 @@ def test_made_again_with_other_settings_it_is_refused(commitlake, store):
         (["--set", "maxMessageSize=big"],
          'setting maxMessageSize is "big"; expected a whole number from 1 to 2147483647'),
         (["--set", "timeZone=ROC"],  # of Python's tables, and not of Java's
-         'setting timeZone is "ROC"; expected a time zone that this Java knows too, like Europe/Berlin, UTC or +02:00; '
-         "name another one with the same times, or update Java"),
+         'setting timeZone is "ROC", which this Java version does not know. Update Java, or use an equivalent zone in a '
+         "form such as Europe/Berlin, UTC or +02:00"),
     ],
 )  # fmt: skip
 def test_what_a_user_reads_when_a_setting_is_wrong(commitlake, tmp_path, arguments, sentence):

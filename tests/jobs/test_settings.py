@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from commitlake.pipelines.rocketmq.settings import SETTINGS
 from commitlake.schemas import STORE_SETTINGS
 from tests.conftest import JobRun, write_jsonl
 
@@ -42,17 +43,17 @@ def test_settings_are_set_and_unset_and_messages_fix_some(commitlake, job):
     version = store.snapshot().version(STORE_SETTINGS)
     assert job("set", "maxMessageSize=200").result["changed"] == 0
     assert job("set", "maxMessageSize=300", "--dry-run").result["changed"] == 0
-    for refused in ("brokerRole=SLAVE", "brokerId=3", "haMasterAddress=/x"):
-        assert "cannot be changed like this" in job("set", refused, exit_status=2).stderr
+    for refused in ("brokerRole=SLAVE", "brokerId=3", "haMasterAddress=/x", "mirrorOf=/x"):
+        assert job("set", refused, exit_status=2).result["error_code"] == "SETTING_MANAGED_BY_REPLICATION"
     assert "is not known" in job("set", "maxMessageSiz=1", exit_status=2).stderr
     assert "is not known" in job("unset", "maxMessageSiz", exit_status=2).stderr
-    assert "names no setting" in job("set", exit_status=2).stderr
+    assert job("set", exit_status=2).result["error_code"] == "INVALID_SETTING"
     assert 'a setting is "maxMessageSize"' in job("set", "maxMessageSize", exit_status=2).stderr
     job("set", "brokerRole=SYNC_MASTER", "brokerRole=ASYNC_MASTER")
     put = write_jsonl(Path(store.uri).parent / "one.jsonl", [{"topic": "T", "body": "b"}])
     assert commitlake("put_messages", "--store", store.uri, "--input", put).exit_status == 0
     for fixed in (("set", "mapedFileSizeCommitLog=6000"), ("unset", "mappedFileSizeCommitLog")):
-        assert "the store has messages that lie or wait by it" in job(*fixed, exit_status=2).stderr
+        assert job(*fixed, exit_status=2).result["error_code"] == "SETTING_IMMUTABLE"
     job("set", "mapedFileSizeCommitLog=5000", "fileReservedTime=8")
     assert store.snapshot().version(STORE_SETTINGS) == version + 2
     run = job("unset", "fileReservedTime", "slaveReadEnable", "messageDelayLevel")
@@ -64,13 +65,13 @@ def test_settings_are_set_and_unset_and_messages_fix_some(commitlake, job):
 def test_what_a_store_goes_by_is_shown(job):
     shown = {each["name"]: each for each in map(json.loads, job("show", "--output", "json").lines)}
     assert shown["maxMessageSize"] == {
-        "name": "maxMessageSize", "value": "100", "given": True, "meaning": "bytes of the largest body",
+        "name": "maxMessageSize", "value": "100", "given": True, "meaning": SETTINGS["maxMessageSize"].meaning,
     }  # fmt: skip
     assert (shown["slaveReadEnable"]["value"], shown["slaveReadEnable"]["given"]) == ("false", False)
     run = job("show", "deleteWhen", "flushDiskType", "mapedFileSizeCommitLog", "--output", "json")
     told = [(each["value"], each["meaning"]) for each in map(json.loads, run.lines)]
     assert told == [
-        ("04", "hours of the day at which segments expire"),
+        ("04", SETTINGS["deleteWhen"].meaning),
         ("", "without effect here"),
         ("1073741824", "as mappedFileSizeCommitLog"),
     ]

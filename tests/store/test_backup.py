@@ -70,7 +70,7 @@ def test_a_backup_is_a_store_that_goes_on_and_takes_what_is_new(filled: Life, tm
     onward = life.job("backup", B, "--to", to).result  # a copy that went on is the same store with more in it
     assert onward["append_seq"] == 3
     other = filled.job("backup", B, "--to", to, exit_status=2)
-    assert "went different ways" in other.stderr
+    assert other.result["error_code"] == "BACKUP_DIVERGED"
 
 
 @pytest.mark.nightly
@@ -188,7 +188,7 @@ def test_a_directory_that_holds_something_else_is_refused(store: Store, commitla
     (directory.parent / "full" / "mine.txt").write_text("x")
     run = commitlake("backup", "--store", store.uri, "--to", directory)
     assert run.exit_status == 2
-    assert "expected a directory apart" in run.stderr or "is not empty and holds no backup" in run.stderr
+    assert run.result["error_code"] in ("BACKUP_OVERLAPS_STORE", "BACKUP_DESTINATION_NOT_EMPTY")
 
 
 def test_a_backup_of_another_store_is_not_written_over(store: Store, tmp_path: Path) -> None:

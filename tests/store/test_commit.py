@@ -71,7 +71,7 @@ def test_a_stale_write_is_refused_and_leaves_nothing(store: Store) -> None:
     stale = store.snapshot()
     stale.number(CUTS)
     commit(store, next_cut(store))
-    with pytest.raises(CommitConflictError, match="planned commit 0 of cuts, but its last commit is 0"):
+    with pytest.raises(CommitConflictError, match="version 0 of cuts, but the table is at 0"):
         commit(store, lambda _: Plan((stale.append(CUTS, cut(store, 99)),)), attempts=2)
     assert [row.append_seq for row in store.cuts.collect()] == [0]
 
@@ -80,7 +80,7 @@ def test_who_loses_every_attempt_is_told_to_run_again(store: Store) -> None:
     stale = store.snapshot()
     stale.number(CUTS)
     commit(store, next_cut(store))
-    with pytest.raises(CommitConflictError, match=r"kept winning for 2 attempts .* run it again") as refused:
+    with pytest.raises(CommitConflictError, match=r"2 attempts .* safe to retry") as refused:
         commit(store, lambda _: Plan((stale.append(CUTS, cut(store, 99)),)), attempts=2)
     assert "plan again" not in str(refused.value)
 
@@ -93,7 +93,7 @@ def test_delta_itself_refuses_a_number_taken_without_our_lock(
     stale.number(CUTS)
     commit(store, next_cut(store))
     monkeypatch.setattr(module, "expect_head", lambda store, write: None)
-    with pytest.raises(CommitConflictError, match="another writer took commit 0 of cuts"):
+    with pytest.raises(CommitConflictError, match="committed transaction version 0 of cuts"):
         commit(store, lambda _: Plan((stale.append(CUTS, cut(store, 99)),)), attempts=1)
     assert [row.append_seq for row in store.cuts.collect()] == [0]
 
@@ -385,9 +385,7 @@ def test_rows_outside_of_the_partitions_replaced_are_not_written(store: Store) -
         rows = offset(store, "y").union(offset(store, "x", 2))
         return Plan((at.replace_partitions(CONSUMER_OFFSETS, rows, {"group": ["x"]}, key="x"),))
 
-    with pytest.raises(
-        StoreError, match=r"expected rows of `group` IN .'x'., found some of .*y.* Nothing was committed"
-    ):
+    with pytest.raises(StoreError, match=r"`group` IN .'x'. .*'y'.* Nothing was committed"):
         commit(store, of_another)
     assert store.consumer_offsets.collect() == before
     assert store.snapshot().number(CONSUMER_OFFSETS, "x") == 0

@@ -156,7 +156,7 @@ def test_control_c_in_a_write_waits_for_its_end_with_the_lock_and_says_so(
         under_lock(store.spark, store.uri, write)
     assert ended
     assert held == [True]
-    assert "a commit is under way and is waited for" in caplog.text
+    assert "commit in progress" in caplog.text
     assert is_free(store)
 
 

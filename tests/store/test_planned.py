@@ -50,7 +50,7 @@ def test_an_append_that_misses_rows_is_told_by_the_job_that_wrote_it(
     written(monkeypatch, put.Put, "log_rows", loses_its_first_row)
     damaged = store_life.job("put_messages", B, "--input", source, exit_status=1)
     assert "append 0 of the log holds 2 rows" in damaged.stderr
-    assert "planned were 3 rows, the first at byte 0" in damaged.stderr
+    assert "expected 3 rows, the first at byte 0" in damaged.stderr
     assert "validate --repair" in damaged.stderr
 
 
@@ -180,5 +180,5 @@ def test_a_dispatch_that_writes_other_rows_than_it_counted_says_so(
     store_life.put(B, *[{"topic": "orders", "queue_id": 0}] * 3)
     written(monkeypatch, follow, "consume_queue_entries", loses_its_first_row)
     short = store_life.job("dispatch", B, exit_status=1)
-    assert "commit 0 of consume_queue holds 2 rows; expected were 3" in short.stderr
+    assert "commit 0 of consume_queue holds 2 rows; expected 3" in short.stderr
     assert store_life.job("dispatch", B, "--rebuild").result["queue_entries"] == 3

@@ -132,7 +132,7 @@ def test_a_table_that_was_restored_to_an_earlier_version_covers_nothing_and_is_w
     restore(store, CONSUME_QUEUE, version)
     assert store.snapshot().number(CONSUME_QUEUE) == 1  # the table has its number still
     assert [followed_by(store.snapshot(), table).is_void for table in DERIVED] == [True, False, False, False]
-    with pytest.raises(StoreError, match="put back as it was earlier"):
+    with pytest.raises(StoreError, match="restored"):
         expect_intact(store.snapshot(), CONSUME_QUEUE)
     commit(store, lambda _: beside, attempts=1)
     assert followed_by(store.snapshot(), CONSUME_QUEUE).is_void
@@ -181,7 +181,7 @@ def test_what_was_done_of_a_log_that_is_restored_counts_again_once_its_rows_are_
         assert f"TO VERSION AS OF {last}" in refused.stderr
     for more in ((), ("--repair",)):
         found = one.job("validate", B + 7_000, "--suite", "log", "--full", *more, exit_status=3)
-        assert "the last append holds what was planned" in found.stderr
+        assert "the last append matches its plan" in found.stderr
 
     restore(one.store, COMMITLOG, last)
     assert seen_by(one.store.snapshot(), "deliver") == seen
@@ -206,7 +206,7 @@ def restore(store: Store, table: Table, version: int) -> None:
 def test_a_missing_table_is_named_and_nothing_is_written_in_its_place(store: Store) -> None:
     append(store, MESSAGE)
     delete(store, PROGRESS, CLAIMS)
-    with pytest.raises(TableMissingError, match="has no table progress: `commitlake dispatch"):
+    with pytest.raises(TableMissingError, match="has no table progress: run `commitlake dispatch"):
         store.snapshot().number(CLAIMS)
     with pytest.raises(TableMissingError):
         dispatch(store)
