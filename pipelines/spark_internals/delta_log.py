@@ -26,7 +26,7 @@ from commitlake.pipelines.spark_internals.delta_file_lists import (
     directly_readable,
 )
 from commitlake.pipelines.spark_internals.delta_log_stores import PUTS_A_FILE, log_store_class
-from commitlake.pipelines.spark_internals.files import hadoop_path, is_not_found
+from commitlake.pipelines.spark_internals.files import hadoop_path, is_not_found, read_bytes
 from commitlake.pipelines.spark_internals.jvm import java_causes, java_session, jvm
 from commitlake.pipelines.spark_internals.lost_rows import LostRows, loses_rows
 from commitlake.pipelines.spark_internals.replacement import Replaced, replace_rows
@@ -436,6 +436,12 @@ class DeltaSnapshot:
 
     @cached_property
     def _last_commit(self) -> DeltaCommit | None:
+        if scheme_of(self._table.path) in S3_SCHEMES:
+            # The listing has the file's size, which saves a HEAD request.
+            listed = self._snapshot.logSegment().deltas().lastOption()
+            if listed.isDefined() and (path := listed.get().getPath()).getName() == commit_file(self.version):
+                content = read_bytes(self._table._spark, path.toString(), listed.get().getLen())
+                return DeltaCommit.parse(self.version, content.decode())
         return self._table._commit(self.version)
 
     def _in_checksum_file(self, field: str) -> list[dict[str, Any]] | None:

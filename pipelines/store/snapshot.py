@@ -23,9 +23,10 @@ from commitlake.pipelines.store.cache import StoreCache
 from commitlake.pipelines.store.format_version import FORMAT_PROPERTY, supported_format
 from commitlake.pipelines.store.plan import PlannedContents, Write
 from commitlake.pipelines.store.sql_text import quoted_name, text_literal
+from commitlake.pipelines.store.tiny_files import TinyFileReader
 from commitlake.pipelines.store.transaction_versions import expect_not_expired
 from commitlake.pipelines.uris import literal_path
-from commitlake.schemas import DERIVED, PROGRESS, STORE_SETTINGS, Table
+from commitlake.schemas import COMMITLOG, DERIVED, PROGRESS, STORE_SETTINGS, Table
 
 T = TypeVar("T")
 
@@ -44,6 +45,7 @@ class OpenStore(Protocol):
     spark: SparkSession
     uri: str
     cache: StoreCache
+    tiny_files: TinyFileReader | None
 
     @property
     def settings(self) -> Settings: ...
@@ -188,19 +190,19 @@ class Snapshot:
         Returns None if they span too many partitions or one is missing. A direct read of a missing file fails during
         analysis, whereas a Delta read only fails if the file is scanned.
         """
-        by_partition: dict[tuple[str | None, ...], list[str]] = {}
+        by_partition: dict[tuple[str | None, ...], dict[str, int]] = {}
         for file in files:
             values = tuple(file.partition[name] for name in table.partition_by)
-            by_partition.setdefault(values, []).append(f"{self.store.path(table)}/{file.name}")
+            by_partition.setdefault(values, {})[f"{self.store.path(table)}/{file.name}"] = file.size
         if len(by_partition) > PARTITIONS_READ:
             return None
         if not by_partition:
             return frame_of(self.store.spark, [], table.columns)
         stored = StructType([field for field in table.columns if field.name not in table.partition_by])
         parts = []
-        for values, paths in by_partition.items():
+        for values, sizes in by_partition.items():
             try:
-                rows = self.store.spark.read.schema(stored).parquet(*map(literal_path, paths))
+                rows = self._read_parquet(table, sizes, stored)
             except AnalysisException:
                 return None
             partition = {
@@ -209,6 +211,13 @@ class Snapshot:
             }
             parts.append(rows.withColumns(partition))
         return reduce(DataFrame.unionAll, parts).select(*table.names)
+
+    def _read_parquet(self, table: Table, sizes: Mapping[str, int], columns: StructType) -> DataFrame:
+        if self.store.tiny_files is not None and table in (COMMITLOG, *DERIVED):
+            rows = self.store.tiny_files.read(sizes, columns)
+            if rows is not None:
+                return rows
+        return self.store.spark.read.schema(columns).parquet(*map(literal_path, sizes))
 
     def files(self, table: Table) -> DataFrame:
         """Return the pinned version's files: `path`, `partitionValues`, `size` and `stats` (JSON)."""

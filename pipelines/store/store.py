@@ -19,8 +19,9 @@ from commitlake.pipelines.store.format_version import FORMAT_PROPERTY, FORMAT_VE
 from commitlake.pipelines.store.past import epoch_ms
 from commitlake.pipelines.store.s3 import enable_s3
 from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.store.tiny_files import TinyFileReader
 from commitlake.pipelines.times import format_time
-from commitlake.pipelines.uris import expect_no_secret, local_path
+from commitlake.pipelines.uris import S3_SCHEMES, expect_no_secret, local_path, scheme_of
 from commitlake.pipelines.views.read import VIEWS, read_view
 from commitlake.schemas import COMMITLOG, STORE_SETTINGS, TABLES_BY_NAME, Table
 
@@ -48,6 +49,7 @@ class Store:
         self.spark = spark
         self.uri = absolute(spark, uri)
         self.cache = StoreCache()
+        self.tiny_files = TinyFileReader(spark) if scheme_of(self.uri) in S3_SCHEMES else None
         self.as_of_ms = None if as_of is None else epoch_ms(spark, "as_of", as_of)
         self._is_checked_for_writing = False
         if self.as_of_ms is not None:

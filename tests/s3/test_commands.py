@@ -1,0 +1,106 @@
+"""Commands on a store in MinIO, with their inputs and outputs there too."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from pyspark.sql import SparkSession
+
+from commitlake import Store
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.cycle.operation import run_cycle
+from commitlake.pipelines.spark_internals.delta_files import forget_logs
+from commitlake.pipelines.spark_internals.delta_log import commit_file
+from commitlake.pipelines.spark_internals.hadoop_runtime import HadoopRuntime
+from commitlake.schemas import COMMITLOG, TOPICS
+from tests.conftest import write_jsonl
+from tests.life import B, Commitlake, Life
+from tests.races import in_threads
+from tests.s3.server import FaultProxy
+from tests.store.listeners import accept
+
+pytestmark = pytest.mark.slow
+
+
+def test_concurrent_put_deliver_and_consume(on_s3: Life) -> None:
+    store = Store(on_s3.store.spark, on_s3.store.uri)
+    on_s3.put(B, {"topic": "T", "body": "first"}, {"topic": "T", "body": "delayed", "delay_level": 1})
+    store.dispatch()
+    source, now_ms = str(on_s3.input({"topic": "T", "body": "second"})), B + 5_000
+
+    def consume() -> int:
+        return store.consume(group="g", topic="T", listener=accept, from_="first", now_ms=now_ms).consumed
+
+    appended, delivered, consumed = in_threads(
+        lambda: store.put_messages(source, now_ms=now_ms).appended,
+        lambda: store.deliver(now_ms=now_ms).delivered,
+        consume,
+    )
+    store.dispatch()
+    assert (appended, delivered, consumed + consume()) == (1, 1, 3)
+    rows = store.messages.where("topic = 'T'").collect()
+    assert sorted(row.body_text for row in rows) == ["delayed", "first", "second"]
+    assert len({(row.queue_id, row.queue_offset) for row in rows}) == 3
+
+
+def test_idle_round_needs_few_requests(on_s3: Life, s3: FaultProxy) -> None:
+    run = Run("run_cycle", on_s3.store.uri, B, quiet=True)
+    run_cycle(run, str(on_s3.input({"topic": "T", "body": "later", "delay_level": 9})))
+    run_cycle(run)
+    s3.requests.clear()
+    run_cycle(run)
+    assert 0 < len(s3.requests) <= 30, s3.requests
+
+
+def test_listing_skips_commits_before_checkpoint(on_s3: Life, s3: FaultProxy, bucket: str) -> None:
+    spark, path = on_s3.store.spark, on_s3.store.path(TOPICS)
+    HadoopRuntime(spark).configure({f"fs.s3a.bucket.{bucket}.paging.maximum": "5"})
+    for version in range(2, 40):
+        with s3.direct.open_output_stream(
+            f"{path.removeprefix('s3a://')}/_delta_log/{commit_file(version)}"
+        ) as out:
+            out.write(b'{"commitInfo":{"operation":"WRITE"}}\n')
+    spark.sql(f"ALTER TABLE delta.`{path}` SET TBLPROPERTIES ('delta.checkpointInterval' = '40')")
+    assert on_s3.store.snapshot().checkpoint_version(TOPICS) == 40
+    s3.requests.clear()
+    assert on_s3.store.snapshot().version(TOPICS) == 40
+    assert len(s3.requests) == 1
+
+
+@pytest.mark.nightly
+def test_commands_from_import_to_failover(
+    spark: SparkSession,
+    s3: FaultProxy,
+    bucket: str,
+    commitlake: Commitlake,
+    golden_broker: Callable[[str], Path],
+    tmp_path: Path,
+) -> None:
+    root = f"s3a://{bucket}"
+
+    def run(*arguments: object, store: str = "store") -> dict:
+        done = commitlake(*arguments, "--store", f"{root}/{store}", "--now", 1_900_000_000_000)
+        assert done.exit_status == 0, (arguments, done.stderr)
+        return done.result
+
+    run("import_store", "--from", s3.upload(golden_broker("a"), f"{bucket}/broker"))
+    store = Store(spark, f"{root}/store")
+    imported = store.commitlog.count()
+    write_jsonl(tmp_path / "new.jsonl", [{"topic": "T", "keys": "k", "body": "b"}])
+    assert (
+        run("put_messages", "--input", s3.upload(tmp_path, f"{bucket}/landing"), "--force-clock")["appended"]
+        == 1
+    )
+
+    lost = commit_file(store.snapshot().version(COMMITLOG))
+    s3.direct.delete_file(f"{bucket}/store/commitlog/_delta_log/{lost}")
+    forget_logs(spark)
+    run("validate", "--repair")
+    run("dispatch")
+    assert run("query", "by-key", "--topic", "T", "--key", "k")["found"] == 1
+    assert run("export_store", "--to", f"{root}/export")["messages"] == imported + 1
+    run("backup", "--to", f"{root}/backup")
+    assert Store(spark, f"{root}/backup").commitlog.count() == imported + 1
+    assert run("replicate", "--master", store.uri, store="replica")["copied"] == imported + 1
+    run("promote", store="replica")
+    run("doctor", store="replica")
