@@ -51,13 +51,15 @@ def main() -> None:
             archive.extractall(directory, filter="data")
         messages = [{"topic": "OrderTopic", "keys": f"key-{number}", "body": "b"} for number in range(10)]
         (directory / "ten.jsonl").write_text("".join(f"{json.dumps(message)}\n" for message in messages))
-        count_requests(s3, "import_store", *store, "--from", directory / "store")
+        count_requests(
+            s3, "import_store", *store, "--from", s3.upload(directory / "store", f"{s3.new_bucket()}/broker")
+        )
         count_requests(s3, "run_cycle", *store)
         busy, _ = count_requests(s3, "run_cycle", *store, "--input", directory / "ten.jsonl")
         report("ten-message cycle", busy)
         idle, _ = count_requests(s3, "run_cycle", *store)
         report("idle cycle", idle)
-        repeated, result = count_requests(s3, "run_cycle", *store, "--every", 2, "--for", 45)
+        repeated, result = count_requests(s3, "run_cycle", *store, "--every", 2, "--for", 40)
         report("idle round of --every", repeated - idle, result["ticks"] - 1)
 
 

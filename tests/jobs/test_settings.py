@@ -72,8 +72,8 @@ def test_what_a_store_goes_by_is_shown(job):
     told = [(each["value"], each["meaning"]) for each in map(json.loads, run.lines)]
     assert told == [
         ("04", SETTINGS["deleteWhen"].meaning),
-        ("", "without effect here"),
-        ("1073741824", "as mappedFileSizeCommitLog"),
+        ("", "stored but ignored"),
+        ("1073741824", "alias of mappedFileSizeCommitLog"),
     ]
     assert "deleteWhen" in job("show").stderr
     assert "is not known" in job("show", "deleteWhn", exit_status=2).stderr

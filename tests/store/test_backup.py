@@ -31,7 +31,7 @@ def statuses(directory: Path) -> str:
     return json.loads((directory / BACKUP_FILE).read_text())["status"]
 
 
-def copy(store: Store, to: Path) -> module.Copied:
+def copy(store: Store, to: Path) -> module.CopyCounts:
     return Backup(store, str(to), B).copy(lambda _: None)
 
 
@@ -117,10 +117,10 @@ def test_a_backup_that_was_killed_is_no_store_until_it_is_run_again(
     to = tmp_path / "backup"
     copy_file = Backup.copy_one
 
-    def killed_after(files: int) -> Callable[[Backup, module.File], bool]:
+    def killed_after(files: int) -> Callable[[Backup, module.BackupFile], bool]:
         left = iter(range(files))
 
-        def copy_or_die(backup: Backup, file: module.File) -> bool:
+        def copy_or_die(backup: Backup, file: module.BackupFile) -> bool:
             if next(left, None) is None:
                 raise StoreError("killed")
             return copy_file(backup, file)
