@@ -76,9 +76,12 @@ minio: ## Install MinIO for the S3 tests
 	@scripts/minio.sh
 
 prepare-slow: setup-dev airflow package minio
+	@scripts/setup_airflow.sh oldest
 	@scripts/browser.sh
+	@scripts/promtool.sh
 	@scripts/test_jars.sh rocketmq tests/export/pom.xml
 	@scripts/test_jars.sh hdfs tests/scenes/pom.xml
+	@scripts/test_jars.sh broker tests/broker_files/pom.xml
 
 soak: setup ## Run the soak test; pass options in ARGS
 	$(VENV)/python -m tests.soak $(ARGS)

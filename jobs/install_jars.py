@@ -7,7 +7,8 @@ import typer
 
 from commitlake.jobs.launch.setup_command import setup_command
 from commitlake.pipelines.runtime.maven import jar_cache
-from commitlake.pipelines.runtime.offline_jars import fill_jar_cache
+from commitlake.pipelines.runtime.offline_jars import fill_jar_cache, installed_hadoop_version
+from commitlake.pipelines.store.s3 import s3_artifacts
 
 
 @setup_command
@@ -19,7 +20,9 @@ def install_jars(
             help="The target directory. Default: COMMITLAKE_JARS, else ~/.cache/commitlake/jars.",
         ),
     ] = None,
+    s3: Annotated[bool, typer.Option("--s3", help="Include the S3A connector and the AWS SDK.")] = False,
 ) -> dict[str, Any]:
     """Download the jars in advance, for use without a network."""
     directory = to.absolute() if to else jar_cache()
-    return {"directory": str(directory), "jars": [jar.name for jar in fill_jar_cache(directory)]}
+    jars = fill_jar_cache(directory, s3_artifacts(installed_hadoop_version()) if s3 else ())
+    return {"directory": str(directory), "jars": [jar.name for jar in jars]}

@@ -2,6 +2,7 @@
 # scripts/test_jars.sh NAME POM: download a POM's dependencies to .setup/NAME and verify them against scripts/NAME.sha256.
 # Idempotent. Run by `make prepare-slow`.
 #
+#   broker    a complete RocketMQ broker, for the live import test: tests/broker_files/pom.xml
 #   hdfs      Hadoop's minicluster, for the HDFS and YARN tests: tests/scenes/pom.xml
 #   rocketmq  RocketMQ's message store, for the tests that open an export: tests/export/pom.xml
 set -euo pipefail

@@ -3,6 +3,9 @@
 from collections.abc import Iterable
 from pathlib import Path
 
+import pyspark
+
+from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.runtime.delta_jars import delta_jars
 from commitlake.pipelines.runtime.log_store_jar import log_store_jar
 from commitlake.pipelines.runtime.maven import CACHE_VARIABLE, Artifact, add_to_cache, fetch_jars
@@ -17,3 +20,13 @@ def fill_jar_cache(directory: Path, extra: Iterable[Artifact] = ()) -> list[Path
         if log_store is not None:
             jars.append(add_to_cache(log_store.name, log_store.read_bytes()))
     return jars
+
+
+def installed_hadoop_version() -> str:
+    """Return the version of the Hadoop client that the installed PySpark ships, without starting a JVM."""
+    jars = Path(pyspark.__file__).parent / "jars"
+    for jar in jars.glob("hadoop-client-api-*.jar"):
+        return jar.stem.removeprefix("hadoop-client-api-")
+    raise StoreError(
+        f"Found no Hadoop client in {jars}. Install PySpark with pip.", code="ENGINE_UNSUPPORTED"
+    )

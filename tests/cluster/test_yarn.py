@@ -23,18 +23,25 @@ from tests.conftest import PROJECT, run_job, write_jsonl
 MINICLUSTER_JARS = PROJECT / ".setup" / "hdfs"
 SPARK_JARS = Path(pyspark.__file__).parent / "jars"
 # The resource manager needs these for its certificate authority and web service, but Hadoop's client jars omit them.
-SERVER_LIBRARIES = [*(Artifact("org.bouncycastle", f"{name}-jdk18on", "1.78.1") for name in ("bcprov", "bcpkix", "bcutil")), Artifact("javax.xml.bind", "jaxb-api", "2.2.11"), Artifact("javax.activation", "activation", "1.1.1")]
+SERVER_LIBRARIES = [
+    *(Artifact("org.bouncycastle", f"{name}-jdk18on", "1.78.1") for name in ("bcprov", "bcpkix", "bcutil")),
+    Artifact("javax.xml.bind", "jaxb-api", "2.2.11"),
+    Artifact("javax.activation", "activation", "1.1.1"),
+]
 START_TIMEOUT_SECONDS = 120
-SMALL_CLUSTER = parse_profile(PROJECT / "spark-conf" / "small.conf") | {
-    "spark.driver.memory": "1g",
-    "spark.executor.memory": "1g",
-    "spark.executor.cores": "2",
-    "spark.executor.instances": "1",
-    "spark.executorEnv.PYTHONPATH": "packages",  # This machine's site-packages would hide a missing dependency.
-    "spark.ui.enabled": "false",
-    "spark.yarn.maxAppAttempts": "1",
-    "spark.yarn.jars": f"local:{SPARK_JARS}/*",
-}
+SMALL_CLUSTER = (
+    parse_profile(PROJECT / "spark-conf" / "small.conf")
+    | {
+        "spark.driver.memory": "1g",
+        "spark.executor.memory": "1g",
+        "spark.executor.cores": "2",
+        "spark.executor.instances": "1",
+        "spark.executorEnv.PYTHONPATH": "packages",  # This machine's site-packages would hide a missing dependency.
+        "spark.ui.enabled": "false",
+        "spark.yarn.maxAppAttempts": "1",
+        "spark.yarn.jars": f"local:{SPARK_JARS}/*",
+    }
+)
 LISTENER = """
 import sys
 from pipelines.consume import ConsumeStatus
@@ -48,7 +55,9 @@ def listen(message):
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.nightly,
-    pytest.mark.skipif(not MINICLUSTER_JARS.exists(), reason="Hadoop's minicluster is missing; run make prepare-slow"),
+    pytest.mark.skipif(
+        not MINICLUSTER_JARS.exists(), reason="Hadoop's minicluster is missing; run make prepare-slow"
+    ),
 ]
 
 
@@ -72,7 +81,9 @@ class YarnCluster:
              *map(str, arguments), "--result-path", result.as_uri()],
             cwd=self.directory, env=self.env, capture_output=True, text=True, timeout=600,
         )  # fmt: skip
-        driver_logs = [path.read_text()[-2000:] for path in self.directory.glob("**/*logDir*/*/*_000001/stdout")]
+        driver_logs = [
+            path.read_text()[-2000:] for path in self.directory.glob("**/*logDir*/*/*_000001/stdout")
+        ]
         assert process.returncode == 0, "\n".join([process.stdout, process.stderr[-4000:], *driver_logs])
         return json.loads(result.read_text())
 
@@ -98,7 +109,9 @@ def yarn(tmp_path_factory: pytest.TempPathFactory) -> Iterator[YarnCluster]:
     # Leaving the block closes the cluster's stdin, which stops it and its containers.
     with (
         log.open("w") as output,
-        subprocess.Popen(command, cwd=directory, env=env, stdin=subprocess.PIPE, stdout=output, stderr=output) as process,
+        subprocess.Popen(
+            command, cwd=directory, env=env, stdin=subprocess.PIPE, stdout=output, stderr=output
+        ) as process,
     ):
         deadline = time.monotonic() + START_TIMEOUT_SECONDS
         while not (conf / "yarn-site.xml").exists():
@@ -126,6 +139,10 @@ def test_consume(yarn: YarnCluster, store: Store, messages: Path, tmp_path: Path
     listener, calls = tmp_path / "shipping.py", tmp_path / "calls"
     listener.write_text(LISTENER.format(calls=str(calls)))
     group = ("--group", "g", "--topic", "T", "--listener", "shipping:listen")
-    consumed = yarn.submit("--deploy-mode", mode, "--py-files", listener, "consume", "--store", store.uri, *group)
+    consumed = yarn.submit(
+        "--deploy-mode", mode, "--py-files", listener, "consume", "--store", store.uri, *group
+    )
     assert (consumed["consumed"], consumed["sent_back"]) == (99, 1)
-    assert sorted(calls.read_text().splitlines()) == sorted(f"{number} {yarn.directory}/bare" for number in range(100))
+    assert sorted(calls.read_text().splitlines()) == sorted(
+        f"{number} {yarn.directory}/bare" for number in range(100)
+    )
