@@ -1,10 +1,15 @@
 """`submit`, `package`, `install_dags` and `demo`, without starting Spark."""
 
+import os
+import shutil
+import subprocess
 import sys
 from pathlib import Path
 
+import pyspark
 import pytest
 
+from commitlake.jobs.launch.cli import JOBS
 from commitlake.pipelines.runtime import dag_files
 from commitlake.pipelines.runtime.bundle import required_packages, write_profile
 from commitlake.pipelines.runtime.profiles import parse_profile
@@ -90,3 +95,22 @@ def test_second_demo_replaces_only_its_store(tmp_path: Path) -> None:
     Path("notes.txt").touch()
     prepare_demo_directory(tmp_path)
     assert sorted(path.name for path in tmp_path.glob("[!.]*")) == ["broker", "messages.jsonl", "notes.txt"]
+
+
+@pytest.mark.slow
+def test_jobs_import_with_only_the_bundle(tmp_path: Path) -> None:
+    assert run_job(["package"]).exit_status == 0
+    shutil.unpack_archive("dist/commitlake-packages.tar.gz", "packages")
+    spark_archives = Path(pyspark.__file__).parent.glob("python/lib/*.zip")
+    search_path = ":".join(
+        map(str, [tmp_path / "dist/commitlake.zip", tmp_path / "packages", *spark_archives])
+    )
+    modules = ", ".join(f"commitlake.jobs.{name}" for name in JOBS if name not in ("validate", "report"))
+    # -S hides site-packages.
+    process = subprocess.run(
+        [sys.executable, "-S", "-c", f"import {modules}"],
+        env=os.environ | {"PYTHONPATH": search_path},
+        capture_output=True,
+        text=True,
+    )
+    assert process.returncode == 0, process.stderr
