@@ -122,7 +122,7 @@ def test_a_batch_whose_first_messages_have_expired_is_put_already(life: Callable
     assert len(one.rows()) == left
     other = one.input(*[row | {"body": f"another {row['body']}"} for row in rows])
     refused = one.run(put[0], FOUR + 2, *put[1:], other)
-    assert (refused.exit_status, "batch id mine has put another input" in refused.stderr) == (2, True)
+    assert (refused.exit_status, refused.result["error_code"]) == (2, "BATCH_ID_REUSED")
 
 
 @pytest.mark.slow
@@ -142,7 +142,7 @@ def test_a_row_that_was_corrected_is_another_input_also_where_the_log_has_expire
     first = one.store.commitlog.where("append_id like 'mine:%'").agg(F.min("physical_offset")).first()
     assert (first[0] == read_head(one.store.snapshot()).min_offset) == begins_the_log
     refused = one.run(put[0], FOUR + 2, *put[1:], one.input(*rows))
-    assert (refused.exit_status, "batch id mine has put another input" in refused.stderr) == (2, True)
+    assert (refused.exit_status, refused.result["error_code"]) == (2, "BATCH_ID_REUSED")
 
 
 @pytest.mark.slow
@@ -162,7 +162,7 @@ def test_bounds_that_were_restored_to_before_an_expiry_are_refused(life: Callabl
     for version in (empty, early):
         restore_bounds(one, version)
         refused = one.job("put_messages", FOUR, *new, exit_status=1)
-        assert "queue_bounds says that the log ends at byte" in refused.stderr
+        assert refused.result["error_code"] == "QUEUE_BOUNDS_STALE"
         with pytest.raises(StoreError, match="has expired"):
             plan_bounds(one.store.snapshot(), one.store.settings)
     restore_bounds(one, late)

@@ -121,15 +121,15 @@ def mostly_nightly(cases: dict[str, tuple[Damage, str]]) -> list[Any]:
 
 
 LOST_COMMITS = {
-    "the last commit is cut short": (cut_commit("commitlog", -1), "0004.json is cut short"),
+    "the last commit is cut short": (cut_commit("commitlog", -1), "0004.json is truncated"),
     "a commit of a long log is cut short": (
         and_checksums_without_files(cut_commit("commitlog", -1)),
-        "0004.json is cut short",
+        "0004.json is truncated",
     ),
-    "the last commit is empty": (empty_commit("commitlog", -1), "0004.json is cut short"),
+    "the last commit is empty": (empty_commit("commitlog", -1), "0004.json is truncated"),
     "the last commit is missing": (lose_commit("commitlog", -1), "0004.json is missing"),
     "an earlier commit is missing": (lose_commit("commitlog", 2), "0002.json is missing"),
-    "an earlier commit is cut short": (cut_commit("commitlog", 2), "0002.json is cut short"),
+    "an earlier commit is cut short": (cut_commit("commitlog", 2), "0002.json is truncated"),
 }
 
 
@@ -142,7 +142,7 @@ def test_a_commit_of_the_log_that_is_lost_is_written_again(
     (told,) = complaints(store)
     assert told.startswith("commitlog: _delta_log/")
     assert said in told
-    assert "--repair writes" in told
+    assert "--repair reconstructs" in told
     assert validate(store, "--suite", "caches", "--repair") == {}
     before, after = Store(spark, str(whole)), Store(spark, str(store))
     assert after.commitlog.exceptAll(before.commitlog).isEmpty()
@@ -442,7 +442,7 @@ def test_offsets_of_a_group_go_back_to_what_they_were_before(
 ) -> None:
     store = damaged(lose_data("consumer_offsets", -1))
     assert "consumer_offsets: the file" in complaints(store)[0]
-    assert "--cut-damaged puts back" in complaints(store, "--repair")[0]
+    assert "--cut-damaged to revert" in complaints(store, "--repair")[0]
     validate(store, "--cut-damaged")
     offsets = Store(spark, str(store)).consumer_offsets.where("topic = 'orders' AND queue_id < 2").collect()
     assert {row.queue_id: row.next_offset for row in offsets} == {0: 3, 1: 0}
@@ -455,8 +455,8 @@ def test_a_table_of_state_that_is_gone_is_not_made_again_unless_it_is_given_up(
     store = damaged(lose_table("consumer_offsets"))
     (told,) = complaints(store, "--repair")
     assert told == (
-        "consumer_offsets: the table's directory is gone; put it back from a backup; else --cut-damaged makes the table "
-        "again without rows"
+        "consumer_offsets: the table's directory is gone; restore it from a backup, or use --cut-damaged to "
+        "recreate it empty"
     )
     for name, *arguments in (
         ("create_store", "--set", f"mappedFileSizeCommitLog={SEGMENT_BYTES}"),
@@ -512,7 +512,7 @@ def test_holes_that_are_gone_are_not_made_again_and_no_offset_is_given_again(
     forget_logs(spark)
     lose_table("holes")(store)
     (told,) = complaints(store, "--full", "--repair")
-    assert told.startswith("holes: the table's directory is gone; put it back from a backup")
+    assert told.startswith("holes: the table's directory is gone; restore it from a backup")
     assert not (store / "holes").exists()
     assert read_head(Store(spark, str(store)).snapshot()) == head
 

@@ -291,7 +291,7 @@ def test_an_epoch_after_which_no_later_one_fits_is_refused_before_the_first_step
     commit(new.store, lambda at: Plan((whole_table_write(at, EPOCHS, [(1, 0), (2**31 - 1, 0)]),)))
     refused = new.run("promote", B, "--old-master", old.store.uri)
     assert refused.exit_status == 2
-    assert "no later epoch can begin" in refused.stderr
+    assert refused.result["error_code"] == "EPOCH_OVERFLOW"
     assert not is_slave(old.store.snapshot())
 
 

@@ -329,7 +329,7 @@ def test_a_job_that_finds_a_cut_half_made_names_the_job_that_makes_it(
         replicate(old.store.uri, new.store.uri, exit_status=9)
     refused = old.run("dispatch", B)
     assert refused.exit_status == 1
-    assert "run that job again (`commitlake replicate` or `promote`)" in refused.stderr
+    assert refused.result["error_code"] == "TRUNCATION_INCOMPLETE"
     replicate(old.store.uri, new.store.uri)
     expect_one_log(old, new)
 
