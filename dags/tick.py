@@ -25,6 +25,7 @@ with DAG(
         "every": text("Interval between rounds, in seconds. Default: 5."),
         "lasting": text("Duration of a run, in seconds. Default: 585, so that the next run starts on time."),
         "checker": text("MODULE:NAME of the function that resolves open transactions."),
+        "producer_group": text("Check only this producer group's transactions. Default: all groups."),
         "outcomes": text("A file with unique_key and state columns, used instead of a checker."),
     },
     **EVERY_DAG,
@@ -36,6 +37,7 @@ with DAG(
             "--for": given("lasting", "585"),
             "--checker": given("checker"),
             "--outcomes": given("outcomes"),
+            "--producer-group": given("producer_group"),
         },
         outlets=[QUEUES_GREW],
         # The next run is the retry.

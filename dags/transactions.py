@@ -24,6 +24,7 @@ with DAG(
     | {
         "ends": text("A file with the producer_group, message_id and state of each transaction to end."),
         "checker": text("MODULE:NAME of the function that resolves open transactions."),
+        "producer_group": text("Check only this producer group's transactions. Default: all groups."),
         "outcomes": text("A file with unique_key and state columns, used instead of a checker."),
     },
     **EVERY_DAG,
@@ -36,7 +37,11 @@ with DAG(
     )
     check = Job(
         job="check_transactions",
-        options={"--checker": given("checker"), "--outcomes": given("outcomes")},
+        options={
+            "--checker": given("checker"),
+            "--outcomes": given("outcomes"),
+            "--producer-group": given("producer_group"),
+        },
         only_with=given("checker") + given("outcomes"),
         outlets=[LOG_GREW],
         # Run even if end_transactions was skipped.

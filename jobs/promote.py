@@ -25,7 +25,7 @@ def promote(
         ),
     ] = None,
 ) -> operation.PromoteResult:
-    """Promote a slave to master and fence the old master."""
+    """Promote a slave to master, or cut over from a broker to its mirror."""
     return operation.promote(run, epoch=epoch, old_master=old_master)
 
 

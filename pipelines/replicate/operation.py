@@ -3,10 +3,13 @@
 from dataclasses import dataclass
 
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.mirror.cutover import cut_over
 from commitlake.pipelines.replicate.follow import ReplicationOptions, follow, join_master, setting_differences
 from commitlake.pipelines.replicate.promote import promote_slave
 from commitlake.pipelines.store.context import JobContext
+from commitlake.pipelines.store.epochs import read_epochs
 from commitlake.pipelines.store.result import OperationResult
+from commitlake.pipelines.store.role import is_mirror
 from commitlake.pipelines.store.store import Store
 
 
@@ -66,7 +69,9 @@ def replicate(
 
 
 def promote(context: JobContext, *, epoch: int | None = None, old_master: str | None = None) -> PromoteResult:
-    """Promote this slave to master. An interrupted promotion resumes when repeated.
+    """Promote a slave to master, or cut over from a broker to its mirror.
+
+    A mirror imports the broker's last records and then accepts puts. An interrupted promotion resumes when repeated.
 
     Args:
         epoch: Number of the new epoch, greater than all earlier ones. Default: the next one.
@@ -75,6 +80,12 @@ def promote(context: JobContext, *, epoch: int | None = None, old_master: str | 
     Raises:
         BadInput: If the store is already a master, `old_master` is not its master, or another slave was promoted first.
     """
+    if is_mirror(context.store.snapshot()):
+        if epoch is not None or old_master is not None:
+            raise BadInput(
+                "--epoch and --old-master do not apply to a mirror of a broker", code="CONFLICTING_OPTIONS"
+            )
+        return PromoteResult(max(read_epochs(context.store.snapshot())).epoch, cut_over(context))
     if epoch is not None and epoch < 1:
         raise BadInput(f"--epoch is {epoch}; expected 1 or more", code="INVALID_EPOCH")
     started = promote_slave(

@@ -2,13 +2,12 @@
 
 import shutil
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.consume.offsets import plan_import_offsets
+from commitlake.pipelines.broker_files.group_offsets import plan_advance_offsets
 from commitlake.pipelines.spark_internals.delta_files import forget_logs
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.store import Store
@@ -75,7 +74,7 @@ def lost_tail(made_again: MadeAgain) -> Split:
         old.put(B, {"topic": "T", "queue_id": 0, "body": "tail"})
         lose_data("commitlog", 1)(Path(old.store.uri))
         old.job("validate", B, "--cut-damaged")
-        commit(old.store, partial(plan_import_offsets, group="G", offsets={("T", 0): 2}, now_ms=B))
+        commit(old.store, lambda snapshot: plan_advance_offsets(snapshot, {("G", "T", 0): 2}, B))
         new.job("promote", B, "--old-master", old.store.uri)
         new.put(B + 1, {"topic": "T", "queue_id": 0, "body": "new0"})
         return new

@@ -58,7 +58,7 @@ def test_a_sync_master_says_whether_its_slaves_have_what_was_put(
     master = life(brokerRole="SYNC_MASTER", inSyncReplicas="2")
     source = master.input({"topic": "T", "body": "b"})
     first = master.job("put_messages", B, "--input", source)
-    assert first.result["send_status"] == "FLUSH_SLAVE_TIMEOUT"
+    assert first.result["send_status"] == "SLAVE_NOT_AVAILABLE"
     assert "no slave has reported" in first.stderr
     slave = slave_of(master, tmp_path / "slave")
     again = master.job("put_messages", B, "--input", source).result
@@ -66,7 +66,7 @@ def test_a_sync_master_says_whether_its_slaves_have_what_was_put(
 
     waiting = put(master, "--wait-for-replicas", 50)
     assert waiting.result["send_status"] == "FLUSH_SLAVE_TIMEOUT"
-    assert f"1 has it up to byte {end_of(slave)}" in waiting.stderr
+    assert f"1 is at offset {end_of(slave)}" in waiting.stderr
 
     looks = []
 

@@ -43,6 +43,7 @@ class Simulation:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
+        self.supervisor_pid = os.getppid()
         self.options = SoakOptions(**json.loads((directory / "options.json").read_text()))
         self.store = self.options.store.rstrip("/")
         self.replica = f"{self.store}-replica"
@@ -60,6 +61,8 @@ class Simulation:
         kills = self.options.random("kills").sample(early, min(self.options.kills, len(early)))
         crashed = {(crash["day"], crash["step"]) for crash in read_lines(self.directory / "crashes.jsonl")}
         for day, name, step in steps[len(read_lines(self.directory / "steps.jsonl")) :]:
+            if os.getppid() != self.supervisor_pid:
+                raise SystemExit("the supervisor has ended")
             if (day, name) in targets and (day, name) not in crashed:
                 if (day, name) in kills:
                     self.kill_during(day, name, step)
