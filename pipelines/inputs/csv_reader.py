@@ -17,7 +17,7 @@ from commitlake.pipelines.inputs.options import InputOptions
 from commitlake.pipelines.inputs.scan import SPLIT_COLUMNS, FileScan
 from commitlake.pipelines.inputs.values import ConvertedValue, row_as_json, single_tag
 
-# In these columns a quoted empty string is a value. In all others it means null, as an empty field does.
+# In these columns, as in the body, a quoted empty string is a value. Elsewhere it means null, like an empty field.
 _MAY_BE_EMPTY = ("properties_raw", "sharding_key")
 # A bracketed cell is a list if it is empty, starts with a quote or has a comma. `[urgent]` is plain text.
 _LIST = r"""(?s)\A\[(?:\s*|\s*['"].*|[^,]*+,.*)\]\z"""
@@ -56,6 +56,9 @@ class CsvReader:
         if bodies := [name for name in ("body", "body_base64") if name in columns]:
             is_empty = F.coalesce(*[columns[name] for name in bodies]).isNull()
             columns[bodies[0]] = F.when(is_empty, "").otherwise(columns[bodies[0]])
+            # An unquoted empty field is how Spark and databases write null, and what a spreadsheet's totals row has.
+            is_missing = F.coalesce(*[fields[self.mapping.sources[name][0]] for name in bodies]).isNull()
+            problems.append(F.when(is_missing, 'body is missing; write "" for an empty body'))
         if self.mapping.body_fields is not None:
             columns["body"] = row_as_json({name: fields[name] for name in self.mapping.body_fields})
         as_json = F.to_json(

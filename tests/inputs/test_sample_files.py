@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 SAMPLES = Path(__file__).parent.parent / "data" / "inputs"
 CASES = json.loads((SAMPLES / "cases.json").read_text(encoding="utf-8"))
 # Of the cases that allow either result, only these are rejected.
-REJECTED = ("_export.jsonl", "by-day")
+REJECTED = ("_export.jsonl", "by-day", "empty-body.csv")
 
 
 def cases_of(command):
