@@ -143,6 +143,8 @@ def files_at(spark: SparkSession, path: str) -> tuple[InputFile, ...]:
     else:
         existing_path(spark, path, "an input file or directory")
         resolved = system.resolvePath(target)
+        if "=" in resolved.getName():
+            _expect_no_table(spark, resolved.toString())
         files = list(_walk(spark, system, resolved, resolved, resolved.toString()))
     for file in files:
         # Hadoop opens the checksum file .NAME.crc along with a local file, and parses text before a colon as a scheme.
@@ -169,11 +171,17 @@ def _is_table(spark: SparkSession, path: str) -> bool:
     return _has_delta_log(spark, path) and is_delta_table(spark, path)
 
 
+def _expect_no_table(spark: SparkSession, directory: str) -> None:
+    """Raise BadInput if a directory is a Delta table or one of its partitions."""
+    table = re.sub(r"(?<=/)(?:[^/=]*+=[^/]*+/?)++\Z", "", directory)
+    if any(_has_delta_log(spark, each) for each in {directory, table}):
+        raise _delta_as_files(table)
+
+
 def _glob(spark: SparkSession, system: Any, pattern: Any, given: str) -> Iterator[InputFile]:
     fixed, slash, _ = _WILDCARD.split(given)[0].rpartition("/")
     base = system.resolvePath(existing_path(spark, fixed + slash or ".", "a directory of input files")[0])
-    if _has_delta_log(spark, base.toString()):
-        raise _delta_as_files(base.toString())
+    _expect_no_table(spark, base.toString())
     try:
         matches = system.globStatus(pattern) or ()
     except Exception as failure:

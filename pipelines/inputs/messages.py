@@ -18,7 +18,6 @@ from commitlake.pipelines.inputs.files import (
     InputListing,
     files_at,
     input_digest,
-    list_input,
     uri_hashes,
 )
 from commitlake.pipelines.inputs.json_reader import JsonReader
@@ -155,12 +154,6 @@ class Input:
         """Read the split columns and `is_row` (false if blank) for each line of some JSON Lines files."""
         lines = FileScan(self.files, self.hashes).lines(spark, [self.files[index] for index in files])
         return lines.select(*SPLIT_COLUMNS, has_text(F.col("value")).alias("is_row"))
-
-
-def freeze(spark: SparkSession, path: str, format: str) -> Input:
-    """List and open an input."""
-    options = InputOptions(format)
-    return open_input(spark, list_input(spark, path, options), options)
 
 
 def open_input(spark: SparkSession, listing: InputListing, options: InputOptions | None = None) -> Input:

@@ -48,9 +48,9 @@ def test_existing_path_is_not_a_glob(spark, tmp_path):
     assert names(spark, tmp_path / "a[1].jsonl") == ["a[1].jsonl"]
 
 
-@pytest.mark.parametrize("path", ["", "*", "table/*.parquet"])
+@pytest.mark.parametrize("path", ["", "*", "table/*.parquet", "table/a=1/b=2"])
 def test_delta_data_files_are_not_listed_as_plain_files(spark, tmp_path, path):
-    create(tmp_path, "table/part-0.parquet", f"table/_delta_log/{0:020}.json")
+    create(tmp_path, "table/a=1/b=2/part-0.parquet", f"table/_delta_log/{0:020}.json")
     with pytest.raises(BadInput) as raised:
         list_input(spark, tmp_path / path)
     assert raised.value.code == "INPUT_FORMAT_MISMATCH"
