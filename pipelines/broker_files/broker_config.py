@@ -51,8 +51,9 @@ Parsed = TypeVar("Parsed")
 Named = TypeVar("Named")
 QueueOfGroup = tuple[str, str, int]
 
-# Strings match first, so that text inside a string is never mistaken for a key.
-_STRING_OR_NUMBER_KEY = re.compile(r'("(?:[^"\\]|\\.)*")|([{,]\s*)(-?[0-9]+)(\s*:)', re.DOTALL)
+# Strings match first, so that text inside a string is never mistaken for a key. The optional closing quote keeps the scan
+# linear on an unterminated string.
+_STRING_OR_NUMBER_KEY = re.compile(r'("(?:[^"\\]++|\\.)*+"?)|([{,]\s*)(-?[0-9]+)(\s*:)', re.DOTALL)
 
 
 def parse_fastjson(text: str) -> Any:

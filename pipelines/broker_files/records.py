@@ -168,6 +168,8 @@ class _UnalignedReader:
 
     def __init__(self, piece: memoryview, kind: str) -> None:
         dtype = np.dtype(kind)
+        if len(piece) < dtype.itemsize:  # the tail of a segment, too short to hold a record
+            piece = memoryview(bytes(dtype.itemsize))
         self._last = max(len(piece) - dtype.itemsize, 0)
         self._numbers: npt.NDArray = np.ndarray((self._last + 1,), dtype, buffer=piece, strides=(1,))
 
@@ -199,7 +201,7 @@ def _property_crc_matches(fields: RecordFields, index: int) -> bool:
     if found < 0 or (found > 0 and properties[found - 1] != 2):
         return False
     digits = properties[found + len(PROPERTY_CRC_NAME) :].split(b"\x02")[0]
-    if not digits.isdigit():
+    if not digits.isdigit() or len(digits) > PROPERTY_CRC_TAIL_BYTES:
         return False
     expected = int(digits[::-1])  # the least significant digit comes first
     return zlib.crc32(fields.piece[start : start + size - PROPERTY_CRC_TAIL_BYTES]) & CRC_BITS == expected
