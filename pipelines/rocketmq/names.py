@@ -80,15 +80,6 @@ def retry_topic(group: str) -> str:
     return f"{RETRY_PREFIX}{group}"
 
 
-def pop_retry_topic(group: str, topic: str, *, v2: bool = False) -> str:
-    """Return the retry topic for a group that consumes a topic with POP. `v2` corresponds to enableRetryTopicV2.
-
-    >>> pop_retry_topic("workers", "Jobs"), pop_retry_topic("workers", "Jobs", v2=True)
-    ('%RETRY%workers_Jobs', '%RETRY%workers+Jobs')
-    """
-    return f"{retry_topic(group)}{'+' if v2 else '_'}{topic}"
-
-
 def group_of_retry_topic(topic: str) -> str | None:
     """Return the group that owns a retry topic, or None for any other topic.
 

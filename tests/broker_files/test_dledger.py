@@ -250,8 +250,8 @@ def test_which_member_and_how_far_has_to_be_known(spark: SparkSession, member: M
     (member.root / "dledger-n1").rmdir()
     for text in ("", "committedIndex=\n", "committedIndex=x\n", "endIndex=3\n"):
         (member.root / "dledger-n0" / "checkpoint").write_text(text)
-        assert "does not say committedIndex" in complaint()
-    assert "does not say committedIndex" in complaint(enableDLegerCommitLog="true")
+        assert "no valid committedIndex" in complaint()
+    assert "no valid committedIndex" in complaint(enableDLegerCommitLog="true")
     (member.root / "dledger-n0" / "checkpoint").unlink()
     assert "(the file is missing)" in complaint()
     (member.root / "dledger-n0").rename(member.root / "away")

@@ -191,7 +191,7 @@ def test_lost_bounds_of_an_import_are_written_again_unless_messages_have_expired
     def expect_refused(uri: str) -> None:
         refused = repaired(uri)
         assert refused.exit_status == 1
-        assert "messages that came after its newest version that is whole have expired" in refused.stderr
+        assert refused.result["error_code"] == "BACKUP_REQUIRED"
 
     at = ("--store", store.uri)
     later = store.uri + "-later"
@@ -433,7 +433,7 @@ def test_a_broker_goes_on_by_the_settings_it_was_first_imported_with(
     assert "the imported store is a master" in first.stderr
     assert "kept, but without effect here: flushDiskType\n" in first.stderr
     assert "kept, and read by import_store alone: checkCRCOnRecover\n" in first.stderr
-    assert "topics.json: kept, but without effect here: message.type (orders), order (orders)" in first.stderr
+    assert "topics.json: stored but ignored: message.type (orders), order (orders)" in first.stderr
     write_broker(broker, small_log(11))
     spoil(small_log(11)[9])
     again = run()
@@ -600,7 +600,7 @@ def test_names_no_broker_accepts_are_told_and_make_no_topics_or_groups(
     where = ("--where", "body_text = 'hidden'")
     for target in ((), ("--to-topic", "T.dots")):
         moved = commitlake("redrive", "--store", store.uri, *where, *target)
-        assert (moved.exit_status, "Say where the rows are to go with --to-topic" in moved.stderr) == (
+        assert (moved.exit_status, "--to-topic" in moved.stderr) == (
             2,
             True,
         )
@@ -633,10 +633,10 @@ def test_a_topic_whose_queues_nobody_writes_is_told_and_never_divided_by(
         rows.write_text(json.dumps({"topic": name, "body": "b", **more}) + "\n")
         put = commitlake("put_messages", "--store", store.uri, "--input", rows, "--selector", selector)
         assert put.exit_status == 2
-        assert f"topic {name} has no queue that is written" in put.stderr
+        assert f"topic {name} has no write queues" in put.stderr
     kept = commitlake("put_messages", "--store", store.uri, "--input", rows, "--on-bad", "quarantine")
     assert (kept.exit_status, kept.result["rejected"], kept.result["appended"]) == (0, 1, 0), kept.stderr
     for target in ((), ("--to-topic", "new")):
         moved = commitlake("redrive", "--store", store.uri, "--where", "topic = 'T'", *target)
-        assert (moved.exit_status, "has no queue that is written" in moved.stderr) == (2, True), moved.stderr
+        assert (moved.exit_status, "has no write queues" in moved.stderr) == (2, True), moved.stderr
     assert "new" not in {row.topic for row in store.topics.collect()}

@@ -126,7 +126,7 @@ def test_a_directory_that_a_broker_or_another_export_has_open_is_refused(
         fcntl.lockf(lock, fcntl.LOCK_EX, 1, 0)  # as a broker does: one byte
         run = commitlake("export_store", *at, *to)
         assert run.exit_status == 1
-        assert "its file lock is locked" in run.stderr
+        assert "the file lock is locked" in run.stderr
         assert [entry.name for entry in export.iterdir()] == ["lock"]
     assert commitlake("export_store", *at, *to).exit_status == 0
     assert (export / "commitlake-export.json").exists()

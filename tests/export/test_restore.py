@@ -186,7 +186,7 @@ def test_an_export_that_another_one_overtook_says_so(life: Callable[..., Life], 
     late = Export(one.store, str(tmp_path / "export"), B)
     one.put(B, QUEUE)
     one.job("export_store", B, "--to", tmp_path / "export")
-    with pytest.raises(StoreError, match=r"another export has written to .* meanwhile"):
+    with pytest.raises(StoreError, match=r"another export has written to .* concurrently"):
         late.write(lambda _: None)
 
 
