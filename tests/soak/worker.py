@@ -17,6 +17,7 @@ from commitlake.jobs.launch import cli
 from commitlake.pipelines.runtime.session import spark_session
 from commitlake.pipelines.spark_internals.files import hadoop_path
 from commitlake.pipelines.store import commit as committing
+from commitlake.pipelines.store.s3 import enable_s3
 from commitlake.schemas import QUEUE_LOCKS, TABLES
 from tests.soak.checker import read_lines
 from tests.soak.workload import (
@@ -48,6 +49,7 @@ class Simulation:
         self.store = self.options.store.rstrip("/")
         self.replica = f"{self.store}-replica"
         self.spark = spark_session("commitlake soak", self.options.conf)
+        enable_s3(self.spark, self.store)
 
     def run(self) -> None:
         steps = [
