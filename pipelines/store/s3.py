@@ -1,9 +1,11 @@
 """Prepare a Spark application for S3 on first use: connector jars, endpoint and the conditional LogStore."""
 
+import logging
 import threading
 
 from pyspark.sql import SparkSession
 
+from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.runtime.log_store_jar import log_store_jar
 from commitlake.pipelines.runtime.maven import Artifact, fetch_jars
 from commitlake.pipelines.spark_internals.delta_log_stores import (
@@ -13,6 +15,8 @@ from commitlake.pipelines.spark_internals.delta_log_stores import (
 from commitlake.pipelines.spark_internals.hadoop_runtime import HadoopRuntime
 from commitlake.pipelines.spark_internals.hadoop_s3 import endpoint_from_environment
 from commitlake.pipelines.uris import S3_SCHEMES, expect_no_secret, scheme_of
+
+log = logging.getLogger(__name__)
 
 # True in sessions that commitlake starts. Any other application is only changed if it opts in.
 AUTO_CONFIGURE = "spark.commitlake.s3.autoConfigure"
@@ -45,7 +49,7 @@ def enable_s3(spark: SparkSession, uri: str) -> None:
     """Add whatever the application lacks to use `uri`, if it is an S3 URI and AUTO_CONFIGURE is on. Idempotent.
 
     Raises:
-        StoreError: If a jar cannot be downloaded, built or loaded.
+        StoreError: If the connector cannot be downloaded or loaded.
     """
     scheme = scheme_of(uri)
     if (
@@ -65,7 +69,11 @@ def enable_s3(spark: SparkSession, uri: str) -> None:
         if not hadoop.setting("fs.s3a.endpoint") and (endpoint := endpoint_from_environment()):
             hadoop.configure({"fs.s3a.endpoint": endpoint, "fs.s3a.path.style.access": "true"})
         if not hadoop.has_class(CONDITIONAL_LOG_STORE):
-            jar = log_store_jar()
+            try:
+                jar = log_store_jar()
+            except StoreError as failure:
+                log.warning("warning: the conditional S3 LogStore is unavailable: %s", failure)
+                jar = None
             if jar is None:
                 return  # reads still work, and commit_safety.py reports the problem on the first write
             hadoop.add_jars([jar])

@@ -42,7 +42,7 @@ class TinyFileReader:
             rows = [row for file in files for row in file.read().to_pylist(maps_as_pydicts="strict")]
         except (pa.ArrowException, OSError, UnicodeDecodeError):
             return None  # Spark reads invalid UTF-8, and reports damaged files in the usual way
-        return frame_of(self._spark, rows, columns).coalesce(1)
+        return frame_of(self._spark, rows, columns).coalesce(len(files))
 
 
 def _record_bytes(file: Any) -> int:

@@ -19,9 +19,8 @@ from tests.races import in_threads
 from tests.s3.server import FaultProxy
 from tests.store.listeners import accept
 
-pytestmark = pytest.mark.slow
 
-
+@pytest.mark.slow
 def test_concurrent_put_deliver_and_consume(on_s3: Life) -> None:
     store = Store(on_s3.store.spark, on_s3.store.uri)
     on_s3.put(B, {"topic": "T", "body": "first"}, {"topic": "T", "body": "delayed", "delay_level": 1})
@@ -43,6 +42,7 @@ def test_concurrent_put_deliver_and_consume(on_s3: Life) -> None:
     assert len({(row.queue_id, row.queue_offset) for row in rows}) == 3
 
 
+@pytest.mark.slow
 def test_idle_round_needs_few_requests(on_s3: Life, s3: FaultProxy) -> None:
     run = Run("run_cycle", on_s3.store.uri, B, quiet=True)
     run_cycle(run, str(on_s3.input({"topic": "T", "body": "later", "delay_level": 9})))
@@ -52,6 +52,7 @@ def test_idle_round_needs_few_requests(on_s3: Life, s3: FaultProxy) -> None:
     assert 0 < len(s3.requests) <= 30, s3.requests
 
 
+@pytest.mark.slow
 def test_listing_skips_commits_before_checkpoint(on_s3: Life, s3: FaultProxy, bucket: str) -> None:
     spark, path = on_s3.store.spark, on_s3.store.path(TOPICS)
     HadoopRuntime(spark).configure({f"fs.s3a.bucket.{bucket}.paging.maximum": "5"})
