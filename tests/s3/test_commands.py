@@ -9,6 +9,7 @@ from pyspark.sql import SparkSession
 from commitlake import Store
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.cycle.operation import run_cycle
+from commitlake.pipelines.spark_internals import delta_log
 from commitlake.pipelines.spark_internals.delta_files import forget_logs
 from commitlake.pipelines.spark_internals.delta_log import commit_file
 from commitlake.pipelines.spark_internals.hadoop_runtime import HadoopRuntime
@@ -43,12 +44,28 @@ def test_concurrent_put_deliver_and_consume(on_s3: Life) -> None:
 
 
 @pytest.mark.slow
-def test_idle_round_needs_few_requests(on_s3: Life, s3: FaultProxy) -> None:
+def test_cycles_need_few_requests(
+    on_s3: Life, s3: FaultProxy, record_property: Callable[[str, object], None]
+) -> None:
+    def as_new_process(*arguments: object) -> int:
+        forget_logs(on_s3.store.spark)
+        delta_log._verified.clear()
+        s3.requests.clear()
+        on_s3.job("run_cycle", B, *arguments)
+        return len(s3.requests)
+
     run = Run("run_cycle", on_s3.store.uri, B, quiet=True)
-    run_cycle(run, str(on_s3.input({"topic": "T", "body": "later", "delay_level": 9})))
+    run_cycle(
+        run, str(on_s3.input({"topic": "T", "body": "b"}, {"topic": "T", "body": "later", "delay_level": 9}))
+    )
+    busy = as_new_process("--input", on_s3.input(*[{"topic": "T", "keys": "k", "body": "b"}] * 10))
+    idle = as_new_process()
     run_cycle(run)
     s3.requests.clear()
     run_cycle(run)
+    record_property("requests", (busy, idle, len(s3.requests)))
+    assert busy <= 400
+    assert idle <= 100
     assert 0 < len(s3.requests) <= 30, s3.requests
 
 
