@@ -2,7 +2,7 @@
 
 import shutil
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import pytest
@@ -14,7 +14,7 @@ from commitlake.pipelines.store import commit as committing
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.epochs import read_epochs
 from commitlake.pipelines.store.head import bounds_write, read_head
-from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.plan import Plan, Write
 from commitlake.pipelines.store.role import is_slave, settings_now
 from commitlake.pipelines.store.small_tables import whole_table_write
 from commitlake.pipelines.store.store import Store
@@ -103,11 +103,11 @@ def test_a_put_that_was_planned_before_the_promotion_is_refused(
     source = old.input({"topic": "T", "body": "in flight"})
     write = committing._write
 
-    def after_a_promotion(store: Store, *arguments: object) -> None:
-        if store.uri == old.store.uri:
+    def after_a_promotion(store: Store, writes: Sequence[Write], *arguments: object) -> None:
+        if store.uri == old.store.uri and any(each.table.name == "commitlog" for each in writes):
             monkeypatch.setattr(committing, "_write", write)
             promote(new, "--old-master", old.store.uri)
-        write(store, *arguments)
+        write(store, writes, *arguments)
 
     monkeypatch.setattr(committing, "_write", after_a_promotion)
     late = old.run("put_messages", B, "--input", source)

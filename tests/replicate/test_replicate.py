@@ -366,7 +366,7 @@ def test_a_first_put_that_was_planned_before_an_empty_store_became_a_slave_is_re
     def after_it_follows(store: Store, writes: Any, committed: Any) -> None:
         if store.uri == empty.store.uri and any(each.table is COMMITLOG for each in writes):
             monkeypatch.setattr(committing, "_write", write)
-            replication.join_master(empty.store, replication.Following(master.store.uri), B)
+            replication.join_master(empty.store, replication.ReplicationOptions(master.store.uri), B)
         write(store, writes, committed)
 
     monkeypatch.setattr(committing, "_write", after_it_follows)

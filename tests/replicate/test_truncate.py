@@ -167,7 +167,7 @@ def test_a_put_that_was_planned_while_the_store_was_master_is_refused_once_it_fo
     def after_it_follows(store: Store, *arguments: Any) -> None:
         if store.uri == old.store.uri:
             monkeypatch.setattr(committing, "_write", write)
-            joined = follow.join_master(old.store, follow.Following(new.store.uri), B)
+            joined = follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), B)
             copied.append(joined.master.end)
             assert joined.replica_id == "1"
         write(store, *arguments)
@@ -272,7 +272,7 @@ def test_a_cut_that_another_run_has_recorded_is_made_where_it_was_recorded(split
     recorded, further = ends[2], ends[1]
     commit(old.store, lambda at: truncate._plan_record(at, recorded))
     commit(old.store, lambda at: truncate._plan_bounds(at, recorded))
-    follow.join_master(old.store, follow.Following(new.store.uri), B)
+    follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), B)
     assert truncate.truncate(old.store, lambda _: further, new.store.uri) == further
     assert read_head(old.store.snapshot()).next_offset == further
     replicate(old.store.uri, new.store.uri)
@@ -281,7 +281,7 @@ def test_a_cut_that_another_run_has_recorded_is_made_where_it_was_recorded(split
 
 def test_a_run_that_follows_another_master_by_now_cuts_nothing(split: Split) -> None:
     old, new = split
-    follow.join_master(old.store, follow.Following(new.store.uri), B)
+    follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), B)
     with pytest.raises(BadInput, match="does not follow"):
         truncate.truncate(old.store, lambda _: 0, f"{new.store.uri}-of-before")
     assert len(old.rows()) == 4
@@ -381,7 +381,7 @@ def test_a_cut_that_another_run_has_recorded_since_is_made_before_a_run_goes_on(
 ) -> None:
     old, new = split
     own = old.rows()[2].physical_offset
-    follow.join_master(old.store, follow.Following(new.store.uri), B)
+    follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), B)
     join_master = follow.join_master
 
     def then_recorded(*arguments: Any) -> Any:
@@ -496,7 +496,7 @@ def test_a_cut_planned_before_a_promotion_is_not_recorded_after_it(
     split: Split, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     old, new = split
-    follow.join_master(old.store, follow.Following(new.store.uri), B)
+    follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), B)
     write = committing._write
 
     def after_a_promotion(store: Store, writes: Any, committed: Any) -> None:
@@ -533,7 +533,7 @@ def test_a_cut_is_reported_also_where_the_run_that_made_it_was_killed(
 
 def test_a_promotion_says_which_cut_it_has_made(split: Split) -> None:
     old, new = split
-    follow.join_master(old.store, follow.Following(new.store.uri), B)
+    follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), B)
     offset = old.rows()[2].physical_offset
     commit(old.store, lambda at: truncate._plan_record(at, offset))
     promoted = run_job(["promote", "--store", old.store.uri, "--now", str(B), "--quiet"])
