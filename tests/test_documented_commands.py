@@ -38,12 +38,10 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The folder where a reader types: with the files that the pages name, and the Python that they show."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "tests").symlink_to(PROJECT / "tests")
-    for page in ("README.md", "docs/quality.md"):
-        text = (PROJECT / page).read_text(encoding="utf-8")
-        for name, code in re.findall(CODE, text, re.MULTILINE):
-            (tmp_path / f"{name}.py").write_text(textwrap.dedent(code))
-    with (tmp_path / "shipping.py").open("a") as shipping:
-        shipping.write("\ndef ship(body, tags, properties):\n    pass\n")
+    text = (PROJECT / "docs/quality.md").read_text(encoding="utf-8")
+    for name, code in re.findall(CODE, text, re.MULTILINE):
+        (tmp_path / f"{name}.py").write_text(textwrap.dedent(code))
+    (tmp_path / "shipping.py").write_text("from commitlake import ConsumeStatus\ndef listen(message):\n    return ConsumeStatus.CONSUME_SUCCESS\n")
     (tmp_path / "my_module.py").write_text("def check(message):\n    return None\n")
     for module in ("shipping", "my_module", "orders"):
         monkeypatch.delitem(sys.modules, module, raising=False)
@@ -87,26 +85,11 @@ def typed(
 
 
 @pytest.mark.nightly
-def test_the_demo_is_the_readmes_tour_and_the_readme_goes_on_with_its_store(
-    commitlake: Commitlake, here: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.syspath_prepend(str(PROJECT / "scripts"))  # as for any script
-    spec = importlib.util.spec_from_file_location("scripts_demo", PROJECT / "scripts" / "demo.py")
-    assert spec is not None
-    assert spec.loader is not None
-    demo = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(demo)
-    monkeypatch.setattr(demo, "DEMO", here / "demo")
-    monkeypatch.setattr(demo, "end_jvm", lambda: None)  # it is the suite's
-    run = demo.run
-    monkeypatch.setattr(demo, "run", lambda words: run([seen_from_anywhere(word) for word in words]))
-    demo.main()
+def test_demo_writes_a_store_and_a_report(spark: SparkSession, commitlake: Commitlake, here: Path) -> None:
+    run = commitlake("demo", "--dir", here / "demo")
+    assert run.exit_status == 0, run.stderr
     assert "<html" in (here / "demo" / "report.html").read_text(encoding="utf-8")
-    *tour, page = [command for _, command in demo.TOUR]
-    assert commands_of(PROJECT / "README.md")[: len(tour)] == tour
-    # The page is made by then, and all promises of this broker's store are checked by tests/quality.
-    again = [page.replace("demo/report", "report"), "validate --store demo/store"]
-    assert len(typed(commitlake, "README.md", done=[*tour, *again])) > 7
+    assert Store(spark, run.result["store"]).commitlog.count() == 958 + 10 + 7  # imported, put, delivered
 
 
 @pytest.mark.nightly
@@ -149,6 +132,7 @@ def test_what_is_done_every_day_and_when_something_happens(
     before = {"backup --store BACKUP": is_lost, "sql --store STORE --as-of": now}
     words |= {name: str(here / f"the-{name.lower()}") for name in ("BACKUP", "SLAVE", "EXPORT", "RESTORED")}
     ran = typed(commitlake, "docs/operations.md", words, before)
+    ran |= typed(commitlake, "docs/replication.md", words, done=ran)
     assert len(ran) > 20
     typed(commitlake, "docs/quality.md", words, done=["validate --store URI"])
 

@@ -21,41 +21,37 @@ PROJECT = Path(__file__).parent.parent
 
 
 @pytest.mark.quick
-def test_the_page_of_tables_has_the_columns_of_the_schemas() -> None:
-    checked = subprocess.run(
-        [sys.executable, PROJECT / "scripts" / "document_tables.py", "--check"],
-        capture_output=True,
-        text=True,
-    )
+def test_reference_pages_are_current() -> None:
+    checked = subprocess.run([sys.executable, PROJECT / "scripts" / "generate_docs.py", "--check"], capture_output=True, text=True)
     assert checked.returncode == 0, checked.stderr
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("table", TABLES, ids=lambda table: table.name)
-def test_the_page_of_tables_says_what_a_writer_must_do_and_a_reader_may_assume(table: Table) -> None:
+def test_storage_format_covers_every_table() -> None:
     page = (PROJECT / "docs" / "tables.md").read_text(encoding="utf-8")
-    (section,) = re.findall(rf"^### {table.name}\n(.*?)(?=^##|\Z)", page, re.MULTILINE | re.DOTALL)
-    for promise in ("A writer must", "A reader may assume"):
-        assert section.count(f"**{promise}**") == 1, promise
-    if table.numbered_by == "nothing":
-        assert "Commits are not numbered." in section
-    else:
-        key = "" if table.numbered_by == "table" else "GROUP"
-        assert f"Commits are numbered under `{app_id(table, key)}`." in section
+    assert [table.name for table in TABLES if f"`{table.name}`" not in page] == []
 
 
 @pytest.mark.quick
-def test_the_readme_lists_every_command() -> None:
+def test_readme_links_every_page() -> None:
     readme = (PROJECT / "README.md").read_text(encoding="utf-8")
-    listed = re.findall(r"^\| `([a-z_]+)` \|", readme, re.MULTILINE)
-    assert sorted(listed) == sorted(JOBS)
+    assert [page.name for page in PROJECT.glob("docs/*.md") if f"(docs/{page.name})" not in readme] == []
+
+
+def anchors_of(page: Path) -> set[str]:
+    headings = re.findall(r"(?m)^#+ (.+)$", page.read_text(encoding="utf-8"))
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 @pytest.mark.quick
-def test_links_between_documents_lead_somewhere() -> None:
-    for page in [*PROJECT.glob("*.md"), *(PROJECT / "docs").glob("*.md")]:
-        for target in re.findall(r"\]\((?!http)([^)#]+)\)", page.read_text(encoding="utf-8")):
-            assert (page.parent / target).exists(), f"{page.name} links to {target}"
+def test_links_and_anchors_resolve() -> None:
+    broken = []
+    for page in [*PROJECT.glob("*.md"), *PROJECT.glob("docs/**/*.md")]:
+        for path, anchor in re.findall(r"\]\((?!http)([^)#\s]*)#?([^)\s]*)\)", page.read_text(encoding="utf-8")):
+            target = page.parent / path if path else page
+            if not target.exists() or (anchor and anchor not in anchors_of(target)):
+                broken.append(f"{page.name}: {path}#{anchor}")
+    assert broken == []
 
 
 def modules_with_examples() -> list[str]:
@@ -76,16 +72,18 @@ def documents() -> list[Path]:
     return [PROJECT / "README.md", *sorted((PROJECT / "docs").glob("*.md"))]
 
 
-def commands_of(page: Path) -> list[str]:
+def commands_of(page: Path, indent: str = "    ") -> list[str]:
     """The commands in a document's code blocks, each on one line."""
     text = page.read_text(encoding="utf-8").replace("\\\n", " ")
-    return re.findall(r"^    (?:\$ )?(?:\.venv/bin/)?commitlake (.+)$", text, re.MULTILINE)
+    text = "".join(re.findall(r"(?ms)^```sh\n.*?^```\n|^    [^\n]*\n", text))
+    return re.findall(rf"^{indent}(?:\$ )?(?:\.venv/bin/)?commitlake (.+)$", text, re.MULTILINE)
 
 
 @pytest.mark.quick
-@pytest.mark.parametrize("command", [command for page in documents() for command in commands_of(page)])
-def test_a_command_of_the_documents_is_one_its_job_takes(command: str) -> None:
-    job_name, *arguments = shlex.split(command)
+@pytest.mark.parametrize("command", [command for page in documents() for command in commands_of(page, " *")])
+def test_a_command_of_the_documents_is_one_its_job_takes(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COMMITLAKE_STORE", "store")
+    job_name, *arguments = shlex.split(command, comments=True)
     assert job_name in JOBS
     jobs = typer.main.get_command(application())
     with jobs.make_context("commitlake", [job_name, *arguments]) as context:

@@ -1,5 +1,6 @@
 """`commitlake.Store`: a store's tables and views, plus one method per operation."""
 
+from commitlake.pipelines.produce.send import send
 import os
 from collections.abc import Mapping
 from inspect import BoundArguments
@@ -87,6 +88,7 @@ class Store(tables.Store):
 
     _create = OperationMethod(create_store)
     put_messages = OperationMethod(put_messages)
+    send = OperationMethod(send)
     end_transactions = OperationMethod(end_transactions)
     check_transactions = OperationMethod(check_transactions)
     dispatch = OperationMethod(dispatch)
