@@ -61,7 +61,10 @@ class Life:
         return [bytes(row.body).decode() for row in self.rows()]
 
     def input(self, *rows: dict[str, Any]) -> Path:
+        # Stores may share a directory and an ingestion journal, so never reuse a file name.
         self.inputs += 1
+        while (self.directory / f"input-{self.inputs}.jsonl").exists():
+            self.inputs += 1
         return write_jsonl(self.directory / f"input-{self.inputs}.jsonl", list(rows))
 
     def put(self, now: int, *rows: dict[str, Any]) -> dict[str, Any]:

@@ -1,6 +1,5 @@
 """The commands of the documents do what their pages say: each page is typed from its top to its end."""
 
-import importlib.util
 import json
 import re
 import shlex
@@ -41,7 +40,9 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     text = (PROJECT / "docs/quality.md").read_text(encoding="utf-8")
     for name, code in re.findall(CODE, text, re.MULTILINE):
         (tmp_path / f"{name}.py").write_text(textwrap.dedent(code))
-    (tmp_path / "shipping.py").write_text("from commitlake import ConsumeStatus\ndef listen(message):\n    return ConsumeStatus.CONSUME_SUCCESS\n")
+    (tmp_path / "shipping.py").write_text(
+        "from commitlake import ConsumeStatus\ndef listen(message):\n    return ConsumeStatus.CONSUME_SUCCESS\n"
+    )
     (tmp_path / "my_module.py").write_text("def check(message):\n    return None\n")
     for module in ("shipping", "my_module", "orders"):
         monkeypatch.delitem(sys.modules, module, raising=False)

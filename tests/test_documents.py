@@ -12,17 +12,18 @@ import pytest
 import typer
 
 from commitlake.jobs.launch.cli import JOBS, application
-from commitlake.pipelines.store.snapshot import app_id
 from commitlake.pipelines.store.store import Store
 from commitlake.pipelines.views.read_only_sql import QuerySession
-from commitlake.schemas import TABLES, Table
+from commitlake.schemas import TABLES
 
 PROJECT = Path(__file__).parent.parent
 
 
 @pytest.mark.quick
 def test_reference_pages_are_current() -> None:
-    checked = subprocess.run([sys.executable, PROJECT / "scripts" / "generate_docs.py", "--check"], capture_output=True, text=True)
+    checked = subprocess.run(
+        [sys.executable, PROJECT / "scripts" / "generate_docs.py", "--check"], capture_output=True, text=True
+    )
     assert checked.returncode == 0, checked.stderr
 
 
@@ -47,7 +48,9 @@ def anchors_of(page: Path) -> set[str]:
 def test_links_and_anchors_resolve() -> None:
     broken = []
     for page in [*PROJECT.glob("*.md"), *PROJECT.glob("docs/**/*.md")]:
-        for path, anchor in re.findall(r"\]\((?!http)([^)#\s]*)#?([^)\s]*)\)", page.read_text(encoding="utf-8")):
+        for path, anchor in re.findall(
+            r"\]\((?!http)([^)#\s]*)#?([^)\s]*)\)", page.read_text(encoding="utf-8")
+        ):
             target = page.parent / path if path else page
             if not target.exists() or (anchor and anchor not in anchors_of(target)):
                 broken.append(f"{page.name}: {path}#{anchor}")
@@ -81,7 +84,9 @@ def commands_of(page: Path, indent: str = "    ") -> list[str]:
 
 @pytest.mark.quick
 @pytest.mark.parametrize("command", [command for page in documents() for command in commands_of(page, " *")])
-def test_a_command_of_the_documents_is_one_its_job_takes(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_command_of_the_documents_is_one_its_job_takes(
+    command: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("COMMITLAKE_STORE", "store")
     job_name, *arguments = shlex.split(command, comments=True)
     assert job_name in JOBS

@@ -15,7 +15,9 @@ pytestmark = pytest.mark.slow
 
 
 def code_of(page, language):
-    return "\n".join(re.findall(rf"(?ms)^```{language}\n(.*?)^```$", (PROJECT / page).read_text(encoding="utf-8")))
+    return "\n".join(
+        re.findall(rf"(?ms)^```{language}\n(.*?)^```$", (PROJECT / page).read_text(encoding="utf-8"))
+    )
 
 
 def output_of(command, directory):

@@ -11,7 +11,6 @@ from typer.core import TyperGroup
 import commitlake
 from commitlake.jobs.launch.command_line import (
     HELP_OPTIONS,
-    JOBS_FOLDER,
     command_app,
     end_interrupted,
     open_what_is_closed,
@@ -31,7 +30,7 @@ COMMAND_GROUPS = {
     "Deploy": ("submit", "package", "install_dags", "install_jars"),
 }
 _GROUP_OF = {name: group for group, names in COMMAND_GROUPS.items() for name in names}
-JOBS = tuple(name for name in _GROUP_OF if (JOBS_FOLDER / f"{name}.py").exists())
+JOBS = tuple(_GROUP_OF)
 
 
 class LazyCommands(TyperGroup):

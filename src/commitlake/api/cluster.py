@@ -6,6 +6,7 @@ from commitlake.api.method import OperationMethod
 from commitlake.api.run import LibraryRun
 from commitlake.pipelines.admin.catalog import register
 from commitlake.pipelines.admin.cluster import StoreCluster
+from commitlake.pipelines.metrics.operation import metrics
 from commitlake.pipelines.query.operation import query
 from commitlake.pipelines.query.sql import sql
 
@@ -23,6 +24,7 @@ class Cluster(StoreCluster):
 
     sql = OperationMethod(sql)
     query = OperationMethod(query)
+    metrics = OperationMethod(metrics)
     register = OperationMethod(register)
 
     def _prepare(self, job: str, arguments: BoundArguments) -> LibraryRun:

@@ -1,6 +1,5 @@
 """`commitlake.Store`: a store's tables and views, plus one method per operation."""
 
-from commitlake.pipelines.produce.send import send
 import os
 from collections.abc import Mapping
 from inspect import BoundArguments
@@ -34,8 +33,10 @@ from commitlake.pipelines.metadata.operation import (
     update_group,
     update_topic,
 )
+from commitlake.pipelines.metrics.operation import metrics
 from commitlake.pipelines.mirror.operation import import_store
 from commitlake.pipelines.produce.operation import put_messages
+from commitlake.pipelines.produce.send import send
 from commitlake.pipelines.quality.operation import validate
 from commitlake.pipelines.query.operation import query
 from commitlake.pipelines.query.sql import sql
@@ -102,6 +103,7 @@ class Store(tables.Store):
     sql = OperationMethod(sql)
     query = OperationMethod(query)
     tail = OperationMethod(tail)
+    metrics = OperationMethod(metrics)
     register = OperationMethod(register)
     create_topic = OperationMethod(create_topic, job="topics")
     update_topic = OperationMethod(update_topic, job="topics")
