@@ -52,7 +52,7 @@ def test_a_store_that_may_only_be_read_is_read_until_a_message_fails(
     assert run.result["consumed"] == 1
     known = versions(store, COMMITLOG, TOPICS, CONSUMER_OFFSETS)
     run = store.job("consume", B, *consume, listeners.name("by_body"), exit_status=1)
-    assert "failures of group g cannot be sent back: this store may not be written to" in run.stderr
+    assert (run.result["error_code"], "brokerPermission" in run.stderr) == ("SEND_BACK_NOT_PERMITTED", True)
     assert versions(store, COMMITLOG, TOPICS, CONSUMER_OFFSETS) == known
     assert store.job("consume", B, *consume, listeners.name("accept")).result["consumed"] == 1
 
@@ -89,7 +89,7 @@ def test_a_topics_permission_is_asked_for_by_pull_and_consume_alone(
     assert pulled["pull_status"] == "NO_PERMISSION"
     assert (
         pulled["remark"]
-        == "topic T may not be read (perm 2, without R); `topics update 'T' --perm RW` allows it"
+        == "topic T may not be read (perm 2, without R); grant access with `topics update 'T' --perm RW`"
     )
     by_offset = store.commitlake("query", "by-offset", "--store", store.store.uri, *pull)
     assert by_offset.result["found"] == 1

@@ -161,12 +161,12 @@ def test_an_old_master_is_no_copy_until_it_is_cut_to_the_new_one(
             copy_to_query(store.store, replica, print)
 
     for replica in ("master", "auto", "2"):
-        refused(stale, replica, f"is a slave itself by now, of {new.store.uri}")
+        refused(stale, replica, f"now a slave of {new.store.uri}")
     with monkeypatch.context() as killed:
         killed.setattr("commitlake.pipelines.replicate.operation.follow", lambda *_: sys.exit(9))
         replicate(old.store.uri, new.store.uri, "--replica-id", "1", exit_status=9)
     for store in (old, new):
-        refused(store, "1", "has not ended a run with its master")
+        refused(store, "1", "has not completed a replication")
         assert consumer_stores(store.store, "auto", "g", None).source.uri == new.store.uri
     replicate(old.store.uri, new.store.uri)
     replicate(stale.store.uri, new.store.uri)
