@@ -1,6 +1,6 @@
 """The `send_back` command."""
 
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -41,11 +41,6 @@ def send_back(
     return operation.send_back(
         run, input_, group=group, batch_id=batch_id, hook=hook, input_options=input_options
     )
-
-
-def send_requests(run: Run, group: str, requests: Any, named: str) -> dict[str, Any]:
-    """Send back parsed requests for `validate`."""
-    return operation.send_requests(run, group, requests, named).as_dict()
 
 
 if __name__ == "__main__":

@@ -173,18 +173,6 @@ def claimed_generation(snapshot: Snapshot, group: str) -> int | None:
     return last
 
 
-def plan_import_offsets(snapshot: Snapshot, group: str, offsets: Mapping[Queue, int], now_ms: int) -> Plan:
-    """Plan to adopt a broker's offsets if they are further ahead. Queues that were reset locally keep theirs."""
-    rows = _read_rows(snapshot, group)
-    known = _offsets_of("", rows)
-    changed = {
-        queue: Offset(offset)
-        for queue, offset in offsets.items()
-        if queue not in known or (known[queue].generation == 0 and known[queue].next_offset < offset)
-    }
-    return Plan(_offset_writes(snapshot, group, {"": changed}, rows, now_ms))
-
-
 def _offset_writes(
     snapshot: Snapshot,
     group: str,

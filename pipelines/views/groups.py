@@ -1,7 +1,7 @@
 """The view `consumer_progress`: the lag of each consumer group."""
 
 from commitlake.pipelines.rocketmq.names import RETRY_PREFIX
-from commitlake.pipelines.views.retries import DEAD_LETTERS, POP_RETRY_TOPICS_SQL, RETRIES  # noqa: F401
+from commitlake.pipelines.views.retries import POP_RETRY_TOPICS_SQL
 from commitlake.pipelines.views.view import View
 
 # As in a broker, a group with an offset for one queue of a topic is a consumer of all its read queues, and a queue without

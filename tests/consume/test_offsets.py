@@ -2,12 +2,12 @@
 
 import pytest
 
+from commitlake.pipelines.broker_files.group_offsets import plan_advance_offsets
 from commitlake.pipelines.consume.offsets import (
     Offset,
     OffsetAdvance,
     Queue,
     plan_commit,
-    plan_import_offsets,
     plan_in_flight,
     plan_reset,
     read_in_flight,
@@ -95,9 +95,9 @@ def test_what_is_recorded_of_a_queue_leaves_all_others_as_they_are(store: Store)
     )
     assert late == Plan((), {"reset": [FIRST], "taken": [SECOND], "recorded": {OTHER: 4}})
 
-    of_broker = {FIRST: 9, SECOND: 9, OTHER: 3, ("V", 0): 5}
+    of_broker = {("g", *FIRST): 9, ("g", *SECOND): 9, ("g", *OTHER): 3, ("g", "V", 0): 5}
     for _ in range(2):
-        last = commit(store, lambda at: plan_import_offsets(at, "g", of_broker, B)).plan
+        last = commit(store, lambda at: plan_advance_offsets(at, of_broker, B)).plan
     assert last == Plan()
     assert recorded("g") == {
         FIRST: Offset(0, 2), SECOND: Offset(9), OTHER: Offset(4), ("U", 1): Offset(5, 2), ("V", 0): Offset(5),

@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.consume.offsets import OffsetAdvance, plan_commit, plan_import_offsets
+from commitlake.pipelines.broker_files.group_offsets import plan_advance_offsets
+from commitlake.pipelines.consume.offsets import OffsetAdvance, plan_commit
 from commitlake.pipelines.consume.queue_locks import CLOCKS_APART_MS
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.head import bounds_write, read_head
@@ -29,7 +30,7 @@ def listeners(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Listeners:
 
 def record(store: Life, offset: int, group: str = "g") -> None:
     """As an import records a broker's offset."""
-    commit(store.store, lambda at: plan_import_offsets(at, group, {("T", 0): offset}, B))
+    commit(store.store, lambda at: plan_advance_offsets(at, {(group, "T", 0): offset}, B))
 
 
 def lags(store: Life) -> list[Any]:
@@ -180,13 +181,13 @@ def test_an_import_and_a_consumer_that_record_a_groups_offsets_at_once_plan_agai
         return plan_commit(at, "g", "", [OffsetAdvance(other, 7)], B)
 
     def importer(at: Snapshot) -> Plan:
-        return plan_import_offsets(at, "g", {("T", 0): 4, other: 3}, B)
+        return plan_advance_offsets(at, {("g", "T", 0): 4, ("g", *other): 3}, B)
 
     assert beside(importer, consumer) == 1
     found = {(row.topic, row.queue_id): row.next_offset for row in store.consumer_offsets.collect()}
     assert found == {("T", 0): 4, other: 7}
-    assert beside(lambda at: plan_commit(at, "g", "", [OffsetAdvance(other, 9)], B), lambda at: plan_import_offsets(
-        at, "g", {("T", 0): 5}, B
+    assert beside(lambda at: plan_commit(at, "g", "", [OffsetAdvance(other, 9)], B), lambda at: plan_advance_offsets(
+        at, {("g", "T", 0): 5}, B
     )) == 1  # fmt: skip
     found = {(row.topic, row.queue_id): row.next_offset for row in store.consumer_offsets.collect()}
     assert found == {("T", 0): 5, other: 9}

@@ -100,7 +100,7 @@ def test_nor_by_a_commit_that_was_planned_before_the_cut_and_is_written_after_it
     held = IN_FLIGHT if options else CONSUMER_OFFSETS
     write = commit._write
 
-    def after_the_cut(store: Store, writes: Sequence[Write], committed: commit.Committed) -> None:
+    def after_the_cut(store: Store, writes: Sequence[Write], committed: commit.CommitResult) -> None:
         if any(each.table is held for each in writes):
             monkeypatch.setattr(commit, "_write", write)
             replicate(old.store.uri, new.store.uri)
