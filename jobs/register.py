@@ -8,6 +8,7 @@ from commitlake.jobs.launch.cluster_option import ClusterOption, select_target
 from commitlake.jobs.launch.job import job_for_any_store, main
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.admin import catalog
+from commitlake.pipelines.runtime.profiles import WAREHOUSE
 
 
 @job_for_any_store
@@ -23,7 +24,7 @@ def register(
     # The catalog must outlive the session: use the configured metastore or, like spark-sql, one in the working directory.
     run.session_settings |= {
         "spark.sql.catalogImplementation": "hive",
-        "spark.sql.warehouse.dir": "spark-warehouse",
+        WAREHOUSE: "spark-warehouse",
     }
     return catalog.register(run, database=database, cluster=cluster)
 

@@ -31,7 +31,7 @@ def demo(golden_a: Store, golden_broker: Callable[[str], Path], tmp_path: Path) 
 def test_each_block_of_the_page_on_readers_finds_something(demo: Path) -> None:
     text = (PROJECT / "docs" / "readers.md").read_text(encoding="utf-8")
     blocks = re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
-    assert len(blocks) == 6
+    assert len(blocks) == 7
     names: dict[str, object] = {}
     for block in blocks:
         exec(block.replace('"demo/', f'"{demo}/'), names)

@@ -111,7 +111,7 @@ def test_a_copy_that_has_other_messages_than_its_master_is_not_read(trio: tuple[
         store.job("settings", B, "set", "slaveReadEnable=true")
     shutil.rmtree(master.store.uri)
     shutil.copytree(earlier.store.uri, master.store.uri)
-    for reason in ("ends at byte", "has another record at byte"):
+    for reason in ("ends at byte", "differs at byte"):
         put_back = Life(master.commitlake, Store(master.store.spark, master.store.uri), master.directory)
         with pytest.raises(BadInput, match=reason):
             copy_to_query(put_back.store, "1", print)
