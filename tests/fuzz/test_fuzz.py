@@ -5,11 +5,14 @@ import pytest
 from tests.fuzz.engine import Campaign, FuzzTarget
 from tests.fuzz.targets import TARGETS
 
+# A segment tail shorter than a record header, and an unclosed string of escaped quotes.
+REGRESSIONS = {"broker_records": [375], "broker_config": [153_074]}
+
 
 @pytest.mark.parametrize("name", TARGETS)
 def test_mutated_inputs_cause_no_crash_or_hang(name):
     campaign = Campaign(TARGETS[name]())
-    for case in range(300):
+    for case in (*range(300), *REGRESSIONS.get(name, ())):
         campaign.run(case)
     assert campaign.findings == {}
     assert campaign.rejected < campaign.executions
