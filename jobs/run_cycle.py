@@ -25,6 +25,7 @@ from commitlake.pipelines.cycle.repeating import RepeatingCycle
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.inputs.options import InputOptions
 from commitlake.pipelines.inputs.stdin import is_stream
+from commitlake.pipelines.metrics.server import LOOPBACK, serve_metrics
 from commitlake.pipelines.transaction.state_source import CHECK_TIMEOUT_SECONDS
 
 
@@ -62,9 +63,22 @@ def run_cycle(
             help="With --every, start no new cycle after this time. Default: run until SIGTERM.",
         ),
     ] = None,
+    metrics_port: Annotated[
+        int | None,
+        typer.Option(
+            metavar="PORT", min=0, max=65535, help="With --every, serve Prometheus metrics on this port."
+        ),
+    ] = None,
+    metrics_host: Annotated[
+        str, typer.Option(metavar="ADDRESS", help="Address to serve metrics on. There is no authentication.")
+    ] = LOOPBACK,
 ) -> operation.CycleResult:
     """Put new messages, dispatch, deliver due messages, and end and check transactions."""
     expect_sense(every, for_)
+    if metrics_port is not None and every is None:
+        raise BadInput(
+            "--metrics-port needs --every. For a single reading, use `commitlake metrics`.", code="USAGE"
+        )
     cycle = partial(
         operation.run_cycle,
         run,
@@ -88,7 +102,14 @@ def run_cycle(
             "--every reads its inputs repeatedly, so they cannot be stdin or pipes.", code="INVALID_ARGUMENT"
         )
     cycles = RepeatingCycle(run, cycle, puts_once=batch_id is not None)
-    repeat(run, every, for_, cycles.tick)
+    with serve_metrics(run, metrics_port, metrics_host) as round_succeeded:
+
+        def tick() -> None:
+            cycles.tick()
+            if cycles.error is None:
+                round_succeeded()
+
+        repeat(run, every, for_, tick)
     if cycles.error is not None:
         raise StoreError(f"The last cycle skipped an invalid input. {cycles.error}", code=cycles.error.code)
     return cycles.total

@@ -4,6 +4,7 @@ import os
 import signal
 import threading
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from itertools import chain, count, repeat
 from pathlib import Path
@@ -230,6 +231,8 @@ def test_every_tick_reads_new_files_and_outcomes(
         tick()
 
     monkeypatch.setattr("commitlake.jobs.run_cycle.repeat", three_ticks)
+    successes = count()
+    monkeypatch.setattr("commitlake.jobs.run_cycle.serve_metrics", lambda *_: nullcontext(successes.__next__))
     run = store.job("run_cycle", B + 10_000, "--every", 1, "--input", landing, "--outcomes", outcomes)
     assert (run.result["ticks"], run.result["put_messages"]["appended"], "a.jsonl" in run.stderr) == (
         3,
@@ -237,3 +240,4 @@ def test_every_tick_reads_new_files_and_outcomes(
         True,
     )
     assert [bytes(row.body) for row in store.rows() if row.topic == "T"] == [b"half", b"arrived"]
+    assert next(successes) == 2

@@ -66,7 +66,8 @@ def test_a_parked_message_keeps_where_it_is_parked() -> None:
         ([{}, {"topic": "U"}], r"batch 'b' spans 2 topics (T, U); expected one"),
         ([{"queue_id": 0}, {"queue_id": 1}], "batch 'b' has messages for different queues; expected one queue"),
         ([{"shard": 1}, {"shard": 2}], "batch 'b' has messages for different queues; expected one queue"),
-        ([{"topic": "%RETRY%g"}, {"topic": "%RETRY%g"}], "batch 'b' is for the retry topic %RETRY%g, which accepts only single messages"),
+        ([{"topic": "%RETRY%g"}, {"topic": "%RETRY%g"}],
+         "batch 'b' is for the retry topic %RETRY%g, which accepts only single messages"),
     ],
     ids=["two topics", "two queues", "two keys", "retry topic"],
 )  # fmt: skip

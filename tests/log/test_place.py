@@ -53,9 +53,7 @@ def test_a_message_that_fits_its_segment_exactly_stays_in_it(
 
 @pytest.mark.quick
 def test_a_record_larger_than_a_segment_is_an_error_that_says_so() -> None:
-    with pytest.raises(
-        StoreError, match=r"93 bytes .* 100 bytes .* at most 92"
-    ):
+    with pytest.raises(StoreError, match=r"93 bytes .* 100 bytes .* at most 92"):
         rolled([40, 93], 0, 100)
 
 
