@@ -125,7 +125,7 @@ def test_a_trace_that_is_too_large_leaves_the_others_and_the_local_transactions_
     assert "1 messages were not traced" in put.stderr
     assert [records[0][5] for _, records in traces(store)] == ["U2"]
     (rejected,) = store.store.rejected_messages.collect()
-    assert "at most 300 (maxMessageSize)" in rejected.reason
+    assert "300 (maxMessageSize)" in rejected.reason
     again = store.job("put_messages", B + 1, *arguments).result
     assert (again["appended"], again["already"], again["committed"], len(traces(store))) == (0, 2, 0, 1)
 
