@@ -99,7 +99,7 @@ def run_cycle(
         return cycle()
     if any(is_stream(path) for paths in (input_, ends, outcomes) for path in paths or ()):
         raise BadInput(
-            "--every reads its inputs repeatedly, so they cannot be stdin or pipes.", code="INVALID_ARGUMENT"
+            "--every reads its inputs repeatedly, so they cannot be stdin or pipes.", code="INVALID_OPTION"
         )
     cycles = RepeatingCycle(run, cycle, puts_once=batch_id is not None)
     with serve_metrics(run, metrics_port, metrics_host) as round_succeeded:

@@ -179,7 +179,8 @@ def errors_page() -> Iterator[str]:
             else:
                 continue
             for code in re.findall(r"'([A-Z][A-Z0-9_]+)'", " ".join(map(ast.unparse, values))):
-                classes[code].add(owner)
+                # Subclasses and classes chosen at run time are documented as their public base.
+                classes[code].add(owner if owner in commitlake.__all__ else "StoreError")
     yield table(
         ("Code", "Exception"), ((f"`{code}`", ", ".join(sorted(classes[code]))) for code in sorted(classes))
     )

@@ -6,6 +6,7 @@ import json
 import os
 import sys
 import threading
+import traceback
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NoReturn, TextIO
@@ -118,6 +119,13 @@ def _write_local_result(path: str | None, line: dict[str, Any]) -> None:
         Path(path).write_text(json.dumps(line, ensure_ascii=False) + "\n", encoding="utf-8")
     except OSError as failure:
         print(f"error: the result could not be written to {path}: {failure}", file=sys.stderr)
+
+
+def print_error(text: str, debug: bool) -> None:
+    """Print an error on stderr, after the current stack trace if `debug` is set."""
+    if debug:
+        traceback.print_exc(file=sys.stderr)
+    print(f"error: {printable(text)}", file=sys.stderr)
 
 
 def print_result(line: dict[str, Any]) -> None:

@@ -106,7 +106,7 @@ def _column_mapping(assignments: Sequence[str]) -> dict[str, str]:
         if not name or not source or name in mapping:
             raise BadInput(
                 f"--column is {assignment!r}; expected NAME=SOURCE, such as keys=order_id, and each NAME once.",
-                code="INVALID_ARGUMENT",
+                code="INVALID_OPTION",
             )
         mapping[name] = source
     return mapping

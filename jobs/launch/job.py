@@ -22,10 +22,10 @@ from commitlake.jobs.launch.command_line import (
     command_app,
     has_begun,
     open_what_is_closed,
+    print_error,
     print_result,
     run_app,
 )
-from commitlake.jobs.launch.failures import explain
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.size_of_work import Workload
 from commitlake.pipelines.errors import BadInput, StoreError
@@ -139,7 +139,7 @@ def _run(
             has_failed = not isinstance(error, BadInput)
         status, counts = "failed", {"error_code": error.code}
         exit_status = EXIT_BAD_INPUT if isinstance(error, BadInput) else EXIT_FAILED
-        explain(str(error), debug)
+        print_error(str(error), debug)
     finally:
         run.at_end.close()
     line = result_line(run.job, status, run.store_uri or None, time.monotonic() - started, counts)
@@ -149,7 +149,7 @@ def _run(
         except Exception as failure:
             exit_status = exit_status or EXIT_FAILED
             line["status"] = "failed"
-            explain(f"the result could not be written to {result_path}: {first_line(failure)}", debug)
+            print_error(f"the result could not be written to {result_path}: {first_line(failure)}", debug)
     # After a second Ctrl-C exit immediately instead of waiting for the commit lock.
     if run.interruptions < 2 and (run.wrote or (has_failed and run.store_uri)):
         record_run(run, started_ms, line)

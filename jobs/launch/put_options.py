@@ -70,7 +70,7 @@ def parse_assignments(option: str, form: str, values: Sequence[str]) -> dict[str
         name, equals, value = assignment.partition("=")
         if not name or not equals or name in parsed:
             raise BadInput(
-                f"{option} is {assignment!r}; expected {form}, with each name once.", code="INVALID_ARGUMENT"
+                f"{option} is {assignment!r}; expected {form}, with each name once.", code="INVALID_OPTION"
             )
         parsed[name] = value
     return parsed

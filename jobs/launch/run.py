@@ -14,8 +14,7 @@ from typing import Any
 from pyspark.sql import SparkSession
 from rich.console import Console
 
-from commitlake.jobs.launch.command_line import EXIT_DONE
-from commitlake.jobs.launch.failures import explain
+from commitlake.jobs.launch.command_line import EXIT_DONE, print_error
 from commitlake.jobs.launch.printable import printable
 from commitlake.jobs.launch.progress_bar import progress_bar
 from commitlake.jobs.launch.session import session
@@ -105,7 +104,7 @@ class Run(BaseRun):
     def end_with(self, exit_status: int, message: str) -> None:
         """Print an error and set the exit status, while still reporting the result."""
         self.exit_status = exit_status
-        explain(message, debug=False)
+        print_error(message, debug=False)
 
     def info(self, text: str) -> None:
         """Print progress on stderr unless quiet."""

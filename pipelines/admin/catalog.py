@@ -47,7 +47,7 @@ def register(
     """
     if not re.fullmatch(r"[A-Za-z0-9_]+", database):
         raise BadInput(
-            f"--database is {database!r}; expected letters, digits and underscores", code="INVALID_ARGUMENT"
+            f"--database is {database!r}; expected letters, digits and underscores", code="INVALID_OPTION"
         )
     if cluster is None:
         _register_store(context.store, database)

@@ -92,7 +92,7 @@ def _read_settings(context: JobContext, broker_conf: Path) -> dict[str, str]:
     except OSError as failure:
         raise BadInput(
             f"{broker_conf} cannot be read ({failure.strerror}); expected a broker.conf",
-            code="BROKER_CONF_UNREADABLE",
+            code="INVALID_BROKER_CONF",
         ) from None
     settings, warnings = usable_settings(read_broker_conf(context.spark, text, str(broker_conf)))
     for warning in warnings:

@@ -67,7 +67,7 @@ class ClientOptions:
         if self.is_broadcasting and self.client_id is None:
             raise conflict("--model broadcasting needs --client-id, because each client has its own offsets.")
         if self.client_id is not None and not self.client_id.strip():
-            raise BadInput("--client-id is empty; expected a client name.", code="INVALID_ARGUMENT")
+            raise BadInput("--client-id is empty; expected a client name.", code="INVALID_OPTION")
         if self.clients and self.client_id is not None and self.client_id not in self.clients:
             raise conflict(f"--client-id {self.client_id} is not one of --clients {', '.join(self.clients)}.")
 
@@ -187,7 +187,7 @@ def expect_number(option: str, value: float | None, minimum: float, maximum: int
     if not (isinstance(value, int | type(minimum)) and minimum <= value <= (maximum or value)):
         kind = "an integer" if isinstance(minimum, int) else "a number"
         bounds = f"of at least {minimum:g}" if maximum is None else f"from {minimum} to {maximum}"
-        raise BadInput(f"{option} is {value!r}; expected {kind} {bounds}.", code="INVALID_ARGUMENT")
+        raise BadInput(f"{option} is {value!r}; expected {kind} {bounds}.", code="INVALID_OPTION")
 
 
 def parse_choice(option: str, value: str, choices: type[Choice]) -> Choice:
@@ -196,7 +196,7 @@ def parse_choice(option: str, value: str, choices: type[Choice]) -> Choice:
         return choices(value)
     except ValueError:
         raise BadInput(
-            f"{option} is {value!r}; expected one of {', '.join(choices)}.", code="INVALID_ARGUMENT"
+            f"{option} is {value!r}; expected one of {', '.join(choices)}.", code="INVALID_OPTION"
         ) from None
 
 

@@ -73,7 +73,7 @@ def reset_offsets(
     snapshot = context.store.snapshot()
     expect_master(snapshot)
     if (violation := group_name_violation(group)) is not None:
-        raise BadInput(f"--group: {violation}", code="INVALID_ARGUMENT")
+        raise BadInput(f"--group: {violation}", code="INVALID_OPTION")
     if clone_from is not None:
         targets = _cloned(snapshot, clone_from, topic, queue_id)
     elif topic is None:

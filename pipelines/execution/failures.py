@@ -22,7 +22,7 @@ KNOWN_CAUSES = (
     ),
     ("DISK_FULL", r"No space left on device", "A disk is full. Free space for the store and spark.local.dir"),
     (
-        "NOT_SERIALIZABLE",
+        "USER_CODE_NOT_SERIALIZABLE",
         r"PicklingError|cannot pickle",
         "Your code refers to an object that cannot be sent to Spark workers. Create it inside the function",
     ),
@@ -47,7 +47,7 @@ KNOWN_CAUSES = (
         "Access was denied. Check the credentials and file permissions",
     ),
     (
-        "FILE_NOT_FOUND",
+        "PATH_NOT_FOUND",
         r"FileNotFound|FILE_NOT_EXIST|PATH_NOT_FOUND",
         "A file is missing. Check its path, and that nothing deletes it while the job runs",
     ),

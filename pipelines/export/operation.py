@@ -69,7 +69,7 @@ def export_store(
     if format not in tuple(ExportFormat):
         raise BadInput(
             f"Unknown export format {format!r}; expected one of {', '.join(ExportFormat)}.",
-            code="INVALID_ARGUMENT",
+            code="INVALID_OPTION",
         )
     selection = MessageSelection(
         (topics,) if isinstance(topics, str) else tuple(topics),

@@ -158,7 +158,7 @@ def _explicit_sources(
         if target is None:
             raise BadInput(
                 f"{option}: the name before = must be one of {', '.join(spec.names)}.",
-                code="INVALID_ARGUMENT",
+                code="INVALID_OPTION",
             )
         if (
             target in sources

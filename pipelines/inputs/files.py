@@ -104,7 +104,7 @@ def list_input(
     """
     names = [expect_no_secret(path) for path in path_list(paths)]
     if not names:
-        raise BadInput("No input path was given.", code="INVALID_ARGUMENT")
+        raise BadInput("No input path was given.", code="INVALID_OPTION")
     format_ = options.format if options else None
     if len(names) == 1 and format_ in (None, "delta") and _is_table(spark, names[0]):
         version = DeltaTable(spark, names[0]).update().version if delta_version is None else delta_version
@@ -189,7 +189,7 @@ def _glob(spark: SparkSession, system: Any, pattern: Any, given: str) -> Iterato
             raise
         raise BadInput(
             f"{given} is neither an existing path nor a valid glob: {innermost_text(failure)}",
-            code="INVALID_ARGUMENT",
+            code="INVALID_OPTION",
         ) from failure
     root, prefix = pattern.toString(), _directory_prefix(base)
     for status in matches:

@@ -80,4 +80,4 @@ class InputOptions:
 
 
 def _invalid(option: str, value: object, expected: str) -> BadInput:
-    return BadInput(f"{option} is {value!r}; expected {expected}.", code="INVALID_ARGUMENT")
+    return BadInput(f"{option} is {value!r}; expected {expected}.", code="INVALID_OPTION")

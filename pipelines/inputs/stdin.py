@@ -43,7 +43,7 @@ def _spool(context: JobContext, path: str, directory: str) -> str:
     if path in _STDIN and sys.stdin.isatty():
         raise BadInput(
             "The input is -, but stdin is a terminal. Pipe the data in, or name a file.",
-            code="INVALID_ARGUMENT",
+            code="INVALID_OPTION",
         )
     with (
         nullcontext(sys.stdin.buffer) if path in _STDIN else open(path, "rb") as stream,

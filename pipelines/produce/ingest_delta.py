@@ -80,7 +80,7 @@ def _first_new_version(
         raise BadInput(
             f"--starting-version is {starting_version}; expected 0 to {source.version + 1}, because "
             f"{source.latest.path} is at version {source.version}.",
-            code="INVALID_ARGUMENT",
+            code="INVALID_OPTION",
         )
     if last is None or last.version is None:
         return starting_version

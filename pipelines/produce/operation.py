@@ -185,7 +185,7 @@ def _put(
         raise BadInput(
             f"Cannot put a {type(messages).__module__}.{type(messages).__name__}; expected a Spark DataFrame or paths. "
             "Convert rows with spark.createDataFrame.",
-            code="INVALID_ARGUMENT",
+            code="INVALID_OPTION",
         )
     return put_paths(context, messages, options, batch_id, delta)
 
@@ -233,15 +233,13 @@ def _finish(
 
 def _expect_one_of(option: str, value: str, choices: Sequence[str]) -> None:
     if value not in choices:
-        raise BadInput(
-            f"{option} is {value!r}; expected one of {', '.join(choices)}.", code="INVALID_ARGUMENT"
-        )
+        raise BadInput(f"{option} is {value!r}; expected one of {', '.join(choices)}.", code="INVALID_OPTION")
 
 
 def _expect_at_least(option: str, value: int | None, minimum: int) -> None:
     if value is not None and (not isinstance(value, int) or value < minimum):
         raise BadInput(
-            f"{option} is {value!r}; expected an integer of at least {minimum}.", code="INVALID_ARGUMENT"
+            f"{option} is {value!r}; expected an integer of at least {minimum}.", code="INVALID_OPTION"
         )
 
 

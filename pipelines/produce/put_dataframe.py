@@ -36,7 +36,7 @@ def put_dataframe(
         raise BadInput(
             "A streaming DataFrame cannot be put directly. Use writeStream.foreachBatch(lambda rows, epoch: "
             'store.put_messages(rows, batch_id=f"my-stream-{epoch}")).',
-            code="INVALID_ARGUMENT",
+            code="INVALID_OPTION",
         )
     options = replace(options, input=replace(options.input, format="parquet"))
     if batch_id is None:
@@ -135,7 +135,7 @@ def _stage(rows: DataFrame, directory: str, options: PutOptions) -> None:
     if not names or len(set(names)) < len(names):
         raise BadInput(
             f"The DataFrame has the columns {rows.columns}; expected at least one, and no name twice.",
-            code="INVALID_ARGUMENT",
+            code="INVALID_OPTION",
         )
     for column in rows.schema:
         if (storable := _without_void(column.dataType)) != column.dataType:

@@ -25,7 +25,7 @@ def put_paths(
     if batch_id is None and not all(streams):
         raise BadInput(
             "Files are put incrementally, but stdin and pipes cannot be. Put them separately, or pass a --batch-id.",
-            code="INVALID_ARGUMENT",
+            code="INVALID_OPTION",
         )
     expect_no_delta_options(delta)
     with spooled(context, paths) as files:
@@ -42,7 +42,7 @@ def expect_no_delta_options(delta: DeltaOptions) -> None:
     if delta != DeltaOptions():
         raise BadInput(
             "--starting-version and --skip-change-commits apply only to a Delta table that is put without --batch-id.",
-            code="INVALID_ARGUMENT",
+            code="INVALID_OPTION",
         )
 
 

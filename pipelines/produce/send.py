@@ -80,7 +80,7 @@ def send(
         BadInput: If the message is invalid or the store does not accept puts.
     """
     if delay is not None and deliver_at is not None:
-        raise BadInput("Pass either --delay or --deliver-at, not both.", code="INVALID_ARGUMENT")
+        raise BadInput("Pass either --delay or --deliver-at, not both.", code="INVALID_OPTION")
     words = [keys] if isinstance(keys, str) else list(keys)
     texts = [
         topic,
@@ -92,7 +92,7 @@ def send(
     if not isinstance(body, str | bytes) or not all(isinstance(text, str | None) for text in texts):
         raise BadInput(
             "The body must be str or bytes, and the topic, tags, keys, sharding key and properties must be strings.",
-            code="INVALID_ARGUMENT",
+            code="INVALID_OPTION",
         )
     unique_key = uuid.uuid4().hex.upper()
     values = {

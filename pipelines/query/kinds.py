@@ -91,13 +91,13 @@ class QueryRequest:
         for name in ("limit", "max"):
             if (getattr(self, name) or 0) < 0:
                 raise BadInput(
-                    f"{_flag(name)} is {getattr(self, name)}; expected 0 or more", code="INVALID_ARGUMENT"
+                    f"{_flag(name)} is {getattr(self, name)}; expected 0 or more", code="INVALID_OPTION"
                 )
         for name in ("queue_id", "offset", "timestamp", "begin", "end"):
             if not -(2**63) <= (getattr(self, name) or 0) < 2**63:
                 raise BadInput(
                     f"{_flag(name)} is {getattr(self, name)}; expected a number of at most 64 bits",
-                    code="INVALID_ARGUMENT",
+                    code="INVALID_OPTION",
                 )
         accepted = ("kind", "limit", *_HANDLERS[self.kind][1])
         if unused := self._given(*(field.name for field in fields(self) if field.name not in accepted)):

@@ -207,5 +207,5 @@ def _choice(choices: type[Choice], name: str, value: str) -> Choice:
         return choices(str(value).replace("_", "-"))
     except ValueError:
         raise BadInput(
-            f"{name} is {value!r}; expected one of {', '.join(choices)}", code="INVALID_ARGUMENT"
+            f"{name} is {value!r}; expected one of {', '.join(choices)}", code="INVALID_OPTION"
         ) from None

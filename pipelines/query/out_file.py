@@ -42,7 +42,7 @@ def file_format(out: Path, requested: str | None) -> str:
     if chosen is None or chosen not in _FORMATS.values():
         raise BadInput(
             f"cannot tell the format of {out}; use the extension .csv, .jsonl or .parquet, or --output csv, json or parquet",
-            code="INVALID_ARGUMENT",
+            code="INVALID_OPTION",
         )
     if by_extension not in (None, chosen):
         raise BadInput(f"--output {chosen} contradicts the extension of {out}", code="CONFLICTING_OPTIONS")

@@ -135,10 +135,10 @@ def _validate(group_only: bool, to_topic: str | None, redrive_id: str | None, li
     if redrive_id is not None and not re.fullmatch(r"[\w.:@/+-]{1,200}", redrive_id):
         raise BadInput(
             f"--redrive-id is {redrive_id!r}; expected 1 to 200 letters, digits and _ . : @ / + -",
-            code="INVALID_ARGUMENT",
+            code="INVALID_OPTION",
         )
     if limit is not None and limit < 1:
-        raise BadInput(f"--limit is {limit}; expected at least 1.", code="INVALID_ARGUMENT")
+        raise BadInput(f"--limit is {limit}; expected at least 1.", code="INVALID_OPTION")
 
 
 def _routes(rows: DataFrame) -> list[Row]:

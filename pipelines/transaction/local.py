@@ -21,7 +21,7 @@ def load_local_transaction(target: UserFunction | None, argument: Any) -> Checke
     """Load a local transaction function and bind its second argument, like RocketMQ's `executeLocalTransaction`."""
     if target is None:
         if argument is not None:
-            raise BadInput("--transaction-arg needs --local-transaction.", code="INVALID_ARGUMENT")
+            raise BadInput("--transaction-arg needs --local-transaction.", code="INVALID_OPTION")
         return None
     execute = load_function("--local-transaction", target)
     if argument is None and _accepts(execute, 1):

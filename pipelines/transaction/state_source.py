@@ -72,22 +72,22 @@ def state_source(
     """Validate the arguments of `check_transactions`, and load the checkers or read the outcomes."""
     groups = [producer_group] if isinstance(producer_group, str) else producer_group
     if groups is not None and not (groups and all(groups)):
-        raise BadInput("--producer-group is empty; expected a group name.", code="INVALID_ARGUMENT")
+        raise BadInput("--producer-group is empty; expected a group name.", code="INVALID_OPTION")
     if not 0 <= timeout_seconds <= _MAX_TIMEOUT_SECONDS:
         raise BadInput(
             f"--check-timeout is {timeout_seconds}; expected 0 (no limit) to {_MAX_TIMEOUT_SECONDS} seconds.",
-            code="INVALID_ARGUMENT",
+            code="INVALID_OPTION",
         )
     if outcomes is not None and checker is None:
         return StateSource(read_outcomes(context.spark, outcomes, input_options), groups, timeout_seconds)
     if checker is None or checker == {} or outcomes is not None:
-        raise BadInput("Pass either --checker MODULE:NAME or --outcomes PATH.", code="INVALID_ARGUMENT")
+        raise BadInput("Pass either --checker MODULE:NAME or --outcomes PATH.", code="INVALID_OPTION")
     if not isinstance(checker, Mapping):
         return StateSource(load_function("--checker", checker), groups, timeout_seconds)
     if missing := sorted(set(groups or ()) - set(checker)):
         raise BadInput(
             f"Producer group {missing[0]} has no checker. Add --checker {missing[0]}=MODULE:NAME.",
-            code="INVALID_ARGUMENT",
+            code="INVALID_OPTION",
         )
     checkers = {group: load_function("--checker", checker[group]) for group in groups or checker}
     return StateSource(partial(_check_by_group, checkers), list(checkers), timeout_seconds)

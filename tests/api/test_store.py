@@ -5,12 +5,12 @@ import inspect
 import signal
 
 import pytest
-from pyspark.sql import SparkSession
 
 import commitlake
 from commitlake.api.method import OperationMethod
 from commitlake.jobs.launch.cli import COMMAND_GROUPS, JOBS
 from commitlake.pipelines.execution.settings import engine_overrides
+from commitlake.pipelines.spark_internals.jvm import java_session, jvm
 from commitlake.pipelines.spark_internals.sessions import cloned, make_active
 from commitlake.pipelines.views.read import RELATIONS
 from tests.conftest import write_jsonl
@@ -85,7 +85,7 @@ def test_message_life_cycle_leaves_the_session_unchanged(user_session, tmp_path)
     cluster = commitlake.Cluster(user_session, {"b": store.uri})
     assert cluster.sql("SELECT broker_name, count(*) FROM messages GROUP BY 1").rows.collect() == [("b", 4)]
     assert (user_session.conf.getAll, signal.getsignal(signal.SIGINT)) == (settings, handler)
-    assert SparkSession.getActiveSession().conf.getAll == settings
+    assert jvm(user_session).org.apache.spark.sql.SparkSession.active().equals(java_session(user_session))
 
 
 @pytest.mark.slow

@@ -43,12 +43,12 @@ def test_start_defaults_to_the_group() -> None:
     ("build", "code"),
     [
         (lambda: StartOptions.for_group(CONFIGURED, "first"), "CONSUME_FROM_FIRST_DISABLED"),
-        (lambda: StartOptions.for_group(PLAIN, "earliest"), "INVALID_ARGUMENT"),
+        (lambda: StartOptions.for_group(PLAIN, "earliest"), "INVALID_OPTION"),
         (lambda: StartOptions.for_group(PLAIN, timestamp_ms=1), "CONFLICTING_OPTIONS"),
-        (lambda: CallOptions.for_group(PLAIN, threads=0), "INVALID_ARGUMENT"),
-        (lambda: CallOptions.for_group(PLAIN, threads=1_001), "INVALID_ARGUMENT"),
-        (lambda: CallOptions.for_group(PLAIN, batch_size=1.5), "INVALID_ARGUMENT"),
-        (lambda: RunLimits(seconds=float("nan")), "INVALID_ARGUMENT"),
+        (lambda: CallOptions.for_group(PLAIN, threads=0), "INVALID_OPTION"),
+        (lambda: CallOptions.for_group(PLAIN, threads=1_001), "INVALID_OPTION"),
+        (lambda: CallOptions.for_group(PLAIN, batch_size=1.5), "INVALID_OPTION"),
+        (lambda: RunLimits(seconds=float("nan")), "INVALID_OPTION"),
     ],
 )
 def test_invalid_options_are_rejected(build: Callable[[], Any], code: str) -> None:

@@ -90,23 +90,23 @@ REFUSALS: list[tuple[str, str]] = [
     (f"consume {' '.join(GROUP)} --filter-type SQL92 --filter a=", "expected"),
     (f"consume {' '.join(GROUP)} --filter-type SQL92", "needs --filter"),
     (f"consume {' '.join(GROUP)} --filter-type CLASS --filter code_of_refusals:NoFilter", "has no method match"),
-    (f"consume {' '.join(GROUP)} --filter-type CLASS --filter Uploaded", "has uploaded no class"),
+    (f"consume {' '.join(GROUP)} --filter-type CLASS --filter Uploaded", "USER_CODE_NOT_FOUND"),
     (f"consume {' '.join(GROUP)} --from timestamp", "--from timestamp and --timestamp"),
     (f"consume {' '.join(GROUP)} --model broadcasting", "needs --client-id"),
-    (f"consume {' '.join(GROUP)} --offsets-file {{garbage}}", "is a broadcasting client's"),
-    (f"consume {' '.join(GROUP)} --model broadcasting --client-id c --offsets-file {{garbage}}", "cannot read "),
+    (f"consume {' '.join(GROUP)} --offsets-file {{garbage}}", "CONFLICTING_OPTIONS"),
+    (f"consume {' '.join(GROUP)} --model broadcasting --client-id c --offsets-file {{garbage}}", "OFFSETS_FILE_UNREADABLE"),
     (f"consume {' '.join(GROUP)} --config {{garbage}}", "cannot be read"),
-    (f"consume {' '.join(GROUP)} --clients a,b --client-id c", "is none of --clients"),
+    (f"consume {' '.join(GROUP)} --clients a,b --client-id c", "CONFLICTING_OPTIONS"),
     (f"consume {' '.join(GROUP)} --clients a,b --strategy NONE", "is not a valid strategy"),
-    (f"consume {' '.join(GROUP)} --trace", f"puts messages to {TRACE_TOPIC}, which may not be written to"),
+    (f"consume {' '.join(GROUP)} --trace", "TRACE_TOPIC_NOT_WRITABLE"),
     ("consume --group new --topic T --listener code_of_refusals:nobody", "nobody"),
-    ("consume --group new --listener code_of_refusals:listen", "has subscribed nothing"),
+    ("consume --group new --listener code_of_refusals:listen", "SUBSCRIPTION_NOT_FOUND"),
     ("consume --group new --filter a --listener code_of_refusals:listen", "--filter needs --topic"),
     ("consume --group a/b --topic T --listener code_of_refusals:listen", "group"),
-    ("consume --group closed --topic T --listener code_of_refusals:listen", "may not consume"),
+    ("consume --group closed --topic T --listener code_of_refusals:listen", "CONSUME_DISABLED"),
     (
         "consume --group quiet --topic T --listener code_of_refusals:listen --model broadcasting --client-id c",
-        "may not broadcast",
+        "BROADCAST_DISABLED",
     ),
     ("consume --group new --topic WriteOnly --listener code_of_refusals:listen", "topic WriteOnly may not be read (perm 2"),
     ("consume --group deaf --topic T --listener code_of_refusals:listen", "topic %RETRY%deaf may not be read (perm 2"),
@@ -114,7 +114,7 @@ REFUSALS: list[tuple[str, str]] = [
     # what failed elsewhere
     ("send_back --group stuck --input {missing}", "topic %RETRY%stuck may not be written to (perm 4, without W)"),
     ("send_back --group new --input {missing}", "no message 1 is in the log"),
-    ("send_back --group new --input {parked}", "message 0 lies in SCHEDULE_TOPIC_XXXX"),
+    ("send_back --group new --input {parked}", "SCHEDULE_TOPIC_XXXX"),
     ("send_back --group new --input {nowhere}", "nowhere"),
     ("send_back --group a/b --input {missing}", "group"),
     ("send_back --group new --input {missing} --batch-id import:x", "import:"),
@@ -125,7 +125,7 @@ REFUSALS: list[tuple[str, str]] = [
     ("subscribe --group new --topic T --filter-class {filter}:Filter", "filterSupportUpload is false"),
     ("subscribe --group new --topic T --filter-type CLASS --filter code_of_refusals:NoFilter", "no method match"),
     # redrive
-    ("redrive --where topic='SCHEDULE_TOPIC_XXXX'", "rows still parked match"),
+    ("redrive --where topic='SCHEDULE_TOPIC_XXXX'", "REDRIVE_MATCHES_PENDING"),
     ("redrive --where no_such_column=1", "is not a valid predicate"),
     ("redrive --where reflect('a','b')='c'", "this is a call of reflect"),
     ("redrive --where true --redrive-id a!", "--redrive-id is"),
@@ -137,7 +137,7 @@ REFUSALS: list[tuple[str, str]] = [
     ("put_messages --input a:b.jsonl", "'a:b.jsonl' cannot be read"),
     ("put_messages --input nosuch://b/x", "'nosuch://b/x' cannot be read: No FileSystem for scheme"),
     ("put_messages --input {readonly}", "is not writable"),
-    ("put_messages --input {good} --trace", "which may not be written to"),
+    ("put_messages --input {good} --trace", "TRACE_TOPIC_NOT_WRITABLE"),
     ("put_messages --input {good} --local-transaction code_of_refusals:nobody", "nobody"),
     ("put_messages --input {good} --hook code_of_refusals:nobody", "nobody"),
     ("put_messages --input {good} --selector code_of_refusals:nobody", "nobody"),
@@ -145,25 +145,25 @@ REFUSALS: list[tuple[str, str]] = [
     ("run_cycle --input {good} --ends {states}", "state is PERHAPS"),
     ("run_cycle --input {good} --ends {nowhere}", "nowhere"),
     ("run_cycle --input {good} --checker code_of_refusals:nobody", "nobody"),
-    ("run_cycle --input {good} --checker code_of_refusals:listen --outcomes {outcomes}", "give either --checker"),
+    ("run_cycle --input {good} --checker code_of_refusals:listen --outcomes {outcomes}", "INVALID_OPTION"),
     ("run_cycle --input {good} --outcomes {outcomes}", "state is PERHAPS"),
     ("run_cycle --input {bad}", "queue"),
     ("run_cycle --input {good} --batch-id import:x", "import:"),
     # transactions
     ("end_transactions --input {states}", "state is PERHAPS"),
     ("end_transactions --input {nowhere}", "nowhere"),
-    ("check_transactions", "give either --checker"),
+    ("check_transactions", "INVALID_OPTION"),
     ("check_transactions --outcomes {outcomes}", "state is PERHAPS"),
     # groups' offsets, topics and groups
     ("reset_offsets --group new --topic Nowhere --skip-accumulation", "Nowhere"),
-    ("reset_offsets --group new --topic T", "give one of"),
+    ("reset_offsets --group new --topic T", "CONFLICTING_OPTIONS"),
     ("reset_offsets --group new --topic T --to-offset 99", "has offsets"),
     ("topics create T/U", "topic"),
     ("topics create U --queues 2000", "maxTopicQueueNums"),
     ("topics create U --perm Q", "permission"),
-    ("topics create U --attributes +no.such=1", "not known"),
+    ("topics create U --attributes +no.such=1", "INVALID_TOPIC_ATTRIBUTE"),
     ("topics update Nowhere --queues 2", "there is no topic Nowhere"),
-    ("topics delete SCHEDULE_TOPIC_XXXX", "the store's own"),
+    ("topics delete SCHEDULE_TOPIC_XXXX", "INVALID_TOPIC"),
     ("topics create-group a/b", "group"),
     ("topics create-group new --retry-policy {{}}", "retry policy"),
     ("topics update-group nobody --retry-queues 2", "there is no group nobody"),
@@ -178,8 +178,8 @@ REFUSALS: list[tuple[str, str]] = [
     ("export_store --format jsonl --to {good}", "good.jsonl is a file; expected a directory"),
     ("backup --to {store}/inside", "inside"),
     ("validate --suite nothing", "nothing"),
-    ("validate --full --since-append-seq 1", "expected one of them"),
-    ("validate --cut-damaged --dry-run --repair", "--dry-run and --repair are given"),
+    ("validate --full --since-append-seq 1", "CONFLICTING_OPTIONS"),
+    ("validate --cut-damaged --dry-run --repair", "CONFLICTING_OPTIONS"),
     ("validate --expectations code_of_refusals:expectations", "needs --topic"),
     ("validate --expectations code_of_refusals:expectations --topic T --failed-to retry", "needs --group"),
     ("validate --expectations code_of_refusals:expectations --topic T --failed-to retry --group new", "no_such_column"),
@@ -188,7 +188,7 @@ REFUSALS: list[tuple[str, str]] = [
     ("sql DROP", "Syntax error"),
     ("maintain --no-such-option", "no-such-option"),
     ("dispatch --no-such-option", "no-such-option"),
-    ("deliver --now tomorrow", "Invalid value for '--now'"),
+    ("deliver --now tomorrow", "INVALID_TIME"),
 ]  # fmt: skip
 
 
@@ -208,7 +208,7 @@ def untouched(refusing: Store) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("command", "sentence"), REFUSALS, ids=[command for command, _ in REFUSALS])
+@pytest.mark.parametrize(("command", "code_or_text"), REFUSALS, ids=[command for command, _ in REFUSALS])
 def test_what_is_refused_is_not_begun(
     refusing: Store,
     untouched: dict[str, Any],
@@ -216,7 +216,7 @@ def test_what_is_refused_is_not_begun(
     commitlake: Callable[..., JobRun],
     monkeypatch: pytest.MonkeyPatch,
     command: str,
-    sentence: str,
+    code_or_text: str,
 ) -> None:
     monkeypatch.syspath_prepend(str(directory))
     names = {file.stem: str(file) for file in directory.glob("*.jsonl")} | {
@@ -229,5 +229,5 @@ def test_what_is_refused_is_not_begun(
     )
     run = commitlake(job, "--store", refusing.uri, *fixed, *arguments, "--quiet")
     assert run.exit_status == 2, (run.exit_status, run.stderr)
-    assert sentence in run.stderr
+    assert code_or_text == run.result["error_code"] or code_or_text in run.stderr
     assert state_of(refusing) == untouched

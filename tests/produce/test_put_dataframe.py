@@ -80,7 +80,7 @@ def test_rejected_dataframe_does_not_use_up_its_id(life: Callable[..., Life], sp
     assert put_error(store, rows.withColumn("topic", F.lit("no good")), batch_id="a") == "INVALID_ROWS"
     assert put_error(store, rows, batch_id=7) == "INVALID_BATCH_ID"
     for unusable in (spark.readStream.format("rate").load(), rows.select("body", "body"), [{"topic": "T"}]):
-        assert put_error(store, unusable, batch_id="a") == "INVALID_ARGUMENT"
+        assert put_error(store, unusable, batch_id="a") == "INVALID_OPTION"
     assert staged(store) == []
     assert put(store, rows.withColumn("batch", F.lit("one")), batch_id="a") == (2, 0)
     assert [row.queue_id for row in store.rows()] == [0, 0]

@@ -74,7 +74,7 @@ def test_failed_query_keeps_the_previous_file(sql, tmp_path):
 @pytest.mark.parametrize(
     ("options", "code"),
     [
-        (("--out", "a.xlsx"), "INVALID_ARGUMENT"),
+        (("--out", "a.xlsx"), "INVALID_OPTION"),
         (("--out", "a.csv", "--output", "json"), "CONFLICTING_OPTIONS"),
         (("--out", "missing/a.csv"), "OUTPUT_NOT_WRITABLE"),
         (("--output", "parquet"), "MISSING_OPTION"),

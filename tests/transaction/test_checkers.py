@@ -108,7 +108,7 @@ def test_local_transaction_receives_its_argument(life: Callable[..., Life]) -> N
 
 
 @pytest.mark.parametrize(
-    ("function", "code"), [(None, "INVALID_ARGUMENT"), ("builtins:len", "USER_CODE_INVALID")]
+    ("function", "code"), [(None, "INVALID_OPTION"), ("builtins:len", "USER_CODE_INVALID")]
 )
 def test_unusable_transaction_argument_is_rejected(function: str | None, code: str) -> None:
     with pytest.raises(BadInput) as failure:

@@ -164,8 +164,8 @@ def test_a_control_c_once_the_work_has_ended_does_not_say_that_nothing_was_chang
 @pytest.mark.parametrize(
     ("failure", "code"),
     [
-        (FileNotFoundError(2, "No such file or directory", "profile.conf"), "FILE_NOT_FOUND"),
-        (pickle.PicklingError("Could not serialize object"), "NOT_SERIALIZABLE"),
+        (FileNotFoundError(2, "No such file or directory", "profile.conf"), "PATH_NOT_FOUND"),
+        (pickle.PicklingError("Could not serialize object"), "USER_CODE_NOT_SERIALIZABLE"),
         (
             RuntimeError("Job aborted\nCaused by: java.lang.OutOfMemoryError: Java heap space"),
             "OUT_OF_MEMORY",
