@@ -37,6 +37,7 @@ SIZES: Mapping[str, str] = {
     "put_messages": "--messages 1000000 --rounds 3 --warm-ups 8",
     "ingest": "--files 10000 --rounds 3",
     "bodies": "--messages 1000000",
+    "consume_threads": "--seconds 30",
     "import_groups": "--groups 1000 --rounds 3",
     "dispatch": "--messages 1000000 --rounds 3 --dispatches 20",
     "consume": "--messages 1000000 --rounds 3 --warm-ups 3",

@@ -8,7 +8,7 @@ import typer
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.options import assigned
 from commitlake.jobs.launch.run import Run
-from commitlake.jobs.launch.ticks import expect_sense, repeat
+from commitlake.jobs.launch.ticks import expect_interval, repeat
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.mirror import operation
 
@@ -47,7 +47,7 @@ def import_store(
     lasting: For = None,
 ) -> operation.ImportStoreResult:
     """Import a RocketMQ store directory. Later runs import only new records."""
-    expect_sense(every, lasting)
+    expect_interval(every, lasting)
     if every is not None and not follow:
         raise BadInput("--every repeats the import of a live broker, and needs --follow.", code="USAGE")
     importer = operation.BrokerImport(

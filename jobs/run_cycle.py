@@ -19,7 +19,7 @@ from commitlake.jobs.launch.put_options import (
     parse_checkers,
 )
 from commitlake.jobs.launch.run import Run
-from commitlake.jobs.launch.ticks import expect_sense, repeat
+from commitlake.jobs.launch.ticks import expect_interval, repeat
 from commitlake.pipelines.cycle import operation
 from commitlake.pipelines.cycle.repeating import RepeatingCycle
 from commitlake.pipelines.errors import BadInput, StoreError
@@ -74,7 +74,7 @@ def run_cycle(
     ] = LOOPBACK,
 ) -> operation.CycleResult:
     """Put new messages, dispatch, deliver due messages, and end and check transactions."""
-    expect_sense(every, for_)
+    expect_interval(every, for_)
     if metrics_port is not None and every is None:
         raise BadInput(
             "--metrics-port needs --every. For a single reading, use `commitlake metrics`.", code="USAGE"

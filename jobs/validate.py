@@ -4,7 +4,7 @@ from typing import Annotated
 
 import typer
 
-from commitlake.jobs.launch.command_line import EXIT_BROKEN_PROMISE
+from commitlake.jobs.launch.command_line import EXIT_VIOLATION
 from commitlake.jobs.launch.findings import show_findings
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.output import Output
@@ -88,7 +88,7 @@ def validate(
     if result.findings:
         show_findings(result.findings, output, run.quiet)
     if result.failure is not None:
-        run.end_with(EXIT_BROKEN_PROMISE, result.failure)
+        run.end_with(EXIT_VIOLATION, result.failure)
     return result
 
 

@@ -22,6 +22,7 @@ SMALL = {
     "deliver": "--messages 2000",
     "ingest": "--files 3 --rounds 1 --warm-ups 0",
     "bodies": "--messages 2000 --rounds 1",
+    "consume_threads": "--seconds 1",
     "import_groups": "--groups 3 --rounds 1",
     "dispatch": "--messages 2000 --rounds 1 --dispatches 2",
     "export_store": "--megabytes 1 --segment-megabytes 1 --rounds 1",
@@ -32,8 +33,12 @@ SMALL = {
     "rocketmq": "--messages 20000 --rounds 1",
     "started": "--messages 2000 --rounds 1",
 }
-# Not started by `make bench`: half an hour each.
-ALONE = {"growth": "--only rows --rounds 1 --share 0.01", "past": "--segments 1,2 --rounds 1"}
+# Not started by `make bench`: they take half an hour or need MinIO.
+ALONE = {
+    "s3_requests": "",
+    "growth": "--only rows --rounds 1 --share 0.01",
+    "past": "--segments 1,2 --rounds 1",
+}
 # What runs them all, and keeps their figures.
 NO_BENCHMARKS = {"bench", "figures"}
 
@@ -94,5 +99,5 @@ def test_a_benchmark_prints_its_figures(
     monkeypatch.setattr(sys, "argv", [str(script), *(SMALL | ALONE)[name].split()])
     monkeypatch.syspath_prepend(str(FOLDER))  # as for any script
     runpy.run_path(str(script), run_name="__main__")
-    figures = re.findall(r"\d (?:s\b|messages/s\b|queries/s\b|×)", capsys.readouterr().out)
+    figures = re.findall(r"\d (?:s\b|messages/s\b|queries/s\b|requests\b|×)", capsys.readouterr().out)
     assert len(figures) >= 3

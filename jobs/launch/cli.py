@@ -13,7 +13,7 @@ from commitlake.jobs.launch.command_line import (
     HELP_OPTIONS,
     command_app,
     end_interrupted,
-    open_what_is_closed,
+    guard_output_streams,
     run_app,
     summary,
 )
@@ -93,7 +93,7 @@ def run(arguments: list[str]) -> None:
 
 def main() -> None:
     arguments = sys.argv[1:]
-    open_what_is_closed()
+    guard_output_streams()
     try:
         run(arguments)
     except KeyboardInterrupt:

@@ -20,7 +20,7 @@ from commitlake.jobs.launch.printable import printable
 from commitlake.pipelines.execution.result_line import result_line
 
 JOBS_FOLDER = Path(__file__).resolve().parent.parent
-EXIT_DONE, EXIT_FAILED, EXIT_BAD_INPUT, EXIT_BROKEN_PROMISE = 0, 1, 2, 3
+EXIT_DONE, EXIT_FAILED, EXIT_BAD_INPUT, EXIT_VIOLATION = 0, 1, 2, 3
 # After Ctrl-C, typer returns this status instead of raising.
 _INTERRUPTED = 130
 SAFE_TO_RETRY = "completed commits are kept and it is safe to retry"
@@ -55,7 +55,7 @@ def run_app(app: typer.Typer, job_name: Sequence[str], arguments: list[str]) -> 
         end_interrupted(job_name, arguments)
 
 
-def open_what_is_closed() -> None:
+def guard_output_streams() -> None:
     """Keep the job running if stdout or stderr was closed (`>&-`) or the reader of stderr exits."""
     for name in ("stdout", "stderr"):
         if getattr(sys, name) is None:

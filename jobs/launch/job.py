@@ -15,13 +15,13 @@ import typer
 
 from commitlake.jobs.launch.command_line import (
     EXIT_BAD_INPUT,
-    EXIT_BROKEN_PROMISE,
     EXIT_DONE,
     EXIT_FAILED,
+    EXIT_VIOLATION,
     SAFE_TO_RETRY,
     command_app,
+    guard_output_streams,
     has_begun,
-    open_what_is_closed,
     print_error,
     print_result,
     run_app,
@@ -105,7 +105,7 @@ def _command(
 
 def main(command: Callable[..., None], arguments: Sequence[str] | None = None) -> None:
     """Run a command as a script, as spark-submit does."""
-    open_what_is_closed()
+    guard_output_streams()
     app = command_app(command.__name__, command)
     run_app(app, [command.__name__], list(sys.argv[1:] if arguments is None else arguments))
 
@@ -129,7 +129,7 @@ def _run(
         counts = result.as_dict() if isinstance(result, OperationResult) else result
         exit_status = run.exit_status
         # A validation that finds violations has itself succeeded.
-        status = "ok" if exit_status in (EXIT_DONE, EXIT_BROKEN_PROMISE) else "failed"
+        status = "ok" if exit_status in (EXIT_DONE, EXIT_VIOLATION) else "failed"
     except (Exception, KeyboardInterrupt) as failure:
         # Checked first, because interrupted code may report an unreadable input instead.
         if run.is_interruption(failure):

@@ -12,7 +12,7 @@ from commitlake.jobs.launch.printable import printable
 from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig
 from commitlake.pipelines.metadata.topics import TopicConfig, is_system_topic, permission_letters
 from commitlake.pipelines.rocketmq.setting_names import OLD_SPELLINGS
-from commitlake.pipelines.rocketmq.settings import KNOWN_NAMES, OF_AN_IMPORT, SETTINGS, Settings
+from commitlake.pipelines.rocketmq.settings import KNOWN_NAMES, RECOVERY_SETTINGS, SETTINGS, Settings
 
 
 def list_topics(configs: Sequence[TopicConfig], settings: Settings, output: Output, quiet: bool) -> None:
@@ -79,7 +79,7 @@ def list_settings(settings: Settings, names: Iterable[str], output: Output, quie
 def _describe_inactive(name: str) -> str:
     if name in OLD_SPELLINGS:
         return f"alias of {OLD_SPELLINGS[name]}"
-    return "used only by import_store" if name in OF_AN_IMPORT else "stored but ignored"
+    return "used only by import_store" if name in RECOVERY_SETTINGS else "stored but ignored"
 
 
 def _print(

@@ -11,7 +11,7 @@ from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import BadInput
 
 
-def expect_sense(every: float | None, lasting: float | None) -> None:
+def expect_interval(every: float | None, lasting: float | None) -> None:
     """Reject `--for` without `--every`."""
     if every is None and lasting is not None:
         raise BadInput("--for limits how long rounds repeat, and needs --every SECONDS", code="USAGE")

@@ -77,7 +77,7 @@ def change_settings(
     differences = plan.result["changes"]
     for name, (before, after) in differences.items():
         context.info(f"{name}: {before or 'not set'} -> {after or 'not set'}")
-    for line in Settings.of(new_values).not_acting_told:
+    for line in Settings.of(new_values).ignored_setting_notices:
         context.info(line)
     current = show_settings(context)
     return SettingsResult(0 if dry_run else len(differences), current.values, current.explicit, differences)

@@ -66,7 +66,7 @@ def create_store(
     from_file = {} if broker_conf is None else _read_settings(context, Path(broker_conf))
     explicit = {name: setting_text(name, value) for name, value in (settings or {}).items()}
     requested = Settings.of(from_file | explicit)
-    for line in requested.not_acting_told:
+    for line in requested.ignored_setting_notices:
         context.info(line)
     store = make_store(Store(context.spark, context.store_uri), requested.given)
     # A new store is checked too, because a concurrent run may have created it with different settings.

@@ -49,7 +49,7 @@ class LostFiles:
         bounds_are_whole: Whether queue_bounds is readable.
     """
 
-    at: Snapshot
+    snapshot: Snapshot
     files: Sequence[DataFile]
     queues_are_whole: bool
     bounds_are_whole: bool = True
@@ -72,17 +72,17 @@ class LostFiles:
     def left(self) -> DataFrame:
         """The rows of the log's undamaged files."""
         lost = {file.name for file in self.files}
-        path = self.at.store.path(COMMITLOG)
-        kept = [file.name for file in self.at.all_files(COMMITLOG) if file.name not in lost]
-        return rows_of_files(self.at.store.spark, path, kept, self.at.read(COMMITLOG))
+        path = self.snapshot.store.path(COMMITLOG)
+        kept = [file.name for file in self.snapshot.all_files(COMMITLOG) if file.name not in lost]
+        return rows_of_files(self.snapshot.store.spark, path, kept, self.snapshot.read(COMMITLOG))
 
     @cached_property
     def head(self) -> LogHead:
         """End offsets of the log and its queues that lie beyond every known row, including lost ones."""
-        rows = self.at.rows(QUEUE_BOUNDS) if self.bounds_are_whole else ()  # one row per queue
+        rows = self.snapshot.rows(QUEUE_BOUNDS) if self.bounds_are_whole else ()  # one row per queue
         known = {(row.topic, row.queue_id): (row.min_offset, row.next_offset) for row in rows}
         as_of = max((row.append_seq for row in rows), default=-1)
-        surviving = _bounds(bounds_of(self.left, in_deleted_queue(self.at)))
+        surviving = _bounds(bounds_of(self.left, in_deleted_queue(self.snapshot)))
         entries = self._entries(as_of)
         log, clock = (LOG_TOPIC, LOG_BOUNDS_QUEUE), (LOG_TOPIC, LOG_CLOCK_QUEUE)
         bounds: dict[Queue, tuple[int, int]] = {}
@@ -90,7 +90,7 @@ class LostFiles:
             for queue, (least, following) in each.items():
                 before = bounds.get(queue, (least, following))
                 bounds[queue] = min(before[0], least), max(before[1], following)
-        followed = followed_by(self.at, CONSUME_QUEUE).append_seq if self.queues_are_whole else -1
+        followed = followed_by(self.snapshot, CONSUME_QUEUE).append_seq if self.queues_are_whole else -1
         for file in self.files:
             if (file.greatest("append_seq") or 0) > max(as_of, followed):
                 self._add_unknown(bounds, file)
@@ -103,20 +103,20 @@ class LostFiles:
         bounds.setdefault(clock, (0, 0))
         _, last_ms = bounds.pop(clock)
         return LogHead(
-            append_seq=self.at.number(COMMITLOG),
+            append_seq=self.snapshot.number(COMMITLOG),
             min_offset=first,
             next_offset=max(end, self._log_end(as_of)),
             last_store_timestamp=max(last_ms, *times),
             next_queue_offsets={queue: following for queue, (_, following) in bounds.items()},
             min_queue_offsets={queue: least for queue, (least, _) in bounds.items()},
-            bounds_append_seq=self.at.number(COMMITLOG),
+            bounds_append_seq=self.snapshot.number(COMMITLOG),
         )
 
     def _entries(self, as_of: int) -> Mapping[Queue, tuple[int, int]]:
         """Return queue bounds from consume_queue, for the appends that queue_bounds does not cover."""
         if not self.queues_are_whole:
             return {}
-        entries = followed_rows(self.at, CONSUME_QUEUE).where(F.col("append_seq") > as_of)
+        entries = followed_rows(self.snapshot, CONSUME_QUEUE).where(F.col("append_seq") > as_of)
         return _bounds(
             entries.groupBy("topic", "queue_id").agg(
                 F.min("queue_offset").alias("min_offset"),
@@ -134,7 +134,7 @@ class LostFiles:
         following = (file.greatest("queue_offset") or 0) + 1
         if greatest is None or last_queue is None:
             return
-        topics = {row.topic for row in self.at.rows(TOPICS)} | {topic for topic, _ in bounds}
+        topics = {row.topic for row in self.snapshot.rows(TOPICS)} | {topic for topic, _ in bounds}
         if least == greatest or len(least) < STATISTICS_CHARS:
             topics.add(least)
         few = {*range(first_queue, min(last_queue, first_queue + QUEUES_TRIED)), last_queue}
@@ -152,14 +152,14 @@ class LostFiles:
 
     def _log_end(self, as_of: int) -> int:
         """Return the end offset of the lost rows: from their append's plan, or else the end of their segment."""
-        table, end = self.at.store.delta(COMMITLOG), 0
+        table, end = self.snapshot.store.delta(COMMITLOG), 0
         for file in self.files:
             number = file.greatest("append_seq")
             if number is not None and number <= as_of:
                 continue
             found = None
             if number is not None:
-                found = table.commit_numbered(app_id(COMMITLOG), number, self.at.version(COMMITLOG))
+                found = table.commit_numbered(app_id(COMMITLOG), number, self.snapshot.version(COMMITLOG))
             planned = None if found is None else plan_of(found.token)
             if planned is not None and planned.next_offset is not None:
                 end = max(end, planned.next_offset)
@@ -202,7 +202,7 @@ class LostFiles:
 
     @property
     def _segment_bytes(self) -> int:
-        return self.at.store.settings.segment_bytes
+        return self.snapshot.store.settings.segment_bytes
 
     def _extent(self, file: DataFile) -> tuple[int, int]:
         """Return the offsets of a file's first and last record, or its whole segment if it has no statistics."""
@@ -214,7 +214,7 @@ class LostFiles:
 
     def holes(self, now_ms: int) -> DataFrame:
         """Build the `holes` rows: one per lost log range, and one per resulting gap in a queue."""
-        spark, head = self.at.store.spark, self.head
+        spark, head = self.snapshot.store.spark, self.head
         of_log = [(begin, end, "", -1, None, None, self.reason, now_ms) for begin, end in self.ranges]
         ends = [
             (topic, queue_id, following, following, head.next_offset, head.next_offset)
@@ -222,7 +222,7 @@ class LostFiles:
         ]
         starts = [(*queue, least) for queue, least in head.min_queue_offsets.items()]
         names = "topic string, queue_id int, queue_offset long, next_in_queue long, physical_offset long, end long"
-        rows = self.left.where(has_queue_slot() & ~in_deleted_queue(self.at)).select(
+        rows = self.left.where(has_queue_slot() & ~in_deleted_queue(self.snapshot)).select(
             "topic",
             "queue_id",
             "queue_offset",

@@ -36,12 +36,12 @@ class DamagedTable:
     def name(self) -> str:
         return self.table.name
 
-    def complaints(self) -> list[str]:
+    def violations(self) -> list[str]:
         """Describe each damaged file, with the remedy."""
         if self.is_gone:
             return [f"{self.name}: the table's directory is gone; {self.remedy()}"]
         found = [f"{self.name}: _delta_log/{each.name} {each.wrong}" for each in self.log]
-        found += [f"{self.name}: {in_words(each, self.table)}" for each in self.data]
+        found += [f"{self.name}: {describe_data_file(each, self.table)}" for each in self.data]
         return [f"{each}; {self.remedy()}" for each in found]
 
     def remedy(self) -> str:
@@ -69,10 +69,10 @@ class DamagedTable:
         )
 
 
-def in_words(file: DataFile, table: Table) -> str:
+def describe_data_file(file: DataFile, table: Table) -> str:
     """Describe a damaged data file and the rows it held.
 
-    >>> in_words(DataFile("segment=0/a.parquet", 500, 120, {}, {}), COMMITLOG)
+    >>> describe_data_file(DataFile("segment=0/a.parquet", 500, 120, {}, {}), COMMITLOG)
     'the file segment=0/a.parquet has 120 bytes and must have 500'
     """
     found = "is missing" if file.found is None else f"has {file.found} bytes and must have {file.size}"
@@ -90,7 +90,7 @@ def in_words(file: DataFile, table: Table) -> str:
 
 def describe_damage(damaged: Sequence[DamagedTable], uri: str) -> str:
     """Summarize the damage for the error message of a job that it caused to fail."""
-    problems = [problem for each in damaged for problem in each.complaints()]
+    problems = [problem for each in damaged for problem in each.violations()]
     first, more = problems[0].rpartition("; ")[0], len(problems) - 1
     others = f", and {more} more" if more else ""
     return (

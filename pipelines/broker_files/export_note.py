@@ -14,7 +14,7 @@ from commitlake.pipelines.rocketmq.settings import LONG_MAX
 
 NOTE = "commitlake-export.json"
 # Staging directory of a running export. A broker refuses to start if its own directories contain temporary files.
-UNDER_WAY = "_export"
+STAGING_DIRECTORY = "_export"
 # The store's settings, in the format that a broker reads.
 SETTINGS_FILE = "broker.conf"
 

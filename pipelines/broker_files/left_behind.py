@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from commitlake.pipelines.broker_files.directory import BrokerDirectory
-from commitlake.pipelines.broker_files.export_note import UNDER_WAY
+from commitlake.pipelines.broker_files.export_note import STAGING_DIRECTORY
 from commitlake.pipelines.broker_files.queue_bounds import names_of_kind
 from commitlake.pipelines.broker_files.queue_files import CONSUME_QUEUE
 from commitlake.pipelines.broker_files.segments import (
@@ -44,7 +44,7 @@ _CURRENT = "CURRENT"
 
 def left_behind(directory: BrokerDirectory, conf: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each non-empty part of the directory that is not imported, given the broker's settings."""
-    if directory.exists(UNDER_WAY):
+    if directory.exists(STAGING_DIRECTORY):
         yield (
             f"{directory.uri} is an interrupted export. It may lack messages, and overdue timers count as delivered. Run "
             "`commitlake export_store` again, then import into an empty store."

@@ -14,7 +14,7 @@ from commitlake.pipelines.broker_files.segments import read_segments
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.rocketmq.broker_conf import read_broker_conf, usable_settings
 from commitlake.pipelines.rocketmq.setting_names import OLD_SPELLINGS
-from commitlake.pipelines.rocketmq.settings import OF_AN_IMPORT, Settings
+from commitlake.pipelines.rocketmq.settings import RECOVERY_SETTINGS, Settings
 
 
 def read_conf_file(spark: SparkSession, path: str) -> dict[str, str]:
@@ -68,7 +68,7 @@ def settings_of(directory: BrokerDirectory, conf: Mapping[str, str]) -> dict[str
 
 def recovery_settings(settings: Settings) -> dict[str, str]:
     """Return the store's settings that control log recovery, for an import without a broker.conf."""
-    return {name: settings.given[name] for name in OF_AN_IMPORT if name in settings.given}
+    return {name: settings.given[name] for name in RECOVERY_SETTINGS if name in settings.given}
 
 
 def _queue_file_bytes(directory: BrokerDirectory) -> int | None:

@@ -14,7 +14,7 @@ from commitlake.pipelines.consume.options import CallOptions
 from commitlake.pipelines.consume.status import ALL, ConsumeContext, ConsumeMessageContext, ConsumeStatus
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.log.message import StoredMessage
-from commitlake.pipelines.plugins.loading import call_hook, describe_exception, expect_no_control_c, text_of
+from commitlake.pipelines.plugins.loading import call_hook, describe_exception, reraise_interrupt, text_of
 from commitlake.pipelines.retry.failures import ERROR_CHARS
 from commitlake.pipelines.rocketmq.settings import INT_MAX
 
@@ -118,7 +118,7 @@ def open_listener(listener: PickledListener, *, in_threads: bool = False) -> Ite
         except ListenerTimeout:
             outcome = timed_out(options.timeout_seconds)
         except BaseException as failure:
-            expect_no_control_c(failure)
+            reraise_interrupt(failure)
             level = 0 if _context_error(context) else context.delay_level_when_next_consume
             outcome = ListenerOutcome(-1, level, "EXCEPTION", describe_exception(failure)[:ERROR_CHARS])
         else:

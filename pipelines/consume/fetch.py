@@ -16,7 +16,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.consume.offsets import Queue
 from commitlake.pipelines.consume.subscriptions import Selection
 from commitlake.pipelines.dispatch.entries import has_queue_entry
-from commitlake.pipelines.log.claims import Span, claims_taken, joined_spans, lies_in, spans_of_offsets
+from commitlake.pipelines.log.claims import Span, claims_taken, in_spans, joined_spans, spans_of_offsets
 from commitlake.pipelines.retry.send_back import claim_of, claim_prefix
 from commitlake.pipelines.spark_internals.catalyst import number_at, search
 from commitlake.pipelines.store.progress import followed_rows
@@ -126,7 +126,7 @@ def fetch_batch(
         largest_size = pc.max(selected.column("size_bytes")).as_py() or 0
         size_bytes = pc.sum(selected.column("size_bytes")).as_py() or 0
         index = search(offsets, F.col("physical_offset"))
-        within = snapshot.read_in_tasks(COMMITLOG).where(lies_in("physical_offset", spans))
+        within = snapshot.read_in_tasks(COMMITLOG).where(in_spans("physical_offset", spans))
         # A join takes 50% longer than this binary search. Tags are parsed only for the rows it finds.
         found = within.where(F.when(index >= 0, selection.of_row()))
         rows = found.withColumn("queue", number_at(queues, index).cast("int"))
@@ -144,7 +144,7 @@ def fetch_batch(
         spans = joined_spans([(row["first"], row["last"]) for row in by_segment])
         largest_size = max((row["largest"] for row in by_segment), default=0)
         rows = _in_ranges(
-            snapshot.read_in_tasks(COMMITLOG).where(lies_in("physical_offset", spans) & has_queue_entry()),
+            snapshot.read_in_tasks(COMMITLOG).where(in_spans("physical_offset", spans) & has_queue_entry()),
             ranges,
         ).where(selection.of_row())
     if group is None or not (taken := _sent_back(home or snapshot, group, spans)).num_rows:
@@ -188,7 +188,7 @@ def limit_ranges(
 def _sent_back(snapshot: Snapshot, group: str, spans: Sequence[Span]) -> pa.Table:
     """Return `taken_offset` and `taken_claim` of the rows in `spans` that the group has sent back."""
     is_the_groups = F.col("claim").startswith(claim_prefix(group))
-    claims = claims_taken(snapshot).where(lies_in("source_offset", spans) & is_the_groups)
+    claims = claims_taken(snapshot).where(in_spans("source_offset", spans) & is_the_groups)
     return claims.select(
         F.col("source_offset").alias("taken_offset"), F.col("claim").alias("taken_claim")
     ).toArrow()

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from commitlake.pipelines.consume.offsets import Offset, Queue, Waits, read_in_flight
 from commitlake.pipelines.consume.options import StartOptions
-from commitlake.pipelines.consume.queue_locks import CLOCKS_APART_MS
+from commitlake.pipelines.consume.queue_locks import MAX_CLOCK_SKEW_MS
 from commitlake.pipelines.consume.start_offsets import start_offset
 from commitlake.pipelines.consume.subscriptions import Selection
 from commitlake.pipelines.election.replicas import expect_follows
@@ -78,7 +78,7 @@ class ClientQueues:
         in_flight = read_in_flight(snapshot, self.selection.subscription.group) if self.orderly else {}
         for queue, ((_, _, due_ms), *_) in in_flight.items():
             # A later due time was written by a wrong clock and is ignored.
-            if queue in starts and 0 < due_ms - now_ms <= SUSPEND_MS + CLOCKS_APART_MS:
+            if queue in starts and 0 < due_ms - now_ms <= SUSPEND_MS + MAX_CLOCK_SKEW_MS:
                 ends[queue] = starts[queue]
         return ConsumerPosition(snapshot, source, starts, ends, committed, in_flight)
 

@@ -22,7 +22,7 @@ from commitlake.schemas import QUEUE_LOCKS
 LOCK_MS = 60_000
 RENEWED_AFTER_SECONDS = 20.0
 # The tolerated clock skew between machines.
-CLOCKS_APART_MS = 60_000
+MAX_CLOCK_SKEW_MS = 60_000
 
 # Renewals are stored as RENEWALS/HOLDER/EXPIRES_MS under the store.
 RENEWALS = "_queue_locks"
@@ -44,7 +44,7 @@ class Lock:
 
     def has_ended(self, now_ms: int) -> bool:
         """Return whether the lock has expired, or was written by a clock that is too far ahead."""
-        return not -CLOCKS_APART_MS <= self.expires_ms - now_ms <= LOCK_MS + CLOCKS_APART_MS
+        return not -MAX_CLOCK_SKEW_MS <= self.expires_ms - now_ms <= LOCK_MS + MAX_CLOCK_SKEW_MS
 
 
 Locks = Mapping[Queue, Lock]

@@ -18,12 +18,12 @@ from commitlake.pipelines.delay.imported import settled_by_import
 from commitlake.pipelines.delay.level_lists import levels_of, rest_of
 from commitlake.pipelines.log.claims import (
     SETTLE,
-    lies_in,
+    in_spans,
     spans_of_offsets,
     unclaimed,
     unclaimed_of_many,
 )
-from commitlake.pipelines.log.copies import COPIES_OF_AN_APPEND, copies_of, plan_copies
+from commitlake.pipelines.log.copies import MAX_COPIES_PER_APPEND, copies_of, plan_copies
 from commitlake.pipelines.log.park import (
     LEVEL_LIST,
     clamped_level,
@@ -36,7 +36,7 @@ from commitlake.pipelines.log.park import (
 from commitlake.pipelines.rocketmq.names import HALF_TOPIC, REVIVE_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.rocketmq.properties import LONGEST, NAME_END, property_value, without
 from commitlake.pipelines.rocketmq.record import property_pair
-from commitlake.pipelines.rocketmq.times import FARTHEST_MS, within_reach
+from commitlake.pipelines.rocketmq.times import FARTHEST_MS, clamp_time
 from commitlake.pipelines.store.floors import IMPORT_PREFIX, OF_AN_EXPORT, read_floors
 from commitlake.pipelines.store.head import read_head
 from commitlake.pipelines.store.plan import Plan
@@ -77,7 +77,7 @@ def plan_deliver(
     now_ms: int,
     run_id: str,
     after: DeliveryCursor | None = None,
-    limit: int = COPIES_OF_AN_APPEND,
+    limit: int = MAX_COPIES_PER_APPEND,
 ) -> Plan:
     """Plan one append of up to `limit` due, unsettled messages, ordered by (due_ms, physical_offset).
 
@@ -272,7 +272,7 @@ def _some_have_lists(snapshot: Snapshot, parked: pa.Table) -> bool:
         return False
     spans = spans_of_offsets(scheduled.to_numpy())
     log = snapshot.read(COMMITLOG).where(
-        lies_in("physical_offset", spans) & (F.col("topic") == SCHEDULE_TOPIC)
+        in_spans("physical_offset", spans) & (F.col("topic") == SCHEDULE_TOPIC)
     )
     return not log.where(F.col("properties").contains(f"{LEVEL_LIST}{NAME_END}")).isEmpty()
 
@@ -292,7 +292,7 @@ def delivered_copies(
     returning = rows.withColumns({"real_topic": topic, "real_queue_id": queue_id, "claim": F.lit(SETTLE)})
     has_target = F.col("real_topic").isNotNull() & F.col("real_queue_id").isNotNull()
     goes_on = ~F.col("is_settled") & has_target
-    stored = within_reach(F.col("store_timestamp"))
+    stored = clamp_time(F.col("store_timestamp"))
     enqueued = stored - F.pmod(stored, F.lit(precision_ms))
     timed = F.concat(
         without(properties, "TIMER_ENQUEUE_MS", "TIMER_DEQUEUE_MS"),

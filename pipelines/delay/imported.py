@@ -9,13 +9,13 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.dispatch.entries import message_index_entries
 from commitlake.pipelines.log.claims import (
-    lies_in,
+    in_spans,
     spans_of,
     spans_of_offsets,
 )
 from commitlake.pipelines.rocketmq.names import TIMER_TOPIC
 from commitlake.pipelines.rocketmq.properties import property_value
-from commitlake.pipelines.rocketmq.times import within_reach
+from commitlake.pipelines.rocketmq.times import clamp_time
 from commitlake.pipelines.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.store.progress import covered, followed_rows
 from commitlake.pipelines.store.snapshot import Snapshot
@@ -34,7 +34,7 @@ def settled_by_import(
     spans = spans_of_offsets(chunk.column("source_offset").to_numpy())
     properties = F.col("properties")
     log = snapshot.read(COMMITLOG).where(F.col("append_id").startswith(IMPORT_PREFIX))
-    imported = log.where(lies_in("physical_offset", spans)).select(
+    imported = log.where(in_spans("physical_offset", spans)).select(
         F.col("physical_offset").alias("source_offset"),
         "queue_id",
         "queue_offset",
@@ -49,7 +49,7 @@ def settled_by_import(
         if follower.startswith("schedule:"):
             level = F.col("queue_id") == int(follower.removeprefix("schedule:")) - 1
             below = below | ((F.col("kind") == "schedule") & level & (F.col("queue_offset") < position))
-    slot = within_reach(F.col("due_ms")) - snapshot.store.settings["timerPrecisionMs"]
+    slot = clamp_time(F.col("due_ms")) - snapshot.store.settings["timerPrecisionMs"]
     below = below | (
         (F.col("kind") == "timer")
         & (F.col("queue_offset") < floors.get("timer:queue_offset", 0))
@@ -125,7 +125,7 @@ def _back_in_topic(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
     spans = spans_of(entry.join(row, may_be_back, "left_semi"), "physical_offset")
     returned = (
         snapshot.read(COMMITLOG)
-        .where(lies_in("physical_offset", spans))
+        .where(in_spans("physical_offset", spans))
         .alias("log")
         .where(RETURNED_BY_BROKER)
         .selectExpr(*RETURNED_COLUMNS)

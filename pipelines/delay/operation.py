@@ -7,7 +7,7 @@ from typing import Any
 from commitlake.pipelines.broker_files.group_offsets import plan_advance_offsets
 from commitlake.pipelines.delay.deliver import next_due_ms, plan_deliver
 from commitlake.pipelines.delay.revive import plan_revive, unread_revive_ranges
-from commitlake.pipelines.log.copies import warn_of_no_copy
+from commitlake.pipelines.log.copies import warn_of_oversized
 from commitlake.pipelines.store.commit_in_parts import commit_in_parts
 from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.result import OperationResult
@@ -47,7 +47,7 @@ def deliver(context: JobContext) -> DeliverResult:
 
         def after_each(part: Mapping[str, Any]) -> None:
             advance(part["delivered"] + part["hops"])
-            warn_of_no_copy(context, "a due message cannot be delivered and remains pending", part)
+            warn_of_oversized(context, "a due message cannot be delivered and remains pending", part)
 
         result = commit_in_parts(
             context.commit,
@@ -73,7 +73,7 @@ def _revive(context: JobContext) -> tuple[int, int | None]:
         revived += part["revived"]
         if not part["has_more"]:
             break
-    warn_of_no_copy(context, "an unacknowledged POP message cannot be revived", part)
+    warn_of_oversized(context, "an unacknowledged POP message cannot be revived", part)
     if part["missing"]:
         context.warn(
             f"{part['missing']:,} unacknowledged POP messages cannot be revived, because they are no longer in the log or "

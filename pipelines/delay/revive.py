@@ -16,7 +16,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.broker_files.group_offsets import plan_advance_offsets
 from commitlake.pipelines.log.claims import unclaimed
-from commitlake.pipelines.log.copies import COPIES_OF_AN_APPEND, copies_of, plan_copies
+from commitlake.pipelines.log.copies import MAX_COPIES_PER_APPEND, copies_of, plan_copies
 from commitlake.pipelines.metadata.topics import TopicConfig, plan_make_topics
 from commitlake.pipelines.rocketmq.names import RETRY_PREFIX, REVIVE_GROUP, REVIVE_PREFIX, TIMER_TOPIC
 from commitlake.pipelines.rocketmq.properties import LONGEST, property_value, without
@@ -39,7 +39,7 @@ _BODY = (
 _MESSAGE = ["topic", "queue_id", "queue_offset"]
 
 
-def plan_revive(snapshot: Snapshot, now_ms: int, run_id: str, limit: int = COPIES_OF_AN_APPEND) -> Plan:
+def plan_revive(snapshot: Snapshot, now_ms: int, run_id: str, limit: int = MAX_COPIES_PER_APPEND) -> Plan:
     """Plan one append of up to `limit` unacknowledged messages whose invisible time has passed.
 
     The result has `revived`, `missing` (messages that are no longer in the log, and unreadable checkpoints), `too_large`

@@ -10,7 +10,7 @@ from commitlake.pipelines.rocketmq.flags import COMMITTED, PLAIN, ROLLED_BACK, T
 from commitlake.pipelines.rocketmq.hashing import java_hash
 from commitlake.pipelines.rocketmq.names import SCHEDULE_TOPIC
 from commitlake.pipelines.rocketmq.properties import property_value
-from commitlake.pipelines.rocketmq.times import within_reach
+from commitlake.pipelines.rocketmq.times import clamp_time
 from commitlake.schemas import CONSUME_QUEUE, MESSAGE_INDEX
 
 
@@ -49,7 +49,7 @@ def _delivery_time(delay_levels_ms: Sequence[int]) -> Column:
     level = property_value(F.col("properties"), "DELAY").try_cast("int")
     delay = level_delay_ms(level, delay_levels_ms)
     # Test the level rather than the delay, because least() in level_delay_ms ignores NULL.
-    return F.when(level > 0, F.coalesce("due_ms", within_reach(F.col("store_timestamp")) + delay))
+    return F.when(level > 0, F.coalesce("due_ms", clamp_time(F.col("store_timestamp")) + delay))
 
 
 def message_index_entries(log: DataFrame) -> DataFrame:

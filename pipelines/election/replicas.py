@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.log.one_row import last_row, record_apart
+from commitlake.pipelines.log.one_row import diverging_record, last_row
 from commitlake.pipelines.rocketmq.settings import LONG_MAX
 from commitlake.pipelines.spark_internals.arrow import frame_of
 from commitlake.pipelines.store.epochs import read_epochs
@@ -131,7 +131,7 @@ def _divergence(snapshot: Snapshot, master_uri: str) -> str | None:
     theirs = master.snapshot()
     try:
         ends_before = end > head_as_found(theirs).next_offset
-        apart = None if ends_before else record_apart(snapshot, end, theirs)
+        apart = None if ends_before else diverging_record(snapshot, end, theirs)
     except Exception:  # a missing or corrupt table can raise anything
         return None
     if ends_before:

@@ -23,7 +23,7 @@ from commitlake.pipelines.dispatch.runs import joined_runs, parts_of
 from commitlake.pipelines.expiry.losses import GroupLosses, describe_losses, group_losses
 from commitlake.pipelines.expiry.pending import count_pending, next_pending, plan_rolls
 from commitlake.pipelines.expiry.retention import HOUR_MS, ExpiryCandidates, expiring
-from commitlake.pipelines.log.copies import COPIES_OF_AN_APPEND
+from commitlake.pipelines.log.copies import MAX_COPIES_PER_APPEND
 from commitlake.pipelines.log.ingestions import checkpoint_writes
 from commitlake.pipelines.store.commit_in_parts import commit_in_parts
 from commitlake.pipelines.store.context import JobContext
@@ -91,13 +91,13 @@ def expire(context: JobContext, retention_hours: int | None) -> ExpiryOutcome:
 
 
 def would_expire(context: JobContext, retention_hours: int | None) -> ExpiryOutcome:
-    """Predict the outcome of `expire`. At most COPIES_OF_AN_APPEND scheduled messages are counted."""
+    """Predict the outcome of `expire`. At most MAX_COPIES_PER_APPEND scheduled messages are counted."""
     snapshot = context.store.snapshot()
     found = None if retention_hours is None else _expiring(snapshot, context.now_ms, retention_hours)
     segments, rolled = set(expired_segments(snapshot)), 0
     if found is not None and found.segments:
         segments |= {segment.start for segment in found.segments}
-        rolled = count_pending(snapshot, found.log_start, COPIES_OF_AN_APPEND)
+        rolled = count_pending(snapshot, found.log_start, MAX_COPIES_PER_APPEND)
     if found is not None and found.kept_by is not None:
         context.info(found.kept_by)
     return ExpiryOutcome(len(segments), rolled, _report_losses(context, snapshot, segments, dry_run=True))
@@ -137,7 +137,7 @@ def plan_expiry(snapshot: Snapshot, now_ms: int, retention_hours: int, run_id: s
     head = read_head(snapshot)
     if not found.segments or found.log_start <= head.min_offset:
         return Plan((), result)
-    pending = next_pending(snapshot, found.log_start, COPIES_OF_AN_APPEND)
+    pending = next_pending(snapshot, found.log_start, MAX_COPIES_PER_APPEND)
     if pending.num_rows:
         # The log start never advances while a pending message remains below it.
         rolls = plan_rolls(snapshot, pending, now_ms, run_id)

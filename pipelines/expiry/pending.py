@@ -20,7 +20,7 @@ from commitlake.pipelines.delay.deliver import (
     with_rules,
 )
 from commitlake.pipelines.delay.imported import roll_times
-from commitlake.pipelines.log.claims import SETTLE, Span, lies_in, spans_of, spans_of_offsets, unclaimed
+from commitlake.pipelines.log.claims import SETTLE, Span, in_spans, spans_of, spans_of_offsets, unclaimed
 from commitlake.pipelines.log.copies import CopyPlan, copies_of, plan_copies
 from commitlake.pipelines.log.park import parked_rows
 from commitlake.pipelines.rocketmq.names import TIMER_TOPIC
@@ -102,7 +102,7 @@ def _open_halves(snapshot: Snapshot, log_start: int) -> DataFrame:
     )
     left = unclaimed(snapshot, rows, [(0, log_start - 1)])
     if has_imports(snapshot):
-        log = snapshot.read(COMMITLOG).where(lies_in("physical_offset", spans_of(rows)))
+        log = snapshot.read(COMMITLOG).where(in_spans("physical_offset", spans_of(rows)))
         placed = log.select(F.col("physical_offset").alias("source_offset"), "queue_offset", "append_id")
         ended = settled_before_import(snapshot, left.join(placed, "source_offset"))
         left = left.join(ended, "source_offset", "left_anti")
@@ -125,7 +125,7 @@ def _in_log(snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span]) -> DataF
     A derived table that is ahead of the log lists records that cannot be re-appended. A batch of only such rows would
     end the rolling early, and later pending messages would be deleted.
     """
-    log = snapshot.read(COMMITLOG).where(lies_in("physical_offset", spans))
+    log = snapshot.read(COMMITLOG).where(in_spans("physical_offset", spans))
     return rows.join(
         log.select(F.col("physical_offset").alias("source_offset")), "source_offset", "left_semi"
     )

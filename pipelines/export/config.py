@@ -13,7 +13,7 @@ from commitlake.pipelines.export.settled import ResumeOffsets
 from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig, read_groups
 from commitlake.pipelines.metadata.topics import TopicConfig, first_topics, read_topics
 from commitlake.pipelines.rocketmq.names import HALF_TOPIC, LIGHT_PREFIX, OP_TOPIC, TRANSACTION_GROUP
-from commitlake.pipelines.rocketmq.settings import OF_AN_IMPORT, OF_ANOTHER_STORE
+from commitlake.pipelines.rocketmq.settings import RECOVERY_SETTINGS, STORAGE_ENGINE_SETTINGS
 from commitlake.pipelines.store.head import LogHead
 from commitlake.pipelines.store.role import settings_now, without_role
 from commitlake.pipelines.store.snapshot import Snapshot
@@ -91,7 +91,7 @@ def checkpoint(head: LogHead, index_timestamp: int) -> bytes:
 
 def broker_conf(snapshot: Snapshot) -> bytes:
     """Return the store's settings as Java Properties, without its role and an imported broker's storage layout."""
-    left_out = {*OF_AN_IMPORT, *OF_ANOTHER_STORE} - {"messageIndexEnable"}
+    left_out = {*RECOVERY_SETTINGS, *STORAGE_ENGINE_SETTINGS} - {"messageIndexEnable"}
     given = {
         name: value
         for name, value in without_role(settings_now(snapshot).given).items()

@@ -14,7 +14,7 @@ from pyarrow import fs
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.broker_files.directory import BrokerDirectory, resolved
-from commitlake.pipelines.broker_files.export_note import UNDER_WAY
+from commitlake.pipelines.broker_files.export_note import STAGING_DIRECTORY
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.spark_internals.files import locked_by_jvm
 from commitlake.pipelines.spark_internals.hadoop_s3 import S3Options, s3_options
@@ -70,7 +70,7 @@ class ExportDirectory:
             size_bytes: Pad the file with zeros to this size. Local files are sparse.
         """
         files, base = resolved(self.uri, self.s3)
-        target, part_file = f"{base}/{path}", f"{base}/{UNDER_WAY}/{uuid.uuid4().hex}"
+        target, part_file = f"{base}/{path}", f"{base}/{STAGING_DIRECTORY}/{uuid.uuid4().hex}"
         files.create_dir(os.path.dirname(part_file), recursive=True)
         files.create_dir(os.path.dirname(target), recursive=True)
         try:

@@ -11,7 +11,7 @@ from functools import cached_property
 from typing import Any
 
 from commitlake.pipelines.admin.backup import SPEAK_OF_THE_LOG
-from commitlake.pipelines.broker_files.export_note import NOTE, SETTINGS_FILE, UNDER_WAY, parsed_note
+from commitlake.pipelines.broker_files.export_note import NOTE, SETTINGS_FILE, STAGING_DIRECTORY, parsed_note
 from commitlake.pipelines.broker_files.queue_files import CONSUME_QUEUE as QUEUES
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.export.config import (
@@ -237,7 +237,7 @@ class Export:
         )
         to.write(CHECKPOINT, [checkpoint(self.head, index.last_full_timestamp)])
         to.delete(ABORT)
-        to.delete(UNDER_WAY)
+        to.delete(STAGING_DIRECTORY)
         return ExportSummary(messages, segments, files + timer.files + 3, self.head.next_offset, settled)
 
     def _expect_no_hole(self) -> None:
@@ -259,7 +259,7 @@ class Export:
         if content is None:
             names = [entry.name for entry in found.entries("") if entry.name != LOCK]
             # An interrupted first export has no manifest yet, but has the staging directory.
-            if names and UNDER_WAY not in names:
+            if names and STAGING_DIRECTORY not in names:
                 raise BadInput(
                     f"{self.to.uri} is not empty and holds no export of this store (found {', '.join(names[:5])}). Use an "
                     "empty directory or an earlier export.",

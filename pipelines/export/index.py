@@ -13,7 +13,7 @@ import pyarrow as pa
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.broker_files.export_note import UNDER_WAY
+from commitlake.pipelines.broker_files.export_note import STAGING_DIRECTORY
 from commitlake.pipelines.dispatch.entries import numbered_index_entries
 from commitlake.pipelines.export.directory import ExportDirectory
 from commitlake.pipelines.export.segments import task_count
@@ -270,7 +270,7 @@ def _by_segment(batch: pa.RecordBatch) -> Iterator[tuple[int, bytes]]:
 
 
 def _items_path(segment: int) -> str:
-    return f"{UNDER_WAY}/items/{segment:020d}"
+    return f"{STAGING_DIRECTORY}/items/{segment:020d}"
 
 
 def write_index(

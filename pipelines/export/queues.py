@@ -20,7 +20,7 @@ from commitlake.pipelines.metadata.topics import read_topics
 from commitlake.pipelines.rocketmq.names import LIGHT_PREFIX
 from commitlake.pipelines.rocketmq.record import FIXED_BYTES
 from commitlake.pipelines.rocketmq.settings import INT_MAX, LONG_MAX
-from commitlake.pipelines.rocketmq.times import within_reach
+from commitlake.pipelines.rocketmq.times import clamp_time
 from commitlake.pipelines.spark_internals.arrow import frame_of
 from commitlake.pipelines.store.floors import in_deleted_queue, read_floors
 from commitlake.pipelines.store.head import LogHead
@@ -153,7 +153,7 @@ def queue_entries(snapshot: Snapshot, now_ms: int) -> DataFrame:
     if not read_floors(snapshot):
         return entries
     is_far = is_too_far(snapshot, log_time_ms(snapshot, now_ms))
-    stored_ms = within_reach(F.col("store_timestamp")).alias("stored_ms")
+    stored_ms = clamp_time(F.col("store_timestamp")).alias("stored_ms")
     far = snapshot.read(COMMITLOG).where(is_far).select("physical_offset", stored_ms)
     due_ms = F.coalesce("stored_ms", "tags_code")
     return (

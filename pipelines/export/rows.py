@@ -7,7 +7,7 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.broker_files.directory import FileEntry
-from commitlake.pipelines.broker_files.export_note import UNDER_WAY
+from commitlake.pipelines.broker_files.export_note import STAGING_DIRECTORY
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.export.directory import ExportDirectory, expect_outside_store, locked
 from commitlake.pipelines.retry.redrive import DROPPED
@@ -26,7 +26,7 @@ BEGUN = "_commitlake-rows"
 ROWS_LOCK = "_lock"
 # Possible leftovers of an interrupted run: Spark's output, Hadoop's checksum files and staging directories.
 FILES_OF_A_RUN = re.compile(r"part-[0-9]{5,}-.+|\.part-[0-9]{5,}-.+\.crc|_SUCCESS|\._SUCCESS\.crc")
-DIRECTORIES_OF_A_RUN = (UNDER_WAY, "_temporary")
+DIRECTORIES_OF_A_RUN = (STAGING_DIRECTORY, "_temporary")
 FORMATS = {"jsonl": "json", "parquet": "parquet"}
 
 
@@ -123,7 +123,7 @@ def _write_rows(
     as_input(ordered, format).write.mode("append").format(FORMATS[format]).save(directory.for_spark)
     files, found = _part_files(directory), snapshot.store.spark.read.format(FORMATS[format])
     written = found.load(literal_path(directory.for_spark)).count() if files else 0
-    directory.delete(UNDER_WAY)
+    directory.delete(STAGING_DIRECTORY)
     directory.delete(BEGUN)
     return written, len(files)
 

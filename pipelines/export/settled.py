@@ -14,7 +14,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.log.park import LEVEL_LIST, level_delay_ms
 from commitlake.pipelines.rocketmq.names import HALF_TOPIC, OP_TOPIC, SCHEDULE_TOPIC
-from commitlake.pipelines.rocketmq.times import within_reach
+from commitlake.pipelines.rocketmq.times import clamp_time
 from commitlake.pipelines.store.head import LogHead
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.views.read import ViewReader
@@ -94,7 +94,7 @@ def _persisted(rows: DataFrame) -> Iterator[DataFrame]:
 def _is_of_another_time(snapshot: Snapshot) -> Column:
     """Return whether a delayed message's due time differs from its level's, which is all that a broker uses."""
     delay = level_delay_ms(F.col("queue_id") + 1, snapshot.store.settings.delay_levels_ms)
-    is_other = F.col("due_ms") != within_reach(F.col("store_timestamp")) + delay
+    is_other = F.col("due_ms") != clamp_time(F.col("store_timestamp")) + delay
     return is_other | F.map_contains_key("properties", F.lit(LEVEL_LIST))
 
 

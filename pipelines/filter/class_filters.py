@@ -17,7 +17,7 @@ from pyspark.sql import DataFrame
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.log.message import Message, message_columns, messages_of
-from commitlake.pipelines.plugins.loading import describe_exception, expect_no_control_c, load_object
+from commitlake.pipelines.plugins.loading import describe_exception, load_object, reraise_interrupt
 from commitlake.pipelines.plugins.module_sources import import_source
 from commitlake.pipelines.rocketmq.compression import BodyTooLarge
 from commitlake.pipelines.rocketmq.settings import MAX_UNPACKED_BYTES, Settings
@@ -156,7 +156,7 @@ def _verdict(
     except BodyTooLarge:
         return True, None
     except BaseException as failure:
-        expect_no_control_c(failure)
+        reraise_interrupt(failure)
         return None, describe_exception(failure)[:ERROR_CHARS]
     if not isinstance(match, bool):
         # Usually a missing return statement. Treating it as False would skip messages.

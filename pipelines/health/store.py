@@ -124,7 +124,7 @@ def files(store: Store) -> Check:
     damaged = damaged_tables(store)
     if not damaged:
         return ok("files", "all exist with their recorded sizes")
-    violations = [violation for each in damaged for violation in each.complaints()]
+    violations = [violation for each in damaged for violation in each.violations()]
     more = f", and {len(violations) - 1} more" if len(violations) > 1 else ""
     return bad("files", f"{violations[0]}{more}", f"`commitlake validate --store {store.uri}` lists them all")
 

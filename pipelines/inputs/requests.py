@@ -17,7 +17,7 @@ from commitlake.pipelines.inputs.reader import open_reader
 from commitlake.pipelines.inputs.scan import SPLIT_COLUMNS, translating_read_errors
 from commitlake.pipelines.inputs.table_reader import mapped_rows
 from commitlake.pipelines.inputs.values import identifier, whole_number
-from commitlake.pipelines.log.claims import lies_in, spans_of_offsets
+from commitlake.pipelines.log.claims import in_spans, spans_of_offsets
 from commitlake.pipelines.log.park import is_parking_topic
 from commitlake.pipelines.rocketmq.message_ids import message_id, offset_in_id
 from commitlake.pipelines.store.snapshot import Snapshot
@@ -135,7 +135,7 @@ def with_rows(snapshot: Snapshot, requests: DataFrame) -> DataFrame:
     )
     # Collects eight bytes per request, to prune the scan of the log.
     offsets = located.select("asked_offset").where(F.col("asked_offset").isNotNull()).toArrow()
-    log = log.where(lies_in("row_offset", spans_of_offsets(offsets.column("asked_offset").to_numpy())))
+    log = log.where(in_spans("row_offset", spans_of_offsets(offsets.column("asked_offset").to_numpy())))
     matches = (F.col("row_offset") == F.col("asked_offset")) & (
         F.col("message_id").isNull() | (F.upper("message_id") == F.col("row_id"))
     )

@@ -39,7 +39,7 @@ def unclaimed(snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span] | None 
     """
     taken = claims_taken(snapshot)
     if spans is not None:
-        taken = taken.where(lies_in("source_offset", spans))
+        taken = taken.where(in_spans("source_offset", spans))
     return rows.join(taken.select("source_offset", "claim"), ["source_offset", "claim"], "left_anti")
 
 
@@ -49,7 +49,7 @@ def unclaimed_of_many(snapshot: Snapshot, rows: pa.Table, claim: str) -> pa.Tabl
     Spark looks up each claim in the sorted offsets by binary search and collects eight bytes per match.
     """
     sources = np.sort(rows.column("source_offset").to_numpy())
-    taken = claims_taken(snapshot).where(lies_in("source_offset", spans_of_offsets(sources)))
+    taken = claims_taken(snapshot).where(in_spans("source_offset", spans_of_offsets(sources)))
     is_of_a_row = (F.col("claim") == claim) & (search(sources, F.col("source_offset")) >= 0)
     found = taken.where(is_of_a_row).select("source_offset").toArrow().column("source_offset")
     if not len(found):
@@ -114,7 +114,7 @@ def spans_of_offsets(offsets: np.ndarray) -> list[Span]:
     return list(zip(firsts.tolist(), lasts.tolist(), strict=True))
 
 
-def lies_in(column: str, spans: Sequence[Span]) -> Column:
+def in_spans(column: str, spans: Sequence[Span]) -> Column:
     """Match offsets within any of the ranges, in a form that lets Delta and Parquet skip files and row groups."""
     inside = F.lit(False)
     for first, last in spans:

@@ -16,7 +16,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.log.append import append_writes, head_after, log_rows
-from commitlake.pipelines.log.claims import Span, lies_in, spans_of_offsets
+from commitlake.pipelines.log.claims import Span, in_spans, spans_of_offsets
 from commitlake.pipelines.log.decisions import joined, with_decisions
 from commitlake.pipelines.log.place import rolls, running_offsets, taken_before
 from commitlake.pipelines.log.whole_import import expect_whole_import
@@ -37,7 +37,7 @@ from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
 # Maximum messages per re-append. The driver holds a few bytes for each, and a commit conflict replans all of them.
-COPIES_OF_AN_APPEND = 1_000_000
+MAX_COPIES_PER_APPEND = 1_000_000
 # Target file size when re-appended messages are shuffled.
 BYTES_OF_A_FILE = 128 * 1024 * 1024
 # Sources are dense if more than this fraction of the scanned bytes is re-appended.
@@ -144,7 +144,7 @@ def plan_copies(
     """Plan to re-append the `chosen` messages, sorted by `order`. Messages that are no longer in the log are skipped.
 
     Args:
-        chosen: At most COPIES_OF_AN_APPEND rows, one per new message, with `source_offset` and any decision columns.
+        chosen: At most MAX_COPIES_PER_APPEND rows, one per new message, with `source_offset` and any decision columns.
         copy: Builds the new rows through `copies_of`, from log rows joined with `chosen`. Rows with a null purpose are
             not appended.
         left: The subset of `chosen` that remains after checking claims and rules, evaluated within the planning query.
@@ -159,7 +159,7 @@ def plan_copies(
     snapshot.preload(COMMITLOG)
     spark = snapshot.store.spark
     segment_bytes = snapshot.store.settings.segment_bytes
-    log = snapshot.read(COMMITLOG).where(lies_in("physical_offset", spans)).drop(*chosen.column_names)
+    log = snapshot.read(COMMITLOG).where(in_spans("physical_offset", spans)).drop(*chosen.column_names)
 
     candidates = (
         copy(with_decisions(log, chosen) if left is None else joined(log, left))
@@ -196,7 +196,7 @@ def plan_copies(
     return CopyPlan(writes, rows_by_purpose, after, passed_over, too_large)
 
 
-def warn_of_no_copy(context: JobContext, consequence: str, part: Mapping[str, Any]) -> None:
+def warn_of_oversized(context: JobContext, consequence: str, part: Mapping[str, Any]) -> None:
     """Warn about messages that were not re-appended because they would not fit a segment.
 
     Args:

@@ -24,7 +24,7 @@ SplitId = tuple[int, int]  # (hash of the file's URI, start position in bytes)
 Queue = tuple[str, int]
 
 # Sampling interval for `arrival`, in rows. Each sample takes 8 bytes on the driver.
-ROWS_OF_A_SAMPLE = 100
+SAMPLE_INTERVAL_ROWS = 100
 # Sort key of an invalid row that has no `arrival`.
 ARRIVAL_OF_NONE = 0
 # Invalid rows kept per split for error messages.
@@ -215,7 +215,7 @@ def _count_arrival(
 ) -> None:
     """Sample `arrival` and track whether it is sorted. Invalid rows may be unparsable and do not affect the order."""
     given = column.fill_null(ARRIVAL_OF_NONE).to_numpy(zero_copy_only=False)
-    counted.arrivals.append(given[-first_row % ROWS_OF_A_SAMPLE :: ROWS_OF_A_SAMPLE].copy())
+    counted.arrivals.append(given[-first_row % SAMPLE_INTERVAL_ROWS :: SAMPLE_INTERVAL_ROWS].copy())
     if good is not None:
         column = column.filter(good)
     counted.without_arrival += column.null_count

@@ -25,7 +25,7 @@ SAME = (
 )
 
 
-def begin_apart(snapshot: Snapshot, since: int, other: Snapshot) -> bool:
+def first_records_differ(snapshot: Snapshot, since: int, other: Snapshot) -> bool:
     """Return whether two logs differ in their first record at or after offset `since`.
 
     Holes in either log are skipped. If a log has no record after a hole, the logs are not considered different.
@@ -63,7 +63,7 @@ def last_row(snapshot: Snapshot, before: int, after: int = 0) -> Row | None:
     return known[after, before]
 
 
-def record_apart(snapshot: Snapshot, point: int, other: Snapshot) -> Row | None:
+def diverging_record(snapshot: Snapshot, point: int, other: Snapshot) -> Row | None:
     """Return the last record before offset `point` if the other log lacks an identical one, otherwise None.
 
     Records in the other log's holes are skipped. A record that has expired there does not count as different.

@@ -12,7 +12,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.rocketmq.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.rocketmq.properties import property_value, without
 from commitlake.pipelines.rocketmq.record import property_pair
-from commitlake.pipelines.rocketmq.times import FARTHEST_MS, within_reach
+from commitlake.pipelines.rocketmq.times import FARTHEST_MS, clamp_time
 from commitlake.pipelines.store.progress import covered, followed_rows
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, PARKED
@@ -69,20 +69,20 @@ def delayed_properties(
 
 def timer_out_ms(deliver_at_ms: Column, precision_ms: int) -> Column:
     """Return the start of the last timer slot that begins strictly before the delivery time (2.2)."""
-    last = within_reach(deliver_at_ms) - 1
+    last = clamp_time(deliver_at_ms) - 1
     return last - F.pmod(last, F.lit(precision_ms))
 
 
 def half_due_ms(born_timestamp: Column, immunity_seconds: Column, time_out_ms: int) -> Column:
     """Return a half message's first check time: after its immunity if set, otherwise transactionTimeOut (5.7, 5.8)."""
     limit = F.coalesce(immunity_ms(immunity_seconds), F.lit(min(time_out_ms, FARTHEST_MS)).cast("long"))
-    return within_reach(born_timestamp) + limit
+    return clamp_time(born_timestamp) + limit
 
 
 def immunity_ms(immunity_seconds: Column) -> Column:
     """Convert a check immunity to milliseconds. Returns null if it is missing, -1 or not an integer."""
     seconds = immunity_seconds.try_cast("long")
-    return within_reach(F.when(seconds != -1, seconds)) * 1000
+    return clamp_time(F.when(seconds != -1, seconds)) * 1000
 
 
 def immunity_seconds(properties: Column) -> Column:

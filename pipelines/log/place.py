@@ -284,7 +284,7 @@ _FILE_BYTES, _NUMBERS = 2**44, 2**32
 _FEWER_BYTES = "a split's rows take fewer bytes than were counted"
 
 
-def off_count(failure: BaseException) -> str | None:
+def describe_count_mismatch(failure: BaseException) -> str | None:
     """Describe the mismatch if `with_places` failed because the rows differ from the counts; otherwise return None."""
     return _FEWER_BYTES if _FEWER_BYTES in str(failure) else off_counter(failure)
 

@@ -32,7 +32,7 @@ from commitlake.pipelines.mirror.deletions import plan_record_deletions, plan_re
 from commitlake.pipelines.mirror.gaps import plan_gap
 from commitlake.pipelines.mirror.role import MIRROR_OF, expect_not_promoted, plan_mirror_of
 from commitlake.pipelines.rocketmq.broker_conf import usable_settings
-from commitlake.pipelines.rocketmq.settings import OF_AN_IMPORT, Settings
+from commitlake.pipelines.rocketmq.settings import RECOVERY_SETTINGS, Settings
 from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.floors import deleted_topics
 from commitlake.pipelines.store.result import OMIT_IF_NONE, OperationResult
@@ -158,7 +158,7 @@ class BrokerImport:
         expect_master(store.snapshot())
         if self._follow:
             expect_not_promoted(store.snapshot())
-        stored = {name: text for name, text in self._overrides.items() if name not in OF_AN_IMPORT}
+        stored = {name: text for name, text in self._overrides.items() if name not in RECOVERY_SETTINGS}
         differences = store.settings.differences(Settings.of({**store.settings.given, **stored}))
         if RETENTION in stored and RETENTION not in store.settings.given:
             differences = [f"{RETENTION} is not set, requested {stored[RETENTION]}"]
@@ -186,7 +186,7 @@ class BrokerImport:
         if Settings.of(conf)["brokerRole"] == SLAVE:
             self._info("The broker was a slave (brokerRole SLAVE), but the imported store is a master.")
             conf = without_role(conf)
-        for line in Settings.of(conf).not_acting_told:
+        for line in Settings.of(conf).ignored_setting_notices:
             self._info(line)
         return conf
 

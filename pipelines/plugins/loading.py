@@ -84,10 +84,10 @@ def call_hook(method: Callable[[Any], Any] | None, context: Any) -> None:
         try:
             method(context)
         except BaseException as failure:
-            expect_no_control_c(failure)
+            reraise_interrupt(failure)
 
 
-def expect_no_control_c(failure: BaseException) -> None:
+def reraise_interrupt(failure: BaseException) -> None:
     """Re-raise KeyboardInterrupt. Any other exception from user code, even SystemExit, fails only that call."""
     if isinstance(failure, KeyboardInterrupt):
         raise failure

@@ -13,7 +13,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.inputs.message_values import with_typed_columns
 from commitlake.pipelines.inputs.messages import staged_input
-from commitlake.pipelines.log.count import ARRIVAL_OF_NONE, ROWS_OF_A_SAMPLE, CountedSplit
+from commitlake.pipelines.log.count import ARRIVAL_OF_NONE, SAMPLE_INTERVAL_ROWS, CountedSplit
 from commitlake.pipelines.log.place import input_row, last_not_above
 from commitlake.pipelines.produce.accepted_input import AcceptedInput
 from commitlake.pipelines.produce.counted_input import CountedInput
@@ -86,11 +86,11 @@ def file_borders(
     """Return the (arrivals, input rows) that divide the sorted input into files of roughly equal row count."""
     rows = np.array([split.rows for split in splits], np.int64)
     firsts = np.cumsum(rows) - rows
-    steps = [np.arange(0, count, ROWS_OF_A_SAMPLE) for count in rows]
+    steps = [np.arange(0, count, SAMPLE_INTERVAL_ROWS) for count in rows]
     positions = np.concatenate([first + step for first, step in zip(firsts, steps, strict=True)])
     # Each sample represents the rows up to the next sample in its split.
     weights = np.concatenate(
-        [np.minimum(ROWS_OF_A_SAMPLE, count - step) for count, step in zip(rows, steps, strict=True)]
+        [np.minimum(SAMPLE_INTERVAL_ROWS, count - step) for count, step in zip(rows, steps, strict=True)]
     )
     arrivals = np.zeros(len(positions), np.int64)
     if by_arrival:

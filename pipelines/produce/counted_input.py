@@ -19,7 +19,7 @@ from commitlake.pipelines.store.head import LogHead
 # Record bytes per append. This takes about ten seconds, which bounds both the lock time and the cost of a conflict.
 APPEND_BYTES = 2 * 1024**3
 # Approximate maximum number of appends per file, because each of them scans the file.
-PARTS_OF_A_FILE = 8
+MAX_APPENDS_PER_FILE = 8
 # Up to this input size, all record sizes are collected at once (four bytes per row); above it, per append.
 COUNT_AT_ONCE_BYTES = 8 * 1024**3
 
@@ -99,7 +99,7 @@ class CountedInput:
         bytes_of_file = Counter[int]()
         for split in self.splits:
             bytes_of_file[split.id[0]] += split.size_bytes
-        limit = max(APPEND_BYTES, max(bytes_of_file.values(), default=0) // PARTS_OF_A_FILE)
+        limit = max(APPEND_BYTES, max(bytes_of_file.values(), default=0) // MAX_APPENDS_PER_FILE)
         part: list[CountedSplit] = []
         first = following = part_bytes = 0
         for split in self.splits:

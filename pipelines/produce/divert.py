@@ -35,7 +35,7 @@ from commitlake.pipelines.rocketmq.names import HALF_TOPIC, SCHEDULE_TOPIC, TIME
 from commitlake.pipelines.rocketmq.properties import PROPERTY_END, property_value, without
 from commitlake.pipelines.rocketmq.record import property_pair
 from commitlake.pipelines.rocketmq.settings import Settings
-from commitlake.pipelines.rocketmq.times import FIRST_MS, LAST_MS, within_reach
+from commitlake.pipelines.rocketmq.times import FIRST_MS, LAST_MS, clamp_time
 
 DIVERTING_COLUMNS = (
     "delay_level", "delay_ms", "deliver_at_ms", "deliver_at_time", "deliver_through", "cancel_unique_key", "transaction",
@@ -209,15 +209,15 @@ class _ScheduleRequest:
         """The requested delivery time in epoch milliseconds, in RocketMQ's order of precedence (2.1)."""
         now = F.lit(self._now_ms)
         times = [
-            now + within_reach(self._raw("TIMER_DELAY_SEC").try_cast("long")) * 1000,
-            now + within_reach(self._raw("TIMER_DELAY_MS").try_cast("long")),
+            now + clamp_time(self._raw("TIMER_DELAY_SEC").try_cast("long")) * 1000,
+            now + clamp_time(self._raw("TIMER_DELAY_MS").try_cast("long")),
             self._raw("TIMER_DELIVER_MS").try_cast("long"),
         ]
         if self._has("delay_ms"):
-            times.append(now + within_reach(F.col("delay_ms")))
+            times.append(now + clamp_time(F.col("delay_ms")))
         if self._has("deliver_at_ms"):
             times.append(F.col("deliver_at_ms"))
-        return within_reach(F.coalesce(*times))
+        return clamp_time(F.coalesce(*times))
 
     @property
     def may_be_timed(self) -> Column:

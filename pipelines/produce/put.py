@@ -70,7 +70,7 @@ class BatchProgress:
     def is_compared(self) -> bool:
         return self.parts.keys() <= set(self.same)
 
-    def and_also(self, placement: Placement, has_written_bounds: bool) -> "BatchProgress":
+    def after_append(self, placement: Placement, has_written_bounds: bool) -> "BatchProgress":
         """Return the progress after this put's own append, without reading the log.
 
         Args:

@@ -13,7 +13,7 @@ from commitlake.pipelines.inputs.files import InputListing
 from commitlake.pipelines.inputs.messages import open_input
 from commitlake.pipelines.inputs.options import InputOptions
 from commitlake.pipelines.log.append_ids import is_put_by
-from commitlake.pipelines.log.place import off_count
+from commitlake.pipelines.log.place import describe_count_mismatch
 from commitlake.pipelines.metadata.groups import read_groups
 from commitlake.pipelines.metadata.permissions import expect_store_writable
 from commitlake.pipelines.metadata.topics import plan_make_topics, read_topics
@@ -227,7 +227,7 @@ def _detecting_changed_input() -> Iterator[None]:
     try:
         yield
     except Exception as failure:
-        if (difference := off_count(failure)) is None:
+        if (difference := describe_count_mismatch(failure)) is None:
             raise
         raise StoreError(
             f"The input changed during the put: its rows differ from those counted ({difference}). The current append "
@@ -258,7 +258,9 @@ def _append_remaining(
                 counts.next_offset = committed.result["next_offset"]
             if placement is None:
                 break
-            progress = committed.result["found"].and_also(placement, QUEUE_BOUNDS.name in committed.counts)
+            progress = committed.result["found"].after_append(
+                placement, QUEUE_BOUNDS.name in committed.counts
+            )
             appended_to = placement.to_row
             counts.appended += placement.rows
             if counts.first_offset is None:

@@ -12,7 +12,7 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.log.message import Message, read_properties
-from commitlake.pipelines.plugins.loading import expect_no_control_c, text_of
+from commitlake.pipelines.plugins.loading import reraise_interrupt, text_of
 from commitlake.pipelines.produce.accept import given_body
 from commitlake.pipelines.spark_internals.arrow import over_columns
 
@@ -94,7 +94,7 @@ def _choose(
     try:
         queue_id = select(list(range(count)), given_message(row), argument)
     except BaseException as failure:
-        expect_no_control_c(failure)
+        reraise_interrupt(failure)
         return {
             "queue_id": None,
             "problem": f"the selector raised {type(failure).__name__}: {text_of(failure)}",

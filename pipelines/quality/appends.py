@@ -6,7 +6,7 @@ from commitlake.pipelines.admin.cut import APPEND_ONLY as PROPERTY
 from commitlake.pipelines.admin.cut import is_append_only
 from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck, check
 from commitlake.pipelines.spark_internals.arrow import frame_of
-from commitlake.pipelines.store.planned import damage_of, lost_in_words
+from commitlake.pipelines.store.planned import damage_of, describe_lost_rows
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
@@ -18,7 +18,7 @@ def last_append(snapshot: Snapshot) -> InvariantCheck:
     """Check the log's last append and its `delta.appendOnly` property."""
     damage = damage_of(snapshot)
     violations = (
-        lost_in_words(snapshot) if damage is None else str(damage),
+        describe_lost_rows(snapshot) if damage is None else str(damage),
         None if is_append_only(snapshot) else f"commitlog has {PROPERTY} off",
     )
     rows = frame_of(

@@ -58,7 +58,7 @@ QUEUES_NAMED = 20
 
 def findings_of(damaged: Sequence[DamagedTable]) -> list[Finding]:
     """Return a finding that lists the damaged files, or an empty list if there are none."""
-    violations = [violation for each in damaged for violation in each.complaints()]
+    violations = [violation for each in damaged for violation in each.violations()]
     if not violations:
         return []
     return [Finding(SUITE, FILES, len(violations), len(violations), tuple(violations[:VIOLATIONS_KEPT]))]
@@ -252,7 +252,7 @@ def _repair_bounds(context: JobContext, damaged: DamagedTable, offsets_are_whole
 def _begin_bounds(context: JobContext, lost: LostFiles) -> None:
     """Seed `queue_bounds` with the queues that have no records. The following cut adds all others."""
     _expect_not_after(lost.head.min_offset, LOG_BEGINS)
-    rows = _read_by_groups(lost.at, lost.left)
+    rows = _read_by_groups(lost.snapshot, lost.left)
     make_again(context.store, [QUEUE_BOUNDS])
     context.commit(
         lambda snapshot: Plan((snapshot.replace(QUEUE_BOUNDS, _with_lost_ends(snapshot, rows).coalesce(1)),))

@@ -6,14 +6,14 @@ from operator import or_
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.log.claims import MARK, SETTLE, lies_in, spans_of
+from commitlake.pipelines.log.claims import MARK, SETTLE, in_spans, spans_of
 from commitlake.pipelines.log.park import is_parking_topic, level_delay_ms
 from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck, check, record, violation
 from commitlake.pipelines.quality.scope import Scope
 from commitlake.pipelines.rocketmq.names import SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.rocketmq.properties import property_value
 from commitlake.pipelines.rocketmq.settings import Settings
-from commitlake.pipelines.rocketmq.times import within_reach
+from commitlake.pipelines.rocketmq.times import clamp_time
 from commitlake.pipelines.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.store.head import head_as_found
 from commitlake.pipelines.store.holes import is_in_a_hole
@@ -90,13 +90,13 @@ def copies(snapshot: Snapshot, scope: Scope, settings: Settings) -> InvariantChe
         F.coalesce("origin_offset", "physical_offset").alias("origin_offset"),
     )
     sources = (
-        log.where(lies_in("physical_offset", spans))
+        log.where(in_spans("physical_offset", spans))
         .groupBy(F.col("physical_offset").alias("source_offset"))
         # Pick deterministically among duplicate records, which the log suite reports.
         .agg(F.min(source).alias("source"))
     )
     claimants = (
-        log.where(lies_in("source_offset", spans) & F.col("claim").isNotNull())
+        log.where(in_spans("source_offset", spans) & F.col("claim").isNotNull())
         .groupBy("source_offset", "claim")
         .agg(F.min("physical_offset").alias("first_claimant"))
     )
@@ -207,5 +207,5 @@ def _is_too_far(settings: Settings) -> Column:
     delay = level_delay_ms(F.try_add("source.queue_id", F.lit(1)), settings.delay_levels_ms)
     is_scheduled = F.col("source.topic") == SCHEDULE_TOPIC
     is_imported = F.col("source.append_id").startswith(IMPORT_PREFIX)
-    stored = within_reach(F.col("store_timestamp"))
+    stored = clamp_time(F.col("store_timestamp"))
     return is_scheduled & is_imported & (F.col("source.due_ms") > stored + delay)

@@ -111,7 +111,7 @@ def query(
 
 
 @dataclass(frozen=True)
-class IndexedMessage:
+class IndexItemRange:
     """A message with the index items [first_number, end_number), of which `hits` have the requested hash."""
 
     segment: int
@@ -140,7 +140,7 @@ def _files_and_items(
 
 def _matches_and_boundaries(
     entries: DataFrame, hash_of_key: int, items_in_a_file: int
-) -> list[IndexedMessage]:
+) -> list[IndexItemRange]:
     """Collect the messages that have the hash or a file's first or last item, in log order.
 
     Items are counted per segment first, so that only segments with a match or a file boundary are numbered row by row.
@@ -180,12 +180,12 @@ def _matches_and_boundaries(
     is_last = F.col("end_number") == before + 1
     rows = messages.where((F.col("hits") > 0) | begins_file | ends_file | is_last).collect()
     return sorted(
-        (IndexedMessage(*(row[name] for name in IndexedMessage.__dataclass_fields__)) for row in rows),
+        (IndexItemRange(*(row[name] for name in IndexItemRange.__dataclass_fields__)) for row in rows),
         key=lambda message: message.physical_offset,
     )
 
 
-def _files(messages: Sequence[IndexedMessage], items_in_a_file: int) -> list[IndexFileRange]:
+def _files(messages: Sequence[IndexItemRange], items_in_a_file: int) -> list[IndexFileRange]:
     """Derive the index files from the messages that hold their first and last items."""
     times = {number: message.store_timestamp for message in messages for number in message.numbers()}
     last_number = max(times, default=0)
@@ -198,7 +198,7 @@ def _files(messages: Sequence[IndexedMessage], items_in_a_file: int) -> list[Ind
 
 
 def _items(
-    snapshot: Snapshot, message: IndexedMessage, hash_of_key: int, items_in_a_file: int
+    snapshot: Snapshot, message: IndexItemRange, hash_of_key: int, items_in_a_file: int
 ) -> list[IndexItem]:
     """Return the message's items that have the hash.
 

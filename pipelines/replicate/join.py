@@ -6,7 +6,7 @@ from typing import Any
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput, StoreError
-from commitlake.pipelines.log.one_row import begin_apart, last_row, record_apart
+from commitlake.pipelines.log.one_row import diverging_record, first_records_differ, last_row
 from commitlake.pipelines.replicate.acks import demotion_writes
 from commitlake.pipelines.replicate.master import Master, queues_from, rows_from
 from commitlake.pipelines.rocketmq.settings import LONG_MAX, Settings
@@ -129,7 +129,7 @@ def _difference(snapshot: Snapshot, point: int, master: Master) -> str | None:
             f"{_both_logs(snapshot, master)} diverge at byte {point}, inside the record at byte {own.physical_offset}, "
             f"so one of them does not match its epochs. {_new_slave()}"
         )
-    apart = record_apart(snapshot, point, master.snapshot)
+    apart = diverging_record(snapshot, point, master.snapshot)
     if apart is None:
         return None
     return (
@@ -263,7 +263,7 @@ def _cuts_of(snapshot: Snapshot, own_end: int, master: Master) -> list[int]:
     cuts = [
         row.physical_offset for row in master.snapshot.rows(CUTS) if begins <= row.physical_offset < own_end
     ]
-    return [cut for cut in cuts if begin_apart(snapshot, cut, master.snapshot)]
+    return [cut for cut in cuts if first_records_differ(snapshot, cut, master.snapshot)]
 
 
 def _expect_same_segments(snapshot: Snapshot, master: Master) -> None:

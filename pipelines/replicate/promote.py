@@ -17,7 +17,7 @@ from commitlake.pipelines.admin.create import make_table
 from commitlake.pipelines.admin.cut import cut_damaged_append
 from commitlake.pipelines.election.replicas import open_copy
 from commitlake.pipelines.errors import BadInput, describe_failure
-from commitlake.pipelines.log.one_row import last_row, record_apart
+from commitlake.pipelines.log.one_row import diverging_record, last_row
 from commitlake.pipelines.replicate.acks import demotion_writes
 from commitlake.pipelines.replicate.fence import plan_fence_of_whole
 from commitlake.pipelines.replicate.join import expect_compared, joining_point
@@ -257,7 +257,7 @@ def _expect_not_diverged(context: JobContext, snapshot: Snapshot, old: Snapshot)
     shared_end = min(head_as_found(each).next_offset for each in (snapshot, old))
     last_row(snapshot, shared_end)  # outside the try, so that damage in the slave is not ignored
     try:
-        apart = record_apart(snapshot, shared_end, old)
+        apart = diverging_record(snapshot, shared_end, old)
     except Exception as failure:  # a missing file surfaces as several exception types
         context.warn(
             f"the log of the old master at {old.store.uri} cannot be compared with this one: {describe_failure(failure)}"

@@ -20,7 +20,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.admin.cut import plan_record_cut, take_out
 from commitlake.pipelines.consume.offsets import keyed_write
-from commitlake.pipelines.log.one_row import last_row, record_apart
+from commitlake.pipelines.log.one_row import diverging_record, last_row
 from commitlake.pipelines.log.unfinished_cut import unfinished
 from commitlake.pipelines.metadata.groups import read_groups
 from commitlake.pipelines.replicate.master import Master
@@ -193,7 +193,11 @@ def _ends_without_rows(snapshot: Snapshot, offset: int, master: Master | None) -
 
     The master knows them for all queues. The fallback, the `holes` table, knows only some.
     """
-    if master is None or offset > master.end or record_apart(snapshot, offset, master.snapshot) is not None:
+    if (
+        master is None
+        or offset > master.end
+        or diverging_record(snapshot, offset, master.snapshot) is not None
+    ):
         return ends_in_holes(snapshot, offset)
     ends = master.queues_from(offset)
     return {

@@ -7,7 +7,7 @@ import pyarrow as pa
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.log.claims import lies_in, spans_of_offsets
+from commitlake.pipelines.log.claims import in_spans, spans_of_offsets
 from commitlake.pipelines.rocketmq.settings import INT_MAX
 from commitlake.pipelines.store.head import read_head
 from commitlake.pipelines.store.plan import Write
@@ -29,13 +29,13 @@ def failure_writes(snapshot: Snapshot, group: str, failures: pa.Table, now_ms: i
     spans = spans_of_offsets(failures.column("source_offset").to_numpy())
     new = snapshot.store.spark.createDataFrame(failures)
     if not snapshot.is_empty(FAILURES):
-        recorded = snapshot.read(FAILURES).where(lies_in("source_offset", spans))
+        recorded = snapshot.read(FAILURES).where(in_spans("source_offset", spans))
         new = new.join(recorded, list(FAILURES.key), "left_anti")
         if new.isEmpty():
             return ()
     origins = (
         snapshot.read(COMMITLOG)
-        .where(lies_in("physical_offset", spans))
+        .where(in_spans("physical_offset", spans))
         .select(
             F.col("physical_offset").alias("source_offset"),
             F.coalesce("origin_offset", "physical_offset").alias("origin_offset"),

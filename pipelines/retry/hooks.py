@@ -7,7 +7,7 @@ from typing import Any
 import pyarrow as pa
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.log.claims import lies_in, spans_of_offsets
+from commitlake.pipelines.log.claims import in_spans, spans_of_offsets
 from commitlake.pipelines.log.message import Message, message_columns, messages_of
 from commitlake.pipelines.plugins.loading import call_hook
 from commitlake.pipelines.retry.send_back import DROPPED, RETRY
@@ -73,7 +73,7 @@ def notify_sent_back(snapshot: Snapshot, group: str, outcomes: pa.Table, hook: A
     )
     rows = (
         snapshot.read_in_tasks(COMMITLOG)
-        .where(lies_in("physical_offset", spans_of_offsets(outcomes.column("source_offset").to_numpy())))
+        .where(in_spans("physical_offset", spans_of_offsets(outcomes.column("source_offset").to_numpy())))
         .join(F.broadcast(sent), "physical_offset")
         .select(*message_columns(store.settings["maxUnpackedBytes"]), "outcome", "error")
     )

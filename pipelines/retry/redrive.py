@@ -10,7 +10,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.log.claims import spans_of, unclaimed
-from commitlake.pipelines.log.copies import COPIES_OF_AN_APPEND, copies_of, plan_copies
+from commitlake.pipelines.log.copies import MAX_COPIES_PER_APPEND, copies_of, plan_copies
 from commitlake.pipelines.log.park import LEVEL_LIST
 from commitlake.pipelines.metadata.topics import TopicConfig
 from commitlake.pipelines.retry.send_back import with_oversized_marked
@@ -43,7 +43,7 @@ def plan_redrive(
     now_ms: int,
     append_id: str,
     from_offset: int | None = None,
-    limit: int = COPIES_OF_AN_APPEND,
+    limit: int = MAX_COPIES_PER_APPEND,
 ) -> Plan:
     """Plan one append of at most `limit` selected rows that are not redriven yet, in log order.
 

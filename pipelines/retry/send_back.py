@@ -17,7 +17,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.log.claims import spans_of, unclaimed
-from commitlake.pipelines.log.copies import COPIES_OF_AN_APPEND, copies_of, plan_copies
+from commitlake.pipelines.log.copies import MAX_COPIES_PER_APPEND, copies_of, plan_copies
 from commitlake.pipelines.log.park import clamped_level, delayed_properties, level_delay_ms
 from commitlake.pipelines.metadata.groups import (
     SubscriptionGroupConfig,
@@ -178,7 +178,7 @@ def plan_send_back(
     now_ms: int,
     append_id: str,
     from_order: int | None = None,
-    limit: int = COPIES_OF_AN_APPEND,
+    limit: int = MAX_COPIES_PER_APPEND,
 ) -> Plan:
     """Plan one append of at most `limit` failures that were not sent back before, and record their reasons.
 

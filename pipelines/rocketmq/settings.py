@@ -344,12 +344,17 @@ SETTINGS: Mapping[str, Setting] = {
 }
 
 # Settings that control a broker's log recovery. Only an import reads them, to recover the log as that broker would.
-OF_AN_IMPORT = (
+RECOVERY_SETTINGS = (
     "checkCRCOnRecover", "dLegerSelfId", "enableDLegerCommitLog", "forceVerifyPropCRC", "messageIndexEnable",
     "messageIndexSafe", "readOnlyCommitLogStorePaths", "storePathCommitLog", "storePathDLedgerCommitLog", "storePathRootDir",
 )  # fmt: skip
 # Settings that select a storage engine other than the default files, which an export contains.
-OF_ANOTHER_STORE = ("enableControllerMode", "messageStorePlugIn", "rocksdbCQDoubleWriteEnable", "storeType")
+STORAGE_ENGINE_SETTINGS = (
+    "enableControllerMode",
+    "messageStorePlugIn",
+    "rocksdbCQDoubleWriteEnable",
+    "storeType",
+)
 KNOWN_NAMES = frozenset(ROCKETMQ_NAMES) | SETTINGS.keys()
 
 
@@ -414,15 +419,15 @@ class Settings:
     @property
     def without_effect(self) -> list[str]:
         """Explicit RocketMQ settings that no job reads."""
-        return [name for name in self._not_acting if name not in OF_AN_IMPORT]
+        return [name for name in self._not_acting if name not in RECOVERY_SETTINGS]
 
     @property
     def of_an_import(self) -> list[str]:
         """Explicit settings that only an import reads."""
-        return [name for name in self._not_acting if name in OF_AN_IMPORT]
+        return [name for name in self._not_acting if name in RECOVERY_SETTINGS]
 
     @property
-    def not_acting_told(self) -> list[str]:
+    def ignored_setting_notices(self) -> list[str]:
         """Messages that list the explicit settings which do not affect normal operation."""
         return [
             f"{what}: {', '.join(names)}"

@@ -16,7 +16,7 @@ FARTHEST_MS = 2**53
 _FIRST_SHOWN_MS, _LAST_SHOWN_MS = -62_135_510_400_000, 253_402_214_399_999
 
 
-def within_reach(time: Column) -> Column:
+def clamp_time(time: Column) -> Column:
     """Clamp a time or delay to ±FARTHEST_MS so that sums cannot overflow."""
     return (
         F.when(time > FARTHEST_MS, FARTHEST_MS).when(time < -FARTHEST_MS, -FARTHEST_MS).otherwise(time)

@@ -29,7 +29,7 @@ from commitlake.pipelines.spark_internals.delta_log_stores import PUTS_A_FILE, l
 from commitlake.pipelines.spark_internals.files import hadoop_path, is_not_found, read_bytes
 from commitlake.pipelines.spark_internals.jvm import java_causes, java_session, jvm
 from commitlake.pipelines.spark_internals.lost_rows import LostRows, loses_rows
-from commitlake.pipelines.spark_internals.replacement import Replaced, replace_rows
+from commitlake.pipelines.spark_internals.replacement import ReplacementScope, replace_rows
 from commitlake.pipelines.spark_internals.snapshot_state import forget_state, put_files, put_state
 from commitlake.pipelines.uris import S3_SCHEMES, scheme_of
 
@@ -387,7 +387,7 @@ class DeltaSnapshot:
         """Try the fast path `replacement.replace_rows`, and return whether it applied. Call `load_state` first."""
         if not self._lists_its_files:
             return False
-        replaced, files = Replaced(partitions, where), self._checksum_file.allFiles().get()
+        replaced, files = ReplacementScope(partitions, where), self._checksum_file.allFiles().get()
         removed = [
             files.apply(index)
             for index, file in enumerate(self.listed_files() or ())

@@ -18,7 +18,7 @@ from commitlake.pipelines.spark_internals.snapshot_state import has_known_layout
 
 
 @dataclass(frozen=True)
-class Replaced:
+class ReplacementScope:
     """The rows that an overwrite removes.
 
     Attributes:
@@ -36,7 +36,7 @@ class Replaced:
 
 def replace_rows(
     snapshot: Any,
-    replaced: Replaced,
+    replaced: ReplacementScope,
     files: Iterable[Any],
     rows: DataFrame,
     metadata: str,
@@ -97,7 +97,7 @@ def replace_rows(
     return True
 
 
-def _expect_covered(java: Any, written: Any, replaced: Replaced) -> None:
+def _expect_covered(java: Any, written: Any, replaced: ReplacementScope) -> None:
     """Reject files written outside the overwritten partitions, where they would duplicate existing rows."""
     if not replaced.partitions:
         return

@@ -96,10 +96,10 @@ def expect_as_planned(store: Store, write: Write, ours: CommitInfo) -> None:
 
 def has_lost_rows(snapshot: Snapshot) -> bool:
     """Return whether an external commit, such as a RESTORE, has removed log rows since the last job's commit."""
-    return lost_in_words(snapshot) is not None
+    return describe_lost_rows(snapshot) is not None
 
 
-def lost_in_words(snapshot: Snapshot) -> str | None:
+def describe_lost_rows(snapshot: Snapshot) -> str | None:
     """Describe the external commit that removed log rows and how to undo it, or return None if no rows are missing.
 
     Such a commit keeps the transaction version but moves the log end back, so consumed offsets could be reused.
@@ -109,7 +109,7 @@ def lost_in_words(snapshot: Snapshot) -> str | None:
 
 def expect_no_rows_lost(snapshot: Snapshot) -> None:
     """Raise StoreError if an external commit has removed log rows."""
-    _raise_if_lost(lost_in_words(snapshot))
+    _raise_if_lost(describe_lost_rows(snapshot))
 
 
 def expect_no_rows_lost_by(path: str, newest: DeltaSnapshot) -> None:

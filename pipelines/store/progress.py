@@ -48,12 +48,12 @@ class DerivedProgress:
     Attributes:
         append_seq: The last fully dispatched append, or -1.
         is_exact: The table is known to have no rows of later appends.
-        is_void: The table's `progress` row is invalid, so the table must be rebuilt.
+        is_invalidated: The table's `progress` row is invalid, so the table must be rebuilt.
     """
 
     append_seq: int
     is_exact: bool
-    is_void: bool = False
+    is_invalidated: bool = False
 
 
 def covered(snapshot: Snapshot, table: Table) -> int:
@@ -77,7 +77,7 @@ def followed_by(snapshot: Snapshot, table: Table) -> DerivedProgress:
 
 def expect_intact(snapshot: Snapshot, table: Table) -> None:
     """Raise StoreError if a derived table needs a rebuild. Consumers must not advance their offsets until then."""
-    if followed_by(snapshot, table).is_void:
+    if followed_by(snapshot, table).is_invalidated:
         raise StoreError(
             f"{table.name} does not have the rows that were dispatched to it: it was recreated, restored, modified by "
             "another tool, or copied at a different time than the log; run `commitlake dispatch --store "
@@ -99,7 +99,7 @@ def _followed(snapshot: Snapshot, table: Table) -> DerivedProgress:
         greatest = greatest_append(snapshot, table)
         is_ahead = greatest > last_append or (row is not None and row.append_seq > last_append)
         return (
-            DerivedProgress(-1, snapshot.is_empty(table), is_void=True)
+            DerivedProgress(-1, snapshot.is_empty(table), is_invalidated=True)
             if is_ahead
             else DerivedProgress(greatest, True)
         )
@@ -110,7 +110,7 @@ def _followed(snapshot: Snapshot, table: Table) -> DerivedProgress:
         and not snapshot.has_other_changes(table, _version_of(row, snapshot.version(table)))
     )
     if not is_proven:
-        return DerivedProgress(-1, snapshot.is_empty(table), is_void=True)
+        return DerivedProgress(-1, snapshot.is_empty(table), is_invalidated=True)
     # The log may have been pinned before the row was written.
     is_exact = row.append_seq <= last_append and row.table_number == snapshot.number(table)
     return DerivedProgress(min(row.append_seq, last_append), is_exact)
@@ -194,8 +194,8 @@ def plan_invalidate_progress(snapshot: Snapshot, tables: Collection[Table]) -> P
     ]
     log = _log_of(snapshot)
     of_no_table = ("", -1, -1)
-    void = [(name, -1, *of_no_table, *log, None) for name in sorted(names)]
-    return Plan((whole_table_write(snapshot, PROGRESS, [*kept, *void]),))
+    invalidated = [(name, -1, *of_no_table, *log, None) for name in sorted(names)]
+    return Plan((whole_table_write(snapshot, PROGRESS, [*kept, *invalidated]),))
 
 
 def _log_of(snapshot: Snapshot) -> tuple[str, int, str | None]:

@@ -8,7 +8,7 @@ import pyarrow as pa
 from pyspark.sql import DataFrame
 
 from commitlake.pipelines.log.message import Message, StoredMessage, message_columns, messages_of
-from commitlake.pipelines.plugins.loading import describe_exception, expect_no_control_c, text_of
+from commitlake.pipelines.plugins.loading import describe_exception, reraise_interrupt, text_of
 from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.transaction.state import TransactionState
 
@@ -70,7 +70,7 @@ def _call(
     except _CallTimeout:
         return TransactionState.UNKNOWN, f"timed out after {timeout_seconds:g} seconds (--check-timeout)"
     except BaseException as failure:
-        expect_no_control_c(failure)
+        reraise_interrupt(failure)
         return TransactionState.UNKNOWN, describe_exception(failure)
     if state is None or isinstance(state, TransactionState):
         return state or TransactionState.UNKNOWN, None

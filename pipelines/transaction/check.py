@@ -15,8 +15,8 @@ import pyarrow as pa
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.log.claims import SETTLE, lies_in, spans_of, unclaimed
-from commitlake.pipelines.log.copies import COPIES_OF_AN_APPEND, copies_of, plan_copies
+from commitlake.pipelines.log.claims import SETTLE, in_spans, spans_of, unclaimed
+from commitlake.pipelines.log.copies import MAX_COPIES_PER_APPEND, copies_of, plan_copies
 from commitlake.pipelines.log.park import immunity_seconds, parked_messages
 from commitlake.pipelines.rocketmq.names import DISCARD_TOPIC, HALF_TOPIC
 from commitlake.pipelines.rocketmq.properties import property_value, without
@@ -39,7 +39,7 @@ def plan_check(
     now_ms: int,
     run_id: str,
     last_append: int,
-    limit: int = COPIES_OF_AN_APPEND,
+    limit: int = MAX_COPIES_PER_APPEND,
     groups: Sequence[str] | None = None,
 ) -> Plan:
     """Plan to re-append the half messages that are due for a check, and to discard the exhausted ones.
@@ -71,7 +71,7 @@ def plan_check(
         return Plan((), nothing)
     details = (
         snapshot.read(COMMITLOG)
-        .where(lies_in("physical_offset", spans))
+        .where(in_spans("physical_offset", spans))
         .select(
             F.col("physical_offset").alias("source_offset"),
             "queue_offset",

@@ -11,8 +11,8 @@ from pyspark.sql import Column, DataFrame, Window, WindowSpec
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.inputs.requests import missing_message
-from commitlake.pipelines.log.claims import MARK, SETTLE, lies_in, spans_of
-from commitlake.pipelines.log.copies import COPIES_OF_AN_APPEND, copies_of, kept_body_bytes, plan_copies
+from commitlake.pipelines.log.claims import MARK, SETTLE, in_spans, spans_of
+from commitlake.pipelines.log.copies import MAX_COPIES_PER_APPEND, copies_of, kept_body_bytes, plan_copies
 from commitlake.pipelines.log.park import immunity_ms, immunity_seconds, real_place
 from commitlake.pipelines.rocketmq.flags import BORN_HOST_IPV6, COMMITTED, STORE_HOST_IPV6, TRANSACTION_BITS
 from commitlake.pipelines.rocketmq.names import HALF_TOPIC, OP_TOPIC
@@ -120,7 +120,7 @@ def ends_of(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
         .agg(F.max("physical_offset").alias("newest"))
     )
     known = ends.join(newest, "origin", "left")
-    claims = settling_claims(snapshot).drop("origin_offset").where(lies_in("source_offset", spans))
+    claims = settling_claims(snapshot).drop("origin_offset").where(in_spans("source_offset", spans))
     claims = claims.withColumnsRenamed({"source_offset": "newest", "purpose": "settled_as"})
     known = known.join(claims, "newest", "left")
     if has_imports(snapshot):
@@ -165,7 +165,7 @@ def plan_end(
     requests: DataFrame,
     now_ms: int,
     append_id: str,
-    limit: int = COPIES_OF_AN_APPEND // 2,
+    limit: int = MAX_COPIES_PER_APPEND // 2,
 ) -> Plan:
     """Plan to apply up to `limit` valid end requests, in order. `requests` is as for `ends_of`.
 

@@ -12,7 +12,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.inputs.options import InputOptions
 from commitlake.pipelines.inputs.requests import RequestSource, with_rows
 from commitlake.pipelines.inputs.stdin import spooled
-from commitlake.pipelines.log.copies import warn_of_no_copy
+from commitlake.pipelines.log.copies import warn_of_oversized
 from commitlake.pipelines.rocketmq.names import DISCARD_TOPIC
 from commitlake.pipelines.rocketmq.properties import property_value
 from commitlake.pipelines.store.commit_in_parts import commit_in_parts
@@ -172,7 +172,7 @@ def check_halves(context: JobContext, source: StateSource, checked_to: int) -> C
     def after_each(part: Mapping[str, Any]) -> None:
         groups.update(part["groups"])
         consequence = "a half message cannot be checked and remains pending until end_transactions settles it"
-        warn_of_no_copy(context, consequence, part)
+        warn_of_oversized(context, consequence, part)
 
     def appended_for(purpose: str) -> DataFrame:
         return context.store.snapshot().read_in_tasks(COMMITLOG).where(is_own & (F.col("purpose") == purpose))

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from commitlake.pipelines.broker_files.directory import BrokerDirectory
-from commitlake.pipelines.broker_files.export_note import UNDER_WAY
+from commitlake.pipelines.broker_files.export_note import STAGING_DIRECTORY
 from commitlake.pipelines.broker_files.left_behind import left_behind
 
 
@@ -67,7 +67,7 @@ def test_what_no_table_has_a_place_for_is_said(tmp_path: Path) -> None:
 
 @pytest.mark.quick
 def test_an_export_that_was_cut_short_is_said(tmp_path: Path) -> None:
-    (tmp_path / UNDER_WAY).mkdir()
+    (tmp_path / STAGING_DIRECTORY).mkdir()
     (said,) = left_behind(BrokerDirectory(str(tmp_path)), {})
     assert "interrupted export" in said
 

@@ -9,7 +9,7 @@ import pytest
 
 from commitlake.pipelines.broker_files.group_offsets import plan_advance_offsets
 from commitlake.pipelines.consume.offsets import OffsetAdvance, plan_commit
-from commitlake.pipelines.consume.queue_locks import CLOCKS_APART_MS
+from commitlake.pipelines.consume.queue_locks import MAX_CLOCK_SKEW_MS
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.head import bounds_write, read_head
 from commitlake.pipelines.store.plan import Plan
@@ -118,7 +118,7 @@ def test_a_run_with_a_clock_far_ahead_does_not_park_an_orderly_queue(
     consume(store, B + YEAR_MS, *orderly, failed=1)
     consume(store, B, *orderly, failed=1)
     # A clock as far ahead as clocks may be has it wait as long, and no longer.
-    consume(store, B + 1_000 + CLOCKS_APART_MS, *orderly, consumed=1)
+    consume(store, B + 1_000 + MAX_CLOCK_SKEW_MS, *orderly, consumed=1)
     assert offsets(store)["T", 0] == 1
 
 

@@ -25,8 +25,8 @@ from commitlake.pipelines.consume.offsets import (
 )
 from commitlake.pipelines.consume.operation import consume
 from commitlake.pipelines.consume.queue_locks import (
-    CLOCKS_APART_MS,
     LOCK_MS,
+    MAX_CLOCK_SKEW_MS,
     Lock,
     forget_renewals,
     is_held,
@@ -63,10 +63,10 @@ def lock(store: Store, queues: list[Queue], mine: Lock, now_ms: int = B) -> tupl
     ("later_ms", "has_ended"),
     [
         (0, False),
-        (LOCK_MS + CLOCKS_APART_MS, False),  # by a clock that is a minute ahead its last minute has begun
-        (LOCK_MS + CLOCKS_APART_MS + 1, True),
-        (-CLOCKS_APART_MS, False),
-        (-CLOCKS_APART_MS - 1, True),  # its writer's clock was wrong: it may say any year
+        (LOCK_MS + MAX_CLOCK_SKEW_MS, False),  # by a clock that is a minute ahead its last minute has begun
+        (LOCK_MS + MAX_CLOCK_SKEW_MS + 1, True),
+        (-MAX_CLOCK_SKEW_MS, False),
+        (-MAX_CLOCK_SKEW_MS - 1, True),  # its writer's clock was wrong: it may say any year
     ],
 )
 def test_a_lock_counts_for_clocks_a_minute_apart(later_ms: int, has_ended: bool) -> None:
@@ -79,7 +79,7 @@ def test_a_queue_is_one_runs_until_it_is_unlocked_or_its_lock_ends(store: Store)
     assert lock(store, [FIRST, SECOND], other) == ([SECOND], [FIRST])
     commit(store, lambda at: plan_unlock(at, "g", "me"))
     assert lock(store, [FIRST], other) == ([FIRST], [])
-    late = B + LOCK_MS + CLOCKS_APART_MS + 1
+    late = B + LOCK_MS + MAX_CLOCK_SKEW_MS + 1
     assert lock(store, [FIRST], replace(MINE, holder="third"), late - 1) == ([], [FIRST])
     # Renewed beside its reading, it ends later.
     renew(store, "other", B + 2 * LOCK_MS)
@@ -273,7 +273,7 @@ def test_the_offsets_of_a_run_whose_locks_were_taken_over_are_refused(two: Two) 
     two.fill(0, 0)
     thread = two.begin(orderly=True)
     two.fill(0, 0)
-    later = B + LOCK_MS + CLOCKS_APART_MS + 1_000
+    later = B + LOCK_MS + MAX_CLOCK_SKEW_MS + 1_000
     result, _ = two.run("fast", later, "--orderly")
     assert (result["consumed"], two.offsets()) == (4, {0: 4})
     two.end(thread)
@@ -293,7 +293,7 @@ def test_locks_are_renewed_while_a_run_reads(two: Two, monkeypatch: pytest.Monke
     while (renewed_until(two.store.store, lock.holder) or 0) < lock.expires_ms + 1_000:
         assert time.monotonic() < deadline
         time.sleep(0.1)
-    result, said = two.run("fast", lock.expires_ms + CLOCKS_APART_MS + 500, "--orderly")
+    result, said = two.run("fast", lock.expires_ms + MAX_CLOCK_SKEW_MS + 500, "--orderly")
     assert (result["consumed"], result["queues_left"]) == (0, 1), said
     two.end(thread)
     assert (two.result["consumed"], two.offsets()) == (2, {0: 2})

@@ -318,7 +318,7 @@ def test_rows_of_segments_that_expired_earlier_hide_nothing_that_is_owed(life: C
     assert one.store.read(CLAIMS).count() == 0
 
     assert maintain(one, FOUR, "--retention-hours", 50, "--dry-run")["rolled"] == 10
-    with mock.patch.object(expire, "COPIES_OF_AN_APPEND", 2):
+    with mock.patch.object(expire, "MAX_COPIES_PER_APPEND", 2):
         assert maintain(one, FOUR, "--retention-hours", 50)["rolled"] == 10
     one.job("dispatch", FOUR)
     assert [row.unique_key for row in one.store.half_messages.collect()] == ["open"]
@@ -484,7 +484,7 @@ def test_a_put_that_began_before_an_expiry_does_not_put_the_logs_start_back(
     for file in range(3):
         write_jsonl(source / f"{file}.jsonl", messages(2, body="b"))
     monkeypatch.setattr(counted_input, "APPEND_BYTES", 1)
-    monkeypatch.setattr(counted_input, "PARTS_OF_A_FILE", 2**40)
+    monkeypatch.setattr(counted_input, "MAX_APPENDS_PER_FILE", 2**40)
     monkeypatch.setattr(append, "ROWS_BETWEEN_BOUNDS", 1)
     begun: list[int] = []
     heads_read: list[LogHead] = []

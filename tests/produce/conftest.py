@@ -16,7 +16,7 @@ CrashAfter = Callable[[int], AbstractContextManager[None]]
 def crash_after(monkeypatch: pytest.MonkeyPatch) -> CrashAfter:
     """Make puts append one file at a time. `with crash_after(n):` expects a put that fails after n appends."""
     monkeypatch.setattr(counted_input, "APPEND_BYTES", 1)
-    monkeypatch.setattr(counted_input, "PARTS_OF_A_FILE", 2**40)
+    monkeypatch.setattr(counted_input, "MAX_APPENDS_PER_FILE", 2**40)
     plan = Put.plan
 
     @contextmanager

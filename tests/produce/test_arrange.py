@@ -40,7 +40,7 @@ def in_small_files(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(arrange, "FILE_BYTES", 4096)
     monkeypatch.setattr(arrange, "SMALL_FILE_BYTES", 4096)
     monkeypatch.setattr(counted_input, "APPEND_BYTES", 1)
-    monkeypatch.setattr(counted_input, "PARTS_OF_A_FILE", 2**40)
+    monkeypatch.setattr(counted_input, "MAX_APPENDS_PER_FILE", 2**40)
 
 
 class CutShort(Exception):
@@ -48,7 +48,7 @@ class CutShort(Exception):
 
 
 def dies_after(monkeypatch: pytest.MonkeyPatch, appends: int) -> None:
-    go_on, left = put.BatchProgress.and_also, [None] * appends
+    go_on, left = put.BatchProgress.after_append, [None] * appends
 
     def dying(
         self: put.BatchProgress, placement: put.Placement, has_written_bounds: bool
@@ -58,7 +58,7 @@ def dies_after(monkeypatch: pytest.MonkeyPatch, appends: int) -> None:
             raise CutShort
         return go_on(self, placement, has_written_bounds)
 
-    monkeypatch.setattr(put.BatchProgress, "and_also", dying)
+    monkeypatch.setattr(put.BatchProgress, "after_append", dying)
 
 
 @pytest.mark.slow

@@ -175,13 +175,13 @@ def test_the_late_cancel_of_a_put_that_was_cut_short_is_put_and_comes_to_nobody(
     for file, row in enumerate(cancelled(B + 10_000)):
         write_jsonl(directory / f"{file}.jsonl", [row])
     monkeypatch.setattr(counted_input, "APPEND_BYTES", 1)
-    monkeypatch.setattr(counted_input, "PARTS_OF_A_FILE", 2**40)
+    monkeypatch.setattr(counted_input, "MAX_APPENDS_PER_FILE", 2**40)
 
     def killed(*_: object) -> put.BatchProgress:
         raise RuntimeError("killed")
 
     with monkeypatch.context() as patched:
-        patched.setattr(put.BatchProgress, "and_also", killed)
+        patched.setattr(put.BatchProgress, "after_append", killed)
         assert store.run("put_messages", B, "--input", directory).exit_status == 1
     assert len(store.rows()) == 1
     assert store.deliver(B + 20_000)["delivered"] == 1
@@ -208,8 +208,8 @@ def test_queues_that_change_between_two_appends_of_a_batch_id_leave_each_message
         rows = [{"topic": "orders", "body": f"{file}-{n}", "sharding_key": f"c{n}"} for n in range(10)]
         write_jsonl(directory / f"{file}.jsonl", rows)
     monkeypatch.setattr(counted_input, "APPEND_BYTES", 1)
-    monkeypatch.setattr(counted_input, "PARTS_OF_A_FILE", 2**40)
-    go_on, changes = put.BatchProgress.and_also, [("update", "orders", "--queues", 2)]
+    monkeypatch.setattr(counted_input, "MAX_APPENDS_PER_FILE", 2**40)
+    go_on, changes = put.BatchProgress.after_append, [("update", "orders", "--queues", 2)]
 
     def change_and_go_on(
         self: put.BatchProgress, placement: put.Placement, has_written_bounds: bool
@@ -219,7 +219,7 @@ def test_queues_that_change_between_two_appends_of_a_batch_id_leave_each_message
             assert run.exit_status == 0, run.stderr
         return go_on(self, placement, has_written_bounds)
 
-    monkeypatch.setattr(put.BatchProgress, "and_also", change_and_go_on)
+    monkeypatch.setattr(put.BatchProgress, "after_append", change_and_go_on)
     given = ("put_messages", B, "--input", directory, "--batch-id", "mine")
     assert store.job(*given).result["appended"] == 30
     assert len({bytes(row.body) for row in store.rows()}) == len(store.rows()) == 30

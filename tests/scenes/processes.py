@@ -10,7 +10,10 @@ from enum import Enum
 from pathlib import Path
 
 # What a scene changes of a job's own limits, so that small inputs go in as several appends.
-SMALL_APPENDS = "import commitlake.pipelines.produce.counted_input as put; put.APPEND_BYTES = 1; put.PARTS_OF_A_FILE = 2**40"
+SMALL_APPENDS = (
+    "import commitlake.pipelines.produce.counted_input as put; "
+    "put.APPEND_BYTES = 1; put.MAX_APPENDS_PER_FILE = 2**40"
+)
 
 # Process groups of which Python was killed and nothing else.
 _orphans: list[int] = []

@@ -138,7 +138,7 @@ def test_a_put_of_many_appends_ends_beside_small_ones_and_compaction(
     import commitlake.pipelines.produce.counted_input as module
 
     monkeypatch.setattr(module, "APPEND_BYTES", 1)
-    monkeypatch.setattr(module, "PARTS_OF_A_FILE", 2**40)
+    monkeypatch.setattr(module, "MAX_APPENDS_PER_FILE", 2**40)
     store = new_store(mappedFileSizeCommitLog=str(SEGMENT_BYTES))
     large = write_input(tmp_path, "large", 5, 10)
     small = [write_input(tmp_path, f"small{number}", 1, 2) for number in range(3)]

@@ -111,7 +111,7 @@ def test_a_table_copied_from_before_covers_nothing_and_is_written_again(store: S
     dispatch(store)
     delete(store, MESSAGE_INDEX)
     shutil.copytree(tmp_path / "before", store.path(MESSAGE_INDEX))
-    assert followed_by(store.snapshot(), MESSAGE_INDEX).is_void
+    assert followed_by(store.snapshot(), MESSAGE_INDEX).is_invalidated
     # A merge must not make its commits as many as they were.
     assert commit(store, lambda at: plan_merge(at, MESSAGE_INDEX, fan_in=2)).counts == {}
     assert dispatch(store) == {"message_index": 4, "progress": 4}
@@ -131,11 +131,16 @@ def test_a_table_that_was_restored_to_an_earlier_version_covers_nothing_and_is_w
     beside = plan_dispatch(append_and_snapshot(store))  # another dispatch, which is about to write
     restore(store, CONSUME_QUEUE, version)
     assert store.snapshot().number(CONSUME_QUEUE) == 1  # the table has its number still
-    assert [followed_by(store.snapshot(), table).is_void for table in DERIVED] == [True, False, False, False]
+    assert [followed_by(store.snapshot(), table).is_invalidated for table in DERIVED] == [
+        True,
+        False,
+        False,
+        False,
+    ]
     with pytest.raises(StoreError, match="restored"):
         expect_intact(store.snapshot(), CONSUME_QUEUE)
     commit(store, lambda _: beside, attempts=1)
-    assert followed_by(store.snapshot(), CONSUME_QUEUE).is_void
+    assert followed_by(store.snapshot(), CONSUME_QUEUE).is_invalidated
     assert dispatch(store) == {"consume_queue": 3, "progress": 4}
     assert offsets(store, CONSUME_QUEUE) == [0, 100, 200]
     assert dispatch(store) == {}
@@ -154,7 +159,7 @@ def test_packing_keeps_what_covers_a_table_and_a_restore_shows_in_a_store_of_an_
     commit(store, lambda at: Plan((whole_table_write(at, PROGRESS, unversioned),)))
     assert [covered(store.snapshot(), table) for table in DERIVED] == [1] * 4
     restore(store, CONSUME_QUEUE, 1)
-    assert followed_by(store.snapshot(), CONSUME_QUEUE).is_void
+    assert followed_by(store.snapshot(), CONSUME_QUEUE).is_invalidated
 
 
 @pytest.mark.slow
@@ -174,7 +179,7 @@ def test_what_was_done_of_a_log_that_is_restored_counts_again_once_its_rows_are_
     restore(one.store, COMMITLOG, before)  # the log's number stays, and so do the commits that prove progress
     at = one.store.snapshot()
     assert seen_by(at, "deliver") == NOTHING_SEEN
-    assert [followed_by(at, table).is_void for table in DERIVED] == [True] * 4
+    assert [followed_by(at, table).is_invalidated for table in DERIVED] == [True] * 4
     new = ("--input", one.input({"topic": "A", "queue_id": 0, "body": "new"}))
     for job, *arguments in (("deliver",), ("put_messages", *new), ("dispatch",)):
         refused = one.job(job, B + 7_000, *arguments, exit_status=1)
@@ -231,7 +236,7 @@ def test_in_a_copy_made_in_the_order_of_names_new_appends_are_dispatched(
     copy = copied(store, tmp_path / "copy", jobs_go_on, "commitlog")
     for _ in range(appends):  # as many as were lost: the numbers are the same, the commits are others
         append(copy, MESSAGE)
-    assert followed_by(copy.snapshot(), CONSUME_QUEUE).is_void
+    assert followed_by(copy.snapshot(), CONSUME_QUEUE).is_invalidated
     dispatch(copy)
     log = [100 * place for place in range(1 + appends)]
     assert offsets(copy, CONSUME_QUEUE) == log
@@ -352,14 +357,14 @@ def test_progress_of_an_older_version_is_proven_by_the_rows_and_upgraded(
     for checksum in Path(store.path(PROGRESS)).rglob("*.crc"):
         checksum.unlink()  # then Delta is asked for the rows
     # Rows, or a row of progress, of appends that the log does not have.
-    assert followed_by(earlier, CONSUME_QUEUE) == DerivedProgress(-1, False, is_void=True)
+    assert followed_by(earlier, CONSUME_QUEUE) == DerivedProgress(-1, False, is_invalidated=True)
     for is_known in (True, False):  # the greatest append of a table, by the statistics of its files
         at = Store(store.spark, store.uri).snapshot()
         if not is_known:
             monkeypatch.setattr(Snapshot, "greatest_by_statistics", lambda *_: None)
         assert [followed_by(at, table) for table in (CONSUME_QUEUE, MESSAGE_INDEX, PARKED, CLAIMS)] == [
             DerivedProgress(1, True), DerivedProgress(1, True), DerivedProgress(-1, True,
-            is_void=True), DerivedProgress(-1, True),
+            is_invalidated=True), DerivedProgress(-1, True),
         ]  # fmt: skip
         assert seen_by(at, "deliver") == NOTHING_SEEN
     monkeypatch.undo()
@@ -393,7 +398,7 @@ def test_progress_that_another_writer_has_brought_further_is_left_to_it(store: S
     assert (seen_by(at, "deliver"), covered(at, CLAIMS)) == (ClockProgress(0, 9_000), 0)
     commit(store, lambda at: plan_invalidate_progress(at, [CONSUME_QUEUE]))
     at = store.snapshot()
-    assert [followed_by(at, table).is_void for table in DERIVED] == [
+    assert [followed_by(at, table).is_invalidated for table in DERIVED] == [
         table is CONSUME_QUEUE for table in DERIVED
     ]
     assert covered(at, CONSUME_QUEUE) == -1

@@ -12,8 +12,8 @@ pytestmark = pytest.mark.quick
 PRINTING = """
 import sys
 from rich.console import Console
-from commitlake.jobs.launch.command_line import open_what_is_closed, print_result
-open_what_is_closed()
+from commitlake.jobs.launch.command_line import guard_output_streams, print_result
+guard_output_streams()
 for line in range(20_000):
     Console(stderr=True).print("line", line)
 print("warning: one more", file=sys.stderr)
