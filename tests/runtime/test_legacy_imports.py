@@ -20,7 +20,7 @@ CHECK_IMPORTS = Path(__file__).with_name("check_imports.py")
 
 def output_of(*command: object, cwd: Path, **variables: str) -> bytes:
     process = subprocess.run(
-        list(map(str, command)), cwd=cwd, env=os.environ | variables, input=b"", capture_output=True
+        list(map(str, command)), cwd=cwd, env=os.environ | variables, capture_output=True
     )
     assert process.returncode == 0, process.stderr.decode()
     return process.stdout
@@ -47,9 +47,10 @@ def test_old_paths_import_from_the_cluster_zip(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("module", ["jobs.python_workers", "pipelines.spark_internals.python_workers"])
 def test_old_daemon_module_reports_its_port(module: str, cwd: Path) -> None:
-    port = output_of(sys.executable, "-m", module, cwd=cwd)
-    assert len(port) == 4
-    assert 0 < int.from_bytes(port) < 65_536
+    # PySpark's daemon exits with status 1 even after a clean shutdown.
+    daemon = subprocess.run([sys.executable, "-m", module], cwd=cwd, input=b"", capture_output=True)
+    assert len(daemon.stdout) == 4, daemon.stderr
+    assert 0 < int.from_bytes(daemon.stdout) < 65_536
 
 
 @pytest.mark.slow
