@@ -9,7 +9,8 @@ from typing import Any
 
 import numpy as np
 from py4j.java_gateway import JavaClass, JavaMember, JavaPackage, JVMView, is_instance_of
-from py4j.protocol import Py4JJavaError
+from py4j.protocol import Py4JError as Py4JError  # Exported for `except` clauses in other packages.
+from py4j.protocol import Py4JJavaError as Py4JJavaError
 from pyspark import SparkContext
 from pyspark.errors.exceptions.captured import CapturedException, convert_exception
 from pyspark.sql import SparkSession
