@@ -4,12 +4,12 @@ import zlib
 from collections.abc import Sequence
 from urllib.parse import unquote, urlsplit
 
-from py4j.protocol import Py4JError
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.inputs.files import InputFile, uri_hashes
 from commitlake.pipelines.spark_internals.files import hadoop_path
+from commitlake.pipelines.spark_internals.jvm import Py4JError
 
 # Spark's binaryFile source loads a whole file into memory, so larger remote files use their file system's checksum.
 MAX_SCANNED_BYTES = 32 * 1024**2

@@ -6,7 +6,6 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
-from py4j.protocol import Py4JJavaError
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import ArrayType, DataType, MapType, NullType, StringType, StructField, StructType
@@ -17,6 +16,7 @@ from commitlake.pipelines.log.ingestions import DATAFRAME, JournalBatch, Journal
 from commitlake.pipelines.produce.journaled_put import JournalChangedError, JournaledPut
 from commitlake.pipelines.produce.put_input import BatchCounts, PutOptions, put_input
 from commitlake.pipelines.spark_internals.files import hadoop_path, length_of
+from commitlake.pipelines.spark_internals.jvm import Py4JJavaError
 from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.sql_text import quoted_name
 
