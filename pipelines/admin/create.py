@@ -31,7 +31,6 @@ from commitlake.pipelines.store.tables import (
     missing_tables,
     with_creation_lock,
 )
-from commitlake.pipelines.store.tables import PLAIN_DELTA as PLAIN_DELTA
 from commitlake.schemas import DERIVED, PROGRESS, STORE_SETTINGS, TABLES, Table
 
 
