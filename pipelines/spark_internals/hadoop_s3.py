@@ -10,6 +10,7 @@ from pyspark.sql import SparkSession
 from commitlake.pipelines.spark_internals.jvm import java_session
 from commitlake.pipelines.uris import S3_SCHEMES, expect_no_secret, scheme_of
 
+S3A_FILE_SYSTEM = "org.apache.hadoop.fs.s3a.S3AFileSystem"
 # S3-compatible servers accept this signing region unless they are configured otherwise.
 DEFAULT_REGION = "us-east-1"
 

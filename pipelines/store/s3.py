@@ -13,14 +13,13 @@ from commitlake.pipelines.spark_internals.delta_log_stores import (
     select_conditional_log_store,
 )
 from commitlake.pipelines.spark_internals.hadoop_runtime import HadoopRuntime
-from commitlake.pipelines.spark_internals.hadoop_s3 import endpoint_from_environment
+from commitlake.pipelines.spark_internals.hadoop_s3 import S3A_FILE_SYSTEM, endpoint_from_environment
 from commitlake.pipelines.uris import S3_SCHEMES, expect_no_secret, scheme_of
 
 log = logging.getLogger(__name__)
 
 # True in sessions that commitlake starts. Any other application is only changed if it opts in.
 AUTO_CONFIGURE = "spark.commitlake.s3.autoConfigure"
-S3A_FILE_SYSTEM = "org.apache.hadoop.fs.s3a.S3AFileSystem"
 
 AWS_SDK_VERSION = "2.29.52"
 # The SDK modules that S3A needs, instead of the bundle of every AWS service. Spark ships their other dependencies.
