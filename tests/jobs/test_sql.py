@@ -229,7 +229,7 @@ def test_as_of_a_past_time(commitlake, store):
     [
         ("yesterday-ish", "expected a timestamp"),
         ("1999-01-01", "the store"),
-        ("1000000", "there is nothing to read"),
+        ("1000000", "as of 1970-01-01T00:16:40.000Z"),
         ("9223372036854775808", "expected epoch milliseconds of the years 1970 to 9999"),
         ("99999999999999999999999", "1970 to 9999"),
         ("²²²²²", "expected a timestamp"),
