@@ -164,13 +164,13 @@ def test_a_put_that_was_planned_while_the_store_was_master_is_refused_once_it_fo
     source, write = old.input({"topic": "T", "body": "old"}), committing._write
     copied = list[int]()
 
-    def after_it_follows(store: Store, *arguments: Any) -> None:
-        if store.uri == old.store.uri:
+    def after_it_follows(store: Store, writes: Any, *arguments: Any) -> None:
+        if store.uri == old.store.uri and writes[0].table.name == "commitlog":
             monkeypatch.setattr(committing, "_write", write)
             joined = follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), B)
             copied.append(joined.master.end)
             assert joined.replica_id == "1"
-        write(store, *arguments)
+        write(store, writes, *arguments)
 
     monkeypatch.setattr(committing, "_write", after_it_follows)
     assert old.run("put_messages", B, "--input", source).exit_status == 2
@@ -301,8 +301,8 @@ def test_a_put_in_flight_is_refused_also_where_the_run_was_killed_once_it_had_ta
     source, write = old.input({"topic": "T", "body": "old"}), committing._write
     steps = list[str]()
 
-    def after_it_follows(store: Store, *arguments: Any) -> None:
-        if store.uri == old.store.uri:
+    def after_it_follows(store: Store, writes: Any, *arguments: Any) -> None:
+        if store.uri == old.store.uri and writes[0].table.name == "commitlog":
             monkeypatch.setattr(committing, "_write", write)
             with monkeypatch.context() as killed:
                 killed.setattr(follow, "_fence", lambda *_: sys.exit(9))
@@ -310,7 +310,7 @@ def test_a_put_in_flight_is_refused_also_where_the_run_was_killed_once_it_had_ta
             steps.append("killed")
             replicate(old.store.uri, new.store.uri)  # nothing is new, so nothing else takes the put's number
             steps.append("made again")
-        write(store, *arguments)
+        write(store, writes, *arguments)
 
     monkeypatch.setattr(committing, "_write", after_it_follows)
     assert old.run("put_messages", B, "--input", source).exit_status == 2
