@@ -109,7 +109,7 @@ class Simulation:
             yield f"consume {group}", job("consume", "--group", group, "--topic", TOPIC, *listener)
         yield "observe", partial(self.save_log, self.store, str(day))
         replicate = job("replicate", "--master", self.store, store=self.replica)
-        if day % 3 == 1:
+        if day % 3 == 1 or is_last:
             yield "replicate", replicate
         yield "maintain", job("maintain", "--scheduled")
         if day % VACUUM_EVERY_DAYS == VACUUM_EVERY_DAYS - 1:
