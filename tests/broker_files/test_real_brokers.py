@@ -109,7 +109,14 @@ def test_archive_ignores_the_brokers_retention(
 ) -> None:
     store = Store(spark, str(tmp_path / "store"))
     run = succeed(
-        "import_store", store, "--from", golden_broker("a"), "--broker-conf", BROKERS / "archive-expires.conf"
+        "import_store",
+        store,
+        "--from",
+        golden_broker("a"),
+        "--broker-conf",
+        BROKERS / "archive-expires.conf",
+        "--set",
+        "clockAheadMaxSec=0",
     )
     assert "keeps all messages" in run.stderr
     assert "fileReservedTime" not in store.settings.given
