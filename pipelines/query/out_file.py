@@ -1,5 +1,6 @@
 """Write the `--out` file of a command atomically, on the driver's file system."""
 
+import shutil
 import uuid
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -104,6 +105,8 @@ def _replacing(out: Path) -> Iterator[BinaryIO]:
     temporary = target.with_name(f".commitlake-{uuid.uuid4().hex}")
     try:
         with temporary.open("wb") as file:
+            if target.exists():
+                shutil.copymode(target, temporary)
             yield file
         temporary.replace(target)
     except (ConnectionError, TimeoutError):

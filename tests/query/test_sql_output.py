@@ -8,6 +8,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from commitlake.pipelines.query.encoding import CsvEncoder
+from commitlake.pipelines.query.out_file import write_text
 from commitlake.pipelines.views.read import RELATIONS
 from tests.conftest import run_job
 
@@ -61,6 +62,12 @@ def test_parquet_keeps_types_and_order(sql, tmp_path):
     ]
     assert sql(f"{query} WHERE id < 0", "--out", tmp_path / "a.parquet").result["rows"] == 0
     assert pq.read_table(tmp_path / "a.parquet").shape == (0, 5)
+
+
+def test_replaced_file_keeps_its_permissions(tmp_path):
+    (tmp_path / "a").touch(mode=0o600)
+    write_text(tmp_path / "a", "private")
+    assert (tmp_path / "a").stat().st_mode & 0o777 == 0o600
 
 
 def test_failed_query_keeps_the_previous_file(sql, tmp_path):
