@@ -141,7 +141,7 @@ def test_requests_about_no_message_are_refused(life: Callable[..., Life]) -> Non
     assert "no message 12345 is in the log" in run.stderr
     assert "no message 00000000000000000000000000000000 is in the log" in run.stderr
     run = store.job("send_back", B, "--group", "g", "--input", store.input({"offset": 0}), exit_status=2)
-    assert (run.result["error_code"], "'offset'" in run.stderr) == ("INPUT_UNKNOWN_COLUMN", True)
+    assert (run.result["error_code"], "column offset;" in run.stderr) == ("INVALID_REQUESTS", True)
     assert len(store.rows()) == 1
 
 
