@@ -4,6 +4,7 @@ import time
 from datetime import datetime
 
 from pyspark.sql import SparkSession
+from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.rocketmq.times import FIRST_MS, LAST_MS
@@ -14,9 +15,9 @@ MILLISECONDS_DIGITS = range(5, 20)
 
 # Neither depends on the session time zone: appending Z fails only if the text already has a zone.
 _TIMESTAMP_MS = (
-    "unix_millis(coalesce(try_cast(:text || 'Z' AS TIMESTAMP_LTZ), try_cast(:text AS TIMESTAMP_LTZ)))"
+    "unix_millis(coalesce(try_cast(text || 'Z' AS TIMESTAMP_LTZ), try_cast(text AS TIMESTAMP_LTZ)))"
 )
-_DATE_MS = "unix_date(try_cast(:text AS DATE)) * 86400000L"
+_DATE_MS = "unix_date(try_cast(text AS DATE)) * 86400000L"
 
 
 def epoch_ms(spark: SparkSession, option: str, value: str | int | datetime) -> int:
@@ -40,7 +41,8 @@ def epoch_ms(spark: SparkSession, option: str, value: str | int | datetime) -> i
         except BadInput:
             pass  # Spark also accepts partial dates and named zones
     expression = _TIMESTAMP_MS if ":" in text else _DATE_MS
-    found = spark.sql(f"SELECT {expression}", args={"text": text}).collect()[0][0] if text.isascii() else None
+    literal = spark.range(1).select(F.lit(text if text.isascii() else "").alias("text"))
+    found = literal.selectExpr(expression).collect()[0][0]
     if found is None:
         raise BadInput(
             f"{option} is {value!r}; expected a timestamp like 2026-11-21T07:20:58 or epoch milliseconds",
