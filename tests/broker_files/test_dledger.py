@@ -243,7 +243,7 @@ def test_which_member_and_how_far_has_to_be_known(spark: SparkSession, member: M
     member.write()
     (member.root / "dledger-n1" / "data").mkdir(parents=True)
     assert "has dledger-n0 and dledger-n1" in complaint()
-    assert "in dledger-n2 (enable" in complaint(dLegerSelfId="n2")
+    assert "in dledger-n2," in complaint(dLegerSelfId="n2")
     assert offsets(member.log(spark, dLegerSelfId="n0")) == [one.physical_offset for one in member.records]
     assert "has no commitlog/" in complaint(enableDLegerCommitLog="false")
     (member.root / "dledger-n1" / "data").rmdir()
