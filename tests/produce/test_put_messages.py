@@ -155,13 +155,15 @@ def test_bad_rows_of_an_input_to_be_arranged_are_named_by_their_lines(
 
 def test_lines_without_text_count_as_lines(commitlake: Commitlake, store: Store, tmp_path: Path) -> None:
     good, bad = '{"topic": "orders", "body": "a"}\n', '{"topic": "orders"}\n'
+    source = tmp_path / "input"
+    source.mkdir()
     for name, text in {
         "a.jsonl": "\n" + good + "  \n" + good,
         "b.jsonl": "\n" + good + bad + " \t\n\n" + bad,
         "c.jsonl": bad,
     }.items():
-        (tmp_path / name).write_text(text)
-    run = put(commitlake, store, tmp_path)
+        (source / name).write_text(text)
+    run = put(commitlake, store, source)
     listed = [line.split(":")[0] for line in run.stderr.splitlines() if "body is missing" in line]
     assert [line.strip() for line in listed] == ["b.jsonl line 3", "b.jsonl line 6", "c.jsonl line 1"]
 
