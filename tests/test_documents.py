@@ -30,7 +30,7 @@ def test_reference_pages_are_current() -> None:
 @pytest.mark.quick
 def test_storage_format_covers_every_table() -> None:
     page = (PROJECT / "docs" / "tables.md").read_text(encoding="utf-8")
-    assert [table.name for table in TABLES if f"`{table.name}`" not in page] == []
+    assert [table.name for table in TABLES if not re.search(rf"(`|# ){table.name}\b", page)] == []
 
 
 @pytest.mark.quick

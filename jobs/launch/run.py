@@ -26,6 +26,9 @@ from commitlake.pipelines.store.commit import CommitResult
 from commitlake.pipelines.store.plan import Plan
 from commitlake.pipelines.store.snapshot import Snapshot
 
+# These evaluate the user's own expressions or display times, so the profile's SQL dialect and time zone apply.
+FOLLOW_THE_PROFILE = ("consume", "query", "redrive", "shell", "sql", "tail", "validate")
+
 
 @dataclass
 class Run(BaseRun):
@@ -64,9 +67,7 @@ class Run(BaseRun):
         )
         if is_main:
             self._notice_control_c()  # PySpark installs its own handler
-        # A user's own SQL follows the dialect and time zone of their profile.
-        if self.job not in ("sql", "shell"):
-            self.at_end.enter_context(engine_settings(spark))
+        self.at_end.enter_context(engine_settings(spark, keep_dialect=self.job in FOLLOW_THE_PROFILE))
         enable_file_systems(spark, self.options)
         return spark
 

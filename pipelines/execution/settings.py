@@ -21,12 +21,8 @@ def batch_settings(max_message_bytes: int) -> dict[str, str]:
     }
 
 
-# Results depend on these, so they override the caller's values.
-REQUIRED = {
-    # A missing or corrupt file must fail the job instead of dropping its rows.
-    "spark.sql.files.ignoreMissingFiles": "false",
-    "spark.sql.files.ignoreCorruptFiles": "false",
-    # The dialect in which the engine's expressions are written.
+# The dialect in which the engine's expressions are written.
+DIALECT = {
     "spark.sql.ansi.enabled": "true",
     "spark.sql.ansi.doubleQuotedIdentifiers": "false",
     "spark.sql.ansi.enforceReservedKeywords": "false",
@@ -35,6 +31,14 @@ REQUIRED = {
     "spark.sql.parser.quotedRegexColumnNames": "false",
     "spark.sql.session.timeZone": "UTC",
     "spark.sql.timestampType": "TIMESTAMP_LTZ",
+}
+
+# Results depend on these, so they override the caller's values.
+REQUIRED = {
+    # A missing or corrupt file must fail the job instead of dropping its rows.
+    "spark.sql.files.ignoreMissingFiles": "false",
+    "spark.sql.files.ignoreCorruptFiles": "false",
+    **DIALECT,
     # Replacing a table must also remove the partitions that have no new rows.
     "spark.sql.sources.partitionOverwriteMode": "STATIC",
     # Both would shuffle or merge files whose layout readers prune by.
@@ -74,10 +78,11 @@ def configured_settings(spark: SparkSession) -> dict[str, str]:
 
 
 @contextmanager
-def engine_settings(spark: SparkSession) -> Iterator[None]:
-    """Apply the engine's settings to a session for the duration of the block."""
+def engine_settings(spark: SparkSession, *, keep_dialect: bool = False) -> Iterator[None]:
+    """Apply the engine's settings to a session for the duration of the block, except DIALECT if `keep_dialect`."""
     before = configured_settings(spark)
-    overrides = engine_overrides(before)
+    kept = DIALECT if keep_dialect else {}
+    overrides = {name: value for name, value in engine_overrides(before).items() if name not in kept}
     for name, value in overrides.items():
         spark.conf.set(name, value)
     try:

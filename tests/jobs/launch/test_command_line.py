@@ -17,7 +17,7 @@ from rich.text import Text
 
 from commitlake.jobs.launch.cli import COMMAND_GROUPS, JOBS, application, load_command
 from commitlake.jobs.launch.command_line import summary
-from commitlake.jobs.launch.examples import EXAMPLES, epilog
+from commitlake.jobs.launch.examples import EXAMPLES
 from commitlake.jobs.launch.progress_bar import Speed, Tasks
 from tests.conftest import PROJECT, run_job
 
@@ -38,9 +38,7 @@ def in_a_process(code: str, **environment: str) -> subprocess.CompletedProcess:
 @pytest.mark.parametrize("job", JOBS)
 def test_every_job_has_an_example_that_parses(job, monkeypatch):
     monkeypatch.chdir(PROJECT)
-    app = typer.Typer(add_completion=False)
-    app.command(name=job, epilog=epilog(job))(getattr(import_module(f"commitlake.jobs.{job}"), job))
-    command = typer.main.get_command(app)
+    command = load_command(job)
     name, *arguments = shlex.split(EXAMPLES[job])
     assert name == job
     command.make_context(job, arguments)  # raises for an option that is wrong or missing
