@@ -16,7 +16,7 @@ from commitlake.pipelines.errors import TableMissingError
 from commitlake.pipelines.rocketmq.settings import Settings
 from commitlake.pipelines.spark_internals.arrow import frame_of
 from commitlake.pipelines.spark_internals.delta_file_lists import ListedFile
-from commitlake.pipelines.spark_internals.delta_log import DeltaSnapshot, DeltaTable
+from commitlake.pipelines.spark_internals.delta_log import STRICT_READ, DeltaSnapshot, DeltaTable
 from commitlake.pipelines.spark_internals.files import read_bytes
 from commitlake.pipelines.spark_internals.lost_rows import LostRows
 from commitlake.pipelines.store.cache import StoreCache
@@ -217,7 +217,7 @@ class Snapshot:
             rows = self.store.tiny_files.read(sizes, columns)
             if rows is not None:
                 return rows
-        return self.store.spark.read.schema(columns).parquet(*map(literal_path, sizes))
+        return self.store.spark.read.schema(columns).options(**STRICT_READ).parquet(*map(literal_path, sizes))
 
     def files(self, table: Table) -> DataFrame:
         """Return the pinned version's files: `path`, `partitionValues`, `size` and `stats` (JSON)."""
