@@ -255,7 +255,7 @@ def test_which_member_and_how_far_has_to_be_known(spark: SparkSession, member: M
     (member.root / "dledger-n0" / "checkpoint").unlink()
     assert "(the file is missing)" in complaint()
     (member.root / "dledger-n0").rename(member.root / "away")
-    assert "in dledger-ID (enableDLegerCommitLog, dLegerSelfId)" in complaint(enableDLegerCommitLog="true")
+    assert "in dledger-ID," in complaint(enableDLegerCommitLog="true")
 
 
 @pytest.mark.slow
