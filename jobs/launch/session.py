@@ -4,7 +4,7 @@ import logging
 
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.broker_files.data_source import RocketmqStore
+from commitlake.pipelines.broker_files.data_source import FILTER_PUSHDOWN, register_data_source
 from commitlake.pipelines.runtime.profiles import (
     active_profile,
     add_java_options,
@@ -54,9 +54,9 @@ def tuned_session(
     """
     settings = merge_settings(_startup_settings(is_small, is_short), more)
     spark = start_session(app_name, settings, None if runs_users_code else _SKIP_DATA_SOURCE_DISCOVERY)
-    spark.dataSource.register(RocketmqStore)
     # Lets rocketmq_store skip files. A custom profile may not set it.
-    spark.conf.set("spark.sql.python.filterPushdown.enabled", "true")
+    spark.conf.set(FILTER_PUSHDOWN, "true")
+    register_data_source(spark)
     # A missing or corrupt file must fail the job instead of silently dropping rows.
     for name in ("ignoreMissingFiles", "ignoreCorruptFiles"):
         spark.conf.set(f"spark.sql.files.{name}", "false")

@@ -3,18 +3,20 @@
     spark.dataSource.register(RocketmqStore)
     spark.read.format("rocketmq_store").load("broker/store").where("physical_offset >= 65536")
 
-Each segment file is one partition. On Spark 4.1 with `spark.sql.python.filterPushdown.enabled`, a predicate on
-`physical_offset` prunes segments; otherwise Spark filters the rows after reading them. Corrupt ranges are skipped.
+Each segment file is one partition, and corrupt ranges are skipped. `register_data_source` registers a variant that also
+prunes segments by `physical_offset`, if the session allows it.
 
 Unlike `import_store`, the data source does not apply the broker's crash recovery or compute due times.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from typing import Any
 
 import pyarrow as pa
-from pyspark.sql import datasource  # Spark 4.0 has no filter classes, so they are not imported by name
+from pyspark.sql import (
+    SparkSession,
+    datasource,  # Spark 4.0 has no filter classes, so they are not imported by name
+)
 from pyspark.sql.datasource import DataSource, DataSourceReader, InputPartition
 from pyspark.sql.pandas.types import from_arrow_schema
 from pyspark.sql.types import StructType
@@ -25,6 +27,7 @@ from commitlake.pipelines.broker_files.rows import SegmentSplit, piece_rows
 from commitlake.pipelines.broker_files.segments import read_segments
 from commitlake.pipelines.errors import BadInput
 
+FILTER_PUSHDOWN = "spark.sql.python.filterPushdown.enabled"
 LAST_OFFSET = 2**63 - 1
 SEGMENT_SIZE = "mappedFileSizeCommitLog"
 
@@ -44,11 +47,6 @@ class RocketmqStore(DataSource):
         return from_arrow_schema(SCHEMA)
 
     def reader(self, schema: StructType) -> "RocketmqStoreReader":
-        if not self.options.get("path"):
-            raise BadInput(
-                'No path was given. Call .load("DIR") with a broker\'s storePathRootDir.',
-                code="BROKER_LOG_NOT_FOUND",
-            )
         return RocketmqStoreReader(self.options)
 
 
@@ -86,26 +84,14 @@ class RocketmqStoreReader(DataSourceReader):
     """Plans one task per segment. Each task parses a few megabytes at a time."""
 
     def __init__(self, options: Mapping[str, str]) -> None:
+        if not options.get("path"):
+            raise BadInput(
+                'No path was given. Call .load("DIR") with a broker\'s storePathRootDir.',
+                code="BROKER_LOG_NOT_FOUND",
+            )
         self._directory = BrokerDirectory(options["path"])
         self._options = options
         self._range = PhysicalRange()
-
-    @property
-    def pushFilters(self) -> Callable[..., Iterable["datasource.Filter"]]:
-        """Spark's pushdown hook, made optional.
-
-        If pushdown is disabled, Spark rejects a reader whose `pushFilters.__func__` is not the default method, and a
-        reader cannot see that setting. Pruning is only an optimization here, so the hook identifies itself as the default.
-        """
-
-        def prune(filters: list["datasource.Filter"]) -> Iterable["datasource.Filter"]:
-            for condition in filters:
-                self._range = self._range.narrowed(condition)
-            return filters  # only whole segments are pruned, so Spark must still apply every filter
-
-        hook: Any = prune
-        hook.__func__ = getattr(DataSourceReader, "pushFilters", None)
-        return prune
 
     def partitions(self) -> list[InputPartition]:
         return [
@@ -125,3 +111,25 @@ class RocketmqStoreReader(DataSourceReader):
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         if isinstance(partition, SegmentSplit):  # Spark passes None if there are no partitions
             yield from piece_rows(self._directory, partition, LogColumns())
+
+
+class PruningReader(RocketmqStoreReader):
+    """Skips the segments that the predicates on `physical_offset` exclude."""
+
+    def pushFilters(self, filters: list["datasource.Filter"]) -> Iterable["datasource.Filter"]:
+        for condition in filters:
+            self._range = self._range.narrowed(condition)
+        return filters  # only whole segments are pruned, so Spark must still apply every filter
+
+
+class PruningRocketmqStore(RocketmqStore):
+    """RocketmqStore with filter pushdown. A separate class, because Spark rejects its reader if pushdown is disabled."""
+
+    def reader(self, schema: StructType) -> PruningReader:
+        return PruningReader(self.options)
+
+
+def register_data_source(spark: SparkSession) -> None:
+    """Register `rocketmq_store`, with segment pruning if `spark.sql.python.filterPushdown.enabled` is true (Spark 4.1)."""
+    has_pushdown = str(spark.conf.get(FILTER_PUSHDOWN, "false")).lower() == "true"
+    spark.dataSource.register(PruningRocketmqStore if has_pushdown else RocketmqStore)

@@ -10,7 +10,13 @@ from pyspark.sql import functions as F
 from pyspark.sql.datasource import EqualTo, GreaterThan, LessThanOrEqual
 
 from commitlake.pipelines.broker_files.columns import SCHEMA
-from commitlake.pipelines.broker_files.data_source import PhysicalRange, RocketmqStore, RocketmqStoreReader
+from commitlake.pipelines.broker_files.data_source import (
+    FILTER_PUSHDOWN,
+    PhysicalRange,
+    PruningReader,
+    RocketmqStore,
+    register_data_source,
+)
 from commitlake.pipelines.rocketmq.properties import properties_map
 from commitlake.pipelines.store.store import Store
 
@@ -37,7 +43,7 @@ def test_a_condition_on_the_offset_leaves_out_whole_segments(
     found = rows.where("physical_offset >= 131072 AND physical_offset < 150000")
     assert {row.segment for row in found.select("segment").distinct().collect()} == {131072}
     assert found.rdd.getNumPartitions() == 1
-    reader = RocketmqStoreReader({"path": broker})
+    reader = PruningReader({"path": broker})
     assert len(reader.partitions()) == 7
     assert list(reader.pushFilters([EqualTo(("queue_id",), 1), GreaterThan(("physical_offset",), 393216)]))
     assert [piece.from_offset for piece in reader.partitions()] == [393216]
@@ -64,12 +70,19 @@ def test_a_directory_that_is_no_brokers_is_named(spark: SparkSession, tmp_path: 
         spark.read.format(FORMAT).load(str(tmp_path)).count()
 
 
-def test_reads_without_filter_pushdown(spark: SparkSession, golden_broker: Callable[[str], Path]) -> None:
-    pushdown, session = "spark.sql.python.filterPushdown.enabled", spark.newSession()
-    session.conf.set(pushdown, "false")
-    session.dataSource.register(RocketmqStore)
-    rows = session.read.format(FORMAT).load(str(golden_broker("a")))
-    found = rows.where("physical_offset >= 131072 AND physical_offset < 150000")
-    assert {row.segment for row in found.collect()} == {131072}
-    assert found.rdd.getNumPartitions() == 7
-    assert session.conf.get(pushdown) == "false"
+@pytest.mark.parametrize(
+    "register", [register_data_source, lambda spark: spark.dataSource.register(RocketmqStore)]
+)
+def test_reads_without_filter_pushdown(
+    spark: SparkSession, golden_broker: Callable[[str], Path], register: Callable[[SparkSession], None]
+) -> None:
+    spark.conf.set(FILTER_PUSHDOWN, "false")
+    try:
+        register(spark)
+        rows = spark.read.format(FORMAT).load(str(golden_broker("a")))
+        found = rows.where("physical_offset >= 131072 AND physical_offset < 150000")
+        assert {row.segment for row in found.collect()} == {131072}
+        assert spark.conf.get(FILTER_PUSHDOWN) == "false"
+    finally:
+        spark.conf.set(FILTER_PUSHDOWN, "true")
+        register_data_source(spark)

@@ -5,12 +5,12 @@ from functools import wraps
 
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.broker_files.data_source import RocketmqStore
+from commitlake.pipelines.broker_files.data_source import register_data_source
 from commitlake.pipelines.runtime import session
 
 
 @wraps(session.spark_session, assigned=("__doc__",))
 def spark_session(app_name: str = "commitlake", settings: Mapping[str, str] | None = None) -> SparkSession:
     spark = session.spark_session(app_name, settings)
-    spark.dataSource.register(RocketmqStore)
+    register_data_source(spark)
     return spark
