@@ -24,7 +24,8 @@ def maintain(
         bool,
         typer.Option(
             "--force",
-            help="Apply fileReservedTime (72 hours if unset) outside the deleteWhen hours, and skip the --now check.",
+            help="Apply fileReservedTime outside the deleteWhen hours, and skip the --now check. "
+            "If it is unset, 72 hours apply, except in an imported store.",
         ),
     ] = False,
     dry_run: Annotated[

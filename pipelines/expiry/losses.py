@@ -6,7 +6,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.dispatch.entries import has_queue_entry
 from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.rocketmq.names import RETRY_PREFIX
+from commitlake.pipelines.rocketmq.names import RESERVED_GROUP_PREFIX, RETRY_PREFIX
 from commitlake.pipelines.rocketmq.queue_slots import next_in_queue
 from commitlake.pipelines.store.floors import in_deleted_queue
 from commitlake.pipelines.store.snapshot import Snapshot
@@ -37,6 +37,8 @@ def group_losses(snapshot: Snapshot, last_segment: int) -> GroupLosses:
     )
     unread = (
         read_view(snapshot, "consumer_progress")
+        # System groups hold a broker's bookkeeping positions, not unread messages.
+        .where(~F.col("group").startswith(RESERVED_GROUP_PREFIX))
         .join(queues, ["topic", "queue_id"])
         .select(
             "group",

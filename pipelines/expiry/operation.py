@@ -12,6 +12,7 @@ from commitlake.pipelines.expiry.losses import GroupLosses
 from commitlake.pipelines.expiry.retention import HOUR_MS, is_delete_hour
 from commitlake.pipelines.spark_internals.delta_log import is_delta_table
 from commitlake.pipelines.store.context import JobContext
+from commitlake.pipelines.store.floors import read_floors
 from commitlake.pipelines.store.replicas import plan_forget, read_slaves
 from commitlake.pipelines.store.result import OMIT_IF_NONE, OperationResult
 from commitlake.pipelines.store.role import expect_master
@@ -58,7 +59,8 @@ def maintain(
     Args:
         retention_hours: Delete segments older than this now. Default: apply `fileReservedTime`, if it is set, during
             the `deleteWhen` hours.
-        force: Apply `fileReservedTime` (72 hours if unset) at any hour, and accept a clock far in the future.
+        force: Apply `fileReservedTime` at any hour, and accept a clock far in the future. If the setting is unset,
+            72 hours apply, except in an imported store.
         dry_run: Report what would be deleted and compacted, without writing.
         forget_replica: Id of a decommissioned slave to unregister, so that it no longer blocks retention.
         scheduled: Do no maintenance outside the `deleteWhen` hours, so that a scheduler can call this every hour.
@@ -125,12 +127,13 @@ def _expect_plausible_clock(context: JobContext) -> None:
 def hours_kept(context: JobContext, retention_hours: int | None, force: bool) -> int | None:
     """Return the retention period in hours, or None if this run deletes no segments.
 
-    Unlike a broker, which defaults to 72 hours, a store keeps everything until retention is requested.
+    Unlike a broker, which defaults to 72 hours, a store keeps everything until retention is requested. `force` requests
+    that default, except in an imported store, whose broker may have had a longer retention.
     """
     settings = context.store.settings
     if retention_hours is not None:
         return retention_hours
-    if not force and "fileReservedTime" not in settings.given:
+    if "fileReservedTime" not in settings.given and (not force or read_floors(context.store.snapshot())):
         context.info(
             "retention is off because fileReservedTime is not set; use --retention-hours N to delete old segments"
         )

@@ -431,8 +431,16 @@ def test_a_store_made_without_a_retention_keeps_all_until_somebody_asks(
     given: dict[str, str], asked: tuple[int | None, bool], hours: int | None
 ) -> None:
     run = mock.Mock(now_ms=FOUR, store=mock.Mock(settings=Settings.of(given)))
-    assert hours_kept(run, *asked) == hours
+    with mock.patch("commitlake.pipelines.expiry.operation.read_floors", return_value={}):
+        assert hours_kept(run, *asked) == hours
     assert run.info.called == (hours is None)
+
+
+@pytest.mark.parametrize(("given", "hours"), [({}, None), ({"fileReservedTime": "720"}, 720)])
+def test_force_applies_no_default_retention_to_an_import(given: dict[str, str], hours: int | None) -> None:
+    run = mock.Mock(now_ms=FOUR, store=mock.Mock(settings=Settings.of(given)))
+    with mock.patch("commitlake.pipelines.expiry.operation.read_floors", return_value={"timer": 0}):
+        assert hours_kept(run, None, force=True) == hours
 
 
 @pytest.mark.slow

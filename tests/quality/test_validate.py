@@ -186,7 +186,7 @@ def test_a_start_of_ones_own_and_nothing_since(a_copy: Store) -> None:
     ("arguments", "sentence"),
     [
         (("--suite", "smell"), "--suite is 'smell'; expected one of log: "),
-        (("--full", "--since-append-seq", "1"), "expected one of them"),
+        (("--full", "--since-append-seq", "1"), "--full and --since-append-seq"),
         (("--since-append-seq", "99"), "--since-append-seq is 99; the log's last append is 3"),
     ],
 )
