@@ -86,7 +86,7 @@ def test_a_new_expectation_is_asked_of_all_messages_and_a_broken_one_again(
         (("--expectations", f"{EXPECTED}:columns"), "--expectations needs --topic"),
         (("--topic", "orders"), "require --expectations"),
         (("--expectations", f"{EXPECTED}:columns", "--topic", "ordres"), "no topic 'ordres'"),
-        (("--expectations", f"{EXPECTED}:nothing", "--topic", "orders"), "gives int; expected sentences"),
+        (("--expectations", f"{EXPECTED}:nothing", "--topic", "orders"), "returned int; expected a mapping"),
         (("--expectations", f"{EXPECTED}:of_a_table", "--topic", "orders"), "is not row-level"),
         (("--expectations", f"{EXPECTED}:misspelt", "--topic", "orders"), "body_txt"),
         (("--expectations", f"{EXPECTED}:of_numbers", "--topic", "orders"), "CAST_INVALID_INPUT"),
