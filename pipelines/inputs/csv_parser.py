@@ -27,6 +27,7 @@ _QUOTED_TEXT = {
     "backslash": re.compile(r'(?:[^"\\]++|\\.?)*+', re.DOTALL),
 }
 _BACKSLASH_ESCAPE = re.compile(r'\\(["\\])')
+_UNQUOTED_LINE_BREAK = re.compile(r'(?!")[^\r\n]*+[\r\n]')
 _QUOTING_ADVICE = 'write a quote inside a field as "", or pass --csv-escape backslash if the file uses \\"'
 
 
@@ -118,6 +119,11 @@ def csv_records(
             yield record
         elif len(record.fields) != len(header):
             yield record._replace(problem=f"expected {len(header)} fields, as in the header: {names}")
+        elif len(header) == 1 and _UNQUOTED_LINE_BREAK.match(record.text):
+            # With more columns, the field count exposes rows that mixed line endings have merged.
+            yield record._replace(
+                problem="an unquoted field has a line break; quote it, or use one line ending"
+            )
         elif _is_header(record, keys):
             yield record._replace(
                 problem="the header is repeated; pass the files separately instead of concatenating them"
@@ -197,7 +203,8 @@ def _is_title(row: CsvRecord, header: Sequence[str], known_names: int) -> bool:
     """Return whether a row above the header can be skipped because it does not have the shape of data."""
     if known_names > 1:
         return _filled(row.fields) == 1 or len(row.fields) != len(header)
-    return _filled(header) > 1 and _filled(row.fields) == 1 and bool(row.fields[0])
+    # Above two unrecognized names, a single cell is as likely to be the header itself.
+    return _filled(header) + known_names > 2 and _filled(row.fields) == 1 and bool(row.fields[0])
 
 
 def _records(texts: Iterable[str], name: str, dialect: CsvDialect) -> Iterator[CsvRecord]:
@@ -208,7 +215,7 @@ def _records(texts: Iterable[str], name: str, dialect: CsvDialect) -> Iterator[C
         if '"' in line or dialect.is_padded:
             yield _quoted_record(line, lines, f"{name} line {number}", dialect)
         else:
-            text = line.rstrip("\r")
+            text = line.rstrip("\r\n")
             yield CsvRecord([field or None for field in text.split(dialect.delimiter)], text)
 
 
@@ -236,7 +243,7 @@ def _quoted_record(
             parts.append(line[start:end])
             start = end + 1
         end = line.find(dialect.delimiter, start)
-        unquoted = (line[start:].rstrip("\r") if end < 0 else line[start:end]).rstrip(padding)
+        unquoted = (line[start:].rstrip("\r\n") if end < 0 else line[start:end]).rstrip(padding)
         start = len(line) + 1 if end < 0 else end + 1
         if not parts:
             fields.append(unquoted or None)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.inputs import limits
 from commitlake.pipelines.inputs.column_names import MESSAGE_COLUMNS, map_columns
-from commitlake.pipelines.inputs.csv_parser import DELIMITERS, csv_records
+from commitlake.pipelines.inputs.csv_parser import DELIMITERS, csv_records, detect_dialect
 from commitlake.pipelines.inputs.decoding import SAMPLE_SIZE, decode
 from commitlake.pipelines.inputs.detection import detect_layout
 from commitlake.pipelines.inputs.json_parser import json_records
@@ -121,6 +121,17 @@ def test_spark_reads_every_dialect_alike(spark, tmp_path_factory, files, rows, d
             gzip.compress(content) if index % 2 else content
         )
     assert [tuple(row[name] for name in COLUMNS) for row in read_messages(spark, directory)] == rows * count
+
+
+@pytest.mark.parametrize("text", ["name,\nann,x\nbob,y\n", "comment\n\nhello; world\nfoo; bar\n"])
+def test_unrecognized_header_is_not_taken_for_a_title(text):
+    assert detect_dialect(text, "a.csv", InputOptions(), ()).header_row == 0
+
+
+@pytest.mark.parametrize("text", ['body\n"a\rb"\nc\rd\n', 'body\r"a\nb"\rc\nd\n'])
+def test_mixed_line_endings_do_not_merge_single_column_rows(text):
+    records = csv_records([text], "a.csv", InputOptions(), {"body"}, ("body",))
+    assert [record.problem is None for record in records] == [True, False]
 
 
 def test_records_span_chunk_boundaries():
