@@ -16,7 +16,7 @@ from commitlake.jobs.launch.printable import printable
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.health.check import Check, Verdict, bad, run_checks
-from commitlake.pipelines.health.machine import SET_UP, machine_looks
+from commitlake.pipelines.health.machine import SET_UP, machine_checks
 from commitlake.pipelines.health.operation import DoctorResult, session_and_store_checks, summarize
 from commitlake.pipelines.runtime.profiles import active_profile, read_settings
 from commitlake.pipelines.runtime.resources import CLASS_ARCHIVE, HOME, IS_CHECKOUT
@@ -54,7 +54,7 @@ def _checks(run: Run) -> Iterator[Check]:
     store_directory = local_path(run.store_uri) if run.store_uri else None
     places = [Path(store_directory)] if store_directory else []
     has_java = True
-    for check in run_checks(machine_looks(HOME, settings, places)):
+    for check in run_checks(machine_checks(HOME, settings, places)):
         has_java = has_java and not (check.name == "java" and check.verdict == Verdict.bad)
         yield check
     if not has_java:

@@ -17,7 +17,7 @@ from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.query import sql as operation
 from commitlake.pipelines.query.encoding import CsvEncoder
 from commitlake.pipelines.query.out_file import expect_out_file, file_format, write_rows
-from commitlake.pipelines.views.read_only_sql import spark_faults
+from commitlake.pipelines.views.read_only_sql import sql_errors
 
 
 class SqlOutput(StrEnum):
@@ -87,7 +87,7 @@ def sql(
     csv = CsvEncoder(file is not None if escape_formulas is None else escape_formulas)
     limit = min(limit or (sys.maxsize if file else DEFAULT_LIMITS[format]), sys.maxsize)
     rows = operation.sql(run, statement, as_of=as_of, replica=replica, cluster=cluster).rows
-    with time_limit(run.spark, timeout), spark_faults():
+    with time_limit(run.spark, timeout), sql_errors():
         shown = (
             PrintedRows(*write_rows(rows, file, format, limit, csv))
             if file

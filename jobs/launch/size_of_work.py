@@ -67,7 +67,8 @@ class Workload:
         """Estimate the workload of a command from its options."""
         small = is_small(job, store_uri, options)
         # The shell, --watch, --every and --follow keep the session running.
-        is_lasting = job == "shell" or any(options.get(name) for name in ("watch", "every", "follow"))
+        # In a command with --watch or --follow, --every is only their interval and may have a default.
+        is_lasting = job == "shell" or bool(options.get("watch", options.get("follow", options.get("every"))))
         is_short = not is_lasting and (small or is_moderate(job, store_uri, options))
         # Any value with a colon, except a URI, may be MODULE:NAME.
         names_code = any(":" in one and not _URI.match(one) for one in text_values(options.values()))

@@ -16,7 +16,7 @@ from commitlake.pipelines.election.replicas import (
     allows_consumers,
     first_that_serves,
     master_store,
-    named_copy,
+    replica_by_id,
 )
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig, read_groups
@@ -54,7 +54,7 @@ def consumer_stores(store: Store, replica: str | None, group: str, topic: str | 
     if replica == AUTO:
         home = master_store(store) or store
         return ConsumerStores(home, _suggested(home, group, topic))
-    source = named_copy(store, replica)
+    source = replica_by_id(store, replica)
     master = master_store(source) or source
     if not allows_consumers(source, master.uri):
         raise BadInput(

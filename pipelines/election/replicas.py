@@ -29,7 +29,7 @@ ELECTION = (
 )
 
 
-def open_copy(spark: SparkSession, uri: str) -> Store | None:
+def open_replica(spark: SparkSession, uri: str) -> Store | None:
     """Open a replica. Returns None if it is unreachable or no longer exists."""
     copy = Store(spark, uri)
     try:
@@ -48,7 +48,7 @@ def master_store(store: Store) -> Store | None:
     if not is_slave(snapshot):
         return store
     uri = master_of(snapshot)
-    master = None if uri is None else open_copy(store.spark, uri)
+    master = None if uri is None else open_replica(store.spark, uri)
     if master is not None and is_slave(master.snapshot()):
         newer = master_of(master.snapshot())
         if newer is not None and is_same_directory(newer, store.uri):
@@ -66,7 +66,7 @@ def master_store(store: Store) -> Store | None:
     return master
 
 
-def named_copy(store: Store, replica_id: str) -> Store:
+def replica_by_id(store: Store, replica_id: str) -> Store:
     """Open the replica with this id. `0` and `master` name the master.
 
     Raises:
@@ -87,7 +87,7 @@ def named_copy(store: Store, replica_id: str) -> Store:
             code="REPLICA_NOT_FOUND",
         )
     uri = slaves[replica_id].uri
-    if (copy := open_copy(store.spark, uri)) is None:
+    if (copy := open_replica(store.spark, uri)) is None:
         raise BadInput(
             f"--replica is {replica_id}, but there is no store at {uri} any more; choose another replica",
             code="REPLICA_UNREACHABLE",
@@ -125,7 +125,7 @@ def _divergence(snapshot: Snapshot, master_uri: str) -> str | None:
         snapshot, end
     )  # raises here if the replica is damaged; errors below are attributed to the master
     # Read the master second, or a concurrent replication could make the replica appear to be ahead.
-    master = open_copy(snapshot.store.spark, master_uri)
+    master = open_replica(snapshot.store.spark, master_uri)
     if master is None:
         return None
     theirs = master.snapshot()
@@ -146,7 +146,7 @@ def _divergence(snapshot: Snapshot, master_uri: str) -> str | None:
     )
 
 
-def copy_to_query(store: Store, replica: str | None, info: Callable[[str], None]) -> Store:
+def replica_to_query(store: Store, replica: str | None, info: Callable[[str], None]) -> Store:
     """Resolve `--replica` to the store that a query reads. None means the given store.
 
     `auto` offloads the master: with `slaveReadEnable` it picks the in-sync slave with the longest log. It falls back to
@@ -155,7 +155,7 @@ def copy_to_query(store: Store, replica: str | None, info: Callable[[str], None]
     if replica is None:
         return store
     if replica != AUTO:
-        return named_copy(store, replica)
+        return replica_by_id(store, replica)
     chosen = _least_behind(store) or master_store(store) or store
     if chosen.uri != store.uri:
         info(f"reading the replica at {chosen.uri}")
@@ -195,7 +195,7 @@ def first_that_serves(
     Args:
         position: Physical offset of the first message to read.
     """
-    copies = (open_copy(spark, uri) for uri in uris)
+    copies = (open_replica(spark, uri) for uri in uris)
     return next(
         (copy for copy in copies if copy is not None and _serves_from(copy, master_uri, position)), None
     )
@@ -285,7 +285,7 @@ def _candidates(snapshot: Snapshot) -> Iterator[Candidate]:
         # Before the first replication, the master's row has a role but no URI.
         uri = each.uri or master_of(snapshot) or ""
         candidate = Candidate(each.replica_id, uri, each.role, each.in_sync)
-        copy = open_copy(snapshot.store.spark, uri) if uri else None
+        copy = open_replica(snapshot.store.spark, uri) if uri else None
         yield candidate if copy is None else _refreshed(candidate, copy.snapshot())
 
 

@@ -35,7 +35,7 @@ DRIVER_MEMORY = "1g"
 _UNITS = {"": 1024**2, "b": 1, "k": 1024, "m": 1024**2, "g": 1024**3, "t": 1024**4}
 
 
-def machine_looks(
+def machine_checks(
     project: Path, settings: Mapping[str, str], places: Sequence[Path]
 ) -> list[tuple[str, Look]]:
     """List the machine checks.

@@ -130,7 +130,7 @@ def default_topic(topics: Topics, settings: Settings) -> TopicConfig:
     return topics.get(DEFAULT_TOPIC) or TopicConfig(DEFAULT_TOPIC, queues, queues, 7)
 
 
-def topic_made_on_the_fly(name: str, default_topic: TopicConfig) -> TopicConfig:
+def auto_created_topic(name: str, default_topic: TopicConfig) -> TopicConfig:
     """Return the configuration of an auto-created topic. Retry and dead-letter topics get one queue."""
     if belongs_to_group(name):
         return TopicConfig(name, 1, 1)

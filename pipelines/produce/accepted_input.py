@@ -87,7 +87,7 @@ class AcceptedInput:
     def _accepted(self, files: Sequence[int] | None) -> DataFrame:
         return self.source.read(self._reader, files).transform(accepted, self.source, self.rules)
 
-    def slim_columns(self, with_reasons: bool) -> list[str]:
+    def counted_columns(self, with_reasons: bool) -> list[str]:
         """List the columns of `messages` that counting needs."""
         has = {*self.source.columns, "wire_bytes" if "batch" in self.source.columns else ""}
         if "sharding_key" in self.source.columns:

@@ -189,6 +189,6 @@ def _counted(
     given: AcceptedInput, rules: CountRules, with_reasons: bool = True, files: Sequence[int] | None = None
 ) -> list[CountedSplit]:
     with reporting_read_errors(given.source):
-        projected = given.messages(files).select(*given.slim_columns(with_reasons))
+        projected = given.messages(files).select(*given.counted_columns(with_reasons))
         counted = counted_splits(projected, rules, given.source.is_short)
     return sorted(counted, key=lambda split: (given.source.hashes[split.id[0]], split.id[1]))

@@ -48,7 +48,7 @@ _TIMER_REPLACES = ("REAL_TOPIC", "REAL_QID", "TIMER_OUT_MS")
 
 
 # Properties that depend on the time of the put: the same message may later be parked differently, or not at all.
-GAINED_BY_PARKING = ("DELAY", LEVEL_LIST, "TIMER_OUT_MS", "REAL_TOPIC", "REAL_QID", "__transactionId__")
+PARKING_PROPERTIES = ("DELAY", LEVEL_LIST, "TIMER_OUT_MS", "REAL_TOPIC", "REAL_QID", "__transactionId__")
 
 
 def may_divert(source: Input) -> bool:

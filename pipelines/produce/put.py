@@ -20,7 +20,7 @@ from commitlake.pipelines.log.whole_import import expect_whole_import
 from commitlake.pipelines.metadata.topics import read_topics
 from commitlake.pipelines.produce.accept import final_properties
 from commitlake.pipelines.produce.counted_input import CountedInput
-from commitlake.pipelines.produce.divert import GAINED_BY_PARKING, may_divert
+from commitlake.pipelines.produce.divert import PARKING_PROPERTIES, may_divert
 from commitlake.pipelines.produce.put_topics import PutTopics
 from commitlake.pipelines.rocketmq.properties import without
 from commitlake.pipelines.rocketmq.record import body_crc
@@ -249,7 +249,7 @@ class Put:
         if may_divert(self.counted.source):
             real_topic, _ = real_place(F.col("properties"))
             topic, size = F.when(is_parking_topic(topic), real_topic).otherwise(topic), F.lit(0)
-            own = without(F.col("properties"), *GAINED_BY_PARKING)
+            own = without(F.col("properties"), *PARKING_PROPERTIES)
         row_hash = F.xxhash64(topic, size, "body_crc", "flag", own)
         found = rows.agg(F.count("*"), F.sum(row_hash.cast("decimal(38,0)"))).first()
         assert found is not None

@@ -7,9 +7,9 @@ from functools import cached_property
 from commitlake.pipelines.log.count import QueueNums
 from commitlake.pipelines.metadata.topics import (
     TopicConfig,
+    auto_created_topic,
     default_topic,
     no_queues_violation,
-    topic_made_on_the_fly,
 )
 from commitlake.pipelines.rocketmq.names import group_name_violation, group_of_retry_topic
 from commitlake.pipelines.rocketmq.settings import Settings
@@ -29,7 +29,7 @@ class PutTopics:
 
     def config(self, topic: str) -> TopicConfig:
         """Return the topic's configuration, or the one it would be auto-created with."""
-        return self.existing.get(topic) or topic_made_on_the_fly(topic, self._default)
+        return self.existing.get(topic) or auto_created_topic(topic, self._default)
 
     @cached_property
     def _default(self) -> TopicConfig:

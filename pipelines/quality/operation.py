@@ -40,7 +40,7 @@ from commitlake.pipelines.retry.operation import send_requests
 from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.result import OMIT_IF_NONE, PYTHON_ONLY, OperationResult
 from commitlake.pipelines.store.store import Store
-from commitlake.pipelines.views.read_only_sql import spark_faults
+from commitlake.pipelines.views.read_only_sql import sql_errors
 from commitlake.schemas import REJECTED_MESSAGES
 
 MAX_INVARIANTS_IN_SUMMARY = 3
@@ -251,7 +251,7 @@ def _validate_content(
     scopes = scopes_of(snapshot, {suite: [invariant.description for invariant in invariants]}, after)
     messages = scopes[suite].of(messages_of(snapshot, topic))
     content = content_check(suite, given, messages, validator)
-    with spark_faults():  # a user's expression can fail on a message, for example in a cast
+    with sql_errors():  # a user's expression can fail on a message, for example in a cast
         findings = validator.findings(content)
     counts: dict[str, int] = {}
     if failed_to is not None and any(finding.broken for finding in findings):

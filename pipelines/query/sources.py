@@ -3,7 +3,7 @@
 from datetime import datetime
 
 from commitlake.pipelines.admin.cluster import ClusterSpec, open_stores
-from commitlake.pipelines.election.replicas import copy_to_query
+from commitlake.pipelines.election.replicas import replica_to_query
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.store.context import JobContext, resolve_time
 from commitlake.pipelines.store.past import epoch_ms
@@ -13,7 +13,7 @@ from commitlake.pipelines.store.store import Store
 def stores_to_read(context: JobContext, cluster: ClusterSpec | None, replica: str | None) -> dict[str, Store]:
     """Open the requested replica of each store, keyed as in `open_stores`."""
     stores = open_stores(context, cluster)
-    return {broker: copy_to_query(store, replica, context.info) for broker, store in stores.items()}
+    return {broker: replica_to_query(store, replica, context.info) for broker, store in stores.items()}
 
 
 def resolve_as_of(context: JobContext, store: Store, as_of: int | str | datetime | None) -> int | None:

@@ -15,7 +15,7 @@ from functools import partial
 
 from commitlake.pipelines.admin.create import make_table
 from commitlake.pipelines.admin.cut import cut_damaged_append
-from commitlake.pipelines.election.replicas import open_copy
+from commitlake.pipelines.election.replicas import open_replica
 from commitlake.pipelines.errors import BadInput, describe_failure
 from commitlake.pipelines.log.one_row import diverging_record, last_row
 from commitlake.pipelines.replicate.acks import demotion_writes
@@ -156,7 +156,7 @@ def _old_master(snapshot: Snapshot) -> str | None:
 def _warn_of_old_master(context: JobContext, before: Snapshot) -> None:
     """Warn unless the old master is known to be demoted. `before` is this store's snapshot from before the promotion."""
     uri = _old_master(before)
-    known = None if uri is None else open_copy(context.spark, uri)
+    known = None if uri is None else open_replica(context.spark, uri)
     if known is None or not follows(known.snapshot(), context.store.uri):
         context.warn(
             f"the old master{f' at {uri}' if uri else ''} is not fenced: it still accepts messages, which will be "
@@ -291,12 +291,12 @@ def _expect_has_joined(snapshot: Snapshot, old: Master) -> None:
 def _expect_not_promoted_elsewhere(snapshot: Snapshot) -> None:
     """Raise BadInput if this store's master was already demoted in favour of another reachable store."""
     uri = master_of(snapshot)
-    known = None if uri is None else open_copy(snapshot.store.spark, uri)
+    known = None if uri is None else open_replica(snapshot.store.spark, uri)
     if known is None:
         return
     before = known.snapshot()
     new_uri = master_of(before)
-    if new_uri is None or open_copy(snapshot.store.spark, new_uri) is not None:
+    if new_uri is None or open_replica(snapshot.store.spark, new_uri) is not None:
         _expect_not_promoted_over(before, snapshot.store.uri)
 
 

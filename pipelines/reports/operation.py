@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from commitlake.pipelines.election.replicas import copy_to_query
+from commitlake.pipelines.election.replicas import replica_to_query
 from commitlake.pipelines.query.out_file import expect_out_file, write_text
 from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.result import PYTHON_ONLY, OperationResult
@@ -45,7 +45,7 @@ def render_report(
     file = None if out is None else expect_out_file(out)
     with ThreadPoolExecutor(1) as pool:
         pool.submit(_load_libraries)  # takes two seconds, which overlap with Spark's start
-        store = copy_to_query(context.store, replica, context.info)
+        store = replica_to_query(context.store, replica, context.info)
     from commitlake.pipelines.reports.page.overview import overview
     from commitlake.pipelines.reports.page.render import render
 

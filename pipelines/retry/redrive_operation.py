@@ -21,7 +21,7 @@ from commitlake.pipelines.store.result import PYTHON_ONLY, OperationResult
 from commitlake.pipelines.store.role import expect_master, expect_not_mirror
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.views.answer import MOST_ROWS
-from commitlake.pipelines.views.read_only_sql import spark_faults
+from commitlake.pipelines.views.read_only_sql import sql_errors
 from commitlake.schemas import CONSUMER_OFFSETS, SUBSCRIPTIONS
 
 ROUTES_LISTED = 50
@@ -81,7 +81,7 @@ def redrive(
     snapshot = context.store.snapshot()
     expect_master(snapshot)
     expect_not_mirror(snapshot)
-    with spark_faults():  # the predicate may fail on a value
+    with sql_errors():  # the predicate may fail on a value
         rows, ended = select_messages(snapshot, where, f"redrive:{name}", to_topic, group_only), 0
         routes = _routes(rows)
         if any(route.topic == DISCARD_TOPIC for route in routes):

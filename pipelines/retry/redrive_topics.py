@@ -6,10 +6,10 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.metadata.permissions import expect_store_writable
 from commitlake.pipelines.metadata.topics import (
     TopicConfig,
+    auto_created_topic,
     default_topic,
     no_queues_violation,
     read_topics,
-    topic_made_on_the_fly,
 )
 from commitlake.pipelines.rocketmq.names import RETRY_PREFIX, SEND_FORBIDDEN, topic_name_violation
 from commitlake.pipelines.store.snapshot import Snapshot
@@ -37,7 +37,7 @@ def target_topics(snapshot: Snapshot, names: Set[str]) -> tuple[dict[str, TopicC
         if name.startswith(RETRY_PREFIX):
             missing.append(TopicConfig(name, 1, 1))
         elif settings["autoCreateTopicEnable"]:
-            missing.append(topic_made_on_the_fly(name, default_topic(topics, settings)))
+            missing.append(auto_created_topic(name, default_topic(topics, settings)))
         else:
             raise BadInput(
                 f"Topic {name} does not exist and autoCreateTopicEnable is false. Create it with `topics create`.",

@@ -72,7 +72,7 @@ class QuerySession:
                 )
                 moved(frame, self._spark).createOrReplaceTempView(name)
                 self._registered[name] = decompress
-        with spark_faults():
+        with sql_errors():
             return self._spark.sql(statement)
 
 
@@ -92,7 +92,7 @@ def expect_query(spark: SparkSession, statement: str) -> set[str]:
     Raises:
         BadInput: If the statement has side effects or reads anything outside the store.
     """
-    with spark_faults():
+    with sql_errors():
         try:
             reads = reads_of_query(spark, statement)
         except DoesMore as more:
@@ -112,7 +112,7 @@ def expect_query(spark: SparkSession, statement: str) -> set[str]:
 
 def expect_predicate(spark: SparkSession, option: str, predicate: str) -> None:
     """Raise BadInput if a predicate reads other tables or can have side effects, such as calling Java."""
-    with spark_faults():
+    with sql_errors():
         try:
             reads = reads_of_expression(spark, predicate)
         except DoesMore as more:
@@ -128,7 +128,7 @@ def expect_predicate(spark: SparkSession, option: str, predicate: str) -> None:
 
 
 @contextmanager
-def spark_faults() -> Iterator[None]:
+def sql_errors() -> Iterator[None]:
     """Convert Spark's errors about invalid SQL or invalid values into BadInput."""
     try:
         yield

@@ -9,7 +9,7 @@ import pytest
 
 from commitlake.pipelines.consume import source
 from commitlake.pipelines.consume.source import ConsumerStores, consumer_stores, position_of
-from commitlake.pipelines.election.replicas import copy_to_query
+from commitlake.pipelines.election.replicas import replica_to_query
 from commitlake.pipelines.errors import BadInput
 from tests.conftest import run_job
 from tests.consume.listeners import Listeners
@@ -137,7 +137,7 @@ def test_a_slave_that_was_promoted_is_no_copy_any_more(pair: tuple[Life, Life]) 
     master, slave = pair
     slave.job("promote", B)
     assert consumer_stores(master.store, "auto", "g", None).source.uri == master.store.uri
-    assert copy_to_query(master.store, "auto", print).uri == master.store.uri
+    assert replica_to_query(master.store, "auto", print).uri == master.store.uri
     with pytest.raises(BadInput, match="no longer follows"):
         consumer_stores(master.store, "1", "g", None)
     assert consumer_stores(slave.store, "auto", "g", None).source.uri == slave.store.uri
@@ -158,7 +158,7 @@ def test_an_old_master_is_no_copy_until_it_is_cut_to_the_new_one(
         with pytest.raises(BadInput, match=reason):
             consumer_stores(store.store, replica, "g", None)
         with pytest.raises(BadInput, match=reason):
-            copy_to_query(store.store, replica, print)
+            replica_to_query(store.store, replica, print)
 
     for replica in ("master", "auto", "2"):
         refused(stale, replica, f"now a slave of {new.store.uri}")
@@ -172,7 +172,7 @@ def test_an_old_master_is_no_copy_until_it_is_cut_to_the_new_one(
     replicate(stale.store.uri, new.store.uri)
     for replica, copy in (("1", old), ("2", stale), ("master", new)):
         assert consumer_stores(stale.store, replica, "g", None).source.uri == copy.store.uri
-        assert copy_to_query(stale.store, replica, print).uri == copy.store.uri
+        assert replica_to_query(stale.store, replica, print).uri == copy.store.uri
 
 
 @pytest.mark.slow

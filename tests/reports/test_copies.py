@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.election.replicas import Candidate, copy_to_query
+from commitlake.pipelines.election.replicas import Candidate, replica_to_query
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.store.store import Store
 from tests.life import B, Life
@@ -32,7 +32,7 @@ def test_the_slave_that_has_most_of_the_log_answers(trio: tuple[Life, Life, Life
     said: list[str] = []
 
     def asked(store: Life, replica: str | None) -> str:
-        return copy_to_query(store.store, replica, said.append).uri
+        return replica_to_query(store.store, replica, said.append).uri
 
     assert asked(slow, None) == slow.store.uri
     assert asked(slow, "master") == asked(slow, "0") == asked(slow, "auto") == master.store.uri
@@ -95,9 +95,9 @@ def test_a_copy_that_is_damaged_is_passed_over(trio: tuple[Life, Life, Life]) ->
     for each in trio:
         each.job("settings", B, "set", "slaveReadEnable=true")
     shutil.rmtree(Path(fast.store.uri) / "replicas")
-    assert copy_to_query(master.store, "auto", print).uri == slow.store.uri
+    assert replica_to_query(master.store, "auto", print).uri == slow.store.uri
     shutil.rmtree(Path(slow.store.uri) / "queue_bounds")
-    assert copy_to_query(master.store, "auto", print).uri == master.store.uri
+    assert replica_to_query(master.store, "auto", print).uri == master.store.uri
 
 
 @pytest.mark.slow
@@ -114,8 +114,8 @@ def test_a_copy_that_has_other_messages_than_its_master_is_not_read(trio: tuple[
     for reason in ("ends at byte", "differs at byte"):
         put_back = Life(master.commitlake, Store(master.store.spark, master.store.uri), master.directory)
         with pytest.raises(BadInput, match=reason):
-            copy_to_query(put_back.store, "1", print)
-        assert copy_to_query(put_back.store, "auto", print).uri == master.store.uri
+            replica_to_query(put_back.store, "1", print)
+        assert replica_to_query(put_back.store, "auto", print).uri == master.store.uri
         assert ("1", "not in sync") in election(put_back)[1]
         put_back.put(B, {"topic": "T", "body": "other"})
     assert fast.rows()[-1].body == b"lost"
@@ -128,7 +128,7 @@ def test_a_copy_of_a_damaged_master_is_read_and_elected(trio: tuple[Life, Life, 
         store.job("settings", B, "set", "slaveReadEnable=true")
     shutil.rmtree(Path(master.store.uri) / "commitlog")
     assert election(fast)[0] == "1"
-    assert copy_to_query(fast.store, "1", print).uri == fast.store.uri
+    assert replica_to_query(fast.store, "1", print).uri == fast.store.uri
 
 
 @pytest.mark.slow

@@ -16,6 +16,7 @@ from commitlake.pipelines.metadata.groups import (
 from commitlake.pipelines.metadata.topics import (
     TopicConfig,
     altered_attributes,
+    auto_created_topic,
     first_topics,
     permission,
     permission_letters,
@@ -23,7 +24,6 @@ from commitlake.pipelines.metadata.topics import (
     plan_delete_topic,
     plan_update_topic,
     read_topics,
-    topic_made_on_the_fly,
     with_topic_created,
     with_topic_deleted,
     with_topic_updated,
@@ -94,7 +94,7 @@ def test_without_auto_create_there_is_nothing_to_copy_topics_from():
     [(8, "orders", 4), (2, "orders", 2), (8, "%RETRY%g", 1), (8, "%DLQ%g", 1)],
 )
 def test_topics_made_on_the_fly(default_queues, name, queues):
-    made = topic_made_on_the_fly(name, TopicConfig("TBW102", default_queues, default_queues, 7))
+    made = auto_created_topic(name, TopicConfig("TBW102", default_queues, default_queues, 7))
     assert made == TopicConfig(name, queues, queues, 6)
 
 
