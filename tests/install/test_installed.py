@@ -61,7 +61,7 @@ def check_results(lines: list[dict[str, Any]], delivered: int) -> None:
     assert results["put_messages"]["appended"] == 4
     assert results["deliver"]["delivered"] == delivered
     assert [results["consume"][key] for key in ("consumed", "sent_back", "filtered")] == [2, 1, 1]
-    assert [(line["keys"], line["queue_id"]) for line in lines if "queue_offset" in line] == [("first", 3)]
+    assert [(line["keys"], line["queue_id"]) for line in lines if "queue_offset" in line] == [(["first"], 3)]
     assert results["doctor"]["bad"] == 0
 
 
