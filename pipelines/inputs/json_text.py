@@ -12,6 +12,8 @@ _BEFORE_DECIMAL = (
     "(?:" + "|".join([_STRING, r"[^\"'\d-]+", r"(?!-0)-?\d++(?![.eE])", _STRING.replace('"', "'")]) + ")*+"
 )
 _NUMBER = r"-?(?:0|[1-9]\d*+)(?:\.\d++)?(?:[eE][+-]?\d++)?"
+# A value that is such a number, or an array of anything but simple strings.
+_MAY_HOLD_DECIMAL = r'\A\s*+(?:-0|-?\d++[.eE]|\[(?!(?:[\s,]|"[^"\\]*+")*+\]))'
 # Random, so that no input can contain them. They never reach the output.
 _OPEN, _CLOSE, _BACKSLASH = (f"<{secrets.token_hex(8)}>" for _ in range(3))
 
@@ -41,8 +43,13 @@ def is_one_object(line: Column) -> Column:
 
 
 def has_decimals(json: Column) -> Column:
-    """Test whether JSON text has a number with a fraction or an exponent, or a negative zero."""
-    return json.rlike(rf"(?s)\A{_BEFORE_DECIMAL}[-\d]")
+    """Test whether a JSON object has a number with a fraction or an exponent, or a negative zero."""
+    # The exact pattern costs several times as much as parsing the line, so first look only at what follows each colon.
+    # A colon after \" is inside a string, unless that backslash is itself escaped.
+    has_embedded_json = json.contains(r"\":") & ~json.contains(r'\\":')
+    values = F.split(F.when(has_embedded_json, F.replace(json, F.lit(r"\":"))).otherwise(json), ":")
+    is_candidate = F.exists(values, lambda value: value.rlike(_MAY_HOLD_DECIMAL))
+    return F.when(is_candidate, json.rlike(rf"(?s)\A{_BEFORE_DECIMAL}[-\d]")).otherwise(False)
 
 
 def protect_decimals(json: Column) -> Column:

@@ -4,9 +4,11 @@ import gzip
 import json
 
 import pytest
+from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.inputs import limits
+from commitlake.pipelines.inputs.json_text import has_decimals
 
 LINE = '{"topic":"T","body":"a"}\n'
 
@@ -26,6 +28,23 @@ def test_json_numbers_keep_their_digits(read):
     assert first["properties"] == {"p": "1e-7", "q": '{"r":-0}'}
     assert (second["body"], second["tags"]) == ('{"it\'s":"1.50 \\"2.0\\\\","n":[1E400,-0.10,7]}', '["a"]')
     assert first["shard"] == second["shard"] == 30
+
+
+def test_decimals_are_detected_only_outside_strings(spark):
+    decimal = [
+        "1.0",
+        "\n -1e5",
+        "-0",
+        '["a",1.5]',
+        '["a:]",[2E3]]',
+        r'["\":",1.5]',
+        r'{"b\\":1.5}',
+        "['a',1.5]",
+    ]
+    plain = ["15", '"x:1.5"', r'"{\"b\":1.5}"', '["a","1.5"]', "[1,2]", '{"b":true}']
+    lines = spark.createDataFrame([(f'{{"a":{value}}}',) for value in decimal + plain], "line string")
+    found = [row[0] for row in lines.select(has_decimals(F.col("line"))).collect()]
+    assert found == [True] * len(decimal) + [False] * len(plain)
 
 
 def test_nested_body_keeps_its_characters_and_string_body_its_escapes(read):
