@@ -31,6 +31,7 @@ def user_session(spark):
         "spark.sql.sources.partitionOverwriteMode": "DYNAMIC",
     }.items():
         session.conf.set(name, value)
+    session.sql("SELECT 1")  # Delta adds two settings of its own at the first query
     yield session
     make_active(spark)
 
