@@ -34,7 +34,7 @@ _FILE_PARAMETERS = (
         str | None,
         "--encoding",
         "NAME",
-        "Encoding of text files, such as gbk or cp1252. UTF-8 and UTF-16 are detected.",
+        "Encoding of text files, such as gbk or cp1252. UTF-8, UTF-16 and UTF-32 are detected.",
     ),
     _parameter(
         "delimiter", str | None, "--delimiter", "CHAR", "CSV field delimiter, or tab. Default: detected."

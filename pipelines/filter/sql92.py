@@ -104,7 +104,7 @@ class _FilterCompiler:
     property_of: Callable[[str], Column]
 
     def outcome(self, node: Node) -> Column:
-        """Compile a condition to its outcome, an index into OUTCOMES."""
+        """Compile a condition to an int column that encodes false, true, null or evaluation error."""
         if _cannot_fail(node):
             return F.coalesce(self.truth(node).cast("int"), F.lit(NULL))
         match node:
@@ -178,7 +178,7 @@ def _balanced(join: Callable[[Column, Column], Column], columns: list[Column]) -
 
 
 def _look_up(table: str, *outcomes: Column) -> Column:
-    """Apply a unary or binary truth table."""
+    """Evaluate a logical operator on int-encoded operands (false, true, null, error) by looking up its truth table."""
     index, *right = outcomes
     if right:
         index = index * len(OUTCOMES) + right[0]
@@ -258,7 +258,7 @@ def _equal(left: Operand, right: Operand) -> Column:
 
 
 def _or_else(answer: Column, outcome: Column) -> Column:
-    """Return a comparison's result, or `outcome` if it is null, computed as (answer - outcome) + outcome.
+    """Encode a comparison's result as an int, falling back to `outcome` if it is null: (answer - outcome) + outcome.
 
     Both operands are then evaluated unconditionally, so Spark extracts a property that they share only once. With
     `coalesce(answer, outcome)` the second would be a conditional branch, which subexpression elimination skips.

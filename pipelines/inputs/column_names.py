@@ -40,7 +40,7 @@ class ColumnSpec:
         return {normalized(spelling): name for spelling, name in spellings.items() if name in self.names}
 
     def vocabulary(self, options: InputOptions) -> frozenset[str]:
-        """Return the normalized names that identify a header row."""
+        """Return the known column names, normalized, so that a CSV file's header row can be recognized by them."""
         return frozenset([*self.by_normalized_name, *map(normalized, options.columns.values())])
 
     def advice(self, unknown: str) -> str:
@@ -68,7 +68,7 @@ MESSAGE_COLUMNS = ColumnSpec(
 
 @dataclass(frozen=True)
 class ColumnMapping:
-    """Which input columns supply each target column.
+    """Records which column of the user's file supplies each message or request column (the target).
 
     Attributes:
         sources: The input names for each target. Only JSON can have several, because lines may spell a name differently.
@@ -92,7 +92,7 @@ class ColumnMapping:
 def map_columns(
     found: Sequence[str], spec: ColumnSpec, options: InputOptions, *, is_json: bool = False
 ) -> ColumnMapping:
-    """Resolve input names: explicit mappings first, then known names in any spelling, then Kafka's names.
+    """Match the input's column names to ours: `--column` options first, then any known spelling, then Kafka's names.
 
     Unknown names are rejected by default, so that a misspelled column does not lose its values.
 

@@ -152,7 +152,7 @@ def _sample(head: str, dialect: CsvDialect) -> Iterator[CsvRecord]:
 
 
 def _valid_chars(head: str, dialect: CsvDialect) -> int:
-    """Measure how much of a sample parses into well-formed records."""
+    """Count the sampled characters that parse into well-formed records, to compare candidate CSV dialects."""
     width = len(dialect.header)
     return sum(
         len(row.text) + 1 for row in _sample(head, dialect) if not row.problem and len(row.fields) == width

@@ -34,7 +34,7 @@ class CsvReader:
     vocabulary: Collection[str]
 
     def rows(self, spark: SparkSession, files: Sequence[InputFile]) -> DataFrame:
-        """Return SPLIT_COLUMNS, `raw`, `problem` and the mapped columns."""
+        """Read CSV files into message or request columns, plus each row's file split, original text and parse error."""
         cells = [f"cell_{index}" for index in range(len(self.header))]
         parser = partial(_parse_file, self.options, self.vocabulary, self.header)
         records = self.scan.parsed(spark, files, parser, ["problem", "text", *cells])
@@ -75,7 +75,7 @@ class CsvReader:
 def open_csv(
     scan: FileScan, spec: ColumnSpec, options: InputOptions, name: str, dialect: CsvDialect
 ) -> CsvReader:
-    """Map the header that was detected in the file `name`. Raises BadInput if it is unusable."""
+    """Create a CSV reader from the header detected in the file `name`. Raises BadInput if the header is unusable."""
     names = [column for column in dialect.header if column]
     if not names:
         raise BadInput(
@@ -110,7 +110,7 @@ def _parse_file(
     chunks: Iterable[bytes],
     name: str,
 ) -> Iterator[Sequence[bytes | None]]:
-    """Yield the problem and text of each invalid record, and the cells of each valid one."""
+    """Parse one CSV file on an executor. Yields the cells of valid records, and the error and text of invalid ones."""
     unnamed = (
         [] if options.ignore_extra_columns else [index for index, column in enumerate(header) if not column]
     )

@@ -32,7 +32,7 @@ def detect_encoding(head: bytes, declared: str | None) -> str:
 
 
 def peek(chunks: Iterable[AnyStr], empty: AnyStr) -> tuple[AnyStr, Iterator[AnyStr]]:
-    """Return the first SAMPLE_SIZE items of a stream, regardless of how it is chunked, and the whole stream."""
+    """Sample the start of a stream without consuming it. Returns the sample and an iterator over the whole stream."""
     rest, head = iter(chunks), empty
     while len(head) < SAMPLE_SIZE and (chunk := next(rest, None)) is not None:
         head += chunk

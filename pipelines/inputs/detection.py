@@ -33,7 +33,7 @@ _UNSUPPORTED = {
 
 @dataclass(frozen=True)
 class FileLayout:
-    """The detected layout of one file.
+    """How one input file is written: its format, character encoding and CSV dialect.
 
     Attributes:
         format: `jsonl`, `csv` or `parquet`; None if the file gives no evidence.
@@ -65,7 +65,7 @@ def extension_of(name: str) -> str:
 
 
 def detect_layout(head: bytes, name: str, options: InputOptions, vocabulary: Collection[str]) -> FileLayout:
-    """Detect the layout from a file's first decompressed bytes.
+    """Detect a file's format, encoding and CSV dialect from its first decompressed bytes.
 
     Args:
         vocabulary: Normalized column names by which a CSV header is recognized.

@@ -292,7 +292,7 @@ def _uri(spark: SparkSession, path: str) -> str:
 
 
 def uri_hashes(spark: SparkSession, files: Sequence[InputFile]) -> dict[int, int]:
-    """Map the xxhash64 of each file's URI to the file's index in `files`."""
+    """Build a lookup from the URI hash that each row carries to the index of its file in `files`."""
     # Hadoop writes a local file's URI with either one slash or three.
     names = [
         (number, uri)

@@ -32,7 +32,7 @@ def is_document(head: str) -> bool:
 
 
 def json_records(texts: Iterable[str], name: str) -> Iterator[str]:
-    """Yield the lines of a JSON Lines file, or the objects of a document.
+    """Yield the JSON text of each record: the lines of a JSON Lines file, or the objects of any other JSON file.
 
     Raises:
         BadInput: If a document is malformed or a limit is exceeded.

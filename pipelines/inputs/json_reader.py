@@ -35,7 +35,7 @@ _MAX_LINE_OPTION = "mapreduce.input.linerecordreader.line.maxlength"
 
 @dataclass(frozen=True)
 class JsonReader:
-    """Reads the rows of a surveyed JSON input.
+    """Reads JSON files, parsing only the fields that a preliminary scan (`survey`) found in them.
 
     Attributes:
         is_splittable: Whether every file is UTF-8 JSON Lines.
@@ -49,7 +49,7 @@ class JsonReader:
     encoding: str | None
 
     def rows(self, spark: SparkSession, files: Sequence[InputFile]) -> DataFrame:
-        """Return SPLIT_COLUMNS, `raw`, `problem` and the mapped columns."""
+        """Read JSON files into message or request columns, plus each row's file split, original text and parse error."""
         line, partitions = F.col("value"), self.scan.partition_values()
         fields, columns, problems = _FieldParser(), {}, list[Column]()
         for target, sources in self.mapping.sources.items():
@@ -78,7 +78,7 @@ class JsonReader:
         )
 
     def _value(self, fields: "_FieldParser", target: str, name: str, problems: list[Column]) -> Column:
-        """Return one field's value, appending its checks to `problems`."""
+        """Build the column `target` from the JSON field `name`, and add its validation errors to `problems`."""
         is_headers = target == "properties" and self.mapping.is_kafka
         kind = StringType() if is_headers else _FIELD_TYPES.get(target, StringType())
         is_protected = self.survey.has_decimals and target != "sharding_key"
@@ -102,7 +102,7 @@ class JsonReader:
         return json_text.restore_decimals(value, is_id=target in _IDS)
 
     def _whole_row(self, line: Column) -> Column:
-        """Return the object's own text, extended by the partition columns that it lacks."""
+        """Build the body for `--row-as-body`: the JSON line, plus the values of its partition directories."""
         text = F.btrim(line, F.lit(" \t\r\n"))
         partitions = [
             value.alias(name)
@@ -210,7 +210,7 @@ def open_json(
     options: InputOptions,
     layout_of: Callable[[InputFile], FileLayout],
 ) -> JsonReader:
-    """Survey a JSON input and map its fields. Raises BadInput if a file is malformed as a whole or exceeds a limit."""
+    """Create a JSON reader by scanning the files for field names. Raises BadInput for a corrupt or oversized file."""
     survey = _survey_lines(spark, scan, layout_of) if layout_of(scan.files[0]).is_splittable else None
     is_splittable = survey is not None
     if survey is None:
@@ -230,7 +230,7 @@ def open_json(
 def _survey_lines(
     spark: SparkSession, scan: FileScan, layout_of: Callable[[InputFile], FileLayout]
 ) -> JsonSurvey | None:
-    """Survey the files as UTF-8 JSON Lines. Returns None if one turns out to have another layout."""
+    """Scan the files as UTF-8 JSON Lines. Returns None if one needs the Python parser, as a JSON array does."""
     # A skipped line shows as missing bytes, but only if the file's size is that of its text.
     may_skip = not any(compression_of(file.name) for file in scan.files)
     skipping = {_MAX_LINE_OPTION: str(limits.MAX_LINE_BYTES + 2)} if may_skip else {}

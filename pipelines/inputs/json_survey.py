@@ -1,4 +1,4 @@
-"""Survey a JSON input in one pass, so that later passes parse only the fields and run only the checks it needs."""
+"""Scan a JSON input once for field names and irregularities, so that later reads skip unneeded parsing and checks."""
 
 from dataclasses import dataclass
 
@@ -13,7 +13,7 @@ from commitlake.pipelines.inputs.scan import FileScan, translating_read_errors
 
 @dataclass(frozen=True)
 class JsonSurvey:
-    """What occurs anywhere in a JSON input.
+    """The field names and irregularities that a preliminary scan found in a JSON input.
 
     Attributes:
         names: The top-level field names, sorted.
@@ -35,7 +35,7 @@ class JsonSurvey:
 
 
 def survey_json(lines: DataFrame, scan: FileScan) -> JsonSurvey:
-    """Survey the column `value`. Raises BadInput if there are too many distinct field names."""
+    """Collect the field names and irregularities of JSON lines. Raises BadInput if there are too many distinct names."""
     size_bytes, names = F.octet_length("value"), F.col("names")
     line = F.when(size_bytes <= limits.MAX_LINE_BYTES, F.col("value"))
     # Lines mostly share a few lists of names, so aggregating first leaves little to explode.

@@ -53,7 +53,7 @@ def has_decimals(json: Column) -> Column:
 
 
 def protect_decimals(json: Column) -> Column:
-    """Wrap such numbers in marked strings, so that `from_json` does not turn `12345678.90` into `1.23456789E7`."""
+    """Quote and mark the decimals in JSON text, so that `from_json` does not turn `12345678.90` into `1.23456789E7`."""
     return F.regexp_replace(json, rf"(?s)\G({_BEFORE_DECIMAL})({_NUMBER})", f'$1"{_OPEN}$2{_CLOSE}"')
 
 
@@ -64,7 +64,7 @@ def restore_decimals(value: Column, *, is_id: bool = False) -> Column:
 
 
 def unescape_surrogates(json: Column) -> Column:
-    """Turn the surrogate escapes with which Spark re-serializes a nested value back into characters, such as emoji."""
+    """Restore emoji and similar characters, which Spark escapes when it converts a nested JSON value to a string."""
     # Quote the text as a JSON string in which only those escapes stay active, then parse it.
     masked = F.replace(json, F.lit("\\" * 2), F.lit(_BACKSLASH))
     quoted = F.replace(F.regexp_replace(masked, r'\\(?!uD)|"', r"\\$0"), F.lit(_BACKSLASH), F.lit("\\" * 4))

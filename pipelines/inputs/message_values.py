@@ -46,7 +46,7 @@ _TIMES = ("born_timestamp", "deliver_at_ms", "arrival")
 
 
 def with_typed_columns(rows: DataFrame, source: Input) -> DataFrame:
-    """Convert the message columns, and add `shard` (the sharding key's hash) and `value_problem`.
+    """Cast the message columns to their stored types, and add `shard` (the sharding key's hash) and `value_problem`.
 
     A value that cannot be converted becomes null, and `value_problem` describes the row's first one.
 

@@ -40,7 +40,7 @@ _PLAIN_TEXT = (".jsonl", ".json", ".ndjson", ".csv", ".tsv", ".txt", "stdin")
 
 @dataclass(frozen=True)
 class Input:
-    """An opened message input.
+    """The files that one put reads its messages from, with their detected format and columns.
 
     Attributes:
         files: The files, in the order in which their rows are put.
@@ -73,7 +73,7 @@ class Input:
 
     @property
     def has_lines(self) -> bool:
-        """Whether each row is one line of `lines`."""
+        """Whether the input is plain JSON Lines, so that errors can cite line numbers."""
         return isinstance(self.reader, JsonReader) and self.reader.is_splittable
 
     @property
@@ -88,7 +88,7 @@ class Input:
 
     @property
     def digest(self) -> str:
-        """The default batch id."""
+        """A hash of the files' URIs, sizes and times. As the default batch id, it makes a repeated put idempotent."""
         return input_digest(self.format, self.version, self.files, self.options.identity)
 
     @property
@@ -97,7 +97,7 @@ class Input:
 
     @property
     def is_short(self) -> bool:
-        """Whether the size proves that there are few rows. Parquet and compressed text can expand without bound."""
+        """Whether the input is small enough to count on the driver. Only uncompressed text can be judged by its size."""
         is_text = self.format in ("jsonl", "csv") and all(
             file.name.endswith(_PLAIN_TEXT) for file in self.files
         )
@@ -129,7 +129,7 @@ class Input:
                 )
 
     def read(self, spark: SparkSession, files: Sequence[int] | None = None) -> DataFrame:
-        """Read `columns`, the split columns, `raw` (the original row as text) and, for text formats, `problem`.
+        """Read the message columns, plus each row's file split, original text (`raw`) and parse error (`problem`).
 
         Args:
             files: Indexes of the files to read. Default: all.
@@ -151,7 +151,7 @@ class Input:
         )
 
     def lines(self, spark: SparkSession, files: Sequence[int]) -> DataFrame:
-        """Read the split columns and `is_row` (false if blank) for each line of some JSON Lines files."""
+        """Read one row per line of JSON Lines files, including blank lines, to find the line numbers of invalid rows."""
         lines = FileScan(self.files, self.hashes).lines(spark, [self.files[index] for index in files])
         return lines.select(*SPLIT_COLUMNS, has_text(F.col("value")).alias("is_row"))
 

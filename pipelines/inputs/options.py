@@ -72,7 +72,7 @@ class InputOptions:
 
     @property
     def identity(self) -> str:
-        """Distinguishes puts of the same files that are different messages. Empty by default.
+        """Text added to the default batch id, so that one file can be put to several topics. Empty without `topic`.
 
         Only the topic counts. Changing a parsing option to accommodate a new file must not ingest old files again.
         """

@@ -1,4 +1,4 @@
-"""Read requests that refer to messages in the log, such as send-backs and transaction outcomes."""
+"""Read files of requests about stored messages, such as retrying a failed message or committing a transaction."""
 
 from collections.abc import Mapping
 
@@ -83,7 +83,7 @@ def read_requests(
 
 
 def _collect(rows: DataFrame, columns: Mapping[str, str], *others: str) -> pa.Table:
-    """Collect the typed columns, `others`, and each row's first `problem`."""
+    """Cast request rows to their types and collect them on the driver, each with its first validation error."""
     kinds, values, problems = {field.name: field.dataType for field in rows.schema}, [], []
     if "problem" in kinds:
         problems.append(
@@ -103,7 +103,7 @@ def _collect(rows: DataFrame, columns: Mapping[str, str], *others: str) -> pa.Ta
 
 
 def refuse(problems: DataFrame, path: str) -> None:
-    """Raise BadInput if `problems` has any rows, listing the first messages in its first column."""
+    """Raise BadInput if a DataFrame of validation errors is not empty, and quote the first few."""
     _refuse_listed([row[0] for row in problems.limit(BAD_REQUESTS_LISTED + 1).collect()], path)
 
 
@@ -118,7 +118,7 @@ def _refuse_listed(problems: list[str], path: str) -> None:
 
 
 def with_rows(snapshot: Snapshot, requests: DataFrame) -> DataFrame:
-    """Join each request to the log row that it names.
+    """Look up in the commit log the message that each request identifies by offset or message id.
 
     Adds `asked_offset`, and the row's offset (`source_offset`) and other columns except the body, null if there is no row.
 

@@ -74,7 +74,7 @@ class FileScan:
         schema: StructType,
         read: Callable[[DataFrameReader, list[str]], DataFrame],
     ) -> DataFrame:
-        """Call `read` with a configured reader for each base directory of `files`, and union the results."""
+        """Read files into one DataFrame. Spark resolves partitions under one base path, so `read` runs once per base."""
         fields = [field for field in schema if field.name not in self.partitions]
         fields += [StructField(name, StringType()) for name in self.partitions]
         by_base: dict[str, list[str]] = {}
@@ -88,7 +88,7 @@ class FileScan:
         return reduce(DataFrame.unionByName, frames)
 
     def lines(self, spark: SparkSession, files: Sequence[InputFile], **options: str) -> DataFrame:
-        """Read text lines as `value`, with SPLIT_COLUMNS and the array `partitions`."""
+        """Read files as text: one row per line (`value`), with its file split and partition directory values."""
         partitions = F.array(*map(column_named, self.partitions)).cast("array<string>").alias("partitions")
 
         def read(reader: DataFrameReader, paths: list[str]) -> DataFrame:
@@ -98,7 +98,7 @@ class FileScan:
         return self.load(spark, files, StructType([StructField("_line", StringType())]), read)
 
     def partition_values(self) -> dict[str, Column]:
-        """Return each partition column of `lines` or `parsed` by name."""
+        """Return a column for each `NAME=VALUE` partition directory, for use on rows that this scan has read."""
         return {name: F.col("partitions")[index] for index, name in enumerate(self.partitions)}
 
     def parsed(
@@ -212,7 +212,7 @@ def _parse_files(
 
 
 def _runs(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[tuple[Any, ...], pa.Array]]:
-    """Cut batches at file boundaries. Yields the split and partition values, and the lines."""
+    """Group the lines in Arrow batches by source file. Yields each file's split and partition values with its lines."""
     for batch in batches:
         start = 0
         for _, run in groupby(batch.column("file_hash").to_numpy().tolist()):

@@ -48,7 +48,7 @@ class ParquetReader:
     groups: tuple[ParquetGroup, ...]
 
     def rows(self, spark: SparkSession, files: Sequence[InputFile]) -> DataFrame:
-        """Return the split columns, `raw` and the mapped columns. Raises BadInput if files have incompatible types."""
+        """Read Parquet files into message or request columns. Raises BadInput if the files' types are incompatible."""
         session = _reading_nanos(spark) if any(group.arrow_types for group in self.groups) else spark
         frames = [
             self.scan.load(session, chosen, group.schema, partial(self._read, group))
@@ -73,7 +73,7 @@ class DeltaReader:
     listing: InputListing
 
     def rows(self, spark: SparkSession, files: Sequence[InputFile]) -> DataFrame:
-        """Return the split columns, `raw` and the mapped columns."""
+        """Read the given data files into message or request columns, plus each row's file split and JSON form."""
         table = _delta_table(spark, self.listing)
         if self.listing.is_subset or len(files) < len(self.scan.files):
             wanted = set(files)
@@ -90,7 +90,7 @@ def mapped_rows(
     leading: Sequence[Column] = (),
     overrides: Mapping[str, Column] | None = None,
 ) -> DataFrame:
-    """Select `leading`, the row as JSON (`raw`) and the mapped columns. A source that the table lacks is null."""
+    """Rename a table's columns to message or request columns, and add the original row as JSON (`raw`) for errors."""
     values = {name: column_named(name) for name in table.columns} | dict(overrides or {})
     printable = [
         (F.base64(values[each.name]) if each.dataType == BinaryType() else values[each.name]).alias(each.name)
@@ -106,14 +106,14 @@ def mapped_rows(
 def open_delta(
     spark: SparkSession, scan: FileScan, spec: ColumnSpec, options: InputOptions, listing: InputListing
 ) -> DeltaReader:
-    """Map the columns of a Delta table."""
+    """Create a reader for a Delta table, matching its columns to message or request columns."""
     return DeltaReader(scan, map_columns(_delta_table(spark, listing).columns, spec, options), listing)
 
 
 def open_parquet(
     spark: SparkSession, scan: FileScan, spec: ColumnSpec, options: InputOptions
 ) -> ParquetReader:
-    """Determine the files' schemas and map their columns.
+    """Create a reader for Parquet files, matching their columns to message or request columns.
 
     Normally Spark merges the schemas. The driver reads every footer only if Spark cannot, or could misread a column.
     """
@@ -237,7 +237,7 @@ def _restored(count: Column, kind: pa.DataType) -> Column:
 
 
 def _with_common_type(frames: Sequence[DataFrame], name: str) -> list[DataFrame]:
-    """Reconcile a column's types. pandas writes an integer column as doubles in just those files that have a null."""
+    """Give a column one type across files. pandas, for example, writes integers as doubles if a file has a null."""
     kinds: list[DataType] = [frame.schema[name].dataType for frame in frames]
     distinct = {kind.simpleString() for kind in kinds if kind != NullType()}
     if len(distinct) <= 1:

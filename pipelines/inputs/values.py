@@ -42,7 +42,7 @@ class ConvertedValue(NamedTuple):
 
 
 def valid(value: Column) -> ConvertedValue:
-    """Wrap a conversion that cannot fail."""
+    """Pair a column with a null error message, for a conversion that cannot fail."""
     return ConvertedValue(value, F.lit(None).cast("string"))
 
 
@@ -109,7 +109,7 @@ def as_text(column: Column, kind: DataType) -> Column:
 
 
 def has_lost_digits(column: Column, kind: DataType) -> Column:
-    """Test whether a float is too large to represent every integer near it."""
+    """Test whether a float is so large that an integer id stored in it may have been rounded."""
     if not isinstance(kind, FloatType | DoubleType):
         return F.lit(False)
     return ~F.isnan(column) & (F.abs(column) >= float(2**24 if isinstance(kind, FloatType) else 2**53))

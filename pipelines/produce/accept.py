@@ -31,7 +31,7 @@ TRANSACTION_ID = "__transactionId__"
 
 
 def accepted(rows: DataFrame, source: Input, rules: AcceptRules) -> DataFrame:
-    """Compute the stored form of each row of `Input.read`, except for its offsets.
+    """Validate input rows, and compute the body, properties and size with which each message will be stored.
 
     Adds `stored_body`, `stored_properties` (without a generated UNIQ_KEY), `makes_key` (whether one will be generated),
     `stored_sys_flag`, `stored_born_host`, `size_bytes`, `wire_bytes` and `reason` (null if the row is valid). Depending on
@@ -85,7 +85,7 @@ def accepted(rows: DataFrame, source: Input, rules: AcceptRules) -> DataFrame:
 
 
 def _multi_tag_bit(rules: AcceptRules) -> Column:
-    """Return the sys_flag bit for messages to a MULTI_TAG topic, including parked ones (docs/rocketmq/store.md 1.6)."""
+    """Return the flag bit that RocketMQ sets if the topic's filter type is MULTI_TAG (docs/rocketmq/store.md 1.6)."""
     topic, bit = F.col("topic"), F.lit(0)
     if rules.multi_tag_topics:
         bit = F.when(topic.isin(*rules.multi_tag_topics), F.lit(MULTI_TAGS)).otherwise(bit)
@@ -129,7 +129,7 @@ def _makes_key(source: Input) -> Column:
 
 
 def _transaction_key(source: Input) -> Column:
-    """Return the unique key that the producer gave a half message, or null."""
+    """Return the producer's own unique key, which is also a transactional message's transaction id; null if none."""
     keys = []
     given = _given_key(source)
     if given is not None:
@@ -140,7 +140,7 @@ def _transaction_key(source: Input) -> Column:
 
 
 def _diverting_bytes() -> Column:
-    """Return the size of the properties that parking adds, assuming a one-digit REAL_QID."""
+    """Return the bytes of the properties added to a scheduled or transactional message, for a one-digit queue id."""
     key_bytes = F.when(F.col("makes_key"), F.lit(UNIQUE_KEY_HEX_DIGITS)).otherwise(
         F.octet_length("transaction_key")
     )
@@ -186,7 +186,7 @@ def _stored_properties(source: Input) -> Column:
 
 
 def _stored_properties_bytes(source: Input) -> Column:
-    """Return the size of `stored_properties`. If possible it sums the parts, so counting need not build the string."""
+    """Return the size of a message's serialized properties, if possible without the cost of building the string."""
     if may_divert(source):
         return F.octet_length("stored_properties")
     lengths = [

@@ -1,4 +1,4 @@
-"""An opened input combined with the rules of its put, and read with deterministic splits."""
+"""Read an input as validated messages, with the same file splits in the put's counting pass and in its write pass."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -33,7 +33,7 @@ _COUNTED_OPTIONAL = (
 
 @dataclass(frozen=True)
 class AcceptedInput:
-    """An input and the rules of its put.
+    """An input combined with the validation rules that turn its rows into messages.
 
     Attributes:
         whole_files: Whether to read each file as one split. A split boundary could cut a message batch, and in a staged
@@ -88,7 +88,7 @@ class AcceptedInput:
         return self.source.read(self._reader, files).transform(accepted, self.source, self.rules)
 
     def counted_columns(self, with_reasons: bool) -> list[str]:
-        """List the columns of `messages` that counting needs."""
+        """List the small columns, such as topic and size, that a put's first pass needs to compute offsets."""
         has = {*self.source.columns, "wire_bytes" if "batch" in self.source.columns else ""}
         if "sharding_key" in self.source.columns:
             has.add("shard")

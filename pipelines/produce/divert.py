@@ -1,4 +1,4 @@
-"""Divert delayed, timed and transactional messages to the system topics in which they are parked.
+"""Redirect delayed, timed and transactional messages to system topics, where they wait ("parked") until released.
 
 A parked message keeps its real topic and queue as properties. Section numbers refer to
 docs/rocketmq/delay-retry-transaction.md; the rules for a put are 1.2, 2.2, 3.4 and 5.2.
@@ -52,14 +52,14 @@ PARKING_PROPERTIES = ("DELAY", LEVEL_LIST, "TIMER_OUT_MS", "REAL_TOPIC", "REAL_Q
 
 
 def may_divert(source: Input) -> bool:
-    """Return whether the input has a column that can cause a message to be parked."""
+    """Return whether the input has a column that can make a message delayed, timed or transactional."""
     return "properties_raw" in source.columns or any(name in source.columns for name in DIVERTING_COLUMNS)
 
 
 def with_diversion(
     rows: DataFrame, source: Input, settings: Settings, now_ms: int, has_begun: bool = False
 ) -> DataFrame:
-    """Decide where and until when each message is parked.
+    """Choose the system topic in which each scheduled or transactional message waits, and compute its due time.
 
     Adds `parked_topic` (null if not parked), `parked_queue`, either `due_at_ms` or `due_after_ms` (relative to the append),
     `diverting_pairs` (added properties other than REAL_QID and __transactionId__), `is_half`, `level_list`, `list_seconds`,
@@ -162,7 +162,7 @@ def _with_window(rows: DataFrame, settings: Settings, now_ms: int) -> DataFrame:
 
 
 def _closed(properties: Column) -> Column:
-    """Terminate the last property, which would otherwise absorb appended pairs into its value."""
+    """Add a missing final separator to a serialized properties string, so that more properties can be appended."""
     is_open = (properties != "") & ~properties.endswith(PROPERTY_END)
     return F.when(is_open, F.concat(properties, F.lit(PROPERTY_END))).otherwise(properties)
 
@@ -221,7 +221,7 @@ class _ScheduleRequest:
 
     @property
     def may_be_timed(self) -> Column:
-        """Whether the message may enter the timer. One that has already passed through it may not (2.1)."""
+        """Whether the message may be scheduled. RocketMQ ignores the delivery time of one its timer already fired (2.1)."""
         return self._raw("TIMER_OUT_MS").isNull()
 
     @property
@@ -380,7 +380,7 @@ def _cancels(source: Input) -> Column:
 
 
 def _timer_violations(source: Input, settings: Settings, now_ms: int, has_begun: bool) -> list[Column]:
-    """Return RocketMQ's checks of timed messages (2.2)."""
+    """Validate messages that have a delivery time: numeric properties, timely cancellation and maximum delay (2.2)."""
     violations = []
     if "properties_raw" in source.columns:
         for name in ("DELAY", *TIMER_REQUESTS):
@@ -458,7 +458,7 @@ def _due_time_violations(source: Input, now_ms: int) -> list[Column]:
 
 
 def _half_violations(source: Input) -> list[Column]:
-    """Check that a half message has a producer group and is not also scheduled (2.6, 5.1)."""
+    """Check that a transactional message has a producer group and is not also scheduled (2.6, 5.1)."""
     groups = []
     if "producer_group" in source.columns:
         groups.append(F.when(F.col("producer_group") != "", F.col("producer_group")))

@@ -107,7 +107,7 @@ class AcceptRules:
 
 
 def violations_of(source: Input, rules: AcceptRules, properties_bytes: Column) -> list[Column]:
-    """Return the checks that apply to the input's columns, most fundamental first."""
+    """Return one error-message column per validation rule that applies to the input, in reporting order."""
     has = source.columns.__contains__
     violations = [F.col("problem")] if source.has_problems else []
     if rules.queues_are_selected:
