@@ -181,7 +181,10 @@ class Backup:
         return True
 
     def _log_files(self, table: Table) -> Iterator[BackupFile]:
-        """Yield the pinned version's Delta log files, and the commits back to the previous backup and to `progress`."""
+        """Yield the `_delta_log` files to copy for a table.
+
+        Older commits are included if they connect this backup to the previous one, or if `progress` refers to them.
+        """
         versions = [self.tables[table.name].version]
         if self.before is not None and table.name in self.before:
             versions.append(self.before[table.name].version)
@@ -269,7 +272,7 @@ class Backup:
 
 
 def _pinned(store: Store) -> Snapshot:
-    """Pin every table, each before the tables that it refers to."""
+    """Choose the version of every table to back up, in an order that leaves no reference to missing rows."""
     snapshot = store.snapshot()
     in_order = (*SPEAK_OF_THE_LOG, COMMITLOG, *TABLES)  # pinning a table again has no effect
     under_lock(store.spark, store.uri, lambda: [snapshot.version(table) for table in in_order])

@@ -159,7 +159,7 @@ def make_tables(store: Store) -> None:
 
 
 def make_table(store: Store, table: Table) -> None:
-    """Create a table introduced after the store was created, with any missing ones up to its generation."""
+    """Upgrade a store from an older release by creating this table, and any tables introduced no later than it."""
     if not store.has_table(table):
         _make_tables(store, [each for each in TABLES if each.generation <= table.generation])
 
@@ -170,7 +170,7 @@ def make_again(store: Store, tables: Sequence[Table]) -> None:
 
 
 def lost_of(missing: Sequence[Table], recorded: int) -> list[Table]:
-    """Return the missing state tables that the store once had.
+    """Return the missing tables that must have been deleted, as opposed to introduced by a later release.
 
     A table existed if its generation is recorded, or if a table of a later generation exists.
 
@@ -194,7 +194,7 @@ def lost_of(missing: Sequence[Table], recorded: int) -> list[Table]:
 
 
 def recorded_generation(store: Store) -> int:
-    """Return the latest generation of which the store is known to have had every table, or 0 if none is recorded."""
+    """Return the store's recorded schema generation, which tells which tables it should have; 0 if unrecorded."""
     if not store.has_table(STORE_SETTINGS):
         return 0
     return int(store.snapshot().table_property(STORE_SETTINGS, GENERATION) or 0)
@@ -218,7 +218,7 @@ def _make_tables(store: Store, tables: Sequence[Table]) -> None:
 
 
 def _record_generation(store: Store) -> None:
-    """Record that the store has the tables of every generation. Idempotent."""
+    """Record that the store now has all tables of this release, so that a later deletion can be detected."""
     if recorded_generation(store) >= NEWEST_GENERATION:
         return
     change = f"SET TBLPROPERTIES ('{GENERATION}' = '{NEWEST_GENERATION}')"

@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 
 def cut_damaged_append(store: Store) -> Damage | None:
-    """Truncate the last append if it differs from its plan. Return the mismatch, or None if there is none."""
+    """Undo the log's last append if its rows differ from what its writer intended. Return the mismatch, if any."""
     damage = damage_of(store.snapshot())
     if damage is None:
         return None
@@ -41,7 +41,7 @@ def take_out(store: Store, planner: Callable[[Snapshot], Plan]) -> CommitResult:
 
 
 def while_open(store: Store, take: Callable[[], T]) -> T:
-    """Call `take` under the store's lock with `delta.appendOnly` lifted, and return its result."""
+    """Run `take`, which deletes commit log rows, with the store locked and `delta.appendOnly` temporarily off."""
 
     def opened() -> T:
         set_append_only(store, False)
@@ -66,7 +66,7 @@ def plan_set_aside(snapshot: Snapshot) -> Plan:
 def plan_record_cut(
     snapshot: Snapshot, rows: DataFrame, offset: int | None, planned: PlannedContents | None = None
 ) -> Plan:
-    """Plan to copy log rows to `cut_rows`, then to record that the log's next commit truncates it at `offset`.
+    """Plan the preparation of a log truncation: save the affected rows in `cut_rows`, then record `offset` in `cuts`.
 
     The copy is verified against `planned`, if given.
     """
@@ -83,9 +83,9 @@ def plan_record_cut(
 
 
 def _earlier_tries(snapshot: Snapshot, rows: DataFrame) -> list[int]:
-    """Return the `cut_seq` of interrupted attempts that quarantined some of these rows.
+    """Find interrupted truncations that already saved some of these rows, and return their `cut_seq` ids.
 
-    It differs from this attempt's if a fence or another commit has taken that transaction version since.
+    An id differs from this attempt's if another commit has reached the log in between.
     """
     if snapshot.is_empty(CUT_ROWS):
         return []

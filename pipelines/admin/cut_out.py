@@ -113,7 +113,7 @@ class LostFiles:
         )
 
     def _entries(self, as_of: int) -> Mapping[Queue, tuple[int, int]]:
-        """Return queue bounds from consume_queue, for the appends that queue_bounds does not cover."""
+        """Return each queue's offset range from `consume_queue`, for the appends after sequence number `as_of`."""
         if not self.queues_are_whole:
             return {}
         entries = followed_rows(self.snapshot, CONSUME_QUEUE).where(F.col("append_seq") > as_of)
@@ -125,7 +125,7 @@ class LostFiles:
         )
 
     def _add_unknown(self, bounds: dict[Queue, tuple[int, int]], file: DataFile) -> None:
-        """Advance every queue that may have had rows in a file known only by its statistics.
+        """Estimate from a lost file's statistics which queue offsets it used, and skip them so that none is reused.
 
         A queue advances by at most the file's row count, and not beyond the file's highest queue offset.
         """
@@ -151,7 +151,7 @@ class LostFiles:
                         bounds[topic, queue_id] = begins, max(ends, end)
 
     def _log_end(self, as_of: int) -> int:
-        """Return the end offset of the lost rows: from their append's plan, or else the end of their segment."""
+        """Return the log offset after the lost rows, from their commit's metadata or else the end of their segment."""
         table, end = self.snapshot.store.delta(COMMITLOG), 0
         for file in self.files:
             number = file.greatest("append_seq")
@@ -288,7 +288,7 @@ def cut_out(store: Store, damaged: DamagedTable, queues_are_whole: bool, now_ms:
 
 
 def cut_out_last_append(store: Store, damaged: DamagedTable) -> Damage | None:
-    """Quarantine a last append that differs from its plan, removing it by file because the log cannot be scanned.
+    """Undo a faulty last append by removing its data files, for a log too damaged for a normal delete.
 
     This must precede other commits, since only the last append is verified.
 

@@ -51,7 +51,7 @@ class DeltaCommit:
 
     @property
     def changes_rows(self) -> bool:
-        """False for OPTIMIZE, VACUUM and changes of table properties."""
+        """Whether the commit changes the table's data. OPTIMIZE, VACUUM and property changes do not."""
         files = (action.get("add") or action.get("remove") or {} for action in self.actions)
         return any(file.get("dataChange", False) for file in files)
 
@@ -76,5 +76,5 @@ class DeltaCommit:
 
     @property
     def _commit_info(self) -> Mapping[str, Any]:
-        """Delta writes this action first. Other writers may put it elsewhere or omit it."""
+        """The commitInfo action, or an empty mapping. Writers other than Spark may omit it or not put it first."""
         return next((action["commitInfo"] for action in self.actions if action.get("commitInfo")), {})

@@ -158,7 +158,7 @@ class DeltaTable:
         )
 
     def commit_numbered(self, app_id: str, number: int, version: int) -> CommitInfo | None:
-        """Search backwards from `version` for a transaction version. Return None if its commit file is gone."""
+        """Find the commit that set `app_id` to txnVersion `number`, searching back from `version`. None if cleaned up."""
         while (commit := self._commit(version)) is not None:
             if commit.number(app_id) == number:
                 return commit.info
@@ -325,13 +325,13 @@ class DeltaSnapshot:
         return int(stored.get()) if stored.isDefined() else -1
 
     def has_other_changes(self, app_id: str, since: int) -> bool:
-        """Return whether a retained commit after `since` changed rows without `app_id`, as RESTORE or UPDATE do."""
+        """Return whether a writer other than `app_id` changed rows after version `since`, as RESTORE or UPDATE do."""
         return any(
             commit.changes_rows and commit.number(app_id) is None for commit in self._commits_after(since)
         )
 
     def lost_rows(self, app_id: str, column: str) -> LostRows | None:
-        """Detect a net loss of rows, such as by RESTORE or DELETE, in the retained commits since the last by `app_id`.
+        """Detect rows that another tool removed, by RESTORE or DELETE for example, since `app_id` last committed.
 
         The per-partition maximum of `column`, which must have statistics, shows whether the latest rows remain.
         """
@@ -366,7 +366,7 @@ class DeltaSnapshot:
 
     @contextmanager
     def with_files(self, spark: SparkSession) -> Iterator[bool]:
-        """Give Delta the checksum file's file list for the duration of the block, and yield whether that worked.
+        """Temporarily supply Delta with the data file list from the `.crc` file, and yield whether that was possible.
 
         This saves a log replay in a commit that replaces rows. Call `load_state` first.
         """
@@ -384,7 +384,10 @@ class DeltaSnapshot:
         partitions: Mapping[str, Sequence[str]],
         where: str,
     ) -> bool:
-        """Try the fast path `replacement.replace_rows`, and return whether it applied. Call `load_state` first."""
+        """Overwrite partitions without Delta's usual scan for their files. Return False if that shortcut is unavailable.
+
+        Call `load_state` first.
+        """
         if not self._lists_its_files:
             return False
         replaced, files = ReplacementScope(partitions, where), self._checksum_file.allFiles().get()

@@ -47,7 +47,7 @@ LONGEST_PAUSE_SECONDS = 5
 
 @dataclass
 class CommitResult:
-    """The last plan, the rows written per table over all attempts, and the number of conflicts."""
+    """The outcome of `commit`: the plan that succeeded, the rows written per table, and the number of conflicts."""
 
     plan: Plan = field(default_factory=Plan)
     counts: dict[str, int] = field(default_factory=dict)
@@ -174,7 +174,7 @@ def _write_once(store: Store, write: Write) -> CommitInfo:
 
 
 def save(store: Store, write: Write, newest: DeltaSnapshot | None, token: str) -> None:
-    """Commit the rows if the write's transaction version is still free. `find_commit` determines the outcome.
+    """Write the rows to Delta, tagged with `token`. Delta may skip the write silently, so check with `find_commit`.
 
     `newest` is the result of `expect_head`.
     """
@@ -250,7 +250,7 @@ def _expect_last(store: Store, write: Write, newest: DeltaSnapshot) -> None:
 
 
 def find_commit(store: Store, write: Write, token: str) -> CommitInfo | None:
-    """Find the commit that carries `token` among all versions after the plan's snapshot."""
+    """Check whether our write succeeded, by searching recent Delta commits for its unique token."""
     commits = store.delta(write.table).commits_since(write.base_version)
     return next((info for info in commits if info.token == token), None)
 

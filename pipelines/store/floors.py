@@ -21,7 +21,10 @@ DELETED_PREFIX = "deleted:"
 
 
 def read_floors(snapshot: Snapshot) -> Mapping[str, int]:
-    """Return the watermarks by name, including one per delay level. Empty if the store was not imported."""
+    """Return how far the imported broker had processed each delay level and other internal queue.
+
+    The result is empty if the store was not imported.
+    """
     return {row.follower: row.position for row in snapshot.rows(FLOORS)}
 
 
@@ -35,7 +38,7 @@ def deleted_topics(snapshot: Snapshot) -> dict[str, int]:
 
 
 def in_deleted_queue(snapshot: Snapshot) -> Column:
-    """Return whether a log row belongs to a topic that the imported broker deleted. Such rows have no queue slot."""
+    """Return a predicate for imported log rows whose topic the broker had deleted. They belong to no queue."""
     ends = deleted_topics(snapshot)
     if not ends:
         return F.lit(False)

@@ -30,7 +30,7 @@ APPENDS_BETWEEN_BOUNDS = 16
 
 @dataclass(frozen=True)
 class LogHead:
-    """The current bounds of the log and its queues.
+    """The start and end offsets of the commit log and of every queue, from which new messages get their offsets.
 
     Attributes:
         append_seq: Transaction version of the last append, fence or truncation; -1 for an empty log.
@@ -58,7 +58,7 @@ EMPTY_HEAD = LogHead(-1, 0, 0, 0)
 
 
 def read_head(snapshot: Snapshot) -> LogHead:
-    """Return the log head, after checking that it is safe to assign offsets from it.
+    """Return the end offsets of the log and its queues, after checking that new messages can safely start there.
 
     Raises:
         StoreError: If the last append differs from its plan, an external commit removed log rows, or queue_bounds is
@@ -75,14 +75,14 @@ def read_head(snapshot: Snapshot) -> LogHead:
 
 
 def has_begun(snapshot: Snapshot) -> bool:
-    """Return whether the log has ever had a row or has a start offset. Fences, which add no rows, do not count."""
+    """Return whether the commit log has ever held a message or has a nonzero end offset. Empty commits do not count."""
     if snapshot.number(COMMITLOG) < 0:
         return False
     return not snapshot.is_empty(COMMITLOG) or head_as_found(snapshot).next_offset > 0
 
 
 def _expect_in_log(snapshot: Snapshot, bounds_append_seq: int) -> None:
-    """Raise StoreError if queue_bounds is ahead of the log, as in an inconsistent copy. Offsets would be reused.
+    """Raise StoreError if the offset checkpoint in `queue_bounds` covers appends that the commit log lacks.
 
     The comparison uses the latest log, because queue_bounds may legitimately be ahead of the pinned one.
     """
@@ -106,12 +106,12 @@ def _expect_in_log(snapshot: Snapshot, bounds_append_seq: int) -> None:
 
 
 def half_cut(offset: int) -> str:
-    """Describe a truncation that is recorded but not applied."""
+    """Return the error text for a log truncation that was recorded in the `cuts` table but not yet carried out."""
     return f"a truncation of the log at byte {offset} is pending; its job was interrupted or is still running"
 
 
 def expect_nothing_expired_since_bounds(snapshot: Snapshot) -> None:
-    """Raise StoreError if retention deleted messages that queue_bounds does not cover. Their queue offsets are unknown.
+    """Raise StoreError if retention deleted messages newer than the offset checkpoint, so queue ends are unknown.
 
     Retention updates queue_bounds before it deletes, so this only happens if that table was restored to an older state.
     """
@@ -150,12 +150,12 @@ def _log_bounds(snapshot: Snapshot) -> tuple[int, int]:
 
 
 def head_as_found(snapshot: Snapshot) -> LogHead:
-    """Like `read_head`, but unchecked. Do not assign offsets from the result."""
+    """Return the end offsets of the log and its queues without consistency checks. Writers must use `read_head`."""
     return _cached_head(snapshot)[0]
 
 
 def _cached_head(snapshot: Snapshot) -> tuple[LogHead, int | None]:
-    """Return the head, and the physical offset of the first row that queue_bounds does not cover, if any."""
+    """Return the current end offsets, and the offset of the first message after the `queue_bounds` checkpoint."""
     # Pin queue_bounds first: it may lag the log, but must not be ahead.
     return snapshot.cached("head", (QUEUE_BOUNDS, COMMITLOG), lambda: _read_head(snapshot))
 
@@ -176,7 +176,7 @@ def _read_head(snapshot: Snapshot) -> tuple[LogHead, int | None]:
 
 
 def bounds_of(rows: DataFrame, deleted: Column | None = None) -> DataFrame:
-    """Aggregate log rows to (topic, queue_id, min_offset, next_offset) per queue, plus two rows for the log itself.
+    """Compute the first and next offset of each queue, and of the log itself, from commit log rows.
 
     Rows that match `deleted` count only for the log. Store timestamps outside the calendar are ignored: an imported record
     may hold any value, which would become the lower bound for all later rows.
@@ -237,7 +237,7 @@ def _head(append_seq: int, bounds_append_seq: int, found: list) -> LogHead:
 
 
 def bounds_write(snapshot: Snapshot, head: LogHead) -> Write:
-    """Plan the update of queue_bounds to `head`. It is a cache update, so a conflict skips it."""
+    """Plan to checkpoint the given end offsets in `queue_bounds`. The write is skipped if another writer wins."""
     queues = [
         (topic, queue_id, head.min_queue_offsets.get((topic, queue_id), 0), next_offset, head.append_seq)
         for (topic, queue_id), next_offset in sorted(head.next_queue_offsets.items())

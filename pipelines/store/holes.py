@@ -28,12 +28,12 @@ def _of_log(snapshot: Snapshot) -> Sequence[Row]:
 
 
 def is_in_a_hole(snapshot: Snapshot, first: Column, following: Column) -> Column:
-    """Return whether [first, following) lies entirely within one hole or several adjacent ones."""
+    """Return whether the byte range [first, following) of the log is entirely recorded as lost."""
     return _any_hole(snapshot, lambda begin, end: (begin <= first) & (following <= end))
 
 
 def touches_a_hole(snapshot: Snapshot, first: Column, following: Column) -> Column:
-    """Return whether [first, following) overlaps a hole."""
+    """Return whether any part of the log's byte range [first, following) is recorded as lost."""
     return _any_hole(snapshot, lambda begin, end: (begin < following) & (first < end))
 
 
@@ -55,13 +55,13 @@ def in_ranges(ranges: Sequence[tuple[int, int]], condition: Callable[[Column, Co
 
 
 def lost_ends(snapshot: Snapshot) -> DataFrame:
-    """Return the end of the last hole in the log and in each affected queue: `topic`, `queue_id`, `lost_end`."""
+    """Return the offset at which the last lost range ends, for the log and for each queue that lost messages."""
     end = F.max(F.coalesce("to_queue_offset", "to_offset")).alias("lost_end")
     return snapshot.read(HOLES).groupBy("topic", "queue_id").agg(end)
 
 
 def ends_in_holes(snapshot: Snapshot, offset: int) -> Mapping[tuple[str, int], int]:
-    """Return the end offset, after a truncation at `offset`, of each queue whose next message is lost.
+    """For a log truncation at `offset`, derive queue end offsets from the records of lost messages beyond it.
 
     Queues with a hole that spans `offset` are omitted, because the number of lost messages on each side is unknown.
     """
@@ -76,7 +76,7 @@ def ends_in_holes(snapshot: Snapshot, offset: int) -> Mapping[tuple[str, int], i
 
 
 def holes_before(snapshot: Snapshot, offset: int) -> DataFrame | None:
-    """Clip `holes` to a log that ends at `offset` and to `queue_bounds`. Return None if nothing changes."""
+    """Trim the records of lost ranges after the log was truncated at `offset`. Return None if none is affected."""
     if not any(offset < row.to_offset for row in holes_of_log(snapshot)):
         return None
     is_of_a_queue = F.col("topic") != ""
@@ -91,9 +91,9 @@ def holes_before(snapshot: Snapshot, offset: int) -> DataFrame | None:
 
 
 def holes_without_rows(snapshot: Snapshot) -> DataFrame | None:
-    """Return `holes` without the ranges in which the log has rows, or None if there are no such ranges.
+    """Return the records of lost ranges minus those whose messages exist after all. None if all are accurate.
 
-    They arise if a repair is interrupted after recording the holes, and the damaged files are then restored.
+    Stale records arise if a repair is interrupted after recording the holes, and the damaged files are then restored.
     """
     holes = [(row.from_offset, row.to_offset) for row in holes_of_log(snapshot)]
     if not holes:
@@ -111,7 +111,7 @@ def holes_without_rows(snapshot: Snapshot) -> DataFrame | None:
 
 
 def _split(snapshot: Snapshot, offset: int) -> DataFrame:
-    """Return `holes` with `is_before` and `is_after`: whether the lost bytes lie before `offset`, after it, or both."""
+    """Flag each record of a lost range with whether it has bytes before `offset`, after it, or both."""
     first, following = F.col("from_offset"), F.col("to_offset")
     lost = [(row.from_offset, row.to_offset) for row in holes_of_log(snapshot)]
     is_before = in_ranges(
@@ -158,12 +158,12 @@ def lost_in_queue(snapshot: Snapshot, topic: str, queue_id: int, first: int, fol
 
 
 def hole_at(snapshot: Snapshot, offset: int) -> Row | None:
-    """Return the hole that contains a physical offset, if any."""
+    """Return the record of the lost log range that contains a physical offset, if any."""
     return next((row for row in holes_of_log(snapshot) if row.from_offset <= offset < row.to_offset), None)
 
 
 def lost_at(snapshot: Snapshot, offset: int) -> str | None:
-    """Describe the hole that contains a physical offset, or return None if there is none."""
+    """Explain to the user why the message at a physical offset is lost, or return None if no loss is recorded."""
     row = hole_at(snapshot, offset)
     if row is None:
         return None

@@ -39,12 +39,12 @@ class Damage:
 
 
 def with_plan(token: str, planned: PlannedContents | None) -> str:
-    """Build a commit's user metadata from its token and, if known, its planned contents."""
+    """Build a Delta commit's userMetadata: the writer's unique token, then the expected row count and offsets."""
     return token if planned is None else f"{token} {json.dumps(asdict(planned))}"
 
 
 def plan_of(metadata: str) -> PlannedContents | None:
-    """Parse the planned contents from a commit's user metadata, or return None if it has none.
+    """Parse the expected row count and offsets from a Delta commit's userMetadata. None if it has none.
 
     >>> plan_of(with_plan("token", PlannedContents(3, 0, 200, 300))), plan_of("token")
     (PlannedContents(rows=3, first_offset=0, last_offset=200, next_offset=300), None)
@@ -74,7 +74,7 @@ def is_as_planned(planned: PlannedContents, found: AddedRows) -> bool:
 
 
 def expect_as_planned(store: Store, write: Write, ours: CommitInfo) -> None:
-    """Raise StoreError if a commit that was just written differs from its plan."""
+    """Raise StoreError if the commit just written has a different row count or offsets than expected."""
     if write.planned is None or write.number is None:
         return
     name = write.table.name
@@ -113,7 +113,7 @@ def expect_no_rows_lost(snapshot: Snapshot) -> None:
 
 
 def expect_no_rows_lost_by(path: str, newest: DeltaSnapshot) -> None:
-    """Like `expect_no_rows_lost`, but for the latest version of the log, just before a commit."""
+    """Raise StoreError if another tool has removed rows from the log's latest version. Called just before a commit."""
     _raise_if_lost(_describe_loss(path, newest.lost_rows(app_id(COMMITLOG), "physical_offset")))
 
 
@@ -134,14 +134,17 @@ def _describe_loss(path: str, lost: LostRows | None) -> str | None:
 
 
 def expect_whole(snapshot: Snapshot) -> None:
-    """Raise StoreError if the last append differs from its plan. Each earlier one was checked by the next writer."""
+    """Raise StoreError if the log's last append has a different row count or offsets than its writer intended.
+
+    Earlier appends need no check, because each writer verifies its predecessor.
+    """
     damage = damage_of(snapshot)
     if damage is not None:
         raise _mismatch_error(damage)
 
 
 def damage_of(snapshot: Snapshot) -> Damage | None:
-    """Compare the last append with its plan. Return None if they match or the plan is unavailable."""
+    """Return how the log's last append differs from the row count and offsets its writer recorded, if it does."""
     return snapshot.cached("last append", (COMMITLOG,), lambda: _damage_of(snapshot))
 
 

@@ -57,7 +57,7 @@ class DerivedProgress:
 
 
 def covered(snapshot: Snapshot, table: Table) -> int:
-    """Return the last append dispatched to a derived table, or -1."""
+    """Return the sequence number of the last log append that a derived table fully contains, or -1."""
     return followed_by(snapshot, table).append_seq
 
 
@@ -70,7 +70,7 @@ def followed_rows(snapshot: Snapshot, table: Table) -> DataFrame:
 
 
 def followed_by(snapshot: Snapshot, table: Table) -> DerivedProgress:
-    """Return the verified position of a derived table."""
+    """Return how far a derived table, such as the key index, has caught up with the commit log."""
     # Pin progress first: it may lag the table, but must not be ahead.
     return snapshot.cached("followed", (PROGRESS, table, COMMITLOG), lambda: _followed(snapshot, table))
 
@@ -117,7 +117,10 @@ def _followed(snapshot: Snapshot, table: Table) -> DerivedProgress:
 
 
 def _version_of(row: Row, newest: int) -> int:
-    """Return the Delta version after which to look for external changes. For a legacy row, check only the last commit."""
+    """Return the derived table's Delta version at its last dispatch, after which other tools may have changed it.
+
+    Early releases did not record it, so only the latest commit is checked for their rows.
+    """
     return newest - 1 if row.table_version is None else int(row.table_version)
 
 
@@ -130,7 +133,10 @@ def _greatest_append(snapshot: Snapshot, table: Table) -> int:
 
 
 def seen_by(snapshot: Snapshot, job: str) -> ClockProgress:
-    """Return a scheduled job's verified position, or NOTHING_SEEN. Starting over is safe, as claims mark finished work."""
+    """Return how far `deliver` or `check_transactions` has processed the log, or NOTHING_SEEN if that is unknown.
+
+    Starting over is safe, because the log itself records which messages were already handled.
+    """
     row = _proven(snapshot).get(job)
     return (
         NOTHING_SEEN if row is None or row.clock_ms is None else ClockProgress(row.append_seq, row.clock_ms)
@@ -138,7 +144,7 @@ def seen_by(snapshot: Snapshot, job: str) -> ClockProgress:
 
 
 def seen_write(snapshot: Snapshot, job: str, seen: ClockProgress) -> Write:
-    """Plan to record a scheduled job's position. A conflict skips the write, because claims also mark finished work.
+    """Plan to checkpoint how far `deliver` or `check_transactions` has got. The write is skipped on a conflict.
 
     The snapshot must include the job's own appends.
     """
@@ -148,7 +154,7 @@ def seen_write(snapshot: Snapshot, job: str, seen: ClockProgress) -> Write:
 def progress_write(
     snapshot: Snapshot, followed: Mapping[str, int], writes: Iterable[Write] = (), clock_ms: int | None = None
 ) -> Write:
-    """Plan to record new positions. A conflict skips the write, because positions can be recomputed.
+    """Plan to checkpoint how far derived tables or jobs have processed the log. It is skipped on a conflict.
 
     Args:
         followed: The last processed append, by derived table or job.
@@ -199,13 +205,13 @@ def plan_invalidate_progress(snapshot: Snapshot, tables: Collection[Table]) -> P
 
 
 def _log_of(snapshot: Snapshot) -> tuple[str, int, str | None]:
-    """Return the values of the PROOF columns for the pinned log."""
+    """Identify the current state of the commit log by its Delta table id, version and commit id."""
     version = snapshot.version(COMMITLOG)
     return snapshot.table_id(COMMITLOG), version, snapshot.commit_id(COMMITLOG, version)
 
 
 def progress_rows(snapshot: Snapshot) -> Sequence[Row]:
-    """Return one progress row per log reader, merging the separate clock rows of format 1."""
+    """Read the `progress` table as one row per derived table or job, converting rows written by early releases."""
     return snapshot.cached("progress", (PROGRESS,), lambda: _with_clocks(snapshot.rows(PROGRESS)))
 
 
@@ -226,7 +232,7 @@ def _with_clocks(stored: Sequence[Row]) -> Sequence[Row]:
 
 
 def _proven(snapshot: Snapshot) -> Mapping[str, Row]:
-    """Return, by name, the progress rows that refer to this log or to an earlier version of it."""
+    """Return the progress checkpoints that are still valid because the commit log has not been replaced or rewound."""
     return snapshot.cached("proven", (PROGRESS, COMMITLOG), lambda: _of_this_log(snapshot))
 
 

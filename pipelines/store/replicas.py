@@ -116,7 +116,7 @@ def confirm_offset(snapshot: Snapshot, log_end: int) -> int:
 
 
 def acks_within_log(snapshot: Snapshot) -> tuple[Write, ...]:
-    """Plan to cap acknowledged offsets at the log end, ahead of an append.
+    """Plan to lower any replica acknowledgement that lies beyond the master's log end. Runs before an append.
 
     After a restore or truncation, a slave's rows beyond the log end differ from those about to be appended.
     """

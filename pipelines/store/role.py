@@ -43,7 +43,7 @@ OF_THE_MASTER = (
 
 
 def without_role(given: Mapping[str, str]) -> dict[str, str]:
-    """Return the settings without those that define the role."""
+    """Drop the settings that make a store a master, slave or mirror, so that the rest can be copied elsewhere."""
     return {name: value for name, value in given.items() if name not in ROLE}
 
 
@@ -71,7 +71,7 @@ def master_of(snapshot: Snapshot) -> str | None:
 
 
 def follows(snapshot: Snapshot, uri: str) -> bool:
-    """Return whether the store is a slave of `uri`, under any spelling. NO_MASTER matches a slave without a master."""
+    """Return whether the store is a slave of the store at `uri`. Pass NO_MASTER to test for a slave without a master."""
     master = master_of(snapshot) or NO_MASTER
     return is_slave(snapshot) and (
         master == uri or (NO_MASTER not in (master, uri) and is_same_directory(master, uri))
@@ -123,7 +123,7 @@ def expect_role(snapshot: Snapshot, plan: Plan) -> None:
 
 
 def is_local_append(plan: Plan) -> bool:
-    """Return whether the plan appends log rows that are neither imported nor replicated. A fence has no rows."""
+    """Return whether the plan adds new messages to the log, as opposed to imported or replicated ones."""
     if plan.is_import or plan.follows_master is not None:
         return False
     appends = [write for write in plan.writes if write.table is COMMITLOG and write.replace_where is None]

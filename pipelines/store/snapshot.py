@@ -70,7 +70,7 @@ class Snapshot:
         return self._pin(table).version
 
     def number(self, table: Table, key: str = "") -> int:
-        """Return the latest transaction version of the table or of one key, or -1 before the first commit."""
+        """Return the last Delta `txnVersion` committed for the table, or for consumer group `key`; -1 if there is none."""
         pinned = self._pin(table)
         number = pinned.number(app_id(table, key))
         if number < 0 and pinned.version > 0:
@@ -120,7 +120,7 @@ class Snapshot:
         return self._all_rows(table, where)
 
     def read_in_tasks(self, table: Table) -> DataFrame:
-        """Like `read`, but never coalesced. Use it for rows passed to user code, which may be slow."""
+        """Read the table without reducing it to one partition, so that slow user code can process it in parallel."""
         rows = self._small_rows(table, {})
         return self._all_rows(table, {}) if rows is None else rows
 
@@ -232,7 +232,7 @@ class Snapshot:
         return self._pin(table).all_files(self.store.spark)
 
     def log_files(self, table: Table, since: int) -> list[tuple[str, int]]:
-        """Return name and size in bytes of the pinned version's Delta log files, and of the commits from `since`."""
+        """List the `_delta_log` files that a backup of this version needs, plus commits from `since`, with byte sizes."""
         return self.store.delta(table).log_files(self._pin(table), since)
 
     def file_count(self, table: Table) -> int:
@@ -269,7 +269,7 @@ class Snapshot:
         )
 
     def append_unnumbered(self, table: Table, rows: DataFrame) -> Write:
-        """Plan a blind append, which never conflicts. Only for tables that no plan depends on."""
+        """Plan an append without conflict detection, for history tables such as `job_runs`."""
         return Write(table, rows, None, self.version(table))
 
     def replace(
@@ -341,7 +341,7 @@ def remedy_for_missing(uri: str, tables: Sequence[Table]) -> str:
 
 
 def _may_have_later(file: ListedFile, append_seq: int) -> bool:
-    """Return whether the file's statistics allow rows after `append_seq`."""
+    """Return whether a data file may contain rows appended after `append_seq`, judging by its min/max statistics."""
     greatest = json.loads(file.stats or "{}").get("maxValues", {}).get("append_seq")
     return greatest is None or greatest > append_seq
 

@@ -103,7 +103,7 @@ class Store:
         return supported_format(self.uri, table.table_property(FORMAT_PROPERTY))
 
     def expect_no_messages(self) -> None:
-        """Raise StoreError if a store without settings has messages. New settings could assign wrong offsets."""
+        """Raise StoreError if the directory has a commit log but no settings, so no new store is created over it."""
         if self.has_table(COMMITLOG) and self.snapshot().number(COMMITLOG) >= 0:
             raise StoreError(
                 f"the store at {self.uri} has messages but has lost its settings, the table store_settings. Restore that "

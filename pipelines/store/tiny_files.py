@@ -22,14 +22,18 @@ CACHED_FILES = 128
 
 
 class TinyFileReader:
-    """Reads files of the log and its derived tables, caching their bytes. Data files are immutable."""
+    """Reads small Parquet files with one S3 request each, and caches their bytes because data files never change."""
 
     def __init__(self, spark: SparkSession) -> None:
         self._spark = spark
         self._content = lru_cache(CACHED_FILES)(partial(read_bytes, spark))
 
     def read(self, sizes: Mapping[str, int], columns: StructType) -> DataFrame | None:
-        """Return the rows of the files, given as size in bytes by path. None if they are too large or unreadable."""
+        """Download a few small Parquet files on the driver and return their rows as a DataFrame.
+
+        `sizes` maps each file's path to its size in bytes. Returns None if the files are too large or unreadable, in
+        which case the caller lets Spark scan them.
+        """
         if sum(sizes.values()) > MAX_STORED_BYTES:
             return None
         try:

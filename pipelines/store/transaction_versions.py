@@ -20,7 +20,7 @@ def expect_no_retention(path: str, version: DeltaSnapshot) -> None:
 
 
 def expect_not_expired(table: Table, path: str, version: DeltaSnapshot) -> None:
-    """Raise StoreError if a table that has no transaction version may have lost it, rather than never had one."""
+    """Raise StoreError if a table's Delta `txnVersion` may be missing because it expired, not because it is new."""
     expect_no_retention(path, version)
     if table is COMMITLOG and version.file_count:
         raise StoreError(
