@@ -170,3 +170,9 @@ def test_unsupported_engine_is_rejected(versions: tuple[str, str]) -> None:
     with pytest.raises(StoreError) as raised:
         delta_artifact(*versions)
     assert raised.value.code == "ENGINE_UNSUPPORTED"
+
+
+def test_default_repository_comes_from_spark(monkeypatch):
+    monkeypatch.setenv("PATH", "")
+    assert central_url().startswith("https://")
+    assert central_url().endswith("/maven2")
