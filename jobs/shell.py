@@ -33,7 +33,7 @@ def shell(
 ) -> dict[str, Any]:
     """Run several commands in one Spark session, without the start-up time of each."""
     run.info("starting Spark")
-    if run.store_uri:
+    if run.store_uri and file is None:  # a script may begin by creating the store
         run.store.snapshot()  # fails early if the store is missing, and warms up Delta
     else:
         run.spark.sparkContext  # noqa: B018

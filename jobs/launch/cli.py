@@ -88,6 +88,8 @@ def load_command(name: str) -> Any:
 
 def run(arguments: list[str]) -> None:
     """Run one command line."""
+    if arguments[:1] == ["help"]:
+        arguments = [*arguments[1:], "--help"]
     run_app(application(), arguments[:1], arguments)
 
 

@@ -1,1 +1,1 @@
-"""What the CLI and the Python API share when they run an operation: context, settings, errors and history."""
+"""Run context, SQL settings, error handling and history, shared by the CLI and the Python API."""

@@ -59,6 +59,8 @@ PREFERRED = {
 
 def engine_overrides(configured: Mapping[str, str]) -> dict[str, str]:
     """Return the settings to change in a session whose explicit settings are `configured`."""
+    # Spark warns whenever this deprecated setting is set, even to its default.
+    configured = {"spark.sql.parser.escapedStringLiterals": "false", **configured}
     wanted = {**PREFERRED, **configured, **REQUIRED}
     return {name: value for name, value in wanted.items() if configured.get(name) != value}
 
@@ -72,7 +74,7 @@ def shrink_batches(spark: SparkSession, max_message_bytes: int) -> None:
 
 
 def configured_settings(spark: SparkSession) -> dict[str, str]:
-    """Read those of the settings above that are set explicitly in the session."""
+    """Return the PREFERRED and REQUIRED settings that the session sets explicitly."""
     values = {name: spark.conf.get(name, None) for name in PREFERRED | REQUIRED}
     return {name: value for name, value in values.items() if value is not None}
 

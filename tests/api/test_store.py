@@ -55,6 +55,7 @@ def test_only_required_settings_override_the_caller():
     )
     assert overrides["spark.sql.ansi.enabled"] == "true"
     assert "spark.sql.parquet.compression.codec" not in overrides
+    assert "spark.sql.parser.escapedStringLiterals" not in overrides
 
 
 @pytest.mark.slow
@@ -111,4 +112,7 @@ def test_wrong_calls_raise_typed_errors(spark, tmp_path):
         missing.dispatch(rebuilt=True)
     with pytest.raises(commitlake.BadInput) as failed:
         missing.dispatch()
+    assert failed.value.code == "STORE_NOT_FOUND"
+    with pytest.raises(commitlake.BadInput) as failed:
+        _ = missing.messages
     assert failed.value.code == "STORE_NOT_FOUND"

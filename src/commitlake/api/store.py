@@ -6,7 +6,8 @@ from inspect import BoundArguments
 from pathlib import Path
 from typing import Self
 
-from pyspark.sql import SparkSession
+from pyspark.errors import AnalysisException
+from pyspark.sql import DataFrame, SparkSession
 
 from commitlake.api.method import OperationMethod
 from commitlake.api.run import LibraryRun
@@ -124,6 +125,13 @@ class Store(tables.Store):
     backup = OperationMethod(backup)
     replicate = OperationMethod(replicate)
     promote = OperationMethod(promote)
+
+    def __getattr__(self, name: str) -> DataFrame:
+        try:
+            return super().__getattr__(name)
+        except AnalysisException:
+            self.open(self.spark, self.uri)  # raises STORE_NOT_FOUND if that is the cause
+            raise
 
     def _prepare(self, job: str, arguments: BoundArguments) -> LibraryRun:
         if job == "sql":

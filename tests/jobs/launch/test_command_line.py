@@ -191,6 +191,7 @@ def test_typo_gets_a_suggestion(typed, suggested):
 
 def test_short_help_and_dashed_alias():
     assert "--batch-id" in "".join(run_job(["put-messages", "-h"]).lines)
+    assert "--rebuild" in "".join(run_job(["help", "dispatch"]).lines)
     assert all(group in "".join(run_job(["-h"]).lines) for group in COMMAND_GROUPS)
 
 
