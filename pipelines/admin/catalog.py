@@ -60,7 +60,7 @@ def register(
 
 
 def broker_databases(database: str, brokers: Iterable[str]) -> dict[str, str]:
-    """Name the database of each broker. Raises BadInput if two would share one."""
+    """Derive a catalog database name for each broker of a cluster. Raises BadInput if two names collide."""
     names = {broker: f"{database}_{re.sub('[^a-z0-9]', '_', broker.lower())}" for broker in brokers}
     if len(set(names.values())) < len(names):
         raise BadInput(

@@ -46,7 +46,7 @@ class StoreCluster:
 
 
 def open_stores(context: JobContext, cluster: ClusterSpec | None) -> dict[str, Store]:
-    """Open every store of a cluster by broker name or, without a cluster, the context's store as STANDALONE.
+    """Open each broker's store, keyed by broker name. Without a cluster, return the job's store under an empty name.
 
     Raises:
         StoreError: If any store is unreachable, because an answer without it would be silently incomplete.

@@ -190,7 +190,7 @@ def allows_consumers(copy: Store, master_uri: str) -> bool:
 def first_that_serves(
     spark: SparkSession, uris: Iterable[str], master_uri: str, position: int = LONG_MAX
 ) -> Store | None:
-    """Return the first replica that serves consumers and still retains `position`, skipping damaged ones.
+    """Pick the first healthy replica that allows consumer reads and has not yet deleted the log offset `position`.
 
     Args:
         position: Physical offset of the first message to read.
@@ -290,7 +290,10 @@ def _candidates(snapshot: Snapshot) -> Iterator[Candidate]:
 
 
 def _refreshed(candidate: Candidate, snapshot: Snapshot) -> Candidate:
-    """Refresh a candidate from its own store, which may have changed role since its row was written."""
+    """Read an election candidate's current role, epoch and log end offset from the replica itself.
+
+    The `replicas` table may predate a promotion or demotion.
+    """
     try:
         master = master_of(snapshot)
         return replace(

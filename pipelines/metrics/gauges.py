@@ -1,4 +1,4 @@
-"""Convert store readings to Prometheus gauges."""
+"""Define the Prometheus gauges and fill them with the values measured in a store."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
@@ -28,7 +28,7 @@ GAUGES: Mapping[str, tuple[str, tuple[str, ...]]] = {
 
 
 def gauges(readings: Mapping[str, StoreReadings]) -> list[GaugeMetricFamily]:
-    """Build every gauge from readings by broker name."""
+    """Convert each broker's measured values to Prometheus gauges labelled with its name."""
     families = {
         name: GaugeMetricFamily(f"commitlake_{name}", description, labels=("broker_name", *labels))
         for name, (description, labels) in GAUGES.items()
@@ -52,7 +52,7 @@ def registry_of(collect: Callable[[], Iterable[GaugeMetricFamily]]) -> Collector
 
 
 def _samples(store: StoreReadings) -> Iterator[tuple]:
-    """Yield (gauge name, label values..., value)."""
+    """Flatten one store's measured values into samples of the form (gauge name, label values..., value)."""
 
     def age_seconds(backlog: Backlog) -> float:
         return 0 if backlog.earliest_ms is None else max(0, store.read_ms - backlog.earliest_ms) / 1000

@@ -59,7 +59,7 @@ def serve_metrics(
 
 
 class _LiveMetrics:
-    """The latest readings of a store, and the time of the serving job's latest round."""
+    """State behind the metrics endpoint: the last values read from the store, and the job's last successful iteration."""
 
     def __init__(self, context: JobContext, job: str) -> None:
         self._context, self._job = context, job

@@ -29,7 +29,7 @@ MOST_MESSAGES = 64
 
 @dataclass(frozen=True)
 class IndexItem:
-    """An index entry with the requested hash. `number` is its 1-based position in the whole index."""
+    """A key index entry whose hash matches the searched key. `number` is its 1-based position in the index."""
 
     number: int
     physical_offset: int
@@ -38,7 +38,7 @@ class IndexItem:
 
 @dataclass(frozen=True)
 class IndexFileRange:
-    """An index file with the items [first_number, end_number), its time range and the previous file's end time."""
+    """The entry numbers and store times that one of a broker's key index files would cover."""
 
     first_number: int
     end_number: int
@@ -53,7 +53,7 @@ class IndexFileRange:
         return holds_begin or holds_end or (begin < self.begin_timestamp and end > self.end_timestamp)
 
     def time_read(self, item: IndexItem) -> int:
-        """Return the item's time as a broker reads it back.
+        """Return the timestamp that a broker decodes for an index entry, which stores only whole seconds.
 
         A file's first item is written relative to the previous file's end time, but read relative to its own time.
         """
@@ -93,7 +93,7 @@ def broker_messages_by_key(
 def query(
     files: Sequence[IndexFileRange], items: Sequence[IndexItem], begin: int, end: int, limit: int
 ) -> list[IndexItem]:
-    """Search as a broker does: newest file first, and within a file along the hash chain, newest item first."""
+    """Select the index entries that a broker would return for a time window, in its search order: newest first."""
     found: list[IndexItem] = []
     for file in reversed(files):
         if file.overlaps(begin, end):
@@ -112,7 +112,7 @@ def query(
 
 @dataclass(frozen=True)
 class IndexItemRange:
-    """A message with the index items [first_number, end_number), of which `hits` have the requested hash."""
+    """The key index entries of one message, which has one per key. `hits` counts those with the searched hash."""
 
     segment: int
     physical_offset: int
@@ -128,7 +128,7 @@ class IndexItemRange:
 def _files_and_items(
     snapshot: Snapshot, entries: DataFrame, hash_of_key: int, items_in_a_file: int
 ) -> tuple[list[IndexFileRange], list[IndexItem]]:
-    """Compute the index files, oldest first, and the items with the hash."""
+    """Reconstruct a broker's key index files, oldest first, and list the entries that match the key's hash."""
     messages = _matches_and_boundaries(entries, hash_of_key, items_in_a_file)
     return _files(messages, items_in_a_file), [
         item
@@ -141,7 +141,7 @@ def _files_and_items(
 def _matches_and_boundaries(
     entries: DataFrame, hash_of_key: int, items_in_a_file: int
 ) -> list[IndexItemRange]:
-    """Collect the messages that have the hash or a file's first or last item, in log order.
+    """Collect the messages needed to simulate a key lookup: hash matches, and those that start or end an index file.
 
     Items are counted per segment first, so that only segments with a match or a file boundary are numbered row by row.
     """
@@ -186,7 +186,7 @@ def _matches_and_boundaries(
 
 
 def _files(messages: Sequence[IndexItemRange], items_in_a_file: int) -> list[IndexFileRange]:
-    """Derive the index files from the messages that hold their first and last items."""
+    """Compute each key index file's time range from the messages that have its first and last entry."""
     times = {number: message.store_timestamp for message in messages for number in message.numbers()}
     last_number = max(times, default=0)
     files: list[IndexFileRange] = []
@@ -200,7 +200,7 @@ def _files(messages: Sequence[IndexItemRange], items_in_a_file: int) -> list[Ind
 def _items(
     snapshot: Snapshot, message: IndexItemRange, hash_of_key: int, items_in_a_file: int
 ) -> list[IndexItem]:
-    """Return the message's items that have the hash.
+    """List those of a message's key index entries that match the searched hash.
 
     Their exact positions matter only if a file boundary falls within the message. In that case its keys are read in the
     broker's indexing order: UNIQ_KEY, then the words of KEYS.
@@ -227,7 +227,7 @@ def _items(
 
 
 def _entries(snapshot: Snapshot) -> DataFrame:
-    """Return the index entries, including those that undispatched appends will get."""
+    """Return the key index entries of the whole log, computing them for messages that are not indexed yet."""
     columns = ("segment", "physical_offset", "key_hash", "store_timestamp")
     entries = followed_rows(snapshot, MESSAGE_INDEX).select(*columns)
     followed = behind(snapshot, MESSAGE_INDEX)

@@ -105,7 +105,7 @@ class QueryRequest:
 
     @property
     def row_limit(self) -> int | None:
-        """The most rows to return. For by-key, `max` is a limit too, like a broker's maxNum."""
+        """The most rows to return: `--limit` or, for a key lookup without it, `--max`."""
         return self.max if self.limit is None and self.kind == QueryKind.by_key else self.limit
 
     def answer(self, snapshot: Snapshot) -> Answer:
@@ -177,7 +177,7 @@ def _by_offset(snapshot: Snapshot, request: QueryRequest) -> Answer:
 
 
 def _with_remark(answer: Answer, lost: str | None) -> Answer:
-    """Add the reason why a message was lost, if one is recorded, as the answer's `remark`."""
+    """Attach `lost`, the recorded reason why the requested message is missing, to the result as `remark`."""
     return answer if lost is None else replace(answer, result={**answer.result, "remark": lost})
 
 
@@ -196,7 +196,7 @@ def _pull(snapshot: Snapshot, request: QueryRequest) -> Answer:
 
 
 def _of_queues(snapshot: Snapshot, request: QueryRequest, view: str) -> tuple[DataFrame, bool]:
-    """Read a queue view, now or at `as_of`. Also returns whether the whole log was dispatched."""
+    """Read `topic_status` or `consumer_progress`, and report whether it reflects every message in the log."""
     if request.as_of is None:
         return read_view(snapshot, view), is_up_to_date(snapshot)
     past = Store(snapshot.store.spark, snapshot.store.uri, request.as_of).snapshot()

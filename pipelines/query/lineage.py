@@ -1,4 +1,4 @@
-"""Trace a message through its re-appends: delivery, retry, transaction check and dead letter."""
+"""Find all log rows of one message. Each delayed delivery, retry or dead letter appends the message again."""
 
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
@@ -12,7 +12,7 @@ from commitlake.schemas import COMMITLOG
 
 
 def copies_of(snapshot: Snapshot, messages: DataFrame) -> Answer:
-    """Find every log row with the same origin as one of `messages`, in log order.
+    """Find the full history of the given messages in log order: originals, deliveries, retries and dead letters.
 
     Imported rows have no lineage columns, so each is its own origin.
     """
@@ -23,7 +23,7 @@ def copies_of(snapshot: Snapshot, messages: DataFrame) -> Answer:
 
 
 def with_brokers_copies(snapshot: Snapshot, messages: DataFrame) -> DataFrame:
-    """Extend a few messages with an imported broker's re-appends of them, which share only the unique key."""
+    """Add the retries and deliveries that a RocketMQ broker wrote for these messages, matching them by unique key."""
     is_imported = F.col("append_id").startswith(IMPORT_PREFIX)
     first = messages_at_offsets(snapshot, _origins(messages)).where(
         is_imported & F.col("unique_key").isNotNull()
@@ -35,6 +35,6 @@ def with_brokers_copies(snapshot: Snapshot, messages: DataFrame) -> DataFrame:
 
 
 def _origins(messages: DataFrame) -> list[int]:
-    """Collect the distinct origin offsets. The messages match one id or key, so there are few."""
+    """Collect the log offsets at which these messages were first stored. They match one id or key, so there are few."""
     origin = F.coalesce("origin_offset", "physical_offset")
     return [row[0] for row in messages.select(origin).distinct().collect()]

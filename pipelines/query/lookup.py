@@ -34,7 +34,7 @@ _GRPC_ID = re.compile(r"[0-9A-F]{34}")
 
 
 def message_by_id(snapshot: Snapshot, message_id: str) -> Answer:
-    """Find a message by its offset id or, failing that, by the producer's unique key.
+    """Find a message by the id that the store assigned or, failing that, by the id that its producer generated.
 
     The two look alike, and consumers see the unique key as the id if there is one (docs/rocketmq/store.md 2).
     """
@@ -140,7 +140,7 @@ def rows_with_key(snapshot: Snapshot, key: str, topic: str | None) -> DataFrame:
 
 
 def rows_with_keys(snapshot: Snapshot, keys: DataFrame, topic: str | None, words: Column) -> DataFrame:
-    """Join keys with the `messages` rows that have them, unordered.
+    """Look up many keys at once. Returns one row per key and matching message, unordered.
 
     Reads the log once and the index at most three times, regardless of the number of keys.
 
@@ -162,7 +162,7 @@ def rows_with_keys(snapshot: Snapshot, keys: DataFrame, topic: str | None, words
 
 
 def index_entries(snapshot: Snapshot, key: str, topic: str | None) -> DataFrame:
-    """Return the distinct `segment` and `physical_offset` of the key's index entries."""
+    """Look up a key in the index, and return the log positions (`segment`, `physical_offset`) of its messages."""
     entries = followed_rows(snapshot, MESSAGE_INDEX).where(F.col("key") == key)
     if topic is not None:
         entries = entries.where((F.col("topic") == topic) & (F.col("key_hash") == key_hash(topic, key)))
@@ -170,7 +170,7 @@ def index_entries(snapshot: Snapshot, key: str, topic: str | None) -> DataFrame:
 
 
 def messages_of(snapshot: Snapshot, positions: DataFrame) -> DataFrame:
-    """Return one `messages` row per (`segment`, `physical_offset`) row of `positions`, unordered."""
+    """Fetch the message at each log position (`segment`, `physical_offset`) in `positions`, unordered."""
     messages = as_messages(snapshot.read(COMMITLOG))
     named = few_rows(positions.select("segment", "physical_offset"))
     if named is not None:
@@ -187,7 +187,7 @@ def messages_of(snapshot: Snapshot, positions: DataFrame) -> DataFrame:
 
 
 def few_rows(positions: DataFrame) -> list[Row] | None:
-    """Collect the rows if they are few enough for `messages_at_offsets`; otherwise return None."""
+    """Collect log positions to the driver if they are few enough to inline in a filter; otherwise return None."""
     rows = positions.limit(MAX_INLINE_OFFSETS + 1).collect()
     return rows if len(rows) <= MAX_INLINE_OFFSETS else None
 

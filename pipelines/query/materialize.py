@@ -8,7 +8,7 @@ from commitlake.pipelines.views.bodies import is_compressed, with_decompressed_t
 
 
 def materialize(rows: DataFrame, settings: Settings) -> tuple[DataFrame, int]:
-    """Store the rows on the executors, and return them in order with their count.
+    """Evaluate a lookup once with a local checkpoint, and return the checkpointed rows and their count.
 
     Compressed messages get their `body_text`. If there are none, no Python worker is started.
     """

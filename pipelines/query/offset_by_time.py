@@ -78,7 +78,7 @@ class QueueFiles:
 
 
 def queue_files(queue: Queue, units_in_a_file: int) -> QueueFiles:
-    """Compute the files of a queue that has had at least one message.
+    """Compute how a broker would split a queue's offsets into fixed-size files. The queue must have had a message.
 
     >>> files = queue_files(Queue("t", 0, 5, 9, 0, True), 4)
     >>> files[0], files[-1]
@@ -94,7 +94,7 @@ def queue_files(queue: Queue, units_in_a_file: int) -> QueueFiles:
 def choose_file(
     files: QueueFiles, times: Mapping[int, int], timestamp: int, boundary: Boundary
 ) -> QueueFileRange | None:
-    """Pick the file to search, by the time of each file's last entry (lower) or first entry (upper).
+    """Pick the consume queue file in which a broker would search for a timestamp, or None if there is none.
 
     Args:
         times: Store times of the boundary entries by queue offset. A missing entry counts as UNKNOWN_TIME.
@@ -119,7 +119,10 @@ def choose_file(
 
 @dataclass(frozen=True)
 class QueueFileEntries:
-    """The entries of one file, starting at offset `low`. A gap has physical offset 0 and UNKNOWN_TIME."""
+    """The log offsets and store times of one consume queue file, from queue offset `low`, for the binary search.
+
+    A missing entry has physical offset 0 and UNKNOWN_TIME.
+    """
 
     low: int
     physical_offsets: Sequence[int]
@@ -135,7 +138,10 @@ class QueueFileEntries:
 def bisect(
     file: QueueFileRange, queue: Queue, units: QueueFileEntries, timestamp: int, boundary: Boundary
 ) -> int:
-    """Reproduce a broker's binary search step by step. Old logs may have unsorted times, so the path matters."""
+    """Find the queue offset for a timestamp by binary search within one consume queue file.
+
+    It takes exactly a broker's steps, so that both agree even if an old log's times are not sorted.
+    """
     floor = max(file.first_offset, min(queue.min_offset, file.end_offset - 1))
     ceiling = file.end_offset - 1
     is_lower = boundary == "lower"
@@ -162,7 +168,7 @@ def bisect(
 
 
 def _end_of_run(units: QueueFileEntries, offset: int, floor: int, ceiling: int, is_lower: bool) -> int:
-    """Return the first (lower) or last (upper) offset in a run of entries with the same time."""
+    """Break a tie between adjacent messages with equal store times: the first for a lower bound, else the last."""
     step, end = (-1, floor) if is_lower else (1, ceiling)
     while offset != end and units.time(offset + step) == units.time(offset):
         offset += step
@@ -186,7 +192,7 @@ def _times_at_ends(snapshot: Snapshot, queue: Queue, files: QueueFiles) -> dict[
 
 
 def _units(snapshot: Snapshot, queue: Queue, file: QueueFileRange) -> QueueFileEntries:
-    """Load one file's entries on the driver: two numbers each for 300,000 entries by default."""
+    """Load the log offsets and store times of one consume queue file (300,000 entries by default) to the driver."""
     entry_count = file.end_offset - file.first_offset
     physical_offsets, times = [0] * entry_count, [UNKNOWN_TIME] * entry_count
     entries = queue.entries(snapshot, file.first_offset, file.end_offset).toArrow().to_pydict()

@@ -60,7 +60,7 @@ class QueryResult(OperationResult):
     brokers: Mapping[str, Mapping[str, Any]] | None = field(default=None, metadata=OMIT_IF_NONE)
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the keys of the result line. An election without a winner reports explicit nulls."""
+        """Return the fields that the CLI prints as JSON. An election query includes the winner's keys even if null."""
         winner = {"elected": self.elected, "elected_uri": self.elected_uri}
         return super().as_dict() | (winner if self.kind == QueryKind.election else {})
 
@@ -139,6 +139,8 @@ def query(
     )
     answers = _answers(stores, request)
     rows, found, is_truncated = _merge(stores, answers, request)
+    if not found and kind == QueryKind.by_key and " " in (key or ""):
+        context.info(f"message keys are split at spaces when indexed; search for one word of {key!r}")
     behind = [stores[broker] for broker, answer in answers.items() if not answer.complete]
     details: dict[str, Any] = {broker: answer.result for broker, answer in answers.items() if answer.result}
     return QueryResult(
@@ -169,7 +171,7 @@ def _answers(stores: Mapping[str, Store], request: QueryRequest) -> dict[str, An
 def _merge(
     stores: Mapping[str, Store], answers: Mapping[str, Answer], request: QueryRequest
 ) -> tuple[DataFrame, int, bool]:
-    """Evaluate and combine the answers. Returns the rows, their number and whether the limit truncated them."""
+    """Combine the brokers' query results. Returns the rows, their number and whether the limit truncated them."""
     frames, found, limit = {}, 0, request.row_limit
     for broker, answer in answers.items():
         frames[broker], count = materialize(cut(answer.rows, limit), stores[broker].settings)

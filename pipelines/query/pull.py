@@ -63,7 +63,10 @@ def pull(snapshot: Snapshot, topic: str, queue_id: int, offset: int, max_message
 
 @dataclass(frozen=True)
 class _EntryCounts:
-    """Entry counts of an offset range: `found` in the queue, `kept` in the log. `last` is the highest offset."""
+    """Summary of a fetch, from which its status is derived.
+
+    `found` counts the queue entries, `kept` those whose message has not expired, and `last` is the highest queue offset.
+    """
 
     last: int | None
     found: int

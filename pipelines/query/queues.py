@@ -1,4 +1,4 @@
-"""Queue bounds as consumers see them, which excludes messages that are not dispatched yet."""
+"""The start and end offsets of queues as consumers see them, without the messages that await dispatch."""
 
 import difflib
 import shlex
@@ -48,13 +48,13 @@ class Queue:
 
 
 def read_queue(snapshot: Snapshot, topic: str, queue_id: int) -> Queue:
-    """Read one queue's bounds. Raises BadInput if the topic or queue does not exist."""
+    """Read one queue's start and end offsets. Raises BadInput if the topic or queue does not exist."""
     _expect_queue(snapshot, head_as_found(snapshot), topic, queue_id)
     return read_queues(snapshot, [(topic, queue_id)])[topic, queue_id]
 
 
 def read_queues(snapshot: Snapshot, queues: Collection[tuple[str, int]]) -> dict[tuple[str, int], Queue]:
-    """Read the bounds of several queues. A queue that never had a message is empty.
+    """Read the start and end offsets of several queues. A queue that never had a message is empty.
 
     Raises:
         StoreError: If `consume_queue` has lost entries, which would otherwise make every queue look empty.
@@ -83,13 +83,16 @@ def read_queues(snapshot: Snapshot, queues: Collection[tuple[str, int]]) -> dict
 
 
 def behind(snapshot: Snapshot, derived: Table) -> int | None:
-    """Return the last append that a derived table covers, or None if it covers the whole log."""
+    """Check whether an index table lags the commit log.
+
+    Returns the `append_seq` of the last log commit that it includes, or None if it is up to date.
+    """
     followed = covered(snapshot, derived)
     return followed if followed < snapshot.number(COMMITLOG) else None
 
 
 def is_up_to_date(snapshot: Snapshot) -> bool:
-    """Return whether the whole log is dispatched."""
+    """Return whether the consume queues include every message in the commit log."""
     return behind(snapshot, CONSUME_QUEUE) is None
 
 
@@ -111,7 +114,7 @@ def dispatch_hint(messages: int, store_uri: str) -> str:
 
 
 def was_up_to_date(tables: TableSource) -> bool:
-    """Return whether the whole log was dispatched in a past version of the tables, judging by their rows."""
+    """For a time-travel read, return whether the consume queues included every message in the log at that time."""
     last = tables.read(COMMITLOG).where(has_queue_entry()).agg(F.max("append_seq").alias("last"))
     followed = tables.read(CONSUME_QUEUE).agg(F.max("append_seq").alias("followed"))
     lags = last.crossJoin(followed).where(F.col("last") > F.coalesce("followed", F.lit(-1)))

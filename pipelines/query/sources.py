@@ -11,7 +11,7 @@ from commitlake.pipelines.store.store import Store
 
 
 def stores_to_read(context: JobContext, cluster: ClusterSpec | None, replica: str | None) -> dict[str, Store]:
-    """Open the requested replica of each store, keyed as in `open_stores`."""
+    """Open the stores that a query should read, by broker name, replacing each with its requested replica."""
     stores = open_stores(context, cluster)
     return {broker: replica_to_query(store, replica, context.info) for broker, store in stores.items()}
 

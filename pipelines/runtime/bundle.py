@@ -94,7 +94,10 @@ def write_code(path: Path) -> None:
 
 
 def write_profile(directory: Path, cluster_manager: str) -> Path:
-    """Join cluster.conf with a cluster manager's profile, making paths absolute and keeping the comments."""
+    """Write the Spark properties file for one cluster manager: the shared cluster.conf plus that manager's settings.
+
+    Paths become absolute, and comments are kept.
+    """
     sections = []
     for source in (PROFILES / "cluster.conf", PROFILES / f"{cluster_manager}.conf"):
         text, written = source.read_text(encoding="utf-8"), parse_profile(source)

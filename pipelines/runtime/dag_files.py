@@ -42,7 +42,10 @@ def copy_dags(directory: Path, *, force: bool = False) -> list[str]:
 
 
 def _installed_checksums(directory: Path) -> dict[str, str]:
-    """Return the checksums from the last installation. Without a valid manifest, every differing file is a conflict."""
+    """Read the checksums recorded when the DAGs were last installed, to detect files that the user has edited.
+
+    If that record is missing or invalid, every file that differs from the bundled one counts as edited.
+    """
     try:
         return dict(json.loads((directory / MANIFEST).read_text())["files"])
     except (FileNotFoundError, ValueError, KeyError, TypeError):

@@ -1,4 +1,4 @@
-"""Resolve the imports of version 0.1 in stored source code, which users cannot easily edit."""
+"""Keep filter classes that were uploaded to a store working if they import the module names of version 0.1."""
 
 import ast
 from types import CodeType

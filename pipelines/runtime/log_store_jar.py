@@ -26,7 +26,7 @@ COMPILE_CLASSPATH = (
 
 
 def log_store_jar() -> Path | None:
-    """Return the jar bundled in the wheel, or else compile and cache it. None if that needs a JDK and there is none.
+    """Return the jar of the S3 LogStore, compiling it if the wheel has none. None if compiling needs a missing JDK.
 
     Raises:
         StoreError: If compilation fails or its dependencies cannot be downloaded.

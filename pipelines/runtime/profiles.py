@@ -42,7 +42,10 @@ def parse_profile(path: Path) -> dict[str, str]:
 
 
 def resolve_paths(profile: Mapping[str, str]) -> dict[str, str]:
-    """Replace a profile's checkout-relative paths with this installation's, downloading the Delta jars if necessary."""
+    """Adapt Spark settings that name files of a source checkout, such as `jars/*`, to this installation.
+
+    Downloads the Delta jars if necessary.
+    """
     settings = {
         name: value.replace("=spark-conf/", f"={shlex.quote(str(PROFILES))}/")
         for name, value in profile.items()
@@ -62,7 +65,7 @@ def resolve_paths(profile: Mapping[str, str]) -> dict[str, str]:
 
 
 def read_settings(path: Path) -> dict[str, str]:
-    """Return a profile's settings for a JVM that this process starts."""
+    """Load a Spark properties file for a new session, resolving its jar, Python and JVM paths on this machine."""
     settings = resolve_paths(parse_profile(path))
     if "spark.pyspark.python" in settings:
         settings["spark.pyspark.python"] = sys.executable

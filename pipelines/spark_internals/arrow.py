@@ -24,7 +24,9 @@ FEWEST_ROWS = 1_000
 
 @contextmanager
 def unweighed(spark: SparkSession, largest_row: int) -> Iterator[None]:
-    """Temporarily limit Arrow batches by row count only, given that no row exceeds `largest_row` bytes.
+    """Speed up transfers to Python by capping Arrow batches by row count instead of measuring their bytes.
+
+    Applies within the block. No row may exceed `largest_row` bytes.
 
     With a byte limit, Spark measures the batch after every row, which is a third of the transfer time for 300-byte
     messages. The row limit keeps batches within the same size. Does nothing if it would be below FEWEST_ROWS.

@@ -65,7 +65,10 @@ def runtime_literal(number: int) -> Column:
 
 
 def number_of(texts: Sequence[str], text: Column) -> Column:
-    """Look up a string's index (long) in `texts`, or -1 if it is absent or null. They must be distinct and lack U+0001."""
+    """Map a string column to its position (long) in the list `texts`, or to -1 if it is null or not listed.
+
+    The entries of `texts` must be distinct and must not contain U+0001.
+    """
     if not texts:
         return F.lit(-1).cast("long")
     jvm = _jvm()
@@ -92,7 +95,9 @@ def number_at(numbers: np.ndarray, index: Column) -> Column:
 
 
 def running_counter(starts: np.ndarray, ends: np.ndarray, which: Column, step: Column) -> Column:
-    """Return a counter's value (long) for each row, then add `step` to the counter.
+    """Compute running totals within each task, to assign offsets without a window function or shuffle.
+
+    Each row gets its counter's current value (long), which then increases by `step`.
 
     Each task counts its own rows in order. A retried task restarts from `starts`, because it gets a fresh copy of the plan.
     A task fails if a counter would exceed its end or the index is out of bounds; `off_counter` recognizes that failure.
@@ -119,7 +124,7 @@ _OFF_COUNTER = re.compile(r"(?:Index -?\d+|Range \[\d+, \d+ \+ \d+\)) out of bou
 
 
 def off_counter(failure: BaseException) -> str | None:
-    """Return the JVM's message if a bounds check of `running_counter` caused the failure, otherwise None."""
+    """Detect whether a task failed because `running_counter` left its allowed range. Returns the JVM's message or None."""
     found = _OFF_COUNTER.search(str(failure))
     return found[0] if found is not None else None
 

@@ -138,7 +138,7 @@ def _reads_of(spark: SparkSession, root: Any) -> Reads:
 
 
 def _expect_known(node: Any) -> str:
-    """Return a node's simple class name. Raise DoesMore if it is not on the allowlist."""
+    """Check a parsed SQL node against the read-only allowlist and return its class name. Raises DoesMore if unlisted."""
     name = str(node.getClass().getName())
     kind = name.rpartition(".")[2].rstrip("$")
     if name not in _PLANS and name not in _UNRESOLVED and not _is_expression(node, name):

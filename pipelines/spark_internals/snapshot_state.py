@@ -26,7 +26,9 @@ _STATE_BIT, _FILES_BIT = 1 << 20, 1 << 4
 
 
 def put_state(java: Any, snapshot: Any, checksum: Any) -> bool:
-    """Initialize a Snapshot's `computedState`. Return False, changing nothing, if the fast path is unavailable.
+    """Give a Delta Snapshot its summary (`computedState`) from the checksum file, so that it skips log replay.
+
+    Returns False, changing nothing, if this optimization is unavailable.
 
     `checksum` is the snapshot's VersionChecksum and must include transactions and domain metadata.
 
@@ -42,7 +44,7 @@ def put_state(java: Any, snapshot: Any, checksum: Any) -> bool:
 
 @contextmanager
 def put_files(spark: SparkSession, java: Any, snapshot: Any, checksum: Any) -> Iterator[bool]:
-    """Initialize a Snapshot's `cachedState` temporarily, and yield whether that was possible.
+    """Temporarily give a Delta Snapshot its file list (`cachedState`) to skip log replay. Yields whether that worked.
 
     Call `put_state` first. `checksum` must also list all files.
 
@@ -85,7 +87,7 @@ def forget_state(java: Any, snapshot: Any) -> None:
 
 
 def has_known_layout(java: Any) -> bool:
-    """Return whether fast paths are enabled and the JVM runs the exact Delta jar they were written for."""
+    """Return whether it is safe to set Delta's private fields: the optimization is on and the jar is the tested one."""
     return fast_paths_enabled() and _delta_jar_sha256(java) == _DELTA_JAR_SHA256
 
 

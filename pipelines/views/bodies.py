@@ -96,7 +96,7 @@ def with_decompressed_text(messages: DataFrame, max_bytes: int) -> DataFrame:
 
 
 def text_decoder() -> Callable[[bytes, int, int], str | None]:
-    """Build a function from (compressed body, sys_flag, max_bytes) to text or None.
+    """Build the function that workers use to decompress one message body to text. It returns None on failure.
 
     A nested function is pickled by value, so executors and Spark Connect servers do not need commitlake installed.
     """

@@ -66,7 +66,7 @@ class ViewReader:
     _frames: dict[str, DataFrame] = field(default_factory=dict)
 
     def frame(self, name: str) -> DataFrame:
-        """Return a table, or a view in plain SQL, whose `body_text` is NULL for compressed messages."""
+        """Return a table or view by name, without decompression: `body_text` is NULL for compressed messages."""
         if name not in self._frames:
             self._frames[name] = (
                 self.source.read(TABLES_BY_NAME[name])
@@ -76,7 +76,7 @@ class ViewReader:
         return self._frames[name]
 
     def decompressed(self, name: str) -> DataFrame:
-        """Like `frame`, but with the text of compressed messages."""
+        """Return a table or view by name, with `body_text` also filled in for compressed messages."""
         if name == MESSAGE_TRACES.name:
             messages = self._with_text(self.frame(MESSAGES.name))
             return messages.sparkSession.sql(MESSAGE_TRACES.text, messages=messages)
@@ -92,7 +92,7 @@ class ViewReader:
 
     @cached_property
     def _metadata(self) -> LogMetadata | None:
-        """The source's snapshot, or None over Spark Connect, which has no access to the JVM."""
+        """The snapshot that provides file statistics and settings. None over Spark Connect, which has no JVM access."""
         if not isinstance(self.frame(COMMITLOG.name).sparkSession, SparkSession):
             return None
         snapshot = self.source.snapshot() if isinstance(self.source, _HasSnapshots) else self.source
@@ -124,7 +124,7 @@ def as_messages(rows: DataFrame) -> DataFrame:
 
 
 def union_by_broker(frames: Mapping[str, DataFrame]) -> DataFrame:
-    """Combine the brokers' rows and add `broker_name`. The rows of a STANDALONE store are returned unchanged."""
+    """Union one DataFrame per broker and add `broker_name`. A single store outside a cluster gets no such column."""
     if STANDALONE in frames:
         return frames[STANDALONE]
     labelled = (rows.withColumn(BROKER_NAME, F.lit(broker)) for broker, rows in frames.items())

@@ -77,7 +77,7 @@ class QuerySession:
 
 
 def may_read_body_text(statement: str) -> bool:
-    """Return False only for a plain SELECT that lists its columns and does not need `body_text`."""
+    """Decide from a statement's text whether it may read `body_text` and so need decompression. True if in doubt."""
     text = statement.lower().replace("count(*)", "")
     # These constructs read columns without naming them. The last is a query that starts with FROM and may omit SELECT.
     implicit = (

@@ -18,7 +18,7 @@ _LAYOUTS = {
 
 
 def _field(name: str, sql_type: str = "STRING") -> str:
-    """Return SQL for a field, or NULL if the record lacks it. Java clients write a missing value as `null`."""
+    """Return SQL that extracts a named field from a trace record. NULL if it is absent or is Java's text `null`."""
     positions = " ".join(
         f"WHEN '{record_type}' THEN {layout.split().index(name) + 1}"
         for record_type, layout in _LAYOUTS.items()

@@ -29,5 +29,5 @@ class View:
         return tuple(sorted(named))
 
     def over(self, names: Mapping[str, str]) -> str:
-        """Return the SQL with each reference replaced by its catalog name from `names`."""
+        """Return the SQL for CREATE VIEW, replacing each `{table}` placeholder with its qualified name from `names`."""
         return self.text.format(**{name: names[name] for name in self.reads})

@@ -34,7 +34,10 @@ RETURNED_COLUMNS = (
 
 
 def is_returned_sql(real_topic: str, unique_key: str, physical_offset: str, due_ms: str) -> str:
-    """Return the join condition between an imported scheduled row, given by its columns, and RETURNED_COLUMNS."""
+    """Return a SQL join condition that detects whether a broker delivered a delayed message before it was imported.
+
+    The arguments are the delayed message's columns. The other side of the join must select RETURNED_COLUMNS.
+    """
     return (
         f"back_topic = {real_topic} AND back_key = {unique_key} "
         f"AND back_offset > {physical_offset} AND back_timestamp >= {due_ms}"

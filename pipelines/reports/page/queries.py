@@ -47,7 +47,10 @@ class ReportRows:
         return len(self.rows) >= ROWS_SHOWN
 
     def split_by(self, name: str) -> tuple["ReportRows", "ReportRows"]:
-        """Split two GROUPING SETS: the rows in which the column is set, and up to ROWS_SHOWN in which it is null."""
+        """Separate the two aggregations of a GROUPING SETS query by whether the column `name` is null.
+
+        Returns the rows that have a value, then up to ROWS_SHOWN of the others.
+        """
         having = [row for row in self.rows if row[name] is not None]
         others = [row for row in self.rows if row[name] is None]
         return replace(self, rows=having), replace(self, rows=others[:ROWS_SHOWN])

@@ -23,7 +23,7 @@ MAX_BUCKET_ROWS = 2 * (len(HORIZONS) + 2)
 
 
 def queries(now_ms: int) -> list[ReportQuery]:
-    """Build both sections' queries relative to `now_ms`."""
+    """Build the queries that group delayed messages by due time and open transactions by age, as of `now_ms`."""
     due = _steps([(name, f"due_ms <= {now_ms + most}") for name, most in ((OVERDUE, 0), *HORIZONS)], LATER)
     age = _steps([(name, f"born_timestamp >= {now_ms - most}") for name, most in AGES], OLDER)
     # GROUPING SETS computes the histogram and the per-topic table in one scan.
