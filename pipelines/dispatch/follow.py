@@ -147,14 +147,14 @@ def survey(snapshot: Snapshot, log: DataFrame) -> NewRows:
 
 
 def _has_more(snapshot: Snapshot, table: Table, followed: DerivedProgress) -> bool:
-    """Whether a table has leftover rows above its watermark."""
+    """Whether an interrupted dispatch left rows in a derived table beyond the last append recorded as dispatched."""
     return not followed.is_exact and greatest_append(snapshot, table) > followed.append_seq
 
 
 def _new_rows_of(
     snapshot: Snapshot, lagging: Sequence[Table], followed: Mapping[str, DerivedProgress], last_append: int
 ) -> list[Write]:
-    """Return the writes that add new rows to the lagging tables and remove leftovers above their watermarks."""
+    """Return the writes that bring derived tables up to date, replacing rows left by an interrupted dispatch."""
     writes: list[Write] = []
     # The tables share one watermark, unless one was recreated.
     for after_append in sorted({followed[table.name].append_seq for table in lagging}):
@@ -180,7 +180,7 @@ def _planned(table: Table, count: int) -> PlannedContents | None:
 def derived_rows(
     snapshot: Snapshot, tables: Sequence[Table], log: DataFrame
 ) -> list[tuple[Table, DataFrame, int]]:
-    """Return, for each table, its sorted rows and the number of log rows that they derive from."""
+    """Compute the rows that `log` adds to each derived table, as (table, sorted rows, number of source log rows)."""
     snapshot.version(FLOORS)  # pinned here, so that both threads see the same deleted queues
     with spark_thread_pool(log.sparkSession) as thread:
         # Counting while the driver builds the plans saves about 0.1 s.

@@ -42,7 +42,7 @@ PARQUET_OF_MANY_ROWS = {
 
 @dataclass(frozen=True)
 class QueueSpan:
-    """The offset range [from_offset, to_offset) of one queue in a sorted run."""
+    """The offset range [from_offset, to_offset) of one queue among the entries being written."""
 
     topic: str
     queue_id: int
@@ -55,7 +55,7 @@ class QueueSpan:
 
 
 def file_count(rows: int) -> int:
-    """Return the number of files for a sorted run of `rows` rows."""
+    """Return the number of Parquet files over which to spread `rows` rows."""
     return max(1, -(-rows // ROWS_PER_FILE))
 
 
@@ -141,7 +141,7 @@ def compile_for(count: int, rows: DataFrame) -> None:
 
 
 def in_format_for(count: int, rows: DataFrame) -> DataFrame:
-    """Bind a large DataFrame to a cloned session with PARQUET_OF_MANY_ROWS, so that other writes are unaffected."""
+    """Apply a more compact Parquet encoding to a large write, in a cloned session so that others are unaffected."""
     if count <= MANY_ROWS:
         return rows
     session = cloned(rows.sparkSession)
@@ -151,7 +151,7 @@ def in_format_for(count: int, rows: DataFrame) -> DataFrame:
 
 
 def arranged(table: Table, rows: DataFrame, count: int) -> DataFrame:
-    """Lay out `count` rows of a derived table as one sorted run."""
+    """Sort and partition `count` rows of a derived table by its lookup columns, so that readers can skip files."""
     compile_for(count, rows)
     return in_format_for(count, _ARRANGED[table.name](rows, count))
 

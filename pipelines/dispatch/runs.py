@@ -29,7 +29,10 @@ ROWS_OF_A_FINISHED_RUN = 256_000_000
 
 @dataclass(frozen=True)
 class SortedRun:
-    """The files that hold all rows of the appends `first_append` to `last_append`, inclusive."""
+    """A set of a derived table's files that were sorted together, like a sorted run in an LSM tree.
+
+    It holds all rows derived from the log appends `first_append` to `last_append`, inclusive.
+    """
 
     first_append: int
     last_append: int
@@ -47,7 +50,10 @@ class SortedRun:
 
 @dataclass(frozen=True)
 class RunFileGroup:
-    """Files of a sorted run that share an append range, with the range of log segments that they refer to."""
+    """Files of a derived table that cover the same log appends, and the log segments their rows point to.
+
+    Retention uses the segment range to decide whether the files can be dropped or must be rewritten.
+    """
 
     run: SortedRun
     first_segment: int
@@ -55,12 +61,15 @@ class RunFileGroup:
 
 
 def runs_of(snapshot: Snapshot, table: Table) -> list[SortedRun]:
-    """Return the sorted runs of a derived table, oldest first, from its file statistics."""
+    """List the sets of files that compaction can merge (LSM-style sorted runs), oldest first, from Delta statistics."""
     return joined_runs([part.run for part in parts_of(snapshot, table)])
 
 
 def parts_of(snapshot: Snapshot, table: Table) -> list[RunFileGroup]:
-    """Return a derived table's file groups. Spark aggregates them if the table has many files."""
+    """List which log appends and segments a derived table's files cover, using Delta statistics only.
+
+    If the table has many files, Spark groups them before they are collected.
+    """
     listed = snapshot.listed_files(table)
     if listed is None:
         return [
@@ -71,14 +80,14 @@ def parts_of(snapshot: Snapshot, table: Table) -> list[RunFileGroup]:
 
 
 def _part(stats: Mapping[str, Any]) -> RunFileGroup:
-    """Build a single-file group from the file's Delta statistics."""
+    """Read from one file's Delta statistics which log appends and segments its rows derive from."""
     least, greatest = stats["minValues"], stats["maxValues"]
     run = SortedRun(least["append_seq"], greatest["append_seq"], stats["numRecords"])
     return RunFileGroup(run, least["segment"], greatest["segment"])
 
 
 def _grouped(files: DataFrame) -> DataFrame:
-    """Aggregate file statistics into the fields of SortedRun, followed by the first and last segment."""
+    """Group files by the log appends they cover: first and last append, rows, files, first and last segment."""
     bounds = "struct<append_seq: long, segment: long>"
     stats = F.from_json("stats", f"numRecords long, minValues {bounds}, maxValues {bounds}")
     return (
@@ -112,7 +121,9 @@ def joined_runs(files: Sequence[SortedRun]) -> list[SortedRun]:
 
 
 def mergeable(runs: Sequence[SortedRun], fan_in: int = FAN_IN) -> Sequence[SortedRun]:
-    """Select the newest runs that satisfy the GROWTH limit, or none if there are fewer than `fan_in`.
+    """Choose the sorted file sets to compact: the newest ones, up to the first that is much larger than the rest.
+
+    Returns none if fewer than `fan_in` qualify.
 
     >>> [run.rows for run in mergeable([SortedRun(0, 0, 1000), SortedRun(1, 1, 30), SortedRun(2, 2, 10)], fan_in=2)]
     [30, 10]
@@ -126,7 +137,7 @@ def mergeable(runs: Sequence[SortedRun], fan_in: int = FAN_IN) -> Sequence[Sorte
 
 
 def plan_merge(snapshot: Snapshot, table: Table, fan_in: int = FAN_IN) -> Plan:
-    """Plan merging the newest sorted runs into one. The plan is empty if there are too few.
+    """Plan compacting a derived table's newest files into one sorted set. The plan is empty if there are too few.
 
     Runs above the table's watermark are skipped, because the next dispatch replaces them.
     """

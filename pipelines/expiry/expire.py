@@ -114,7 +114,7 @@ def _report_losses(
 
 
 def _plan_expire_failures(snapshot: Snapshot) -> Plan:
-    """Plan deleting the failures whose message and resulting retry or dead letter have both expired."""
+    """Plan deleting recorded consumer errors once retention has deleted both the message and its retry or dead letter."""
     if snapshot.is_empty(FAILURES) or is_slave(snapshot):  # a slave receives its master's deletions
         return Plan()
     log_start = _log_start(snapshot)
@@ -128,7 +128,9 @@ def _plan_expire_failures(snapshot: Snapshot) -> Plan:
 
 
 def plan_expiry(snapshot: Snapshot, now_ms: int, retention_hours: int, run_id: str) -> Plan:
-    """Plan re-appending one batch of pending messages or, if none remain, advancing the log start offset.
+    """Plan the next retention step: move undelivered messages out of the old segments, or else expire the segments.
+
+    Scheduled messages and open transactions are re-appended in batches. Then the log start offset advances.
 
     The result has `rolled` (messages re-appended), `more` (whether to plan again) and `kept_by` (see ExpiryCandidates).
     """

@@ -37,7 +37,10 @@ BATCH_ROWS = 1_000_000
 
 
 def next_pending(snapshot: Snapshot, log_start: int, limit: int) -> pa.Table:
-    """Return `source_offset` and `order` of up to `limit` pending records before `log_start`. Empty if none remain."""
+    """Find up to `limit` undelivered scheduled messages or open transactions that retention is about to delete.
+
+    Returns their log offsets (`source_offset`), all below `log_start`, and the `order` in which to re-append them.
+    """
     waiting = _next_waiting(snapshot, log_start, limit)
     if waiting.num_rows:
         return waiting
@@ -46,12 +49,12 @@ def next_pending(snapshot: Snapshot, log_start: int, limit: int) -> pa.Table:
 
 
 def count_pending(snapshot: Snapshot, log_start: int, limit: int) -> int:
-    """Count the pending records before `log_start`. At most `limit` scheduled messages are counted."""
+    """Count the undelivered scheduled messages (up to `limit`) and open transactions below offset `log_start`."""
     return _next_waiting(snapshot, log_start, limit).num_rows + _open_halves(snapshot, log_start).count()
 
 
 def _next_waiting(snapshot: Snapshot, log_start: int, limit: int) -> pa.Table:
-    """Scan scheduled messages in batches by due time, and return the pending ones of the first batch that has any."""
+    """Return the next batch of undelivered scheduled messages below offset `log_start`, earliest due time first."""
     waits = F.col("kind").isin(*WAITING_KINDS)
     waiting = (
         parked_rows(snapshot, _expires(snapshot, log_start)).where(waits).select(*to_settle(), "append_seq")
@@ -79,7 +82,10 @@ def _next_waiting(snapshot: Snapshot, log_start: int, limit: int) -> pa.Table:
 
 
 def _cancels_needed(snapshot: Snapshot, rows: DataFrame, log_start: int) -> DataFrame:
-    """Return the cancellations that still matter: their slot is unprocessed, or their target timer stays in the log."""
+    """Select the timer cancellation records that must survive retention, so that cancelled messages stay cancelled.
+
+    One is needed if `deliver` has not processed it yet, or if the message that it cancels remains in the log.
+    """
     seen = seen_by(snapshot, FOLLOWER)
     cancels = rows.where(F.col("cancels").isNotNull())
     is_to_come = (F.col("due_ms") > seen.clock_ms) | (F.col("append_seq") > seen.append_seq)
@@ -110,7 +116,7 @@ def _open_halves(snapshot: Snapshot, log_start: int) -> DataFrame:
 
 
 def _expires(snapshot: Snapshot, log_start: int) -> Column:
-    """Whether a `parked` row belongs to a segment that expires in this run.
+    """Match the scheduled and half messages in the log segments that this retention run deletes.
 
     Segments that expired earlier are excluded: their rows can linger in a large sorted run after their claims are
     deleted, and would look pending.
@@ -120,7 +126,7 @@ def _expires(snapshot: Snapshot, log_start: int) -> Column:
 
 
 def _in_log(snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span]) -> DataFrame:
-    """Keep the rows whose `source_offset` exists in the log, searching only `spans`.
+    """Drop candidates whose message is no longer in the commit log. Only the offset ranges in `spans` are searched.
 
     A derived table that is ahead of the log lists records that cannot be re-appended. A batch of only such rows would
     end the rolling early, and later pending messages would be deleted.
@@ -132,14 +138,14 @@ def _in_log(snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span]) -> DataF
 
 
 def plan_rolls(snapshot: Snapshot, pending: pa.Table, now_ms: int, run_id: str) -> CopyPlan:
-    """Plan re-appending pending records in due-time order."""
+    """Plan copying undelivered messages to the end of the log, in due-time order, so that they survive retention."""
     log_ms = log_time_ms(snapshot, now_ms)
     copies = partial(rolled_copies, log_ms=log_ms, is_far=is_too_far(snapshot, log_ms))
     return plan_copies(snapshot, pending, copies, now_ms, run_id)
 
 
 def rolled_copies(rows: DataFrame, log_ms: int, is_far: Column) -> DataFrame:
-    """Build the re-appended records for pending log rows.
+    """Build the copies of undelivered messages that are appended before retention deletes the originals.
 
     Timers get TIMER_ROLL_TIMES incremented, as on a broker. An export has no claims, so a later import relies on that
     property to identify the latest record (docs/rocketmq/delay-retry-transaction.md 2.5).

@@ -129,15 +129,15 @@ def _first_kept_for_a_topic(
 def _first_unreplicated_claim(
     snapshot: Snapshot, acked: int, segments: Sequence[SegmentSummary]
 ) -> Row | None:
-    """Find the first message in `segments` whose delivery, retry or other claim has not reached every replica.
+    """Find the first message in `segments` whose delivery, commit or retry record has not reached every replica.
 
-    A failover would truncate the claiming record and make the message pending again, so it must be kept.
+    A failover would truncate that record and make the message pending again, so it must be kept.
 
     Args:
         acked: The lowest offset acknowledged by any replica.
 
     Returns:
-        The message's `source_offset` and the claiming record's `physical_offset`, or None.
+        The message's `source_offset` and the unreplicated record's `physical_offset`, or None.
     """
     end = segments[-1].start + snapshot.store.settings.segment_bytes
     source, claiming = F.col("source_offset"), F.col("physical_offset")

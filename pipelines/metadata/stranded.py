@@ -19,7 +19,7 @@ PENDING_VIEWS = {
 
 
 def shrink_warnings(snapshot: Snapshot, topic: str, read_queues: int) -> Iterator[str]:
-    """Describe the stored and pending messages of queues `read_queues` and above, which groups no longer read."""
+    """Yield warnings about stored, scheduled and half messages that shrinking a topic to `read_queues` queues hides."""
     if topic.startswith(RETRY_PREFIX):
         return  # a group always reads every queue of its retry topic
     head = head_as_found(snapshot)
@@ -52,7 +52,10 @@ def deletion_warnings(snapshot: Snapshot, topic: str) -> Iterator[str]:
 
 
 def _pending(snapshot: Snapshot, topic: str, first_queue: int) -> Iterator[tuple[str, int]]:
-    """For each kind of pending message, yield the count as text and the number of queues needed to read them all."""
+    """Count the scheduled and the half messages addressed to a topic's queues from `first_queue` on.
+
+    Yields text such as "3 scheduled messages", with the number of queues the topic needs for them to be consumed.
+    """
     topics_in_log = {name for name, _ in head_as_found(snapshot).next_queue_offsets}
     queue_id = F.col("real_queue_id")
     for view, (noun, system_topics) in PENDING_VIEWS.items():

@@ -37,7 +37,7 @@ AHEAD = Invariant("ahead", "no watermark in progress is ahead of the log", "crit
 
 
 def queue_bounds(snapshot: Snapshot, scope: Scope, settings: Settings) -> InvariantCheck:
-    """Compare `queue_bounds` with the bounds computed from the log as of the same append."""
+    """Check the cached start and end offset of each queue (`queue_bounds`) against the commit log."""
     as_of = head_as_found(snapshot).bounds_append_seq
     rows = scope.of(snapshot.read(COMMITLOG)).where(F.col("append_seq") <= as_of)
     computed = bounds_of(rows, in_deleted_queue(snapshot)).withColumnsRenamed(
@@ -126,7 +126,10 @@ def followers(snapshot: Snapshot) -> InvariantCheck:
 
 
 def plan_followers(snapshot: Snapshot) -> Plan:
-    """Plan resetting job watermarks that are ahead of the log. Claims prevent repeats; dispatch resets its own."""
+    """Plan making jobs rescan the log if their saved position is beyond its end.
+
+    Nothing is delivered twice, because the log records each delivery. Dispatch corrects its own position.
+    """
     remembered, last = progress_rows(snapshot), snapshot.number(COMMITLOG)
     tables = {table.name for table in DERIVED}
     ahead = {row.follower: -1 for row in remembered if row.append_seq > last and row.follower not in tables}
@@ -134,7 +137,7 @@ def plan_followers(snapshot: Snapshot) -> Plan:
 
 
 def plan_bounds(snapshot: Snapshot, settings: Settings) -> Plan:
-    """Plan recomputing `queue_bounds` from the whole log.
+    """Plan recomputing the cached start and end offset of each queue (`queue_bounds`) from the whole log.
 
     Queues without records keep their end offsets. In a store with imports, queue ends are never lowered: the broker may
     have assigned offsets to records that it lost, and they must not be reused.

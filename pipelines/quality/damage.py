@@ -65,7 +65,7 @@ def findings_of(damaged: Sequence[DamagedTable]) -> list[Finding]:
 
 
 def holes_found(snapshot: Snapshot) -> list[Finding]:
-    """Return a finding that lists the log's recorded holes, or an empty list if there are none."""
+    """Report the log ranges that are known to be lost as a validation finding. The list is empty if there are none."""
     holes = holes_of_log(snapshot)
     if not holes:
         return []
@@ -224,7 +224,9 @@ def _quarantine_table(context: JobContext, store: Store, damaged: DamagedTable) 
 
 
 def _repair_bounds(context: JobContext, damaged: DamagedTable, offsets_are_whole: bool) -> None:
-    """Restore `queue_bounds` from an earlier version, to which readers add later appends, or else recompute it.
+    """Repair the damaged table of queue start and end offsets, by reverting it or else recomputing it from the log.
+
+    An earlier version suffices, because readers add the appends made since.
 
     Args:
         offsets_are_whole: Whether `consumer_offsets` is readable.
@@ -250,7 +252,10 @@ def _repair_bounds(context: JobContext, damaged: DamagedTable, offsets_are_whole
 
 
 def _begin_bounds(context: JobContext, lost: LostFiles) -> None:
-    """Seed `queue_bounds` with the queues that have no records. The following cut adds all others."""
+    """Start rebuilding the table of queue offsets when the log is damaged too, with the queues that have no records.
+
+    The other queues are added when the damaged log files are discarded.
+    """
     _expect_not_after(lost.head.min_offset, LOG_BEGINS)
     rows = _read_by_groups(lost.snapshot, lost.left)
     make_again(context.store, [QUEUE_BOUNDS])
@@ -261,7 +266,7 @@ def _begin_bounds(context: JobContext, lost: LostFiles) -> None:
 
 
 def _read_by_groups(snapshot: Snapshot, log: DataFrame) -> DataFrame:
-    """Derive the bounds of queues without records from consumer offsets, so that a broker's old offsets are not reused.
+    """Recover the end offsets of empty queues from consumer offsets, so that consumed offsets are not assigned again.
 
     Args:
         log: The readable rows of the commit log.
@@ -279,7 +284,7 @@ def _read_by_groups(snapshot: Snapshot, log: DataFrame) -> DataFrame:
 
 
 def _with_lost_ends(snapshot: Snapshot, bounds: DataFrame) -> DataFrame:
-    """Extend the end offsets past all recorded holes, so that the offsets of lost records are not reused."""
+    """Raise the log and queue end offsets past all lost records, so that their offsets are not assigned again."""
     if not holes_of_log(snapshot):
         return bounds
     as_of = F.max("append_seq").over(Window.partitionBy())  # one row per queue
@@ -294,7 +299,10 @@ def _with_lost_ends(snapshot: Snapshot, bounds: DataFrame) -> DataFrame:
 
 
 def _expect_no_expiry_since(snapshot: Snapshot, bounds: DataFrame) -> None:
-    """Raise StoreError if messages newer than `bounds` have expired, because their offsets would be reused."""
+    """Raise StoreError if an earlier version of the queue offsets is too old to restore.
+
+    If retention has deleted messages written after that version, their offsets would be assigned again.
+    """
     ends = bounds.where((F.col("topic") == LOG_TOPIC) & (F.col("queue_id") == LOG_BOUNDS_QUEUE)).first()
     first = snapshot.read(COMMITLOG).agg(F.min("physical_offset")).collect()[0][0]
     # This includes an imported log that starts after byte 0, whose earlier messages expired on the broker.
@@ -303,7 +311,7 @@ def _expect_no_expiry_since(snapshot: Snapshot, bounds: DataFrame) -> None:
 
 
 def _expect_not_after(first: int, begins: int) -> None:
-    """Raise StoreError if the log starts after `begins`, the offset up to which the queue bounds are known."""
+    """Raise StoreError if queue offsets cannot be rebuilt because the log from byte `begins` to `first` has expired."""
     if first > begins:
         raise StoreError(
             "queue_bounds cannot be rebuilt: messages newer than its last intact version have expired, so their queues' "

@@ -138,7 +138,7 @@ def _values(table: Table) -> Column:
 
 
 def derived_checks(suite: str) -> list[Callable[..., Any]]:
-    """Return the check factories of a suite's derived tables."""
+    """Return the functions that compare a validation suite's derived tables with the commit log."""
     return [
         lambda snapshot, scope, settings, derived=derived: derived_table(snapshot, scope, settings, derived)
         for derived in DERIVED_TABLES

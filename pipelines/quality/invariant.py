@@ -49,7 +49,7 @@ class InvariantCheck:
 def check(
     suite: str, rows: DataFrame, place: Column, violations: Mapping[Invariant, Column]
 ) -> InvariantCheck:
-    """Build a check of `rows` whose violations are reported in the order of `place`."""
+    """Add one error message column per invariant to `rows`. The column `place` orders the reported violations."""
     columns = [
         violation.cast("string").alias(invariant.column) for invariant, violation in violations.items()
     ]
@@ -58,7 +58,7 @@ def check(
 
 
 def violation(holds: Column, description: Column) -> Column:
-    """Return `description` for rows in which `holds` is false or NULL, and NULL for the others."""
+    """Build a column with the error message `description` where the condition `holds` is false or NULL."""
     return F.when(~F.coalesce(holds, F.lit(False)), description)
 
 

@@ -52,7 +52,7 @@ LINEAGE = ("source_offset", "origin_offset", "purpose", "claim")
 
 
 def waiting_records(snapshot: Snapshot, scope: Scope) -> InvariantCheck:
-    """Check that a record has a due time if and only if it is in a parking topic."""
+    """Check that exactly the records in the system topics for scheduled and half messages have a due time."""
     is_parked, has_due = is_parking_topic(F.col("topic")), F.col("due_ms").isNotNull()
     # A timer record without TIMER_OUT_MS stalls a broker's timer. Once imported, it is simply never due.
     is_slotless = (
@@ -78,7 +78,7 @@ def waiting_records(snapshot: Snapshot, scope: Scope) -> InvariantCheck:
 
 
 def copies(snapshot: Snapshot, scope: Scope, settings: Settings) -> InvariantCheck:
-    """Check each re-appended message against its source record and the other claims on that source."""
+    """Check that each delivery, retry or commit record points to a valid original message and is not a duplicate."""
     log = snapshot.read(COMMITLOG).drop("body", "properties")
     rows = scope.of(log).where(reduce(or_, [F.col(name).isNotNull() for name in LINEAGE]))
     spans = spans_of(rows.where(F.col("source_offset").isNotNull()))
@@ -203,7 +203,7 @@ def _claim_fits() -> Column:
 
 
 def _is_too_far(settings: Settings) -> Column:
-    """Whether the source is an imported row due later than its delay level allows, which brokers deliver at once."""
+    """Match imported messages whose due time exceeds their delay level. Like a broker, the store delivers them early."""
     delay = level_delay_ms(F.try_add("source.queue_id", F.lit(1)), settings.delay_levels_ms)
     is_scheduled = F.col("source.topic") == SCHEDULE_TOPIC
     is_imported = F.col("source.append_id").startswith(IMPORT_PREFIX)

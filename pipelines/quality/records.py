@@ -217,7 +217,7 @@ def _batch() -> Column:
 
 
 def _first_violation(snapshot: Snapshot) -> Column:
-    """Check that a segment's first record is at its start, and that a segment precedes it unless it starts the log."""
+    """Detect a gap before a segment's first record: unused leading bytes, or a missing previous segment."""
     segment, offset, log_start = (
         F.col("segment"),
         F.col("physical_offset"),
@@ -306,7 +306,10 @@ def queues_over_segments(snapshot: Snapshot, scope: Scope) -> InvariantCheck:
 
 
 def _with_entries_before(parts: DataFrame, entries: DataFrame) -> DataFrame:
-    """Fill in `stopped_at` for each queue's first row in scope if `entries` has the preceding queue offset."""
+    """In an incremental validation, link each queue's first checked message to its already validated predecessor.
+
+    If the consume queue has the preceding offset, `stopped_at` is set so that no gap is reported.
+    """
     wanted = parts.where("stopped_at IS NULL").select(
         "topic", "queue_id", (F.col("queue_offset") - 1).alias("queue_offset")
     )

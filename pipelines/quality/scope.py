@@ -13,7 +13,7 @@ from commitlake.schemas import COMMITLOG, VALIDATIONS
 
 @dataclass(frozen=True)
 class Scope:
-    """The segments that contain the appends in (after_append, to_append].
+    """The part of the log that a validation checks: all segments written by the appends in (after_append, to_append].
 
     Attributes:
         after_append: -1 selects the whole log.
@@ -29,11 +29,11 @@ class Scope:
         return self.after_append < 0
 
     def of(self, rows: DataFrame) -> DataFrame:
-        """Keep the rows whose `segment` is in scope."""
+        """Keep the rows of the log segments that this validation checks."""
         return rows if self.is_everything else rows.where(self._is_inside())
 
     def before(self, rows: DataFrame) -> DataFrame:
-        """Keep the rows whose `segment` precedes the scope."""
+        """Keep the rows of the earlier log segments that this validation skips."""
         return rows.where(F.lit(False) if self.is_everything else ~self._is_inside())
 
     def _is_inside(self) -> Column:
@@ -41,7 +41,7 @@ class Scope:
 
 
 def scope_after(snapshot: Snapshot, after_append: int) -> Scope:
-    """Return the scope that covers every append after `after_append`."""
+    """Select the log segments to validate so that every append after `after_append` is checked."""
     to_append = snapshot.number(COMMITLOG)
     if after_append < 0 or after_append >= to_append:
         return Scope(max(after_append, -1), to_append, None)
@@ -74,7 +74,7 @@ def validated_up_to(snapshot: Snapshot, suite: str, expectations: Sequence[str])
 
 
 def sound_after(runs: Iterable[tuple[bool, tuple[int, int]]]) -> int:
-    """Return the last validated append, given each run's (failed, append range) in chronological order.
+    """Compute how far the log is known to be valid, from past validations given as (failed, append range) in order.
 
     A failed run invalidates earlier results from the start of its range onward.
 
@@ -91,7 +91,7 @@ def sound_after(runs: Iterable[tuple[bool, tuple[int, int]]]) -> int:
 
 
 def joined(spans: Iterable[tuple[int, int]]) -> int:
-    """Return the end of the contiguous log prefix that the append ranges (after, to] cover.
+    """Return the last append reached from the start of the log by chaining the ranges (after, to] without a gap.
 
     >>> joined([(-1, 4), (9, 12), (4, 7)]), joined([(3, 4)])
     (7, -1)
@@ -107,7 +107,7 @@ def joined(spans: Iterable[tuple[int, int]]) -> int:
 def scopes_of(
     snapshot: Snapshot, suites: Mapping[str, Sequence[str]], after_append: int | None
 ) -> dict[str, Scope]:
-    """Return the scope of each suite.
+    """Decide which log segments each validation suite has to check.
 
     Args:
         suites: The expectations of each suite, by suite name.

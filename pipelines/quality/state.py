@@ -43,7 +43,7 @@ KEYED = (
 
 
 def group_offsets(snapshot: Snapshot) -> InvariantCheck:
-    """Check each consumer offset against its queue's bounds."""
+    """Check that each committed consumer offset is between its queue's start and end offsets."""
     queue = F.format_string(
         "group %s%s in queue %s:%d",
         "group",
@@ -75,7 +75,7 @@ def group_offsets(snapshot: Snapshot) -> InvariantCheck:
 
 
 def in_flight(snapshot: Snapshot) -> InvariantCheck:
-    """Check each message that an orderly consumer is retrying against its queue's bounds."""
+    """Check that no message that an orderly consumer is retrying has an offset beyond the end of its queue."""
     offset = F.col("queue_offset")
     return check(
         "offsets",

@@ -108,7 +108,7 @@ def plan_first_ack(snapshot: Snapshot, replica_id: str, uri: str, now_ms: int, h
 
 
 def demotion_writes(snapshot: Snapshot, now_ms: int) -> tuple[Write, ...]:
-    """Return the write, if needed, that resets has_followed() before a store takes the slave role.
+    """Return the write that marks a store as not yet replicated from its new master, before it becomes a slave.
 
     It preserves the confirm offset and a demoted master's `brokerRole`, which is restored if the store is promoted again
     before it has replicated.
@@ -127,7 +127,7 @@ def demotion_writes(snapshot: Snapshot, now_ms: int) -> tuple[Write, ...]:
 
 
 def plan_set(snapshot: Snapshot, master: Snapshot, now_ms: int) -> Plan:
-    """Plan copying the master's replica set and confirm offset to the slave.
+    """Plan storing the master's replica list and high watermark on the slave, for dispatch and failover decisions.
 
     Args:
         master: A snapshot of the master taken after this slave's acknowledgement.
@@ -142,7 +142,7 @@ def plan_set(snapshot: Snapshot, master: Snapshot, now_ms: int) -> Plan:
 def _write_changes(
     snapshot: Snapshot, before: Mapping[str, Replica], after: Mapping[str, Replica]
 ) -> tuple[Write, ...]:
-    """Return the write of `after`, or none if only timestamps changed and by less than HEARTBEAT_MS."""
+    """Return the write that updates the `replicas` table, skipping heartbeats less than HEARTBEAT_MS apart."""
 
     def without_times(replicas: Mapping[str, Replica]) -> list[dict[str, Any]]:
         return [asdict(replicas[name]) | {"updated_timestamp": 0} for name in sorted(replicas)]

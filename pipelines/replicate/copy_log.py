@@ -41,7 +41,7 @@ CORRUPT_RECORD = "the master's record at byte"
 
 @dataclass(frozen=True)
 class SegmentSpan:
-    """A batch's byte range within one segment. `is_chain` is true if its records are contiguous."""
+    """The bytes of one log segment that a replication batch covers. `is_chain` is true if there is no gap or overlap."""
 
     segment: int
     first_offset: int
@@ -52,7 +52,10 @@ class SegmentSpan:
 
 @dataclass(frozen=True)
 class QueueRows:
-    """A batch's offset range [first_offset, next_offset) in one queue. `is_run`: contiguous within each segment."""
+    """The offsets [first_offset, next_offset) of one queue in a replication batch, used to detect missing messages.
+
+    `is_run` is true if the offsets are consecutive within each log segment.
+    """
 
     first_offset: int
     next_offset: int
@@ -119,7 +122,7 @@ def plan_start(snapshot: Snapshot, master: Master, from_last_file: bool) -> Plan
 def plan_copy(
     snapshot: Snapshot, master: Master, part_bytes: int = PART_BYTES, ahead: ReplicationBatch | None = None
 ) -> Plan:
-    """Plan copying the next batch and updating `queue_bounds`.
+    """Plan appending the master's next batch of records to the slave, and advancing the slave's end offsets.
 
     The result has `copied` (rows), `reached` (the slave's new log end offset) and `more` (whether batches remain).
 
@@ -164,7 +167,10 @@ def next_part(master: Master, start: int, part_bytes: int) -> ReplicationBatch |
 
 
 def survey(part: DataFrame, is_deleted: Column) -> BatchSummary | None:
-    """Summarize log rows, or return None if there are none. Reads no bodies, and properties only for inner batches."""
+    """Compute the offset ranges and counts needed to verify a replication batch, or None if it has no rows.
+
+    Reads no bodies, and properties only for records that pack several messages.
+    """
     start, size = F.col("physical_offset"), F.col("size_bytes")
     end = start + size
     slot = F.when(has_queue_slot() & ~is_deleted, F.col("queue_offset"))
@@ -234,7 +240,7 @@ def _queues(groups: Sequence[Any]) -> dict[Queue, QueueRows]:
 
 
 def _segment_spans(groups: Sequence[Any]) -> list[SegmentSpan]:
-    """Combine per-queue aggregates into one span per segment."""
+    """Compute the byte range that a replication batch covers in each log segment, from per-queue aggregates."""
     spans = []
     for segment in sorted({group.segment for group in groups}):
         mine = [group for group in groups if group.segment == segment]
@@ -272,7 +278,7 @@ def _expect_contiguous(head: LogHead, found: BatchSummary, master: Master) -> No
 
 
 def _expect_no_lost_end(end: int, master: Master) -> None:
-    """Raise StoreError if the master's log ends with a hole after the offset `end`."""
+    """Raise StoreError if the master has lost its last records, after offset `end`, to damaged files."""
     if any(hole.from_offset < master.end and end < hole.to_offset for hole in holes_of_log(master.snapshot)):
         raise _lost(master, f"has no record from byte {end} on")
 
@@ -338,7 +344,10 @@ def _head_after(head: LogHead, found: BatchSummary) -> LogHead:
 
 
 def _with_master_bounds(head: LogHead, master: Master) -> LogHead:
-    """Complete a caught-up slave's bounds with the master's trailing padding and its empty queues."""
+    """Give a caught-up slave the master's start and end offsets where the copied records do not imply them.
+
+    This applies to queues without records, and to a log that ends with segment padding.
+    """
     masters = master.head
     following = {
         queue: max(next_offset, head.next_queue_offsets.get(queue, 0))
@@ -360,7 +369,7 @@ def _with_master_bounds(head: LogHead, master: Master) -> LogHead:
 
 
 def _plan_end(snapshot: Snapshot, head: LogHead, master: Master) -> Plan:
-    """Plan synchronizing `queue_bounds` when there are no records left to copy."""
+    """Plan aligning the slave's log and queue end offsets with the master's when no records are left to copy."""
     result = {"copied": 0, "reached": head.next_offset, "more": False}
     if head.next_offset > master.end:
         raise BadInput(
@@ -378,7 +387,7 @@ def _plan_end(snapshot: Snapshot, head: LogHead, master: Master) -> Plan:
 
 
 def copied_rows(part: DataFrame, append_seq: int) -> DataFrame:
-    """Return the master's rows with the slave's `append_seq`.
+    """Prepare the master's rows for the slave's log by stamping them with the slave's own transaction version.
 
     Evaluating them raises an error at any record with a wrong length or CRC, which aborts the commit.
     """

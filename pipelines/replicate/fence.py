@@ -8,7 +8,7 @@ from commitlake.schemas import COMMITLOG, CUTS
 
 
 def plan_fence(snapshot: Snapshot, master_uri: str) -> Plan:
-    """Plan empty commits that take the next transaction versions of a slave's `cuts` and `commitlog`.
+    """Plan empty commits to a slave's log and truncation table, so that writes already in progress conflict.
 
     Call finish_truncation afterwards, because a recorded truncation may have reserved the log's version.
 
@@ -21,7 +21,7 @@ def plan_fence(snapshot: Snapshot, master_uri: str) -> Plan:
 
 
 def plan_fence_of_whole(snapshot: Snapshot, master_uri: str) -> Plan:
-    """Verify the last append, then plan a fence.
+    """Check that the log's last append is intact, then plan empty commits that make in-progress writes conflict.
 
     Raises:
         StoreError: If the last append differs from its plan. Only the last commit is verified, so a fence would hide this.

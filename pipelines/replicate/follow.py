@@ -59,7 +59,11 @@ def expect_named(slave: Store, master_uri: str | None) -> str:
 
 @dataclass(frozen=True)
 class ReplicationLink:
-    """A slave's registration with its master. `cut_from` is set if joining completed an interrupted truncation."""
+    """The master that a slave replicates from, and the id under which that master tracks the slave.
+
+    If an earlier run crashed while truncating the slave's log, connecting finishes that truncation. `cut_from` is then
+    the offset at which the log was truncated, so that it can be reported to the user.
+    """
 
     master: Master
     replica_id: str
@@ -174,13 +178,13 @@ def follow(context: JobContext, joined: ReplicationLink, from_last_file: bool) -
 
 
 def _with_journal(snapshot: Snapshot, master: Master, plan: Plan) -> Plan:
-    """Prepend the copy of the ingestion journal to a plan that copies log records."""
+    """Extend a log replication plan so that it first copies the master's record of already ingested input files."""
     writes = ingestion_writes(snapshot, master)
     return replace(plan, writes=(*writes, *plan.writes), follows_master=master.uri) if writes else plan
 
 
 def _has_local_hole(context: JobContext, master: Master) -> bool:
-    """Warn and return True if the slave's log has a hole in a range that the master still has."""
+    """Warn and return True if the slave has lost records to damaged files that the master still has."""
     masters = joined([(row.from_offset, row.to_offset) for row in holes_of_log(master.snapshot)])
     own = [
         (row.from_offset, row.to_offset)
@@ -212,7 +216,9 @@ def _plan_before_rows(snapshot: Snapshot, master: Master, from_last_file: bool) 
 
 
 def _cut_to_master(context: JobContext, master: Master, made_before: int | None) -> int | None:
-    """Truncate records that the master lacks, and return the lowest truncation offset not yet reported, if any.
+    """Remove the slave's records that the master never had, as after a failover, and warn about it.
+
+    Returns the offset at which this run or an interrupted earlier one truncated the log, or None.
 
     Args:
         made_before: Offset of an interrupted truncation that this run completed while joining.

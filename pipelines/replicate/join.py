@@ -85,15 +85,20 @@ def expect_joins(snapshot: Snapshot, master: Master) -> int:
 
 
 def _expect_no_expired_claims(snapshot: Snapshot, point: int, master: Master) -> None:
-    """Raise BadInput if truncating would make a message pending again that only the slave has already expired."""
+    """Raise BadInput if truncating the slave's log would leave it unable to deliver a message.
+
+    Truncation can remove the record of a scheduled message's delivery, so the message must be delivered again. That is
+    impossible if retention on the slave has already deleted the original.
+    """
     begins, masters = head_as_found(snapshot).min_offset, master.head.min_offset
     source = F.col("source_offset")
     is_pending = F.col("claim").isNotNull() & (source >= masters) & (source < begins)
     pending = rows_from(snapshot, point).where(is_pending).agg(F.min(source).alias("first")).first()
     if pending is not None and pending["first"] is not None:
         raise BadInput(
-            f"the store at {snapshot.store.uri} cannot be truncated at byte {point}: the message at byte {pending['first']} "
-            f"would be pending again, as it is on the master at {master.uri}, but it has expired here. {_new_slave()}",
+            f"the store at {snapshot.store.uri} cannot become a replica of {master.uri}: retention has deleted its copy of "
+            f"the message at byte {pending['first']}, which was not yet delivered or resolved when the two logs diverged "
+            f"at byte {point}. {_new_slave()}",
             code="REPLICA_OUT_OF_RANGE",
         )
 
@@ -122,7 +127,10 @@ def joining_point(snapshot: Snapshot, master: Master) -> int:
 
 
 def _difference(snapshot: Snapshot, point: int, master: Master) -> str | None:
-    """Describe how the last record before `point` differs. None if it matches or has expired on the master."""
+    """Compare the slave's last record before offset `point` with the master's, and describe any mismatch.
+
+    Returns None if they match, or if retention has deleted the master's record.
+    """
     own = last_row(snapshot, point)
     if own is not None and own.physical_offset + own.size_bytes > point:
         return (
@@ -254,7 +262,7 @@ def _both_promoted(snapshot: Snapshot, own: Epoch, master: Master, masters: Epoc
 
 
 def _cuts_of(snapshot: Snapshot, own_end: int, master: Master) -> list[int]:
-    """Return the master's truncation offsets at which the slave still has a different record.
+    """Find the offsets at which the master truncated its own log after the slave had copied the removed records.
 
     Comparing records distinguishes a truncated master from a restored one, which is shorter but has the same records.
     Truncations before the start of either log cannot be compared; the check of the slave's last record covers those.

@@ -24,7 +24,10 @@ def ingestion_writes(snapshot: Snapshot, master: Master) -> tuple[Write, ...]:
 
 
 def plan_failures(snapshot: Snapshot, master: Master) -> Plan:
-    """Plan copying the failures of messages that the slave has. Higher offsets could be reused after a failover."""
+    """Plan copying the recorded consumer errors (`failures`) for the messages that the slave has replicated.
+
+    Errors of later messages are left out, because a failover could give their offsets to different messages.
+    """
     log_end = head_as_found(snapshot).next_offset
     writes = _synchronize(
         snapshot, master, FAILURES, lambda rows: rows.where(F.col("source_offset") < log_end)

@@ -66,7 +66,10 @@ class Master:
         return self.head.next_offset
 
     def reaching(self, offset: int) -> "Master":
-        """Return this view, or a newer one if a concurrent run has already copied beyond it, up to `offset`."""
+        """Return a snapshot of the master that is recent enough to compare with a slave whose log ends at `offset`.
+
+        The master is read again if a concurrent replication run has copied more than this snapshot contains.
+        """
         return self if offset <= self.end else Master.read(self.store)
 
     def rows_from(self, offset: int) -> DataFrame:

@@ -77,7 +77,7 @@ def truncate(
 
 
 def finish_truncation(store: Store, master: Master | None = None) -> int | None:
-    """Complete any recorded truncation and return its offset, or None if there is none.
+    """Finish a log truncation that was started but not completed, and return its offset, or None if there is none.
 
     Args:
         master: Supplies the queue end offsets at the truncation point; None if the master is unavailable.
@@ -90,7 +90,7 @@ def finish_truncation(store: Store, master: Master | None = None) -> int | None:
 
 
 def _not_reported(snapshot: Snapshot) -> tuple[Write, ...]:
-    """Return the write that sets the NOT_REPORTED marker."""
+    """Return the write that flags a truncation as unreported, so that the user is warned even after a crash."""
     known = read_replicas(snapshot)
     if MASTERS_ID not in known:
         return ()
@@ -110,7 +110,10 @@ def cut_not_reported(snapshot: Snapshot) -> int | None:
 
 
 def _make_cut(store: Store, offset: int, master: Master | None) -> None:
-    """Attempt a recorded truncation. It remains unfinished if another commit takes its transaction version."""
+    """Rewind the state that depends on the log to `offset`, then delete the log records from there on.
+
+    A concurrent commit to the log can prevent the deletion; the caller then tries again.
+    """
     commit(store, lambda snapshot: _plan_record_again(snapshot, offset))
     commit(store, lambda snapshot: _plan_bounds(snapshot, offset, master))
     # The records may have been dispatched. This also makes a running dispatch conflict on its progress write.
@@ -129,7 +132,10 @@ def _make_cut(store: Store, offset: int, master: Master | None) -> None:
 
 
 def _plan_record(snapshot: Snapshot, offset: int) -> Plan:
-    """Plan recording a truncation, even of a tail that is only a hole. Empty if the log already ends at `offset`."""
+    """Plan the first step of a truncation: save the records from `offset` on, and record the intent to delete them.
+
+    The plan is empty if the log ends at `offset`. A tail whose records were all lost to damage is still truncated.
+    """
     log_end, rows = head_as_found(snapshot).next_offset, _rows_from(snapshot, offset)
     if log_end <= offset and rows.isEmpty():
         return Plan()
@@ -155,7 +161,7 @@ def _rows_from(snapshot: Snapshot, offset: int) -> DataFrame:
 
 
 def _plan_bounds(snapshot: Snapshot, offset: int, master: Master | None = None) -> Plan:
-    """Plan rewinding `queue_bounds`, so that each queue ends at its first message, present or lost, after `offset`."""
+    """Plan rewinding the log's and each queue's end offset to the values they had when the log ended at `offset`."""
     cut_seq = snapshot.number(COMMITLOG) + 1
     if not _is_next(snapshot) or unfinished(snapshot) != offset:
         return Plan()
@@ -254,12 +260,12 @@ def _plan_epochs(snapshot: Snapshot, offset: int) -> Plan:
 
 
 def _is_bounded(snapshot: Snapshot) -> bool:
-    """Whether `queue_bounds` is still rewound. A concurrent repair may have recomputed it from the untruncated log."""
+    """Whether the stored end offsets are rewound for the pending truncation. A concurrent repair can undo that."""
     return head_as_found(snapshot).bounds_append_seq > snapshot.number(COMMITLOG)
 
 
 def _plan_holes(snapshot: Snapshot, offset: int) -> Plan:
-    """Plan removing the holes from `offset` onward, because that range will be reused."""
+    """Plan forgetting the lost log ranges (`holes`) from `offset` on, because new records will take those offsets."""
     if not _is_bounded(snapshot) or unfinished(snapshot) != offset:
         return Plan()
     kept = holes_before(snapshot, offset)
