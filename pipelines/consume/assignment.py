@@ -15,7 +15,9 @@ from commitlake.pipelines.store.snapshot import Snapshot
 
 
 def assign_queues(snapshot: Snapshot, client: ClientOptions, selection: Selection) -> list[list[Queue]]:
-    """Return the queues of each client that this run acts as.
+    """Decide which queues this job consumes.
+
+    Returns one list of queues per client. Without a client id, the job consumes for each of the group's clients in turn.
 
     Raises:
         BadInput: If the allocation options are invalid or name a queue that does not exist.
@@ -49,7 +51,10 @@ def queues_of(snapshot: Snapshot, topic: str) -> list[Queue]:
 
 
 def retry_topics_of(snapshot: Snapshot, group: str, topic: str) -> tuple[str, ...]:
-    """Return a group's retry topic, and the POP retry topics that an imported broker created for this subscription.
+    """List the topics that hold a group's retries of messages from `topic`.
+
+    These are `%RETRY%group`, and any per-topic retry topic that a RocketMQ broker created for its POP
+    (acknowledgement-based) consumers.
 
     `%RETRY%group_topic` is skipped if it is the ordinary retry topic of a present or deleted group `group_topic`.
     """

@@ -30,7 +30,7 @@ class ListenerTimeout(BaseException):
 
 @dataclass(frozen=True)
 class PickledListener:
-    """A listener as it travels to a worker.
+    """The user's listener and its call options, serialized for a Spark worker.
 
     Attributes:
         code: The pickled listener and hook. Only the process that calls them unpickles them.

@@ -140,6 +140,9 @@ class ListenerDelivery:
         return BatchOutcome.combine(results)
 
     def _task_count(self, batch: FetchBatch) -> int:
-        """Return the task count of a sorted batch. It fits one wave, because each task has its own deadline."""
+        """Choose how many Spark tasks deliver a batch that is partitioned by queue.
+
+        Never more than the available cores: each task has its own time limit, so queued tasks would prolong the batch.
+        """
         worthwhile = math.ceil(sum(each.messages for each in batch.ranges) / MESSAGES_PER_TASK)
         return max(min(worthwhile, len(batch.ranges), self._context.spark.sparkContext.defaultParallelism), 1)

@@ -24,7 +24,10 @@ def send_back_failures(
     ranges: Sequence[QueueRange],
     hook: Any,
 ) -> dict[str, int]:
-    """Send back FAILED rows, except those of queues that were reset after the fetch. Returns SENT_BACK_COUNTS."""
+    """Schedule retries, or write dead letters, for the messages on which the listener failed.
+
+    Skips queues whose offsets were reset after the fetch. Returns the number of messages per outcome.
+    """
     generations = pa.array([each.generation for each in ranges], pa.int64())
     failed = failed.append_column("generation", generations.take(failed.column("queue")))
 

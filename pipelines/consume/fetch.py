@@ -30,7 +30,10 @@ POSITIONS = pa.schema([("queue", pa.int32()), ("queue_offset", pa.int64())])
 
 @dataclass(frozen=True)
 class QueueRange:
-    """The offsets [from_offset, to_offset) of one queue, and the generation in which the group reads them."""
+    """The offsets [from_offset, to_offset) to read from one queue.
+
+    `generation` increases with each offset reset, so a commit can detect a reset that happened after the read.
+    """
 
     queue: Queue
     from_offset: int
@@ -45,7 +48,9 @@ class QueueRange:
 def next_ranges(
     starts: Mapping[Queue, int], ends: Mapping[Queue, int], generations: Mapping[Queue, int], messages: int
 ) -> list[QueueRange]:
-    """Divide `messages` evenly between the queues, giving the unused share of short queues to longer ones.
+    """Choose the offset range to read next from each queue, for a batch of at most `messages`.
+
+    Queues get equal shares, and the unused share of a short queue goes to the longer ones.
 
     >>> [each.messages for each in next_ranges({("T", 0): 5, ("T", 1): 0}, {("T", 0): 7, ("T", 1): 100}, {}, 10)]
     [2, 8]
@@ -186,7 +191,10 @@ def limit_ranges(
 
 
 def _sent_back(snapshot: Snapshot, group: str, spans: Sequence[Span]) -> pa.Table:
-    """Return `taken_offset` and `taken_claim` of the rows in `spans` that the group has sent back."""
+    """Find the messages in these byte ranges of the log that the group has already retried or dead-lettered.
+
+    Returns each one's physical offset (`taken_offset`) and the idempotency key of its retry (`taken_claim`).
+    """
     is_the_groups = F.col("claim").startswith(claim_prefix(group))
     claims = claims_taken(snapshot).where(in_spans("source_offset", spans) & is_the_groups)
     return claims.select(
@@ -195,7 +203,10 @@ def _sent_back(snapshot: Snapshot, group: str, spans: Sequence[Span]) -> pa.Tabl
 
 
 def _in_ranges(rows: DataFrame, ranges: Sequence[QueueRange]) -> DataFrame:
-    """Filter log or consume queue rows to the ranges, and add `queue` and `generation`."""
+    """Keep the rows that lie in one of the queue offset ranges.
+
+    Adds `queue`, the index of the row's range, and that range's `generation`.
+    """
     offset = F.col("queue_offset")
     topics = sorted({each.queue[0] for each in ranges})
     queues = []

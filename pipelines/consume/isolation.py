@@ -23,7 +23,10 @@ _FORK_LOCK = threading.Lock()
 
 @contextmanager
 def open_isolated_listener(listener: PickledListener) -> Iterator[Call]:
-    """Like `open_listener`, but each calling thread has its own child process, which is replaced if it dies."""
+    """Yield a function that calls the listener in a child process, and reports a crash as a failed call.
+
+    Each calling thread has its own child process, which is replaced if it dies.
+    """
     children: dict[int, _ListenerProcess] = {}
 
     def call(messages: Sequence[StoredMessage]) -> ListenerOutcome:

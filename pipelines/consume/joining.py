@@ -51,7 +51,7 @@ class GroupMembership:
 def join(
     snapshot: Snapshot, group: str, options: SubscriptionOptions, is_broadcasting: bool, now_ms: int
 ) -> GroupMembership:
-    """Resolve the subscription in `options`, or else the group's stored subscriptions.
+    """Work out what a group will consume: the topic and filter in `options`, or else its stored subscriptions.
 
     Raises:
         BadInput: If the group cannot be created or may not consume in this mode, if the subscription is invalid, or if

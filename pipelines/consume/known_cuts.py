@@ -13,7 +13,7 @@ from commitlake.schemas import COMMITLOG, CUTS
 
 @dataclass(frozen=True)
 class KnownCuts:
-    """The truncations that were complete before a run read the log.
+    """The log truncations that had completed when a consumer started, kept to detect any later one.
 
     Attributes:
         snapshot: The snapshot that the run reads.
@@ -25,7 +25,7 @@ class KnownCuts:
 
     @classmethod
     def before(cls, snapshot: Snapshot) -> "KnownCuts":
-        """Read the truncations from a snapshot that has not pinned the log yet."""
+        """Remember the truncations so far. Call this before reading the commit log from the snapshot."""
         recorded = _recorded(snapshot)
         # A truncation is recorded before it is applied, so exclude one that is still pending.
         pending = Snapshot(snapshot.store).number(COMMITLOG) + 1 if recorded else None

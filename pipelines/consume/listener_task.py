@@ -59,7 +59,10 @@ class ListenerTask:
     is_isolated: bool = False
 
     def run(self, batches: Iterable[pa.RecordBatch]) -> BatchOutcome:
-        """Deliver rows with `queue` and `message_columns`. Raises StoreError if the listener is unusable."""
+        """Pass the messages in these Arrow batches to the listener, and report which were delivered and which failed.
+
+        Raises StoreError if the listener cannot be loaded or returns an invalid value.
+        """
         with ExitStack() as stack:
             scheduler = None
             for batch in batches:
@@ -70,7 +73,10 @@ class ListenerTask:
             return BatchOutcome.combine([]) if scheduler is None else scheduler.outcome()
 
     def run_in_spark(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        """Yield one row with the pickled outcome or StoreError. Raising would make Spark repeat the task's calls."""
+        """Adapt `run` to `mapInArrow`, yielding its pickled result as a single row.
+
+        A StoreError is returned the same way. Raising it would make Spark retry the task and repeat its listener calls.
+        """
         result: BatchOutcome | StoreError
         try:
             result = self.run(batches)
@@ -102,7 +108,7 @@ class _Lane:
 
 
 class _BatchColumns(Columns):
-    """The columns of an Arrow batch, completed with QUEUE_COLUMNS."""
+    """The message columns of an Arrow batch, plus those that are derived from the queue index, such as the topic."""
 
     def __init__(self, batch: pa.RecordBatch, task: ListenerTask) -> None:
         super().__init__(batch)
@@ -119,7 +125,7 @@ class _BatchColumns(Columns):
 
 
 class _CallScheduler:
-    """Takes calls from the queues in turn until the deadline, and collects their outcomes."""
+    """Calls the listener for a task's queues in round-robin order until the deadline, and collects the results."""
 
     def __init__(self, task: ListenerTask, stack: ExitStack) -> None:
         self._task, self._options = task, task.listener.options
@@ -218,7 +224,7 @@ class _CallScheduler:
                 lanes.append(lane)
 
     def _as_retry(self, queue: int, message: StoredMessage) -> StoredMessage:
-        """Restore a retry's original topic (2.1), and add earlier orderly attempts to `reconsume_times`."""
+        """Present a retried message to the listener with its original topic and its total number of earlier attempts."""
         if queue in self._retry_queues:
             topic = original_topic(self._task.listener.group, message.topic, message.properties)
             message = message.placed(topic, message.queue_id or 0)

@@ -41,11 +41,11 @@ class OffsetTracker:
         self._known_cuts: KnownCuts | None = None
 
     def locate(self, snapshot: Snapshot) -> ConsumerPosition:
-        """Return the client's position without writing anything."""
+        """Return the start and end offset of each of the client's queues, without writing anything."""
         return self._client.locate(snapshot, self._read(snapshot), self._context.now_ms)
 
     def start(self, queues: Sequence[Queue]) -> ConsumerPosition:
-        """Begin to track the given queues of the client, and return its position."""
+        """Prepare to consume: determine where each queue resumes, and warn about offsets that are out of range."""
         options = self._client.start
         if options.from_ != From.first:
             self._commit_first_offsets(self._context.store.snapshot())
@@ -77,7 +77,11 @@ class OffsetTracker:
         return OffsetAdvance(queue, next_offset, generation, self._expected[queue], is_alone, goes_back)
 
     def commit(self, advances: Sequence[OffsetAdvance]) -> set[Queue]:
-        """Commit offsets along with any uncommitted start offsets. Returns the queues whose offsets were accepted."""
+        """Commit consumer offsets, together with the initial offsets of queues that have none stored yet.
+
+        Returns the queues whose commit was accepted. A queue that was reset or taken over by another consumer is
+        rejected.
+        """
         advances = list((self._uncommitted | {each.queue: each for each in advances}).values())
         self._uncommitted = {}
         if self._file is not None:
@@ -104,7 +108,10 @@ class OffsetTracker:
         suspended: Mapping[Queue, Sequence[int]],
         before: Mapping[Queue, Waits],
     ) -> None:
-        """Count a failed attempt for the `suspended` offsets of orderly queues, and forget the messages that are done."""
+        """Persist which failed messages now block their queues in ordered consumption, and their attempt counts.
+
+        `suspended` has the offsets that just failed. Messages that the consumer has moved past are removed.
+        """
         due_ms = self._context.now_ms + SUSPEND_MS
         changes: dict[Queue, Waits] = {}
         for each in advances:
@@ -119,7 +126,10 @@ class OffsetTracker:
         )
 
     def _commit_first_offsets(self, snapshot: Snapshot) -> None:
-        """In a group's first run, commit all start offsets at once. Afterwards a queue without an offset is a new queue."""
+        """Store the initial offsets of all queues atomically when a group consumes for the first time.
+
+        Later, a queue without an offset must therefore be newly created, and is read from its beginning.
+        """
         self._known_cuts = KnownCuts.before(snapshot)
         start, selection, committed = self._client.start, self._client.selection, self._read(snapshot)
         queues = queues_started_together(

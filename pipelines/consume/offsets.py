@@ -48,7 +48,7 @@ def has_started(topic: str, offsets: Mapping[Queue, Offset]) -> bool:
 
 @dataclass(frozen=True)
 class OffsetAdvance:
-    """A run's request to commit an offset, valid in the generation that it read.
+    """A request to commit one queue's offset, with the state needed to detect a concurrent reset or takeover.
 
     Attributes:
         was: The committed offset that the run read, or its start position if there was none.
@@ -136,7 +136,7 @@ def clients_of(snapshot: Snapshot, group: str, topic: str) -> list[str]:
 
 
 def plan_reset(snapshot: Snapshot, group: str, targets: Mapping[Queue, int], now_ms: int) -> Plan:
-    """Plan to set the offsets of a group and its broadcasting clients, and to unblock those orderly queues.
+    """Plan an offset reset for a group and its broadcasting clients. Queues blocked by a failed message are released.
 
     The new generation is higher than any that has a claim, even if the table was restored to an older version. Reusing one
     would skip the messages that were sent back in it. The result counts the `queues`.
@@ -162,7 +162,10 @@ def plan_reset(snapshot: Snapshot, group: str, targets: Mapping[Queue, int], now
 
 
 def claimed_generation(snapshot: Snapshot, group: str) -> int | None:
-    """Return the highest generation in which the group sent a message back, or None if it never did."""
+    """Return the highest offset-reset counter (generation) recorded on any of a group's retries or dead letters.
+
+    None if the group has none.
+    """
     prefix, claim = claim_prefix(group), F.col("claim")
     generation = F.substr(claim, F.lit(len(prefix) + 1)).try_cast("long")
     found = (
@@ -227,7 +230,10 @@ def read_in_flight(snapshot: Snapshot, group: str) -> dict[Queue, Waits]:
 def plan_in_flight(
     snapshot: Snapshot, group: str, changes: Mapping[Queue, Waits], reached: Iterable[OffsetAdvance]
 ) -> Plan:
-    """Plan to replace the blocking messages of queues, except of those that were reset or taken over."""
+    """Plan to update `in_flight`, the table of failed messages that block their queues in ordered consumption.
+
+    Queues that were reset or taken over by another consumer are left unchanged.
+    """
     known = read_offsets(snapshot, group)
     lost = {
         each.queue

@@ -80,7 +80,7 @@ class BatchOutcome:
 def uncommitted(
     positions: pa.Table, ranges: Sequence[QueueRange], next_offsets: Mapping[Queue, int]
 ) -> pa.Table:
-    """Return the POSITIONS at or after their queue's next offset."""
+    """Select the messages that committing `next_offsets` would not cover, as (queue, queue_offset) rows."""
     limits = np.array([next_offsets[each.queue] for each in ranges], np.int64)
     return positions.filter(
         positions.column("queue_offset").to_numpy() >= limits[positions.column("queue").to_numpy()]
@@ -107,7 +107,7 @@ class ConsumeCounts:
     errors: Counter[str] = field(default_factory=Counter)
 
     def add(self, batch: FetchBatch, outcome: BatchOutcome, next_offsets: Mapping[Queue, int]) -> None:
-        """Count a batch. Filtered messages are counted when the offset passes them, so that each counts once."""
+        """Add a batch to the totals. A filtered-out message is counted once, when the committed offset passes it."""
         self.delivered += outcome.delivered.num_rows
         self.size_bytes += outcome.size_bytes
         self.failed += outcome.failed.num_rows

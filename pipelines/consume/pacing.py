@@ -28,7 +28,7 @@ MAX_SORTED_BYTES = 256 * 1024**2
 
 @dataclass(frozen=True)
 class Pace:
-    """The speed observed in the previous batch.
+    """The throughput measured in the previous batch, from which the next batch is sized.
 
     Attributes:
         entries_per_second: Queue entries passed per second, including filtered ones. None before the first batch.

@@ -60,7 +60,10 @@ class ClientQueues:
     orderly: bool
 
     def locate(self, snapshot: Snapshot, committed: Mapping[Queue, Offset], now_ms: int) -> ConsumerPosition:
-        """Compute the client's position. `committed` must have been read before the snapshot pinned the log."""
+        """Compute the offset at which each queue resumes, and the offset up to which it can be read.
+
+        Read `committed` before the commit log. Otherwise a concurrent commit could appear to be beyond the queue's end.
+        """
         bounds = read_queues(snapshot, self.queues)
         starts, ends = {}, {queue: each.max_offset for queue, each in bounds.items()}
         for queue, each in bounds.items():
@@ -113,7 +116,7 @@ class ClientQueues:
 
 
 def _clamped_to_end(snapshot: Snapshot, queue: Queue, offset: int) -> int:
-    """Limit a committed offset to the queue's end in the log, which may be ahead of dispatch (docs/rocketmq/store.md 6.1).
+    """Move a committed offset back to the queue's log end offset if it is beyond it (docs/rocketmq/store.md 6.1).
 
     An import writes offsets before messages, so the offset is kept while an import is incomplete.
     """

@@ -30,7 +30,7 @@ RENEWALS = "_queue_locks"
 
 @dataclass(frozen=True)
 class Lock:
-    """A row of `queue_locks`, without its group and queue.
+    """A consumer job's lease on one queue, as stored in the table `queue_locks`.
 
     Attributes:
         holder: The run id.
@@ -63,7 +63,7 @@ def read_locks(snapshot: Snapshot, group: str) -> Locks:
 def plan_lock(
     snapshot: Snapshot, group: str, queues: Collection[Queue], mine: Lock, is_held: Callable[[Lock], bool]
 ) -> Plan:
-    """Plan to lock the queues for which no other run has a lock that `is_held`.
+    """Plan to lock those queues that no other consumer job holds. `is_held` tells whether a lock is still valid.
 
     The result has `held`, the queues locked, and `left`, the other queues with their locks.
     """

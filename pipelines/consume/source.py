@@ -44,7 +44,7 @@ class ConsumerStores:
 
 
 def consumer_stores(store: Store, replica: str | None, group: str, topic: str | None) -> ConsumerStores:
-    """Resolve `--replica`. Without it, both stores are `store`.
+    """Choose the store that serves a consumer's messages and the one that keeps its offsets, from `--replica`.
 
     Raises:
         BadInput: If the replica does not exist or does not serve consumers.
@@ -66,7 +66,7 @@ def consumer_stores(store: Store, replica: str | None, group: str, topic: str | 
 
 
 def _suggested(home: Store, group: str, topic: str | None) -> Store:
-    """Return the replica that a master would suggest: a readable slave if the group lags far behind (5.6, 1 and 2)."""
+    """Choose a replica for `--replica auto`: as in RocketMQ, a group that lags far behind reads from a slave."""
     snapshot = home.snapshot()
     settings = settings_now(snapshot)
     if not settings["slaveReadEnable"]:
@@ -83,7 +83,9 @@ def _suggested(home: Store, group: str, topic: str | None) -> Store:
 
 
 def _by_preference(wanted: str, slaves: Mapping[str, Replica]) -> list[str]:
-    """Order slave ids by preference: the wanted id, the next number, then the rest (5.6, 4). Empty for the master's id.
+    """List the slaves to try reading from: the wanted id, the next higher id, then the rest.
+
+    Empty if the wanted id is the master's.
 
     >>> _by_preference("1", dict.fromkeys(["7", "2", "x"])), _by_preference("0", dict.fromkeys(["1"]))
     (['2', '7', 'x'], [])

@@ -46,7 +46,10 @@ def queues_started_together(
     committed: Mapping[Queue, Offset],
     reads_retries: bool,
 ) -> list[Queue]:
-    """Return the queues whose start offsets the first run must commit atomically, even if other clients read them."""
+    """List the queues whose initial offsets must be stored together when a group consumes for the first time.
+
+    Includes the queues of other clients, so that `--from` refers to the same moment for the whole group.
+    """
     topic, queues = selection.subscription.topic, []
     if start.from_ == From.last and not has_started(topic, committed):
         queues = queues_of(snapshot, topic)

@@ -108,12 +108,12 @@ class Selection:
         return self._tags is not None and not self._tags.matches_all
 
     def of_entry(self) -> Column:
-        """Return the prefilter on consume queue entries. Hash collisions can cause false positives."""
+        """Build a cheap Spark filter on the tag hashes in `consume_queue`. Collisions can cause false positives."""
         assert self._tags is not None, "the consume queue holds the hashes of tags only"
         return self._is_retry() | self._tags.matches_code(F.col("tags_code"))
 
     def of_row(self) -> Column:
-        """Return the exact condition on commit log rows."""
+        """Build the Spark condition that is true for commit log rows that match the subscription."""
         if self._parsed is not None:
             condition = condition_of(self._parsed, lambda name: property_value(F.col("properties"), name))
             return self._is_retry() | F.coalesce(condition, F.lit(False))

@@ -15,7 +15,10 @@ from commitlake.pipelines.views.read import as_messages
 def trace_deliveries(
     context: JobContext, group: str, batch: FetchBatch, outcome: BatchOutcome, sequence: int
 ) -> None:
-    """Put one trace per delivered message. `sequence` must differ for each batch of a run."""
+    """Append a record of each listener delivery to the trace topic.
+
+    `sequence` makes the append's id unique, so it must differ for each batch of a job.
+    """
     if not outcome.delivered.num_rows:
         return
     spark, request_id = context.spark, f"{context.run_id}:{sequence}"

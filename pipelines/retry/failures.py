@@ -19,7 +19,7 @@ ERROR_CHARS = 2_000
 
 
 def failure_writes(snapshot: Snapshot, group: str, failures: pa.Table, now_ms: int) -> tuple[Write, ...]:
-    """Plan the append of failures that are not recorded yet.
+    """Plan the write that stores why messages failed in the table `failures`, skipping those already stored.
 
     It must precede the append of their retries, so that a crash cannot leave a retry without a reason.
 
@@ -54,5 +54,8 @@ def failure_writes(snapshot: Snapshot, group: str, failures: pa.Table, now_ms: i
 
 
 def oversized_failures(snapshot: Snapshot) -> DataFrame:
-    """Return the failures that became dead letters in place, because no retry fits a record."""
+    """Return the failures whose retry would have exceeded the record size limits.
+
+    Nothing was appended for them; the original message serves as the dead letter.
+    """
     return snapshot.read(FAILURES).where(F.col("outcome") == OVERSIZED)

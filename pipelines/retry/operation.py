@@ -105,7 +105,7 @@ def send_requests(
     batch_id: str | None = None,
     hook: Any = None,
 ) -> SendBackResult:
-    """Send back parsed requests. `named` identifies their source in errors."""
+    """Retry or dead-letter the messages listed in a parsed request DataFrame. `named` labels it in errors."""
     snapshot = context.store.snapshot()
     expect_master(snapshot)
     expect_not_mirror(snapshot)
@@ -137,7 +137,9 @@ def commit_send_backs(
     hook: Any,
     hook_method: str = SENT_BACK_METHOD,
 ) -> dict[str, int]:
-    """Create the group's topics, append retries and dead letters, and call the hook. Returns SENT_BACK_COUNTS.
+    """Append retries and dead letters for failed messages, and return the number of messages per outcome.
+
+    Creates the group's retry and dead-letter topics first, and calls the user's hook after each commit.
 
     Args:
         failures: Returns rows from `decide_retries`. Called for each plan.

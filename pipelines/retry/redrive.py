@@ -31,7 +31,10 @@ DROPPED = (
 
 
 def default_redrive_id(where: str, to_topic: str | None, group_only: bool) -> str:
-    """Derive a redrive id from the predicate and target. Stored claims depend on this formula."""
+    """Derive a redrive's idempotency key from its predicate and target.
+
+    The formula must not change, or repeating an earlier command would publish its messages again.
+    """
     target = "(group only)" if group_only else to_topic or ""
     return hashlib.sha256(f"{where}\n{target}".encode()).hexdigest()[:16]
 
@@ -45,7 +48,7 @@ def plan_redrive(
     from_offset: int | None = None,
     limit: int = MAX_COPIES_PER_APPEND,
 ) -> Plan:
-    """Plan one append of at most `limit` selected rows that are not redriven yet, in log order.
+    """Plan one append that republishes up to `limit` selected messages, oldest first, skipping those already done.
 
     The result has the counts `redriven` and `oversized`, and `more`: the next `from_offset`, or None after the last append.
     """
@@ -88,7 +91,7 @@ def plan_redrive(
 
 
 def redriven_copies(rows: DataFrame, topics: Mapping[str, TopicConfig], settings: Settings) -> DataFrame:
-    """Build copies that are consumed like new messages.
+    """Build the log rows that republish messages, with the retry count, delay and transaction state cleared.
 
     A row that stays in its topic keeps its queue; others are distributed by hash. In a retry topic, RETRY_TOPIC names the
     original topic, which the listener sees. Elsewhere it is removed unless it equals the target, so that a later send-back

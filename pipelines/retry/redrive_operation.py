@@ -152,7 +152,10 @@ def _routes(rows: DataFrame) -> list[Row]:
 def _without_ended_transactions(
     context: JobContext, snapshot: Snapshot, rows: DataFrame
 ) -> tuple[DataFrame, int]:
-    """Remove and report discards whose transaction ended. Returns the remaining rows and the number removed."""
+    """Exclude transactional messages that a broker discarded although they were committed or rolled back.
+
+    Warns about them, and returns the remaining rows and the number excluded.
+    """
     ended = ended_discards(snapshot)
     counts: dict[bool, int] = dict(
         rows.join(ended, "source_offset").groupBy("is_committed").count().collect()
@@ -186,7 +189,7 @@ def _expect_redrivable(snapshot: Snapshot, rows: DataFrame, routes: Sequence[Row
 
 
 def _other_groups(snapshot: Snapshot, routes: Sequence[Row]) -> list[str]:
-    """Return the groups that consume a topic to which another group's failed messages go."""
+    """List the consumer groups that will receive redriven messages although they did not fail on them."""
     failed = [route for route in routes if route.group is not None]
     if not failed:
         return []

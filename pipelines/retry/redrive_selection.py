@@ -90,7 +90,10 @@ def select_messages(
 
 
 def _with_oversized(snapshot: Snapshot, messages: DataFrame, matched: DataFrame, where: str) -> DataFrame:
-    """Add the oversized dead letters that match as the view `dead_letters` shows them. Each log row occurs once."""
+    """Extend a redrive's selection with dead letters that were too large to copy to their dead-letter topic.
+
+    The predicate is evaluated as if they were in that topic. No message is selected twice.
+    """
     failures = oversized_failures(snapshot).selectExpr(
         "source_offset AS physical_offset", "`group` AS failed_group", "failed_ms"
     )
@@ -117,7 +120,9 @@ def still_parked(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
 
 
 def ended_discards(snapshot: Snapshot) -> DataFrame:
-    """Return `source_offset` and `is_committed` of imported discards whose transaction was committed or rolled back.
+    """Find transactional messages that a broker discarded as unanswered although their transaction had ended.
+
+    Returns their physical offset as `source_offset`, and `is_committed` (false for a rollback).
 
     A broker may discard a half message before it has read the producer's answer (docs/rocketmq/delay-retry-transaction.md
     5.7). The answer leaves an op mark on one copy of the half message and, if it is a commit, a committed row.

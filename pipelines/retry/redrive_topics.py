@@ -18,7 +18,7 @@ _REMEDY = "Choose another topic with --to-topic, or exclude these messages with 
 
 
 def target_topics(snapshot: Snapshot, names: Set[str]) -> tuple[dict[str, TopicConfig], list[TopicConfig]]:
-    """Return the configuration of each target, and the targets that must be created first, as a put would create them.
+    """Validate a redrive's target topics. Returns their configurations by name, and those that must be created.
 
     Raises:
         BadInput: If a target is internal, read-only or cannot be created, or if the store is read-only.

@@ -56,7 +56,7 @@ REQUEST_COLUMNS: Mapping[str, str] = {
 
 
 def claim_prefix(group: str) -> str:
-    """Return the prefix of a group's claims, which the generation follows."""
+    """Return the start of the idempotency key (`claim`) on a group's retries. The offset-reset counter completes it."""
     return f"group:{group}#"
 
 
@@ -99,7 +99,10 @@ def _denied(error: type[StoreError], group: SubscriptionGroupConfig, violation: 
 def expect_sending_back(
     snapshot: Snapshot, group: SubscriptionGroupConfig, error: type[StoreError] = BadInput
 ) -> None:
-    """Raise `error` unless permissions allow send-backs (4.3-3 to 6). Pass StoreError once the run may have written."""
+    """Check that the store and the group's retry topic are writable, and raise `error` if not.
+
+    Pass StoreError if the job may already have committed something, because BadInput implies that nothing was written.
+    """
     violation = store_writing_violation(snapshot.store.settings) or _retries_violation(snapshot, group)
     if violation is not None:
         raise _denied(error, group, violation)
@@ -122,7 +125,10 @@ def plan_group_topics(snapshot: Snapshot, group: SubscriptionGroupConfig) -> Pla
 
 
 def failures_of(snapshot: Snapshot, requests: DataFrame, group: SubscriptionGroupConfig) -> DataFrame:
-    """Convert requests, as returned by `with_rows`, to the rows of `decide_retries`. The first request per message wins."""
+    """Decide the retry or dead letter for each failure that an external consumer reported.
+
+    `requests` are already joined to their log rows. If a message is reported twice, the first request applies.
+    """
     first = (
         requests.groupBy("source_offset")
         .agg(F.min_by(F.struct("*"), "request").alias("first"))
@@ -180,7 +186,9 @@ def plan_send_back(
     from_order: int | None = None,
     limit: int = MAX_COPIES_PER_APPEND,
 ) -> Plan:
-    """Plan one append of at most `limit` failures that were not sent back before, and record their reasons.
+    """Plan one append of retries and dead letters for up to `limit` failed messages, and store why they failed.
+
+    Messages that already have a retry or dead letter are skipped.
 
     A retry is larger than its source. If it does not fit a record, the source itself becomes the dead letter: it is
     recorded in `failures` as oversized, and nothing is appended.
@@ -247,14 +255,20 @@ def plan_send_back(
 
 
 def with_oversized_marked(copies: DataFrame, settings: Settings, growth_bytes: Column | int = 0) -> DataFrame:
-    """Give the maximum size to copies that a broker could not store, so that `plan_copies` reports them as too large."""
+    """Flag new log rows that exceed the segment size or RocketMQ's properties limit, so that they are not appended.
+
+    Their `size_bytes` is set to the largest int, which makes `plan_copies` omit and report them.
+    """
     fits_segment = F.col("size_bytes") <= settings.segment_bytes - BLANK_BYTES - growth_bytes
     fits = fits_segment & (F.octet_length("properties") <= LONGEST)
     return copies.withColumn("size_bytes", F.when(fits, F.col("size_bytes")).otherwise(INT_MAX))
 
 
 def sent_back_copies(rows: DataFrame, group: SubscriptionGroupConfig, settings: Settings) -> DataFrame:
-    """Build retries and dead letters (columns R and Q of 0.5). A retry first waits in the schedule topic (1.2)."""
+    """Build the log row that retries or dead-letters each failed message, with the properties RocketMQ would set.
+
+    A retry goes to the schedule topic, and moves to the group's retry topic once its backoff has elapsed.
+    """
     levels = settings.delay_levels_ms
     is_dead = F.col("purpose") == DEAD_LETTER
     properties = F.col("properties")

@@ -35,7 +35,10 @@ def original_topic(group: str, topic: str, properties: Mapping[str, str]) -> str
 
 
 def original_topic_sql(group: str) -> str:
-    """Return `original_topic` as SQL over `topic`, `properties` and a group expression. Null if the origin is unknown."""
+    """Build a SQL expression for the topic that a retry or dead letter came from; null if it is unknown.
+
+    It reads the columns `topic` and `properties`. `group` is a SQL expression for the consumer group.
+    """
     recorded = "coalesce(properties['RETRY_TOPIC'], properties['DLQ_ORIGIN_TOPIC'])"
     name, prefix = f"coalesce({recorded}, topic)", f"concat('{RETRY_PREFIX}', {group})"
     namespace = "concat(properties['INSTANCE_ID'], '%')"
