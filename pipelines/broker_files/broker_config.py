@@ -196,7 +196,7 @@ class BrokerConfig:
 
 
 def floor_queue(follower: str) -> tuple[str, int] | None:
-    """Return the queue that a watermark refers to, or None if the watermark is a time or a file position.
+    """Return the system queue whose progress an import watermark tracks, or None if it is not a queue offset.
 
     >>> floor_queue("schedule:3")
     ('SCHEDULE_TOPIC_XXXX', 2)
@@ -349,7 +349,7 @@ def _delay_floors(content: Any) -> dict[str, int]:
 
 
 def _timer_floors(directory: BrokerDirectory, exported: Sequence[int]) -> dict[str, int]:
-    """Read the timer's watermarks from its checkpoint file.
+    """Read how far the broker's timer had delivered, from its checkpoint file.
 
     Args:
         exported: For an export, the timer's read time and the earliest overdue slot. If no broker has advanced the timer

@@ -141,23 +141,23 @@ class BrokerLog:
         return max([0, *(queue.last_end for queue in self.queues)])
 
     def extents(self) -> list[QueueExtent]:
-        """Return the queue extents of the segments surveyed so far, in log order."""
+        """Return each queue's offset range within each segment scanned so far, in log order."""
         return [one for survey in self.surveyed(self.start_offset, self.end.offset) for one in survey.queues]
 
     def queue_ends(self) -> dict[Queue, int]:
-        """Return each queue's next offset, from its files and the records surveyed so far."""
+        """Return each queue's next offset, from its queue files and the log records scanned so far."""
         ends = {(queue.topic, queue.queue_id): queue.next_offset for queue in self.queues}
         for one in self.extents():
             ends[one.topic, one.queue_id] = max(one.next_offset, ends.get((one.topic, one.queue_id), 0))
         return ends
 
     def queue_starts(self) -> dict[Queue, int]:
-        """Return each queue's first retained offset, from its files or else from the records surveyed so far."""
+        """Return each queue's first retained offset, from its queue files or else from the records scanned so far."""
         surveyed = {(one.topic, one.queue_id): one.min_offset for one in reversed(self.extents())}
         return surveyed | {(queue.topic, queue.queue_id): queue.min_offset for queue in self.queues}
 
     def detect_deleted_topics(self, configured: Collection[str] | None, imported: LogHead) -> None:
-        """Update `deleted` from the surveyed and the already imported records, and correct the affected surveys.
+        """Find topics that the broker deleted, and rescan segments so that their old records join no queue.
 
         Args:
             configured: The topics in topics.json, or None if that file is absent.
@@ -197,7 +197,7 @@ class BrokerLog:
         return current_end - self.end.offset
 
     def queues_with_reused_offsets(self) -> list[Queue]:
-        """Return the surveyed queues whose offsets restart although no topic deletion could be confirmed.
+        """Return the queues whose offsets restart although no topic deletion could be confirmed.
 
         Such a queue has more records than offsets, or records beyond the end of its files.
         """
@@ -222,7 +222,7 @@ class BrokerLog:
         return sorted(found)
 
     def next_rows(self, from_offset: int, append_bytes: int) -> ImportBatch:
-        """Return the next batch: whole segments until it has `append_bytes` or the log ends.
+        """Select the records to import in the next commit: whole segments, up to about `append_bytes`.
 
         Args:
             from_offset: A record boundary, or an offset before the log's start.
@@ -258,7 +258,7 @@ class BrokerLog:
         return None if piece.skip_damage else piece.from_offset
 
     def _survey_from(self, index: int, begin: int) -> SegmentSurvey:
-        """Return a survey of a segment that identifies the first record at or after `begin`, if any."""
+        """Return a scan summary that locates a segment's first record at or after the offset `begin`."""
         segment = self.segments[index]
         survey = self.surveys[segment.start_offset]
         end = min(survey.end_offset, self.end.offset)
@@ -270,20 +270,20 @@ class BrokerLog:
         return following
 
     def surveyed(self, from_offset: int, to_offset: int) -> list[SegmentSurvey]:
-        """Return the existing surveys of the segments that overlap a range."""
+        """Return the summaries of the already scanned segments that overlap a physical offset range."""
         starts = [segment.start_offset for segment in self.segments if segment.end_offset > from_offset]
         return [self.surveys[start] for start in starts if start < to_offset and start in self.surveys]
 
     def damage(self) -> list[CorruptRange]:
-        """Return the corrupt ranges skipped in the surveyed segments, in order."""
+        """Return the corrupt byte ranges that the scans have skipped so far, in order."""
         return [skipped for start in sorted(self.surveys) for skipped in self.surveys[start].skipped]
 
     def displaced(self) -> int:
-        """Count the surveyed records whose stored offset differs from their position."""
+        """Count the scanned records whose stored physical offset differs from their actual position."""
         return sum(survey.displaced for survey in self.surveys.values())
 
     def torn(self) -> tuple[int, int] | None:
-        """Return the number of surveyed torn records and the offset of the first, or None if there are none."""
+        """Return the number of partially flushed records found and the offset of the first, or None."""
         firsts = [survey.first_torn for survey in self.surveys.values() if survey.first_torn is not None]
         return (sum(survey.torn for survey in self.surveys.values()), min(firsts)) if firsts else None
 
@@ -313,7 +313,7 @@ class BrokerLog:
         return max((offset - self.start_offset) // self.segment_bytes, 0) if self.segments else 0
 
     def _survey_ahead(self, first: int, from_offset: int, append_bytes: int) -> None:
-        """Survey the next append's segments that precede the recovered ones, in parallel."""
+        """Scan, in parallel, the next segments to import that crash recovery has not already scanned."""
         count = max(-(-append_bytes // self.segment_bytes), 1)
         ahead = self.segments[first : self.recovered_from][:count]
         tasks = [
@@ -334,7 +334,7 @@ class BrokerLog:
         return surveys
 
     def _survey_again(self, surveys: Sequence[SegmentSurvey]) -> None:
-        """Repeat surveys, ignoring anything that the broker has written beyond this log's end."""
+        """Rescan segments, ignoring anything that the broker has written since the log end was determined."""
         tasks = [self._tasks[survey.start_offset] for survey in surveys]
         self._survey([replace(task, to_offset=min(task.to_offset, self.end.offset)) for task in tasks])
 

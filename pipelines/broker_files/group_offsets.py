@@ -15,7 +15,7 @@ GROUPS_PER_TASK = 50
 
 
 def plan_advance_offsets(snapshot: Snapshot, offsets: Mapping[QueueOfGroup, int], now_ms: int) -> Plan:
-    """Plan to record the offsets that are new or ahead of the store's. Queues reset in this store keep theirs."""
+    """Plan to move consumer offsets forward to `offsets`, except those that an operator has reset in this store."""
     before = _read(snapshot) if offsets else {}
     after = dict(before)
     for queue, offset in offsets.items():

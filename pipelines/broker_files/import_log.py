@@ -71,7 +71,7 @@ class BrokerStore:
 
     @property
     def floors(self) -> dict[str, int]:
-        """The import watermarks, capped at their queues' ends."""
+        """How far the broker had delivered scheduled messages and checked transactions, capped at the queue ends."""
         ends = self.log.queue_ends()
         return {
             name: min(position, ends.get(queue, position)) if (queue := floor_queue(name)) else position
@@ -99,7 +99,7 @@ def waits(settings: Settings) -> DelaySettings:
 
 
 def plan_broker_state(snapshot: Snapshot, broker: BrokerStore) -> Plan:
-    """Plan to merge the broker's topics, groups, subscriptions, watermarks and initial queue bounds into the store.
+    """Plan to merge the broker's topics, groups, subscriptions and delivery progress into the store.
 
     Entries that exist only in the store are kept. The plan is empty if nothing changes.
     """
@@ -126,7 +126,7 @@ def plan_broker_state(snapshot: Snapshot, broker: BrokerStore) -> Plan:
 
 
 def plan_import(snapshot: Snapshot, broker: BrokerStore, append_bytes: int) -> Plan:
-    """Plan the next append of the broker's records, followed by the updated queue bounds.
+    """Plan to append the next batch of the broker's records and to update each queue's offset range.
 
     The result has `to_offset` (the end of the imported range), `segments` (the start offsets of those with rows), `head`
     (the resulting log head) and `bounds_version` (the version of queue_bounds that the plan is based on).
@@ -195,7 +195,10 @@ def _records(
 
 
 def _plan_end(snapshot: Snapshot, head: LogHead, log: BrokerLog) -> Plan:
-    """Plan the final bounds when no rows remain. They may be outdated after a blank record or an interrupted run."""
+    """Plan to bring the stored log and queue end offsets up to the broker's once all records are imported.
+
+    They can lag behind after end-of-segment padding or an interrupted import.
+    """
     at_end = replace(
         _with_queues(head, _broker_queues(log)), next_offset=max(head.next_offset, log.end.offset)
     )
@@ -213,7 +216,7 @@ def _broker_queues(log: BrokerLog) -> list[tuple[str, int, int, int]]:
 
 
 def _with_queues(head: LogHead, queues: Iterable[tuple[str, int, int, int]]) -> LogHead:
-    """Extend a head with (topic, queue id, first offset, next offset) ranges, keeping known first offsets."""
+    """Extend the known queue offset ranges with (topic, queue id, first, next) tuples, keeping known starts."""
     least, following = dict(head.min_queue_offsets), dict(head.next_queue_offsets)
     for topic, queue_id, first, next_offset in queues:
         name = (topic, queue_id)
@@ -223,7 +226,7 @@ def _with_queues(head: LogHead, queues: Iterable[tuple[str, int, int, int]]) -> 
 
 
 def checked_head(snapshot: Snapshot, broker: BrokerStore) -> LogHead:
-    """Return the store's log head, after verifying with `expect_continuation` that the broker's log continues it."""
+    """Return the store's log and queue end offsets, after verifying that the broker's log continues from there."""
     # Pin the bounds first, so that they are never newer than the log.
     bounds_version = snapshot.version(QUEUE_BOUNDS)
     as_of = snapshot.number(COMMITLOG), bounds_version
@@ -235,7 +238,7 @@ def checked_head(snapshot: Snapshot, broker: BrokerStore) -> LogHead:
 
 
 def first_head(log: BrokerLog) -> LogHead:
-    """Return the head before the first imported row."""
+    """Return the log and queue offsets at which an empty store starts importing this broker."""
     return LogHead(
         append_seq=-1,
         min_offset=log.start_offset,
@@ -255,7 +258,7 @@ def import_next(
     broker: BrokerStore,
     append_bytes: int = APPEND_BYTES,
 ) -> CommitResult:
-    """Commit the next append, and cache the resulting head for the following plan."""
+    """Commit the next batch of records, and cache the new end offsets so that the next batch need not read them."""
     appended = commit(lambda snapshot: plan_import(snapshot, broker, append_bytes))
     if QUEUE_BOUNDS.name in appended.counts:  # otherwise a concurrent writer updated the bounds
         head: LogHead = appended.result["head"]
@@ -332,6 +335,6 @@ def _merged(snapshot: Snapshot, table: Table, rows: Iterable[Mapping[str, Any]])
 
 
 def _first_bounds(snapshot: Snapshot, log: BrokerLog) -> tuple[Write, ...]:
-    """Return the initial write of queue_bounds, if the store has neither rows nor bounds."""
+    """Return the write that records where the log and queues start, if nothing has been imported yet."""
     is_first = snapshot.number(COMMITLOG) < 0 and log.segments and snapshot.number(QUEUE_BOUNDS) < 0
     return (bounds_write(snapshot, first_head(log)),) if is_first else ()

@@ -72,7 +72,7 @@ def read_queue_bounds(
     log_start: int,
     log_end: int | None,
 ) -> list[QueueBounds]:
-    """Read the bounds of the queues, ignoring entries that point at or beyond `log_end`."""
+    """Read each queue's first and next offset from its files, ignoring entries that point at or beyond `log_end`."""
     if len(queues) <= QUEUES_ON_THE_DRIVER:
         return [_bounds(directory, topic, queue_id, log_start, log_end) for topic, queue_id in queues]
 
@@ -136,7 +136,7 @@ def _bounds(
 def _batch_bounds(
     directory: BrokerDirectory, topic: str, queue_id: int, log_start: int, log_end: int | None
 ) -> QueueBounds:
-    """Read the bounds of a batch queue. Each file has at most about 300,000 entries and is read whole (4.6)."""
+    """Read the offset range of a BatchCQ queue. Each file has at most about 300,000 entries and is read whole."""
     path = f"{BATCH_CONSUME_QUEUE}/{topic}/{queue_id}"
     min_offset, last = None, None
     for file in queue_files(directory, path):

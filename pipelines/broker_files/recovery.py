@@ -140,7 +140,7 @@ class LogEnd:
 
 
 def log_end(surveys: Sequence[SegmentSurvey]) -> LogEnd:
-    """Determine the log's end from the ordered surveys of the recovered segments."""
+    """Find where the valid log ends, given the scan results of its last segments in order."""
     for index, survey in enumerate(surveys):
         later_surveys = surveys[index + 1 :]
         if survey.stopped == "uncommitted":

@@ -33,7 +33,7 @@ class SegmentSplit(InputPartition):
 def piece_rows(
     directory: BrokerDirectory, piece: SegmentSplit, columns: LogColumns
 ) -> Iterator[pa.RecordBatch]:
-    """Yield a split's rows in batches of a few megabytes. Raises StoreError if the file changed since its survey."""
+    """Parse part of a segment file into Arrow batches. Raises StoreError if the file changed since it was scanned."""
     segment = piece.segment
     with directory.open(segment.path) as file:
         chain = RecordChain(

@@ -79,7 +79,7 @@ class SegmentSurvey:
 
 @dataclass(frozen=True)
 class SurveyTask:
-    """A range of one segment to survey.
+    """The input of one task that scans a byte range of a segment file before the import.
 
     Attributes:
         deleted: Per deleted topic, the physical offset before which its records belong to no queue.
@@ -102,7 +102,7 @@ def are_short(parts: Iterable[SurveyTask | SegmentSplit]) -> bool:
 def survey_segments(
     spark: SparkSession, directory: BrokerDirectory, tasks: Sequence[SurveyTask]
 ) -> list[SegmentSurvey]:
-    """Survey segments in parallel, one task each. Only the summaries are collected."""
+    """Scan and validate segment files in parallel, one task each, and collect a summary of each."""
     if are_short(tasks):
         return [survey(directory, task) for task in tasks]
 
@@ -170,7 +170,7 @@ def survey(directory: BrokerDirectory, task: SurveyTask) -> SegmentSurvey:
 
 
 def _queue_extents(fields: RecordFields, physical_offset: Ints, deleted: Mapping[str, int]) -> pa.Table:
-    """Return the fields of QueueExtent for each queue in a buffer, by the rules of `rocketmq.queue_slots`."""
+    """Aggregate a buffer's records per queue into their offset range, message count and first physical offset."""
     has_queue_slot = records_with_queue_slot(
         fields.sys_flag, fields.queue_offset, fields.topic_end - fields.topic_at
     )

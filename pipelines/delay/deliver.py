@@ -60,7 +60,7 @@ TIMER_STAMP_BYTES = 76
 
 @dataclass(frozen=True)
 class DeliveryCursor:
-    """The position of a delivery run between appends: messages up to (due_ms, physical_offset) are settled.
+    """Where a delivery that needs several commits resumes: messages up to (due_ms, physical_offset) are done.
 
     Attributes:
         first_append: The log's last append when the run started. Later appends may contain messages due before the
@@ -79,7 +79,7 @@ def plan_deliver(
     after: DeliveryCursor | None = None,
     limit: int = MAX_COPIES_PER_APPEND,
 ) -> Plan:
-    """Plan one append of up to `limit` due, unsettled messages, ordered by (due_ms, physical_offset).
+    """Plan one commit that appends up to `limit` due messages to their target topics, earliest first.
 
     Args:
         after: The cursor from the run's previous append.
@@ -149,7 +149,10 @@ def plan_deliver(
 
 
 def due_messages(snapshot: Snapshot, now_ms: int, since: ClockProgress) -> DataFrame:
-    """Return due rows that earlier runs have not covered, with the columns of `to_settle`. Some may be claimed."""
+    """Return the scheduled messages that became due, or arrived already due, since the last delivery job.
+
+    Some may have been delivered since, so the caller must check. The columns are those of `to_settle`.
+    """
     waits = F.col("kind").isin(*WAITING_KINDS)
     is_new = (F.col("due_ms") > since.clock_ms) | (F.col("append_seq") > since.append_seq)
     due = parked_rows(snapshot, is_new & (F.col("due_ms") <= now_ms)).where(waits)
@@ -177,7 +180,7 @@ def _due_by_log_time(snapshot: Snapshot, now_ms: int, log_ms: int) -> DataFrame:
 
 
 def _too_far(snapshot: Snapshot, log_ms: int, since: ClockProgress) -> DataFrame:
-    """Return newly imported rows that match `is_too_far`, with the columns of `parked`."""
+    """Return newly imported delayed messages whose due time is implausibly far away, which are delivered at once."""
     is_new = F.col("append_seq") > since.append_seq
     far = is_too_far(snapshot, log_ms)
     return parked_messages(snapshot.read(COMMITLOG).where(is_new & far))
@@ -203,20 +206,20 @@ def is_too_far(snapshot: Snapshot, log_ms: int) -> Column:
 
 
 def _decided(chunk: pa.Table) -> pa.Table:
-    """Project rows to `source_offset`, `order` and `is_settled`, treating only rows without a target as settled."""
+    """Reduce due messages to their offset, delivery order and a flag that skips those without a target topic."""
     columns = {"source_offset": "source_offset", "order": "due_ms", "is_settled": "goes_nowhere"}
     return pa.table({name: chunk.column(column) for name, column in columns.items()})
 
 
 def _only_claims_settle(snapshot: Snapshot, chunk: pa.Table, is_whole: bool) -> bool:
-    """Return whether no timer cancellation or imported broker can have settled a row of `chunk`."""
+    """Return whether the checks for timer cancellations and for an imported broker's deliveries can be skipped."""
     if read_floors(snapshot) or chunk.column("cancels").null_count < chunk.num_rows:
         return False
     return is_whole or _cancels_in_time_of(snapshot, chunk).isEmpty()
 
 
 def with_rules(snapshot: Snapshot, chunk: pa.Table, is_whole: bool) -> DataFrame:
-    """Return the unclaimed rows of `chunk`, with `is_settled` marking those that need no delivery.
+    """Drop the messages that this store has already delivered, and flag with `is_settled` others that need no delivery.
 
     These are cancelled timers, the cancellations themselves, rows that target the half topic or no topic, and rows that an
     imported broker had settled.
@@ -263,7 +266,7 @@ def _cancels_in_time_of(snapshot: Snapshot, chunk: pa.Table) -> DataFrame:
 
 
 def _some_have_lists(snapshot: Snapshot, parked: pa.Table) -> bool:
-    """Return whether any of the rows has a level list.
+    """Return whether any of the messages waits through a sequence of delay levels (a level list).
 
     Level lists are rare, and their expressions generate more code than the JVM compiles, so most plans omit them.
     """
@@ -280,11 +283,11 @@ def _some_have_lists(snapshot: Snapshot, parked: pa.Table) -> bool:
 def delivered_copies(
     rows: DataFrame, now_ms: int, levels_ms: Sequence[int] | None, precision_ms: int = 1_000
 ) -> DataFrame:
-    """Build the rows that deliver due messages (0.5, columns D and W) or move them to their next level (3.4).
+    """Build the log rows that deliver due messages, or that start the next stage of a multi-level delay.
 
     Args:
-        rows: Log rows with `order` and `is_settled`. A settled row, or one without REAL_TOPIC or REAL_QID, gets a null
-            purpose and is not appended.
+        rows: Log rows with `order` and `is_settled`. A row is not appended if `is_settled` is true or it names no
+            target (REAL_TOPIC, REAL_QID); a null `purpose` marks it.
         levels_ms: The delay of each level, or None if no row has a level list.
     """
     properties = F.col("properties")
@@ -331,7 +334,9 @@ def delivered_copies(
 
 
 def _next_levels(rows: DataFrame, now_ms: int, levels_ms: Sequence[int]) -> DataFrame:
-    """Add `left_levels` (the remaining levels), `left_due_ms` (their due times) and `hop` (the next one to wait for).
+    """For messages that wait through several delay levels, work out which level comes next and when it ends.
+
+    Adds `left_levels` (the remaining levels), `left_due_ms` (their due times) and `hop` (the next one to wait for).
 
     Each level starts at the previous level's due time, even if no job ran then, and elapsed levels are skipped. `hop` is
     1-based, and 0 if no level remains.
@@ -378,7 +383,7 @@ def _follows(due_ms: int, physical_offset: int) -> Column:
 
 
 def to_settle() -> list[Column]:
-    """Return the compact projection of a parked row that is needed to decide whether it is settled.
+    """Return the few columns needed to decide whether a scheduled message still has to be delivered.
 
     The columns are `source_offset`, `claim`, `due_ms`, `kind` and `goes_nowhere` (no valid target topic). Timers also have
     `named` (the hash of their cancellation key) and `cancels` (the hash of the key that they cancel).

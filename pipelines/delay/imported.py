@@ -26,7 +26,7 @@ from commitlake.schemas import COMMITLOG, MESSAGE_INDEX
 def settled_by_import(
     snapshot: Snapshot, rows: DataFrame, chunk: pa.Table, floors: Mapping[str, int]
 ) -> DataFrame:
-    """Return the `source_offset` of rows that an imported broker had delivered, rolled or cancelled.
+    """Return the offsets of scheduled messages that the broker delivered, rescheduled or cancelled before the import.
 
     Args:
         rows: A subset of `chunk`, with `source_offset`, `due_ms` and `kind`.
@@ -73,7 +73,7 @@ def roll_times() -> Column:
 
 
 def _settled_in_the_timer(timed: DataFrame, rows: DataFrame) -> DataFrame:
-    """Return imported timer rows that a later roll replaced, or that were cancelled by bare unique key (2.4, 2.5).
+    """Return the timed messages that the broker had rescheduled as a new record, or cancelled by unique key alone.
 
     Args:
         timed: All imported log rows of the same timer slots.
@@ -102,7 +102,7 @@ def _settled_in_the_timer(timed: DataFrame, rows: DataFrame) -> DataFrame:
 
 
 def _back_in_topic(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
-    """Return the `source_offset` of imported rows whose delivery is in the broker's log.
+    """Return the offsets of scheduled messages that the imported log already shows as delivered to their topic.
 
     Uses the rule of the `scheduled_messages` view. The key index only narrows the scan, because it also contains KEYS
     words and messages appended after the import.

@@ -40,7 +40,7 @@ def decomposition(seconds: int, levels_ms: tuple[int, ...]) -> tuple[int, ...] |
 
 
 def lists_of_parts(levels_ms: tuple[int, ...]) -> tuple[list[str | None], list[str | None], list[str | None]]:
-    """Return lookup tables of level lists for each number of seconds, minutes and hours; None if inexpressible."""
+    """Precompute the delay levels that add up to each number of seconds, minutes and hours; None if there are none."""
 
     def text(seconds: int) -> str | None:
         levels = decomposition(seconds, levels_ms)
@@ -79,7 +79,7 @@ TIME_OF_DAY_PATTERN = r"\A([01][0-9]|2[0-3]):([0-5][0-9]):([0-5][0-9])\z"
 
 
 def list_until(seconds: Column, levels_ms: Sequence[int]) -> Column:
-    """Return the level list for a delay of `seconds`, with a comma after each level; null if inexpressible."""
+    """Return comma-terminated delay levels that add up to `seconds`, or null if no combination does."""
     parts = lists_of_parts(tuple(levels_ms))
     indexes = (seconds % 60, F.floor(seconds / 60) % 60, F.floor(seconds / 3600))
     return F.concat(
@@ -91,7 +91,7 @@ def list_until(seconds: Column, levels_ms: Sequence[int]) -> Column:
 
 
 def levels_of(text: Column) -> Column:
-    """Parse a level list into array<int>, allowing a trailing comma. Null unless all levels are positive integers."""
+    """Parse comma-separated delay levels, allowing a trailing comma. Null unless all are positive integers."""
     # Keep whitespace inside a number, so that "1 2" does not become level 12.
     joined = F.regexp_replace(text, r"\A\s+|\s+\z|\s*(,)\s*", "$1")
     trimmed = F.regexp_replace(joined, r",\z", "")
@@ -104,6 +104,6 @@ LIST_PATTERN = r"\A0*[1-9][0-9]{0,8}(,0*[1-9][0-9]{0,8})*\z"
 
 
 def rest_of(levels: Column, taken: Column) -> Column:
-    """Encode the levels after the first `taken` for storage, each followed by a comma; empty if none remain."""
+    """Format the delay levels that remain after the first `taken`, each followed by a comma."""
     left = F.slice(levels, taken + 1, F.size(levels))
     return F.array_join(F.transform(left, lambda level: F.concat(level.cast("string"), F.lit(","))), "")

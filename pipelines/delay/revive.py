@@ -40,7 +40,7 @@ _MESSAGE = ["topic", "queue_id", "queue_offset"]
 
 
 def plan_revive(snapshot: Snapshot, now_ms: int, run_id: str, limit: int = MAX_COPIES_PER_APPEND) -> Plan:
-    """Plan one append of up to `limit` unacknowledged messages whose invisible time has passed.
+    """Plan to redeliver up to `limit` messages that POP consumers did not acknowledge within the visibility timeout.
 
     The result has `revived`, `missing` (messages that are no longer in the log, and unreadable checkpoints), `too_large`
     (see CopyPlan), `next_due_ms` (when the next checkpoint expires) and `has_more`. The last plan's `processed` holds the
@@ -86,7 +86,7 @@ def plan_revive(snapshot: Snapshot, now_ms: int, run_id: str, limit: int = MAX_C
 
 
 def unread_revive_ranges(snapshot: Snapshot) -> dict[Queue, range]:
-    """Return the unprocessed offsets of each revive queue that has any."""
+    """Return the offsets still to process in each queue that logs POP receipts and acknowledgements."""
     ends = {
         queue: end
         for queue, end in read_head(snapshot).next_queue_offsets.items()
@@ -117,7 +117,7 @@ def _checkpoints(snapshot: Snapshot, unread: Mapping[Queue, range]) -> DataFrame
 
 
 def _unacknowledged(snapshot: Snapshot, checkpoints: DataFrame) -> DataFrame:
-    """Return one row per message of the checkpoints that has no acknowledgement."""
+    """Return one row per message that a POP consumer received, according to `checkpoints`, but did not acknowledge."""
     names = {"t": "topic", "q": "queue_id", "c": "pop_group", "pt": "pop_ms"}
     receipt = [F.col(f"pop.{field}").alias(name) for field, name in names.items()]
     # Without deltas, the checkpoint's messages have consecutive offsets.
@@ -143,7 +143,10 @@ def _unacknowledged(snapshot: Snapshot, checkpoints: DataFrame) -> DataFrame:
 
 
 def _with_sources(snapshot: Snapshot, held: DataFrame) -> DataFrame:
-    """Add each message's `source_offset` (null if it is gone) and `retry_topic`, and drop those already revived."""
+    """Locate unacknowledged messages in the log, choose their retry topic, and drop those already redelivered.
+
+    `source_offset` is null for a message that is no longer in the log.
+    """
     log, topic = snapshot.read(COMMITLOG), F.col("topic")
     sources = log.where(has_queue_slot() & ~in_deleted_queue(snapshot)).select(
         *_MESSAGE, F.col("physical_offset").alias("source_offset"), _property("UNIQ_KEY").alias("unique_key")
@@ -183,7 +186,7 @@ def _with_sources(snapshot: Snapshot, held: DataFrame) -> DataFrame:
 
 
 def _retry_rows(rows: DataFrame, store_host: str) -> DataFrame:
-    """Build the retry rows as a broker does (0.5, column P)."""
+    """Build the log rows that redeliver unacknowledged POP messages, with the fields that a broker would set."""
     first_pop = F.coalesce(_property("1ST_POP_TIME"), F.col("pop_ms").cast("string"))
     annotated = F.concat(
         without(F.col("properties"), "1ST_POP_TIME", "ORIGIN_GROUP"),

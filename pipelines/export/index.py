@@ -83,13 +83,13 @@ class KnownIndex:
         }
 
     def before(self, segment: int) -> list[tuple[int, int]]:
-        """Return the ordered (segment, item count) pairs before `segment`."""
+        """Return the number of key index entries of each log segment before `segment`, in order."""
         return sorted(found for found in self.segments.items() if found[0] < segment)
 
 
 @dataclass(frozen=True)
 class IndexedMessage:
-    """An indexed message. The last one of a file is the time base for the next file's first item."""
+    """The time and position of an indexed message. Each index file's times start from the previous file's last one."""
 
     store_timestamp: int
     physical_offset: int
@@ -97,7 +97,7 @@ class IndexedMessage:
 
 @dataclass(frozen=True)
 class SortedItems:
-    """A serializable reader of index items, staged in the broker's order with one file per segment.
+    """Reads key index entries from temporary files, one per log segment, in the order that a broker indexes them.
 
     Attributes:
         counts: Ordered (segment, item count) pairs. Leading segments that are already exported may have no staged file.
@@ -111,7 +111,7 @@ class SortedItems:
         return sum(count for _, count in self.counts)
 
     def read(self, first: int, last: int) -> npt.NDArray[Any]:
-        """Read items [first, last), numbered across all segments, as SORTED_ITEM."""
+        """Read the key index entries numbered [first, last), counting across all segments."""
         parts, start = [], 0
         for segment, count in self.counts:
             begin, end = max(first - start, 0), min(last - start, count)
@@ -123,7 +123,7 @@ class SortedItems:
         return np.concatenate([np.zeros(0, SORTED_ITEM), *parts])
 
     def message(self, number: int) -> "IndexedMessage":
-        """Return the message that an item points at."""
+        """Return the store time and physical offset of the message that an index entry points at."""
         item = self.read(number, number + 1)[0]
         return IndexedMessage(int(item["store_timestamp"]), int(item["physical_offset"]))
 
@@ -222,7 +222,7 @@ def _whole_seconds(milliseconds: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]
 
 
 def _sorted_items(snapshot: Snapshot, to: ExportDirectory, segment: int) -> list[tuple[int, int]]:
-    """Stage the items from `segment` on, one file per segment, and return the (segment, item count) pairs."""
+    """Write the key index entries from `segment` on to one temporary file per segment, and return their counts."""
     keys = numbered_index_entries(snapshot.read(COMMITLOG).where(F.col("segment") >= segment)).select(
         "segment", "physical_offset", "key_number", "key_hash", "store_timestamp"
     )
@@ -242,7 +242,7 @@ def _sorted_items(snapshot: Snapshot, to: ExportDirectory, segment: int) -> list
 
 
 def _last_whole(before: Sequence[tuple[int, int]], size: int) -> tuple[int, int]:
-    """Return how many files the given segments fill, and the first segment needed to write the next file.
+    """Find where an incremental index export resumes: the number of full index files, and the first segment to read.
 
     The next file also needs the last item of the file before it.
 

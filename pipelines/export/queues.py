@@ -85,7 +85,7 @@ class QueueFileWriter:
         return pa.Table.from_pylist([done], _SUMMARY)
 
     def _add_earlier(self, units: npt.NDArray[Any], path: str, first_new: int) -> bool:
-        """Copy the existing file's entries into `units`, and return whether all before `first_new` were present."""
+        """Copy a previously exported queue file's entries into `units`, and return whether none was missing."""
         found = self.to.found.read(path, units.nbytes) or b""
         earlier = np.frombuffer(found[: len(found) - len(found) % UNIT_BYTES], UNIT)
         if len(earlier) < first_new or (earlier["size_bytes"][:first_new] == 0).any():
@@ -186,7 +186,7 @@ def is_directory_name(topic: str) -> bool:
 
 
 def _bounds(snapshot: Snapshot, head: LogHead, units: int) -> DataFrame:
-    """Return one row per queue file: `topic`, `queue_id`, `file`, and the queue's `min_offset` and `next_offset`.
+    """List the consume queue files to export, one row each, with the queue's first and next offset.
 
     A fully expired queue keeps its last file, from whose name and fillers a broker recovers the next offset.
     """

@@ -53,7 +53,7 @@ _AFTER_HOSTS = np.dtype(
 
 
 def record_bytes(rows: pa.RecordBatch) -> pa.BinaryArray:
-    """Encode rows with COLUMNS as records, which are contiguous in the returned array's buffer.
+    """Encode log rows as RocketMQ binary records, which are contiguous in the returned array's buffer.
 
     A row whose size is one byte more than a V1 record's is a V2 record (1.4).
 

@@ -61,7 +61,7 @@ def segment_path(segment: int) -> str:
 
 
 def write_segments(snapshot: Snapshot, to: ExportDirectory, head: LogHead, from_segment: int) -> DataFrame:
-    """Return a DataFrame that writes the segments from `from_segment` on when evaluated, with one SUMMARY row each."""
+    """Return a DataFrame that, when evaluated, writes the segment files from `from_segment` on and reports their sizes."""
     files = SegmentFiles(
         to,
         snapshot.store.path(COMMITLOG),

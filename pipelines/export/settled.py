@@ -48,7 +48,7 @@ def read_settled(snapshot: Snapshot, head: LogHead) -> ResumeOffsets:
 
 
 def _delayed(snapshot: Snapshot, head: LogHead) -> tuple[dict[int, int], int, int]:
-    """Return `levels`, `again` and `sooner` for level-delayed messages."""
+    """Return a broker's resume offset per delay level, and how many messages it will repeat and mistime."""
     if not _has_messages(head, SCHEDULE_TOPIC):
         return {}, 0, 0
     scheduled = ViewReader(snapshot).frame("scheduled_messages").where(F.col("kind") == "schedule")
@@ -61,7 +61,7 @@ def _delayed(snapshot: Snapshot, head: LogHead) -> tuple[dict[int, int], int, in
 
 
 def _halves(snapshot: Snapshot, head: LogHead) -> tuple[int | None, int | None, int]:
-    """Return `half`, `op` and `again` for half messages."""
+    """Return the two offsets at which a broker resumes transaction checks, and how many ended ones it will recheck."""
     if not _has_messages(head, HALF_TOPIC):
         return None, None, 0
     with _persisted(ViewReader(snapshot).frame("half_messages").select("queue_id", "queue_offset")) as halves:
@@ -108,7 +108,7 @@ def _positions(head: LogHead, topic: str, open_rows: DataFrame) -> dict[int, int
 
 
 def _op_marks(snapshot: Snapshot) -> DataFrame:
-    """Return each op mark's queue offset, `op_offset`, with every half queue offset that it lists, `marked` (5.5)."""
+    """Return the end-of-transaction markers: each one's `op_offset`, and the half message offset it ends, `marked`."""
     listed = F.explode(F.split(F.col("body").cast("string"), ",")).alias("mark")
     marks = (
         snapshot.read(COMMITLOG)
@@ -127,7 +127,10 @@ def _settled_after(
     open_rows: DataFrame,
     marked: DataFrame | None = None,
 ) -> int:
-    """Count a topic's settled messages at or after `positions`, except those in `marked`."""
+    """Count the completed messages that a broker resuming at `positions` would process again.
+
+    It skips those in `marked`, which have an end-of-transaction marker.
+    """
     if not positions:
         return 0
     after = (

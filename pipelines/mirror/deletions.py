@@ -25,7 +25,7 @@ RESETTING_PREFIX = "resetting:"
 
 
 def plan_record_deletions(snapshot: Snapshot, deleted: Mapping[str, int]) -> Plan:
-    """Plan the watermarks of deleted topics. The result's `topics` has those that are new or changed."""
+    """Plan to record the log offset at which each topic was deleted. The result's `topics` has the new deletions."""
     known = deleted_topics(snapshot)
     changed = {topic: offset for topic, offset in deleted.items() if known.get(topic) != offset}
     prefixes = (DELETED_PREFIX, RESETTING_PREFIX) if snapshot.number(COMMITLOG) >= 0 else (DELETED_PREFIX,)
@@ -35,7 +35,7 @@ def plan_record_deletions(snapshot: Snapshot, deleted: Mapping[str, int]) -> Pla
 
 
 def plan_reset_queues(snapshot: Snapshot, broker: BrokerStore, now_ms: int) -> Plan:
-    """Plan to correct the state of the topics marked `resetting:`. The next dispatch rebuilds `consume_queue`."""
+    """Plan to reset the queue and consumer offsets of newly deleted topics. The next dispatch rebuilds the queues."""
     floors = read_floors(snapshot)
     markers = {name for name in floors if name.startswith(RESETTING_PREFIX)}
     if not markers:
@@ -57,7 +57,7 @@ def plan_reset_queues(snapshot: Snapshot, broker: BrokerStore, now_ms: int) -> P
 
 
 def _recomputed_head(snapshot: Snapshot, topics: set[str]) -> LogHead:
-    """Return the log head with the queues of `topics` recomputed from the rows after their deletion."""
+    """Return the store's offset ranges, with those of `topics` recomputed from the messages after their deletion."""
     head, in_topics = read_head(snapshot), F.col("topic").isin(sorted(topics))
     starts = {queue: offset for queue, offset in head.min_queue_offsets.items() if queue[0] not in topics}
     ends = {queue: offset for queue, offset in head.next_queue_offsets.items() if queue[0] not in topics}

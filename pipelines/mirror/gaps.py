@@ -11,7 +11,7 @@ REASON = "the broker deleted these segments before they were imported"
 
 
 def plan_gap(snapshot: Snapshot, broker: BrokerStore, now_ms: int) -> Plan:
-    """Plan the `holes` rows for the range between the store's log end and the broker's log start, if there is one.
+    """Plan to record, in the `holes` table, any log range that the broker deleted before it was imported.
 
     The result has the range as `from_offset` and `to_offset`, and `messages`, the number of queue offsets known to be lost.
     """

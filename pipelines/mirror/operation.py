@@ -233,7 +233,7 @@ class BrokerImport:
         return recorded.wrote
 
     def _import_state(self, broker: BrokerStore) -> None:
-        """Commit everything that must precede the rows: any gap, the config, the watermarks and the consumer offsets."""
+        """Commit the broker's config, delivery progress and consumer offsets, and any log gap, ahead of its messages."""
         context = self._context
         if checked_head(context.store.snapshot(), broker).next_offset < broker.log.start_offset:
             make_table(context.store, HOLES)
