@@ -1,4 +1,4 @@
-"""Accumulate the cycles of a long-running job, which must keep delivering when one of its inputs turns invalid."""
+"""Repeat `run_cycle` in a long-running job, continuing to deliver messages even if an input file becomes invalid."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -14,7 +14,7 @@ _NO_TRANSACTIONS: dict[str, Any] = {"ends": None, "checker": None, "outcomes": N
 
 
 class RepeatingCycle:
-    """Runs `cycle`, a partial application of `run_cycle`, once per tick.
+    """Runs one cycle per interval of `run_cycle --every` and adds up the results.
 
     Attributes:
         error: The input error of the latest tick, if any.

@@ -1,4 +1,4 @@
-"""Build commit log appends: the rows, the writes and the resulting log head.
+"""Build the rows and Delta writes of an append to the commit log, and compute the new end offsets.
 
 Puts, re-appends and imports all use this module.
 """
@@ -24,7 +24,7 @@ ROWS_BETWEEN_BOUNDS = 100_000
 def head_after(
     head: LogHead, next_offset: int, store_timestamp: int, next_queue_offsets: Mapping[Queue, int]
 ) -> LogHead:
-    """Return the log head after one more append. New queues start at offset 0."""
+    """Return the end offsets of the log and its queues after one more append. New queues start at offset 0."""
     return replace(
         head,
         append_seq=head.append_seq + 1,
@@ -38,10 +38,10 @@ def head_after(
 def append_writes(
     snapshot: Snapshot, rows: DataFrame, planned: PlannedContents, after: LogHead
 ) -> tuple[Write, ...]:
-    """Return the writes that append `rows`, given the log head `after` the append.
+    """Return the Delta writes that append `rows` to the commit log. `after` holds the resulting end offsets.
 
     Slave acknowledgements beyond the log end are reset first, so that they do not count for the new rows. queue_bounds is
-    updated last if the log head would otherwise become expensive to read.
+    updated last if finding the end offsets would otherwise need a long scan.
     """
     append = snapshot.append(COMMITLOG, rows, planned=planned)
     many_appends = after.append_seq - after.bounds_append_seq >= APPENDS_BETWEEN_BOUNDS
@@ -63,7 +63,7 @@ def log_rows(
     Args:
         placed: Rows with `physical_offset` and every log column that is neither in `columns` nor set here.
         columns: Overrides. If `due_ms` is null, an optional `due_after_ms` is added to the store timestamp instead.
-        after: The log head after the append, which supplies its number and store timestamp.
+        after: The log's state after the append, which supplies its number and store timestamp.
     """
     given = dict(columns)
     due_after_ms = given.pop("due_after_ms", None)

@@ -14,7 +14,7 @@ from commitlake.pipelines.rocketmq.record import WIRE_FIXED_BYTES
 
 
 class Unit(NamedTuple):
-    """Rows [first_row, first_row + rows) of a split, which are appended together.
+    """Consecutive input rows that must be stored together: a single message, or a producer's message batch.
 
     Attributes:
         queue_id: None if round robin chooses the queue.
@@ -40,7 +40,9 @@ def units_of(
     split_batches: bool,
     max_unit_bytes: int,
 ) -> tuple[list[Unit], list[BadRange]]:
-    """Return the send units in order, and (first row, end row, reason) for the rows of invalid batches.
+    """Group a file's rows into single messages and producer batches, and validate each batch.
+
+    Returns the groups in order, and (first row, end row, reason) for the rows of invalid batches.
 
     Args:
         rows: A whole file in order, with `topic`, `size_bytes`, `batch` and `wire_bytes` (body plus properties), and
@@ -121,7 +123,7 @@ def _violation(topics: list, queues: list, reasons: list, name: str) -> str | No
 def _cuts(
     wire: list[int], size: list[int], row: int, end: int, max_message_bytes: int, max_unit_bytes: int
 ) -> list[int]:
-    """Return row boundaries that keep each part within `max_message_bytes` on the wire and `max_unit_bytes` stored."""
+    """Return the row indexes at which to split a message batch so that each part fits the wire and storage size limits."""
     cuts, total, stored = [row], 0, 0
     for each in range(row, end):
         bytes_on_wire = WIRE_FIXED_BYTES + wire[each]

@@ -1,4 +1,7 @@
-"""Claims make re-appends exactly-once: each (source_offset, claim) pair occurs at most once in the log.
+"""Deduplicate actions on a message, such as delivering or retrying it.
+
+The row that an action appends carries a *claim*: an idempotency key made of the original message's offset and the
+action's name. Each claim occurs at most once in the log.
 
 Before a job re-appends a message, it checks with `unclaimed` that the claim is still free.
 """
@@ -31,7 +34,9 @@ Span = tuple[int, int]  # (first offset, last offset), inclusive
 
 
 def unclaimed(snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span] | None = None) -> DataFrame:
-    """Keep the rows whose claim is in neither the claims table nor the undispatched part of the log.
+    """Drop the rows whose action (a delivery or retry, for example) has already been performed.
+
+    An action is identified by its idempotency key (`source_offset`, `claim`).
 
     Args:
         rows: Rows with `source_offset` and `claim`.
@@ -44,7 +49,9 @@ def unclaimed(snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span] | None 
 
 
 def unclaimed_of_many(snapshot: Snapshot, rows: pa.Table, claim: str) -> pa.Table:
-    """Like `unclaimed`, for an Arrow table on the driver with unique, non-null `source_offset` values.
+    """Drop the messages for which the action named by `claim` has already been performed.
+
+    `rows` is an Arrow table on the driver with unique, non-null `source_offset` values.
 
     Spark looks up each claim in the sorted offsets by binary search and collects eight bytes per match.
     """
@@ -58,7 +65,10 @@ def unclaimed_of_many(snapshot: Snapshot, rows: pa.Table, claim: str) -> pa.Tabl
 
 
 def claims_taken(snapshot: Snapshot) -> DataFrame:
-    """Return all claims as of the snapshot, including undispatched ones, with the schema of `claims`."""
+    """Return the idempotency keys of all deliveries, retries and other re-appends so far.
+
+    Reads the `claims` table plus the part of the log that dispatch has not yet indexed.
+    """
     followed = covered(snapshot, CLAIMS)
     derived = followed_rows(snapshot, CLAIMS)
     if snapshot.is_empty(CLAIMS):
@@ -70,12 +80,15 @@ def claims_taken(snapshot: Snapshot) -> DataFrame:
 
 
 def claims_of(log: DataFrame) -> DataFrame:
-    """Project the log rows that hold a claim onto the schema of `claims`."""
+    """Extract the idempotency keys of re-appended log rows, as rows of the `claims` table."""
     return log.where(F.col("claim").isNotNull()).select(*CLAIMS.names)
 
 
 def spans_of(places: DataFrame, column: str = "source_offset") -> list[Span]:
-    """Return at most SPANS_NAMED ranges that cover the offsets in `column`. The rows also need a `segment` column."""
+    """Summarize the offsets in `column` as a few ranges, for use in a file-skipping filter.
+
+    The rows also need a `segment` column.
+    """
     by_segment = places.groupBy("segment").agg(F.min(column).alias("first"), F.max(column).alias("last"))
     # Collects one row per segment.
     return joined_spans([(row["first"], row["last"]) for row in by_segment.collect()])
@@ -99,7 +112,7 @@ def joined_spans(spans: Sequence[Span], named: int = SPANS_NAMED) -> list[Span]:
 
 
 def spans_of_offsets(offsets: np.ndarray) -> list[Span]:
-    """Return at most SPANS_NAMED ranges that cover the offsets.
+    """Summarize log offsets as a few inclusive ranges, for use in a file-skipping filter.
 
     >>> spans_of_offsets(np.array([5_000_000, 0, 400]))
     [(0, 400), (5000000, 5000000)]

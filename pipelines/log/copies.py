@@ -65,10 +65,12 @@ PLACE = ("copy_offset", "copy_queue_offset")
 
 @dataclass(frozen=True)
 class CopyPlan:
-    """A planned re-append: its writes, its row count per purpose, and the resulting log head.
+    """The planned writes that append existing messages again, for example to deliver or retry them.
 
     Attributes:
-        passed_over: Number of selected messages that are skipped because they have no purpose.
+        rows_by_purpose: Number of new rows per action, such as `deliver` or `retry`.
+        head: The end offsets of the log and its queues after the append.
+        passed_over: Number of selected messages for which the caller chose no action, so that nothing is appended.
         too_large: (source_offset, size_bytes) of messages that are skipped because they would not fit a segment.
     """
 
@@ -80,7 +82,9 @@ class CopyPlan:
 
 
 def copies_of(chosen: DataFrame, columns: Mapping[str, Column]) -> DataFrame:
-    """Build the rows to re-append. They include the PLACE columns only if `chosen` has them.
+    """Derive new log rows from existing messages, applying overrides and recording each row's source message.
+
+    The new offsets are included only if `chosen` already has them.
 
     Args:
         chosen: Log rows with `claim`, `purpose` and `order`, plus an integer `rank` if a source yields several rows.
@@ -225,7 +229,7 @@ def _describe_oversized(snapshot: Snapshot, too_large: Sequence[tuple[int, int]]
 
 
 def _expect_once(projected: pa.Table) -> None:
-    """Raise StoreError if (source_offset, rank) or (source_offset, claim) is not unique."""
+    """Raise StoreError if the plan would perform the same action twice on one message, which would duplicate it."""
     sources = np.sort(projected.column("source_offset").to_numpy())
     if not (sources[1:] == sources[:-1]).any():
         return
@@ -245,7 +249,7 @@ def _expect_once(projected: pa.Table) -> None:
 def places_of(
     projected: pa.Table, head: LogHead, segment_bytes: int, store_timestamp: int
 ) -> tuple[pa.Table, LogHead]:
-    """Assign offsets to each (source_offset, rank), and return them with the resulting log head."""
+    """Assign log and queue offsets to the messages being re-appended. Also return the new end offsets."""
     last_key_first = ("rank", "source_offset", "order")
     ordered = projected.take(np.lexsort([projected.column(name).to_numpy() for name in last_key_first]))
     sizes = ordered.column("size_bytes").to_numpy().astype(np.int64)
@@ -278,7 +282,9 @@ def places_of(
 
 
 def _can_skip_shuffle(placed: pa.Table, spans: Sequence[Span], copies_bytes: int) -> bool:
-    """Return whether the write can skip the shuffle because its sources are ordered, large in total and dense.
+    """Return whether messages can be re-appended in the order they are scanned, without a shuffle.
+
+    They must already be in order, exceed one output file, and make up most of the scanned bytes.
 
     The shuffle takes a third of a large append's time. Sparse sources still need it to avoid many small files.
     """

@@ -33,7 +33,7 @@ BAD_ROWS_SHOWN = 20
 
 @dataclass
 class CountedSplit:
-    """The counts of one input split.
+    """Row counts and record sizes of one Spark file split, from which the driver computes its messages' offsets.
 
     Attributes:
         rows: Number of rows.
@@ -90,7 +90,7 @@ class QueueNums(NamedTuple):
 
 @dataclass(frozen=True)
 class CountRules:
-    """Settings of the counting pass.
+    """Settings for the first pass of a put, which counts and sizes the input rows before offsets are assigned.
 
     Attributes:
         max_message_bytes: Maximum wire size of a message batch.
@@ -107,7 +107,9 @@ class CountRules:
 
 
 def counted_splits(projected: DataFrame, rules: CountRules, is_short: bool = False) -> list[CountedSplit]:
-    """Count each split. Collects one small row per split, plus 4 bytes per message if sizes are requested.
+    """Count the rows and bytes of each Spark file split, so that offsets can be assigned without a shuffle.
+
+    Collects one small row per split, plus 4 bytes per message if sizes are requested.
 
     Args:
         projected: Rows with `file_hash`, `block_start`, `topic` and `size_bytes`, and optionally `queue_id`, `shard`
@@ -213,7 +215,10 @@ def _count_rows(counted: CountedSplit, run: pa.RecordBatch) -> pa.Array | None:
 def _count_arrival(
     counted: CountedSplit, column: pa.Array, first_row: int, good: pa.BooleanArray | None
 ) -> None:
-    """Sample `arrival` and track whether it is sorted. Invalid rows may be unparsable and do not affect the order."""
+    """Track whether the input is already sorted by its `arrival` column, and sample values for sorting it if not.
+
+    Invalid rows may be unparsable, so they do not affect the order.
+    """
     given = column.fill_null(ARRIVAL_OF_NONE).to_numpy(zero_copy_only=False)
     counted.arrivals.append(given[-first_row % SAMPLE_INTERVAL_ROWS :: SAMPLE_INTERVAL_ROWS].copy())
     if good is not None:
@@ -233,7 +238,10 @@ def _count_arrival(
 def _count_queues(
     counted: CountedSplit, run: pa.RecordBatch, rules: CountRules, first_row: int
 ) -> np.ndarray | int:
-    """Update the per-queue counts. Return each row's extra bytes for a known REAL_QID of more than one digit."""
+    """Add a record batch to the per-queue message counts, and return a size correction per row.
+
+    Delayed and half messages store their target queue id as text, and their size so far assumes one digit.
+    """
     codes, topics = topic_codes(run.column("topic"))
     queue = chosen_queues(run, codes, topics, rules.queue_nums.of)
     parked = is_parked(run)
@@ -285,7 +293,7 @@ def _count_parked(
 
 
 def is_parked(run: pa.RecordBatch) -> np.ndarray | None:
-    """Return a mask of the parked rows, or None if there are none."""
+    """Return a mask of the delayed, timed and half messages, or None if there are none."""
     if "parked_topic" not in run.schema.names or run.column("parked_topic").null_count == run.num_rows:
         return None
     return pc.is_valid(run.column("parked_topic")).to_numpy(zero_copy_only=False)
@@ -306,7 +314,10 @@ def further_digits(queue: np.ndarray) -> np.ndarray:
 
 
 def _count_units(counted: CountedSplit, rows: pa.Table, rules: CountRules) -> None:
-    """Replace the per-row counts with counts of send units. `rows` must be a whole file, so that batches are complete."""
+    """Recount a file that contains producer batches, treating each batch as one item with one queue.
+
+    `rows` must be the whole file, so that no batch is incomplete.
+    """
     counted.turns.clear()
     for queues in (counted.rows_by_queue, counted.parked, counted.parked_for, counted.parked_turns):
         queues.clear()

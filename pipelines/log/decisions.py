@@ -1,4 +1,4 @@
-"""Attach per-message decisions made on the driver, such as a purpose or target offset, to log rows."""
+"""Join values computed on the driver, such as each message's new offset, to commit log rows."""
 
 from typing import Any
 
@@ -35,7 +35,7 @@ def with_decisions(log: DataFrame, decided: pa.Table) -> DataFrame:
 
 
 def joined(log: DataFrame, decided: DataFrame) -> DataFrame:
-    """Broadcast-join log rows with at most a million decisions that come from a query or cannot be looked up."""
+    """Broadcast-join log rows with up to a million rows of per-message values, by offset."""
     of_sources = decided.withColumnRenamed("source_offset", "physical_offset")
     return log.join(F.broadcast(of_sources), "physical_offset")
 

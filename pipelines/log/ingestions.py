@@ -35,7 +35,7 @@ _MAX_PREDICATES = 32
 
 
 class BatchAppend(NamedTuple):
-    """One append of a batch: input rows [first_row, end_row), their valid messages, and its end offset in the log."""
+    """One log commit of a put: the input rows [first_row, end_row), how many were valid, and the end offset."""
 
     first_row: int
     end_row: int
@@ -83,7 +83,7 @@ class JournalInput:
 
 
 def input_name(uri: str, identity: str) -> str:
-    """Return the journal name of a file or table, given `InputOptions.identity`."""
+    """Return the key under which an ingested file or table is recorded: its URI plus the `--topic` override, if any."""
     # Hadoop writes a local URI with either one slash or three.
     return uri.replace(":///", ":/", 1) + (f"#{identity}" if identity else "")
 
@@ -93,7 +93,7 @@ _INPUT_FIELDS = itemgetter(*(field.name for field in fields(JournalInput)))
 
 @dataclass(frozen=True)
 class Journal:
-    """The journal as of a snapshot, reconciled with the log.
+    """The record of which inputs have been put, verified against the appends that the commit log actually holds.
 
     Attributes:
         seq: Sequence number of the last journal commit; -1 if there is none.
@@ -109,12 +109,12 @@ class Journal:
     legacy: Mapping[str, JournalBatch]
 
     def current(self) -> dict[str, JournalInput]:
-        """Return the latest entry of each requested input that belongs to a batch, by name."""
+        """Return the latest record of each input by name, omitting inputs whose put was cancelled."""
         latest = {entry.name: entry for entry in self.history}
         return {name: entry for name, entry in latest.items() if entry.batch_id is not None}
 
     def pending(self, entry: JournalInput) -> JournalBatch | None:
-        """Return the input's batch if it is incomplete.
+        """Return the batch that must be resumed to finish putting this input, or None if the input is fully stored.
 
         Raises:
             StoreError: If the batch's appends may have expired without being journaled.
@@ -132,7 +132,7 @@ class Journal:
         return batch
 
     def inputs_of(self, batch: JournalBatch) -> list[JournalInput]:
-        """Return all inputs of a batch, including those that were not requested."""
+        """Return the records of all files or other inputs that a batch consists of."""
         rows = _rows(self.snapshot, F.col("batch_id") == batch.batch_id)
         return list({row["name"]: JournalInput(*_INPUT_FIELDS(row)) for row in rows}.values())
 
@@ -148,7 +148,10 @@ class Journal:
 
 
 def read_journal(snapshot: Snapshot, kind: str = "", names: Collection[str] = ()) -> Journal:
-    """Read the journal with the entries of the named inputs. The snapshot must not have pinned the log yet."""
+    """Look up whether the named files, tables or DataFrames have been put, and how far their batches got.
+
+    Call this before reading the log through `snapshot`, so that the log is at least as new as the journal.
+    """
     bounds = (kind, min(names, default=""), max(names, default=""))
     # A repeating job makes the same request every round, so keep the latest answer.
     latest: dict[Any, Any] = snapshot.cached("journal", (INGESTIONS,), dict)
@@ -167,7 +170,7 @@ def read_journal(snapshot: Snapshot, kind: str = "", names: Collection[str] = ()
 
 
 def checkpoint_writes(snapshot: Snapshot) -> tuple[Write, ...]:
-    """Return the write that must precede any increase of the log start offset. It preserves the progress of batches."""
+    """Return the write that saves the progress of puts before retention deletes the log rows that prove it."""
     if is_slave(snapshot):
         return ()
     journal = read_journal(Snapshot(snapshot.store))
@@ -175,7 +178,10 @@ def checkpoint_writes(snapshot: Snapshot) -> tuple[Write, ...]:
 
 
 def plan_abandon(snapshot: Snapshot, batch_id: str) -> Plan:
-    """Plan to release the inputs of a batch that has appended nothing. The plan is empty if it has appended since."""
+    """Plan to cancel an interrupted put that appended nothing, so that its inputs count as new again.
+
+    The plan is empty if the put has appended something in the meantime.
+    """
     journal = read_journal(snapshot)
     batch = journal.batches.get(batch_id)
     if batch is None or batch.is_complete or batch.appends:
@@ -189,7 +195,11 @@ def plan_abandon(snapshot: Snapshot, batch_id: str) -> Plan:
 def _read_stored(
     snapshot: Snapshot, kind: str, first_name: str, last_name: str
 ) -> tuple[int, list[JournalInput], list[JournalBatch], dict[str, JournalBatch]]:
-    """Return the last sequence number, the inputs in a name range, the last commit's batches and the legacy batches."""
+    """Read the part of the `ingestions` table that a put needs, in one query.
+
+    Returns the last sequence number, the inputs in the name range, the batches saved by the last commit, and the batches
+    that predate the table.
+    """
     seq = -1 if snapshot.is_empty(INGESTIONS) else snapshot.greatest_by_statistics(INGESTIONS, "seq")
     if seq is None:
         seq = snapshot.read(INGESTIONS).agg(F.coalesce(F.max("seq"), F.lit(-1))).collect()[0][0]
@@ -221,7 +231,7 @@ def _batch_row(kind: str, batch: JournalBatch) -> dict[str, Any]:
 
 
 def _verified(snapshot: Snapshot, recent: Sequence[JournalBatch]) -> dict[str, JournalBatch]:
-    """Compare the batches of the last journal commit with the log, and all batches if the log was truncated."""
+    """Determine the actual progress of recent puts from the log. If the log was truncated, recheck all puts."""
     newest = sorted((batch for batch in recent if batch.is_complete), key=lambda batch: batch.end_offset)[-1:]
     verified = _reconciled(snapshot, [*newest, *(batch for batch in recent if not batch.is_complete)])
     if all(verified[batch.batch_id].end_offset == batch.end_offset for batch in newest):
@@ -231,7 +241,7 @@ def _verified(snapshot: Snapshot, recent: Sequence[JournalBatch]) -> dict[str, J
 
 
 def _reconciled(snapshot: Snapshot, batches: Sequence[JournalBatch]) -> dict[str, JournalBatch]:
-    """Return the batches with the appends that the log holds or that retention has deleted."""
+    """Update each batch's list of appends from the log, keeping recorded appends that retention has since deleted."""
     if not batches:
         return {}
     head = read_head(snapshot)
@@ -266,7 +276,7 @@ def _legacy(snapshot: Snapshot) -> dict[str, JournalBatch]:
 
 
 def _batches_in_log(snapshot: Snapshot, is_wanted: Column) -> dict[str, JournalBatch]:
-    """Return the batches of the matching put appends. Collects one row per append."""
+    """Reconstruct the progress of puts from the append ids of the matching log rows. Collects one row per append."""
     by_append = snapshot.read(COMMITLOG).where(is_wanted).groupBy("append_id")
     end_offset = F.max(F.col("physical_offset") + F.col("size_bytes"))
     rows = by_append.agg(end_offset, F.count("*"), F.min("store_timestamp")).collect()

@@ -46,14 +46,14 @@ def first_records_differ(snapshot: Snapshot, since: int, other: Snapshot) -> boo
 
 
 def _first_row(snapshot: Snapshot, since: int) -> Row | None:
-    """Return the SAME columns of the first record at or after offset `since`, or None."""
+    """Return the identifying columns of the first log record at or after offset `since`, or None."""
     # Unless the log has a hole here, the record is in this segment or the next.
     near = _one_row(snapshot, F.min_by, since, since + 2 * settings_now(snapshot).segment_bytes)
     return near or _one_row(snapshot, F.min_by, since)
 
 
 def last_row(snapshot: Snapshot, before: int, after: int = 0) -> Row | None:
-    """Return the SAME columns of the last record that starts in [after, before), or None.
+    """Return the identifying columns of the last log record that starts in [after, before), or None.
 
     To read few files, the search widens from one maximum record size to two segments and then to the whole range.
     """

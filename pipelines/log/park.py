@@ -49,7 +49,7 @@ def clamped_level(level: Column, levels_ms: Sequence[int]) -> Column:
 
 
 def level_pairs(level: Column, rest: Column | None, topic: Column) -> Column:
-    """Encode the DELAY, remaining level list and REAL_TOPIC properties. The caller appends REAL_QID."""
+    """Encode the properties that record a delayed message's level, any further levels and its target topic."""
     pairs = [property_pair("DELAY", level.cast("string"))]
     if rest is not None:
         pairs.append(property_pair(LEVEL_LIST, F.coalesce(rest, F.lit(""))))
@@ -74,13 +74,16 @@ def timer_out_ms(deliver_at_ms: Column, precision_ms: int) -> Column:
 
 
 def half_due_ms(born_timestamp: Column, immunity_seconds: Column, time_out_ms: int) -> Column:
-    """Return a half message's first check time: after its immunity if set, otherwise transactionTimeOut (5.7, 5.8)."""
+    """Return when an unresolved transaction may first be checked with its producer.
+
+    The wait is the message's CHECK_IMMUNITY_TIME_IN_SECONDS if set, otherwise transactionTimeOut (5.7, 5.8).
+    """
     limit = F.coalesce(immunity_ms(immunity_seconds), F.lit(min(time_out_ms, FARTHEST_MS)).cast("long"))
     return clamp_time(born_timestamp) + limit
 
 
 def immunity_ms(immunity_seconds: Column) -> Column:
-    """Convert a check immunity to milliseconds. Returns null if it is missing, -1 or not an integer."""
+    """Convert CHECK_IMMUNITY_TIME_IN_SECONDS to milliseconds. Returns null if it is missing, -1 or not an integer."""
     seconds = immunity_seconds.try_cast("long")
     return clamp_time(F.when(seconds != -1, seconds)) * 1000
 
@@ -90,17 +93,17 @@ def immunity_seconds(properties: Column) -> Column:
 
 
 def is_parking_topic(topic: Column) -> Column:
-    """Match the system topics that hold parked messages."""
+    """Match the system topics in which delayed, timed and half messages wait."""
     return topic.isin(SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC)
 
 
 def real_place(properties: Column) -> tuple[Column, Column]:
-    """Return a parked message's target topic and queue id. Each is null if its property is missing."""
+    """Return the topic and queue id that a delayed or half message is destined for. Each is null if not recorded."""
     return property_value(properties, "REAL_TOPIC"), property_value(properties, "REAL_QID").try_cast("int")
 
 
 def parked_messages(log: DataFrame) -> DataFrame:
-    """Project the log rows that have a due time onto the schema of `parked`."""
+    """Extract the delayed, timed and half messages from log rows, as rows of the due-time index `parked`."""
     properties = F.col("properties")
     topic = F.col("topic")
     kind = (
@@ -121,7 +124,7 @@ def parked_messages(log: DataFrame) -> DataFrame:
 
 
 def parked_rows(snapshot: Snapshot, condition: Column) -> DataFrame:
-    """Return the rows of `parked` that match `condition`, including those of undispatched appends."""
+    """Return the delayed, timed and half messages that match `condition`, including those not yet indexed by dispatch."""
     followed = covered(snapshot, PARKED)
     derived = followed_rows(snapshot, PARKED).where(condition)
     if followed >= snapshot.number(COMMITLOG):

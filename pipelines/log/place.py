@@ -1,4 +1,4 @@
-"""Assign physical offsets and queue offsets to counted messages without a shuffle.
+"""Assign log offsets and queue offsets to the messages of a put without a shuffle.
 
 The driver computes each split's start offsets from the counts. Running counters continue from them during the write.
 """
@@ -28,7 +28,7 @@ from commitlake.pipelines.store.plan import PlannedContents
 
 
 class CounterRange(NamedTuple):
-    """The half-open range that a running counter covers within one split."""
+    """A half-open range of row numbers, bytes or offsets that is reserved for one Spark file split."""
 
     start: int
     end: int
@@ -36,7 +36,7 @@ class CounterRange(NamedTuple):
 
 @dataclass(frozen=True)
 class SplitStarts:
-    """The counter ranges reserved for one split.
+    """The row numbers, bytes and queue offsets reserved for one Spark file split, so that its task can work alone.
 
     Attributes:
         rows: Input row numbers, including invalid rows.
@@ -54,7 +54,10 @@ class SplitStarts:
 
 
 class UnitPlaces(NamedTuple):
-    """One int64 per send unit. `chosen_queue_ids` refer to the target topic, `queue_ids` to the topic that stores it."""
+    """Input rows, queues and first queue offsets, as arrays with one element per producer batch or single message.
+
+    `chosen_queue_ids` are the target queues. `queue_ids` differ for messages that first wait in a system topic.
+    """
 
     first_rows: np.ndarray
     end_rows: np.ndarray
@@ -69,7 +72,7 @@ NO_UNITS = UnitPlaces(*[np.zeros(0, np.int64)] * 5)
 
 @dataclass(frozen=True)
 class Placement:
-    """The offsets assigned to the splits of one append, and the resulting log head.
+    """The offset ranges reserved for each input split of one append, and the log's end offsets after it.
 
     Attributes:
         roll_bytes: Cumulative record bytes at the start of each split and segment, ascending from 0.
@@ -105,7 +108,9 @@ def place(
     queue_nums: Mapping[str, int],
     store_timestamp: int,
 ) -> Placement:
-    """Assign offsets after `head` to counted splits, in input order.
+    """Reserve consecutive log and queue offsets for each input split, starting at the current end of the log.
+
+    This runs on the driver and needs only the row counts and record sizes from the first pass over the input.
 
     Round robin starts at the sum of the topic's queue end offsets modulo its queue count. Segments roll at the same
     offsets as in RocketMQ (docs/rocketmq/store.md 1.5).
@@ -159,7 +164,10 @@ def place(
 def _unit_queues(
     split: CountedSplit, turns: dict[str, int], queue_nums: Mapping[str, int]
 ) -> np.ndarray | None:
-    """Return each send unit's target queue and advance `turns`. Return None if the split has no message batches."""
+    """Choose the queue of each producer batch or single message, advancing the round-robin counters in `turns`.
+
+    Returns None if the split has no producer batches.
+    """
     if split.units is None:
         return None
     queue_ids = []
@@ -175,7 +183,10 @@ def _unit_queues(
 def _unit_sizes(
     split: CountedSplit, chosen: np.ndarray | None, turns: Mapping[str, int], queue_nums: Mapping[str, int]
 ) -> np.ndarray:
-    """Return the final size of each send unit or valid row, including every digit of a parked message's REAL_QID."""
+    """Return the stored size of each message or producer batch, now that its queue is known.
+
+    Delayed and half messages store their target queue id as text, so their size depends on its digits.
+    """
     if split.units is not None and chosen is not None:
         sizes = np.array([unit.size_bytes for unit in split.units], np.int64)
         parked = np.array([unit.parked is not None for unit in split.units], bool)
@@ -188,7 +199,7 @@ def _unit_sizes(
 
 
 def rolls(sizes: np.ndarray, log_offset: int, segment_bytes: int) -> tuple[np.ndarray, np.ndarray, int]:
-    """Find the segment boundaries for send units appended at `log_offset`.
+    """Find where records of the given sizes roll over to a new segment when appended at `log_offset`.
 
     Returns:
         The indexes of the first unit and of each unit that starts a segment, their offsets, and the new log end offset.
@@ -225,7 +236,7 @@ def rolls(sizes: np.ndarray, log_offset: int, segment_bytes: int) -> tuple[np.nd
 def _turn_queues(
     split: CountedSplit, turns: dict[str, int], next_offsets: Counter[Queue], queue_nums: Mapping[str, int]
 ) -> tuple[Mapping[str, CounterRange], Mapping[Queue, CounterRange]]:
-    """Reserve turns and queue offsets for a split of single messages, advancing `turns` and `next_offsets`."""
+    """Reserve round-robin positions and queue offsets for one input split, advancing `turns` and `next_offsets`."""
     turns_taken = {
         topic: CounterRange(turns[topic], turns[topic] + taken) for topic, taken in split.turns.items()
     }
@@ -252,7 +263,7 @@ def _turn_queues(
 def _place_units(
     split: CountedSplit, first_row: int, chosen: np.ndarray, next_offsets: Counter[Queue]
 ) -> UnitPlaces:
-    """Assign queue offsets to a split's send units, advancing `next_offsets`."""
+    """Assign the first queue offset of each producer batch or single message in a split, advancing `next_offsets`."""
     units = split.units or []
     queue_ids, queue_offsets = [], []
     for unit, chosen_queue in zip(units, chosen.tolist(), strict=True):
@@ -285,12 +296,12 @@ _FEWER_BYTES = "a split's rows take fewer bytes than were counted"
 
 
 def describe_count_mismatch(failure: BaseException) -> str | None:
-    """Describe the mismatch if `with_places` failed because the rows differ from the counts; otherwise return None."""
+    """If a write failed because the input changed after it was counted, describe the difference; otherwise return None."""
     return _FEWER_BYTES if _FEWER_BYTES in str(failure) else off_counter(failure)
 
 
 def is_placed(placement: Placement) -> Column:
-    """Match the input rows that belong to the placement's splits."""
+    """Match the input rows whose file splits are part of this append."""
     return _CounterLookup(placement.splits, {}).split >= 0
 
 
@@ -305,7 +316,9 @@ def input_row(splits: Sequence[CountedSplit]) -> Column:
 
 
 def with_places(messages: DataFrame, placement: Placement) -> DataFrame:
-    """Add `input_row`, `physical_offset`, `queue_id`, `queue_offset` and `chosen_queue_id` to the placement's rows.
+    """Give each input row its queue and offsets, from the ranges that the driver reserved for its file split.
+
+    Adds `input_row`, `physical_offset`, `queue_id`, `queue_offset` and `chosen_queue_id`.
 
     `chosen_queue_id` is the queue in the target topic. It differs from `queue_id` for parked messages, whose `size_bytes`
     grows if REAL_QID has several digits. Invalid rows and rows of invalid batches get a null `physical_offset`.
@@ -360,7 +373,7 @@ def with_places(messages: DataFrame, placement: Placement) -> DataFrame:
 
 
 class _CounterLookup:
-    """Counter ranges as lookup arrays, indexed by split, by (split, topic) pair, and by (pair, queue id)."""
+    """The reserved offset ranges as arrays that Spark expressions can search by file split, topic and queue."""
 
     def __init__(self, splits: Mapping[SplitId, SplitStarts], queue_nums: Mapping[str, int]) -> None:
         keys = sorted(splits)
@@ -414,13 +427,13 @@ def _starts_and_ends(counted: Iterable[CounterRange]) -> tuple[np.ndarray, np.nd
 
 
 def _units(placement: Placement) -> UnitPlaces:
-    """Concatenate the send units of all splits in input order."""
+    """Merge the per-split queue assignments of producer batches into one set of arrays, in input order."""
     splits = [split.units for split in placement.splits.values() if split.units is not None]
     return UnitPlaces(*map(np.concatenate, zip(NO_UNITS, *splits, strict=True)))
 
 
 def _unit_of(row: Column, units: UnitPlaces) -> Column:
-    """Return the index of the send unit that contains a row, or null."""
+    """Return the index of the producer batch or single message that an input row belongs to, or null."""
     if not len(units.first_rows):
         return F.lit(None).cast("int")
     begun = last_not_above(units.first_rows, row)
@@ -434,7 +447,10 @@ def last_not_above(ascending: np.ndarray, number: Column) -> Column:
 
 
 def taken_before(codes: np.ndarray, places: np.ndarray) -> tuple[dict[int, int], np.ndarray]:
-    """Sum the queue slots (`places`) per code. Return the totals and each row's exclusive prefix sum within its code.
+    """Compute each row's relative offset within its queue, and the number of offsets that each queue needs.
+
+    `codes` identifies each row's queue, and `places` is the number of offsets the row occupies. The totals are returned
+    first.
 
     >>> taken, before = taken_before(np.array([7, 8, 7, 7]), np.array([1, 1, 3, 1]))
     >>> taken, before.tolist()

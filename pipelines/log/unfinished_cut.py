@@ -43,7 +43,9 @@ def _unfinished(snapshot: Snapshot, lost_end: int) -> int | None:
 
 
 def _is_hole_truncation_pending(snapshot: Snapshot, number: int, offset: int, lost_end: int) -> bool:
-    """Return whether truncating a lost range is still pending. It has no rows, so only the bounds and holes show this.
+    """Return whether a truncation that covers only lost data still has to lower the log end offset.
+
+    No rows remain in that range, so this is inferred from the recorded end offsets and lost ranges.
 
     Args:
         lost_end: End offset of the log's last hole.

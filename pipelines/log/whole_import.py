@@ -35,7 +35,7 @@ def expect_whole_import(snapshot: Snapshot, end: int) -> None:
 
 
 def expect_exportable(snapshot: Snapshot, end: int) -> None:
-    """Raise StoreError if the log end offset `end` is below the import watermark."""
+    """Raise StoreError if an import is incomplete, that is, the log ends at `end` before the broker's log did."""
     needed = read_floors(snapshot).get(LOG_OF_FLOORS, 0)
     if needed <= end:
         return

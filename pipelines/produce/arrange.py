@@ -1,4 +1,4 @@
-"""Stage an input sorted by `arrival` and with its queues selected, so that the staged files can be put instead.
+"""Rewrite an input to temporary files when a put must sort it or call a Python queue selector.
 
 Only unsorted input and Python selectors need this; other input is read twice in place. File boundaries depend only on the
 input, so a resumed put stages the same rows in the same files.
@@ -83,7 +83,7 @@ def _files_of(stored_bytes: int) -> int:
 def file_borders(
     splits: Sequence[CountedSplit], by_arrival: bool, files: int
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Return the (arrivals, input rows) that divide the sorted input into files of roughly equal row count."""
+    """Choose range-partition boundaries for sorting the input, as (`arrival` values, row numbers), from samples."""
     rows = np.array([split.rows for split in splits], np.int64)
     firsts = np.cumsum(rows) - rows
     steps = [np.arange(0, count, SAMPLE_INTERVAL_ROWS) for count in rows]
@@ -104,7 +104,7 @@ def file_borders(
 
 
 def _file_of(arrivals: np.ndarray, positions: np.ndarray) -> Column:
-    """Return a row's file index: the number of boundaries at or before its (`order`, `position`)."""
+    """Return the range partition of a row, by comparing its (`order`, `position`) sort key with the boundaries."""
     different, numbers = np.unique(arrivals, return_inverse=True)
     found = search(different, F.col("order")).cast("long")
     key = F.when(found >= 0, found * _ROWS + F.col("position")).otherwise((-found - 1) * _ROWS - 1)

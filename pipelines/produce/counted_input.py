@@ -1,4 +1,4 @@
-"""An input with its per-split counts, which determine its invalid rows, its appends and all offsets."""
+"""Run the first pass of a put, which validates and sizes the input, and divide the input into appends."""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -26,7 +26,7 @@ COUNT_AT_ONCE_BYTES = 8 * 1024**3
 
 @dataclass(frozen=True)
 class CountedInput:
-    """An input after the counting pass.
+    """A put's input together with the row counts, record sizes and validation errors found in the first pass.
 
     Attributes:
         given: The input and its validation rules.
@@ -71,7 +71,7 @@ class CountedInput:
         )
 
     def agrees_with(self, parts: Mapping[tuple[int, int], int]) -> bool:
-        """Return whether each range of input rows has the given number of valid rows."""
+        """Return whether this validation accepts as many rows in each input range as an earlier run appended for it."""
         firsts = [0, *accumulate(split.rows for split in self.splits)]
         good = [0, *accumulate(split.good_rows for split in self.splits)]
         before = dict(zip(firsts, good, strict=True))
@@ -95,7 +95,7 @@ class CountedInput:
         )
 
     def appends(self) -> Iterator[tuple[int, list[CountedSplit]]]:
-        """Yield (first input row, splits) for each append."""
+        """Divide the input into commits of bounded size. Yield each one's first row number and file splits."""
         bytes_of_file = Counter[int]()
         for split in self.splits:
             bytes_of_file[split.id[0]] += split.size_bytes
@@ -131,12 +131,12 @@ class CountedInput:
     def place(
         self, splits: Sequence[CountedSplit], first_row: int, head: LogHead, store_timestamp: int
     ) -> Placement:
-        """Assign offsets after `head` to splits that have record sizes and start at input row `first_row`."""
+        """Reserve offsets at the end of the log for these file splits, which begin at input row `first_row`."""
         segment_bytes = self.given.rules.settings.segment_bytes
         return place(splits, first_row, head, segment_bytes, self.queue_nums, store_timestamp)
 
     def placed(self, placement: Placement) -> DataFrame:
-        """Return the placement's rows with their offsets. Invalid rows have a null `physical_offset`."""
+        """Read the input rows of one append and add their offsets. Invalid rows get a null `physical_offset`."""
         files = sorted({self.source.hashes[file_hash] for file_hash, _ in placement.splits})
         messages = self.given.messages(files)
         if not self.bad_rows:

@@ -34,7 +34,7 @@ class SourceCommit:
 
 
 class DeltaSource:
-    """A Delta input up to the version of the listing `latest`."""
+    """Reads the commits and data files of a Delta table that is being ingested, up to a fixed version."""
 
     def __init__(self, spark: SparkSession, latest: InputListing) -> None:
         assert latest.version is not None
@@ -60,7 +60,7 @@ class DeltaSource:
         return list_input(self._spark, self.latest.path, delta_version=version)
 
     def appended_by(self, commits: Sequence[SourceCommit]) -> InputListing | None:
-        """List the files of one of the `append_runs` in commit order. Return None if they are no longer readable."""
+        """List the data files that these commits added, in commit order. Return None if any is no longer readable."""
         listing = self.listing(commits[-1].version)
         if listing is None:
             return None
@@ -113,7 +113,10 @@ class DeltaSource:
 
 
 def append_runs(commits: Iterable[SourceCommit]) -> Iterator[list[SourceCommit]]:
-    """Group the append-only commits into runs whose files are all live in the run's last version."""
+    """Group a Delta table's append commits so that each group can be read with one time-travel query.
+
+    A group ends when a later commit, such as an OPTIMIZE, removes one of the files that the group added.
+    """
     run, paths = list[SourceCommit](), set[str]()
     for commit in commits:
         if not paths.isdisjoint(commit.removed):
@@ -127,7 +130,7 @@ def append_runs(commits: Iterable[SourceCommit]) -> Iterator[list[SourceCommit]]
 
 
 def files_by_path(files: Iterable[InputFile], paths: Iterable[str]) -> dict[str, InputFile]:
-    """Match the paths of commits with listed files, in the order of `paths`. Unlisted paths are omitted."""
+    """Map file paths from the Delta log to the listed data files, in the order of `paths`. Unlisted paths are omitted."""
     by_name = defaultdict(list)
     for file in files:
         uri = _decoded(file.uri)

@@ -97,7 +97,10 @@ def _first_new_version(
 
 
 def _initial_ranges(source: DeltaSource) -> list[_VersionRange]:
-    """Replay an intact append-only history, because compaction reorders rows. Otherwise take the current snapshot."""
+    """Choose what to read when a Delta table is ingested for the first time.
+
+    An intact append-only history is replayed, because compaction reorders rows. Otherwise the current snapshot is read.
+    """
     commits = source.commits(0, source.version)
     is_replayable = len(commits) == source.version + 1 and not any(commit.changes_rows for commit in commits)
     if is_replayable and (ranges := _appended_ranges(source, commits)) is not None:
@@ -130,7 +133,7 @@ def _new_ranges(
 
 
 def _appended_ranges(source: DeltaSource, commits: Sequence[SourceCommit]) -> list[_VersionRange] | None:
-    """Return the batches for the appends among `commits`, or None if some are no longer readable."""
+    """List the data files that `commits` appended, grouped into put batches. Return None if any is no longer readable."""
     ranges = []
     for run in append_runs(commits):
         if (listing := source.appended_by(run)) is None:
@@ -140,7 +143,10 @@ def _appended_ranges(source: DeltaSource, commits: Sequence[SourceCommit]) -> li
 
 
 def _files_to_resume(source: DeltaSource, entry: JournalInput, identity: str) -> InputListing:
-    """List the files of an incomplete batch again. Its id is their digest, which proves that the order is the same."""
+    """Reconstruct the file list of an interrupted put, so that it can resume.
+
+    The batch id is a digest of the original list, so a match proves that the files and their order are the same.
+    """
     assert entry.version is not None
     candidates = []
     if entry.position is not None:
@@ -155,7 +161,7 @@ def _files_to_resume(source: DeltaSource, entry: JournalInput, identity: str) ->
 
 
 def _legacy_range(source: DeltaSource, legacy: Mapping[str, JournalBatch]) -> _VersionRange | None:
-    """Find the newest version that was put in full before the store had a journal."""
+    """Find the newest table version that an earlier release already put, so that its rows are not ingested again."""
     if not legacy:
         return None
     listing: InputListing | None = source.latest

@@ -22,7 +22,7 @@ class JournalChangedError(Exception):
 
 
 class JournaledPut:
-    """Puts the batches that were planned from one reading of the journal.
+    """Puts inputs exactly once by recording them in the `ingestions` table before appending their messages.
 
     Attributes:
         journal: That reading.
@@ -83,7 +83,7 @@ class JournaledPut:
         self.known |= {entry.name: entry for entry in entries}
 
     def completed(self, entries: Iterable[JournalInput]) -> list[BatchCounts]:
-        """Return the counts of inputs that need no put, per batch and oldest first."""
+        """Return the recorded message counts of inputs that earlier puts completed, per batch and oldest first."""
         counts: dict[str, BatchCounts] = {}
         for entry in entries:
             if entry.batch_id:
@@ -109,7 +109,10 @@ def _appended_rows(batch: JournalBatch) -> dict[InputRows, int]:
 
 
 def _end_row(counted: CountedInput) -> int:
-    """Return the end of the last split that has a valid row. The batch's last append reaches at least this row."""
+    """Return the input row number that the appends must reach for the put to be complete.
+
+    Trailing file splits without valid rows are excluded, because they may never be appended.
+    """
     ends = accumulate(split.rows for split in counted.splits)
     return max((end for end, split in zip(ends, counted.splits, strict=True) if split.good_rows), default=0)
 

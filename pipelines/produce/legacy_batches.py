@@ -19,7 +19,7 @@ _MAX_CANDIDATES = 100
 def legacy_file_batches(
     listed: Sequence[InputFile], unknown: Sequence[InputFile], legacy: Mapping[str, JournalBatch]
 ) -> Iterator[tuple[JournalBatch, Sequence[InputFile]]]:
-    """Yield the legacy batches that contain `unknown` files, each with all of its files."""
+    """Find which seemingly new files an earlier release already put. Yield each such batch with all of its files."""
     remaining = {file.uri for file in unknown}
     if not legacy or not remaining:
         return

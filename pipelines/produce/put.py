@@ -1,4 +1,4 @@
-"""Plan the appends of a counted input, exactly once per batch id.
+"""Plan the commit log appends of a validated input, exactly once per batch id.
 
 Each append's id is `BATCH_ID:from-to` and covers input rows [from, to). From these ids, an interrupted put resumes after
 its last append, and a repeated put appends nothing.
@@ -40,7 +40,7 @@ class QueuesChangedError(Exception):
 
 @dataclass(frozen=True)
 class BatchProgress:
-    """The appends of a batch as of one log version.
+    """Which input rows of a put are already in the log, as of one log version. Used to resume and to deduplicate.
 
     Attributes:
         append_seq: The number of the log's last append.
@@ -94,7 +94,7 @@ def find(
 
 @dataclass(frozen=True)
 class Put:
-    """A counted input and its batch id.
+    """Plans the appends of one validated input, skipping the rows that are already stored under its batch id.
 
     Attributes:
         listed: The counts of the original files. Differs from `counted` if the input was sorted or has a selector.
@@ -116,7 +116,7 @@ class Put:
         splits: Sequence[CountedSplit],
         clock: Callable[[], int],
     ) -> Plan:
-        """Plan to append the first contiguous run of `splits` that the batch has not appended yet.
+        """Plan the next append: the first consecutive file splits among `splits` that are not yet in the log.
 
         The plan's result has `next_offset`. If there is anything to append, it also has `placement` and `found`, the
         batch's progress before the append.
@@ -151,7 +151,10 @@ class Put:
         return Plan(writes, result)
 
     def known(self, snapshot: Snapshot, found: BatchProgress) -> BatchProgress:
-        """Refresh `found` as of the snapshot. Raise BadInput if a user-chosen id was used for different content."""
+        """Update the batch's progress if other writers have committed since `found` was read.
+
+        Raises BadInput if a user-chosen batch id was used for different content.
+        """
         # Pin queue_bounds first, so that it cannot be newer than the log.
         bounds_version = snapshot.version(QUEUE_BOUNDS)
         if found.append_seq != snapshot.number(COMMITLOG):
@@ -183,7 +186,7 @@ class Put:
         return first_row, left
 
     def log_rows(self, placement: Placement) -> DataFrame:
-        """Build the commit log rows of a placement."""
+        """Convert the input rows of one append to commit log rows, with their offsets and default values."""
         source, rules = self.counted.source, self.counted.given.rules
         has = source.columns.__contains__
         unique_key = F.upper(F.md5(F.concat(F.lit(f"{self.batch_id}:"), F.col("input_row").cast("string"))))
@@ -257,7 +260,7 @@ class Put:
 
 
 def _begins_the_log(snapshot: Snapshot, rows: DataFrame) -> bool:
-    """Return whether the rows begin at a nonzero log start offset, so that earlier ones may have expired."""
+    """Return whether these are the oldest retained rows, in which case earlier rows of their batch may have expired."""
     first = rows.agg(F.min("physical_offset")).collect()[0][0]
     return first is not None and 0 < first == read_head(snapshot).min_offset
 

@@ -60,7 +60,10 @@ def put_unjournaled(context: JobContext, rows: DataFrame, options: PutOptions, b
 
 
 class _DataFrameBatch:
-    """The attempts to put one batch id. Each stages into its own subdirectory, and the journal decides which one counts."""
+    """Puts a DataFrame exactly once per batch id, despite retries and concurrent callers.
+
+    Each attempt writes the rows to its own staging directory. The first one recorded in `ingestions` is appended.
+    """
 
     def __init__(self, context: JobContext, options: PutOptions, batch_id: str) -> None:
         self._context, self._options, self._batch_id = context, options, batch_id
@@ -109,7 +112,10 @@ class _DataFrameBatch:
         raise JournalChangedError
 
     def _clean_up_failed(self, attempt: str | None) -> bool:
-        """Delete an attempt's files unless they are journaled. Return whether a concurrent put has taken over the batch."""
+        """Delete the staged files of a failed attempt, unless a retry needs them to resume.
+
+        Returns whether a concurrent put has taken over the batch.
+        """
         puts, staged = self._read_journal(), f"{self.directory}/{attempt}"
         entry = puts.known.get(self._batch_id)
         if entry is not None and entry.fingerprint == attempt:

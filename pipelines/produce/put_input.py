@@ -165,7 +165,7 @@ def put_input(
 def _revalidate_started_batch(
     counted: CountedInput, progress: BatchProgress, topics: PutTopics, options: PutOptions
 ) -> CountedInput:
-    """Count again without the rules that may have changed since the batch's first append.
+    """When resuming or repeating a put, accept rows that became invalid only after its first append.
 
     A cancellation may now be late, or a topic may have become read-only or lost queues. The batch was validated as a
     whole, so a resumed put appends a late cancellation as if it had not been interrupted.

@@ -25,7 +25,7 @@ _GIVEN = (
 
 
 def given_columns(rows: DataFrame) -> list[Column]:
-    """Return the columns of typed input rows that `given_message` needs."""
+    """Select the input columns needed to build the Message that selectors and send hooks receive."""
     return [
         given_body(rows.columns).alias("body"),
         *(F.col(name) for name in _GIVEN if name in rows.columns),
@@ -108,7 +108,7 @@ def _choose(
 
 
 def given_message(row: Mapping[str, Any]) -> Message:
-    """Build a Message from the values of `given_columns`. `properties_raw`, if present, supplies all properties."""
+    """Build the Message that user code receives for an input row. `properties_raw`, if set, supplies all properties."""
     given = {name: row[name] for name in _GIVEN if row.get(name) is not None}
     stored = given.pop("properties_raw", None)
     if stored is not None:

@@ -151,7 +151,7 @@ def plan_check(
 
 
 def _born_in_the_future(snapshot: Snapshot, now_ms: int, seen_appends: int) -> DataFrame:
-    """Return half messages after append `seen_appends` that are born in the future, with the schema of `parked`."""
+    """Return new half messages whose producer timestamp is in the future. RocketMQ checks these immediately."""
     is_future = (
         (F.col("topic") == HALF_TOPIC) & (F.col("born_timestamp") > now_ms) & (F.col("due_ms") >= now_ms)
     )
@@ -160,7 +160,9 @@ def _born_in_the_future(snapshot: Snapshot, now_ms: int, seen_appends: int) -> D
 
 
 def checked_copies(rows: DataFrame) -> DataFrame:
-    """Build the records for a check or a discard (columns C and X in section 0.5).
+    """Build the records that re-append half messages with a higher check count, or move them to the discard topic.
+
+    See columns C and X in docs/rocketmq/delay-retry-transaction.md 0.5.
 
     Args:
         rows: Half messages with `order`, `purpose`, `claim` and `times`, the number of checks so far.

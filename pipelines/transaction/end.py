@@ -42,7 +42,7 @@ REASONS_SHOWN = 20
 
 
 def ends_of(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
-    """Decide the outcome of each end request whose state is not UNKNOWN.
+    """Decide whether each commit or rollback request is applied, ignored as a duplicate, or refused.
 
     Args:
         requests: The output of `with_rows`. A null `producer_group` or `asked_queue_offset` is not verified.
@@ -167,7 +167,7 @@ def plan_end(
     append_id: str,
     limit: int = MAX_COPIES_PER_APPEND // 2,
 ) -> Plan:
-    """Plan to apply up to `limit` valid end requests, in order. `requests` is as for `ends_of`.
+    """Plan the append that applies up to `limit` valid commit and rollback requests, in order.
 
     The plan's result has the counts `committed`, `rolled_back` and `refused`, the first refusal `reasons`, and `more`.
     """
@@ -220,7 +220,9 @@ def _copy(rank: int, claim: str) -> Column:
 
 
 def ending_rows(rows: DataFrame, now_ms: int, settings: Settings) -> DataFrame:
-    """Build committed messages (`rank` 0; column F in section 0.5) and op messages (`rank` 1; section 5.5).
+    """Build the log rows that end transactions: the committed message, and RocketMQ's end marker (op message).
+
+    They have `rank` 0 and 1 respectively. See docs/rocketmq/delay-retry-transaction.md 0.5 and 5.5.
 
     Args:
         rows: Half messages with `order`, `purpose`, `claim`, `rank` and `asked_offset`, the offset in the request.

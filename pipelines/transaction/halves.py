@@ -1,4 +1,4 @@
-"""Look up half messages and how they were settled.
+"""Look up half (uncommitted transactional) messages and whether they were committed, rolled back or discarded.
 
 Checks and retention re-append a half message. The records form a chain in which each settles the previous one. They share
 an `origin_offset`, and the newest record represents the transaction.
@@ -20,18 +20,23 @@ COMMIT, ROLLBACK, CHECK, ROLL, DISCARD = "commit", "rollback", "check", "roll", 
 
 
 def halves(snapshot: Snapshot, condition: Column) -> DataFrame:
-    """Return the half message records in `parked` that match `condition`, including undispatched ones."""
+    """Return the half message records that match `condition`, including those not yet indexed by dispatch."""
     return parked_rows(snapshot, (F.col("kind") == "half") & condition)
 
 
 def settling_claims(snapshot: Snapshot) -> DataFrame:
-    """Return the `source_offset` and `origin_offset` of every settled record, and the `purpose` that settled it."""
+    """Return the records that are no longer pending, with the action (such as commit or rollback) in `purpose`.
+
+    `source_offset` is the record's offset, and `origin_offset` that of the message as first put.
+    """
     settling = claims_taken(snapshot).where(F.col("claim") == SETTLE)
     return settling.select("source_offset", "origin_offset", "purpose")
 
 
 def settled_before_import(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
-    """Return one (`source_offset`, `settled_as`) row per half message that the broker settled before the import.
+    """Find the half messages that the broker committed or rolled back before its files were imported.
+
+    Returns one (`source_offset`, `settled_as`) row per message.
 
     A half message is settled if it is below the import watermark, a committed message refers to it, or an op message lists
     it (docs/rocketmq/delay-retry-transaction.md 5.5). Every outcome other than a commit is reported as a rollback.

@@ -63,7 +63,7 @@ def _validated(rows: DataFrame, source: RequestSource, violation: Column) -> Dat
 
 
 def with_expired_redirected(snapshot: Snapshot, requests: DataFrame) -> DataFrame:
-    """Redirect requests for expired half messages to the records that retention or a check re-appended.
+    """Let producers end a transaction by its original message id after retention has moved the message to a new offset.
 
     The original queue offset has expired too, so it is not verified for these requests.
     """

@@ -27,7 +27,7 @@ _GROUPS_NAMED = 20
 
 @dataclass(frozen=True)
 class StateSource:
-    """A validated checker or set of outcomes.
+    """Looks up whether transactions committed, by calling the user's checker function or reading a table of outcomes.
 
     Attributes:
         groups: The producer groups to check; None for all.
