@@ -13,6 +13,7 @@ from commitlake.jobs.launch.put_options import (
     SkipChangeCommits,
 )
 from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.inputs.options import InputOptions
 from commitlake.pipelines.produce import operation
 from commitlake.pipelines.rocketmq.compression import Codec
@@ -106,7 +107,13 @@ def put_messages(
     )
     if result.appended and not dispatch:
         run.info(
-            f"{result.appended:,} messages await `commitlake dispatch`; --dispatch does both steps at once"
+            f"{plural(result.appended, 'message awaits', 'messages await')} `commitlake dispatch`; "
+            "--dispatch does both steps at once"
+        )
+    if batch_id is None and not result.appended and result.already:
+        run.info(
+            "Nothing new: this input was already put, and changed parsing or mapping options do not put it again. "
+            "To do that, pass a new --batch-id."
         )
     return result
 

@@ -100,6 +100,7 @@ class Journal:
         history: Entries of the requested inputs, oldest first.
         batches: Every incomplete batch and the most recent complete ones. Any other journaled batch is complete.
         legacy: Batches put before the store had a journal, keyed by the digest of their files.
+        other_uris: Contains the URI of each requested input that was also put with a different `--topic` override.
     """
 
     snapshot: Snapshot
@@ -107,6 +108,7 @@ class Journal:
     history: Sequence[JournalInput]
     batches: Mapping[str, JournalBatch]
     legacy: Mapping[str, JournalBatch]
+    other_uris: Collection[str]
 
     def current(self) -> dict[str, JournalInput]:
         """Return the latest record of each input by name, omitting inputs whose put was cancelled."""
@@ -152,7 +154,7 @@ def read_journal(snapshot: Snapshot, kind: str = "", names: Collection[str] = ()
 
     Call this before reading the log through `snapshot`, so that the log is at least as new as the journal.
     """
-    bounds = (kind, min(names, default=""), max(names, default=""))
+    bounds = (kind, *name_range(names))
     # A repeating job makes the same request every round, so keep the latest answer.
     latest: dict[Any, Any] = snapshot.cached("journal", (INGESTIONS,), dict)
     stored = latest.get(bounds) or _read_stored(snapshot, *bounds)
@@ -166,7 +168,14 @@ def read_journal(snapshot: Snapshot, kind: str = "", names: Collection[str] = ()
         [entry for entry in inputs if entry.name in wanted],
         snapshot.cached("journal batches", (INGESTIONS, COMMITLOG), lambda: _verified(snapshot, batches)),
         legacy if seq >= 0 else snapshot.cached("legacy batches", (COMMITLOG,), lambda: _legacy(snapshot)),
+        {entry.uri for entry in inputs if entry.name not in wanted and entry.batch_id},
     )
+
+
+def name_range(names: Collection[str]) -> tuple[str, str]:
+    """Return an inclusive range of journal keys that covers these inputs under any `--topic` override."""
+    uris = [name.partition("#")[0] for name in names]
+    return min(uris, default=""), max((f"{uri}$" for uri in uris), default="")  # "$" sorts just after "#"
 
 
 def checkpoint_writes(snapshot: Snapshot) -> tuple[Write, ...]:

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from itertools import accumulate
 
+from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.inputs.files import InputListing
 from commitlake.pipelines.log.ingestions import Journal, JournalBatch, JournalInput, read_journal
 from commitlake.pipelines.produce.counted_input import CountedInput
@@ -80,6 +81,12 @@ class JournaledPut:
             return Plan((journal.write(entries, verified),))
 
         self._context.commit(plan)
+        new = [entry.uri for entry in entries if entry.batch_id and entry.name not in self.known]
+        if repeated := [uri for uri in new if uri in self.journal.other_uris]:
+            self._context.warn(
+                f"Putting {plural(len(repeated), 'input')} again (first: {repeated[0]}), because --topic was added, "
+                "removed or changed since the earlier put. If the target topic is the same, its messages are duplicated."
+            )
         self.known |= {entry.name: entry for entry in entries}
 
     def completed(self, entries: Iterable[JournalInput]) -> list[BatchCounts]:

@@ -100,7 +100,8 @@ def put_messages(
 
     Paths are ingested incrementally: each file and each Delta commit is put exactly once. A DataFrame is evaluated once
     and appended in partition order. With a `batch_id` it is put exactly once, which makes this an exactly-once
-    `foreachBatch` sink. Repeating an interrupted put resumes it.
+    `foreachBatch` sink. Repeating an interrupted put resumes it. Changed parsing or mapping options do not put
+    a path again; a new `batch_id` or a different `topic` does.
 
     Args:
         messages: A Spark DataFrame, the path of a Delta table, or one or more files, directories or globs.

@@ -73,7 +73,8 @@ def send(
         properties: User properties.
         sharding_key: Messages with the same sharding key go to the same queue.
         delay: Schedule the message after this duration, such as "10m".
-        deliver_at: Schedule the message for this time.
+        deliver_at: Schedule the message for this time. A naive datetime is local time, as in PySpark; an ISO string
+            without an offset is UTC.
         force_clock: Allow a fixed clock that is more than `clockAheadMaxSec` ahead of the log.
 
     Raises:

@@ -9,7 +9,7 @@ import pytest
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.inputs.files import InputFile, files_at, input_digest
-from commitlake.pipelines.log.ingestions import JournalBatch
+from commitlake.pipelines.log.ingestions import JournalBatch, input_name, name_range
 from commitlake.pipelines.produce.fingerprints import fingerprints, scanned_checksums
 from commitlake.pipelines.produce.legacy_batches import legacy_file_batches
 from commitlake.schemas import INGESTIONS
@@ -146,6 +146,15 @@ def test_legacy_batches_match_single_files_and_subdirectories() -> None:
     digests = [input_digest("csv", None, batch) for batch in (files[1:3], files[4:])]
     matched = legacy_file_batches(files, files, {digest: JournalBatch(digest, 1) for digest in digests})
     assert [batch_files for _, batch_files in matched] == [files[1:3], files[4:]]
+
+
+@pytest.mark.parametrize("requested", ["", "topic=M"])
+def test_journal_lookup_covers_other_topic_overrides(requested: str) -> None:
+    uris = ("file:///a", "file:///a!")
+    first, last = name_range([input_name(uri, requested) for uri in uris])
+    assert all(
+        first <= input_name(uri, other) <= last for uri in uris for other in ("", "topic=A", "topic=z")
+    )
 
 
 def test_executors_and_driver_compute_the_same_checksums(spark: SparkSession, landing: Path) -> None:
