@@ -21,7 +21,7 @@ def end_transactions(
         typer.Option(
             "--input",
             metavar="PATH",
-            help="File of end requests: producer_group, message_id (or queue_offset and physical_offset) and state. "
+            help="File of end requests: producer_group, message_id or physical_offset, and state. "
             "Repeatable.",
         ),
     ],
