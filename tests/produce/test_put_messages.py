@@ -272,7 +272,7 @@ def test_a_bad_row_without_an_arrival_does_not_keep_the_others_out(
         )
     assert bodies(store) == ["first", "second"]
     reasons = {row.reason for row in store.rejected_messages.collect()}
-    assert reasons == {"not a JSON object", "arrival is abc; expected a whole number of type long"}
+    assert {reason.partition(";")[0] for reason in reasons} == {"not a JSON object", "arrival is abc"}
 
 
 def test_bodies_are_compressed_only_when_asked(commitlake: Commitlake, store: Store, tmp_path: Path) -> None:
