@@ -64,11 +64,12 @@ def _call_hook(
     hook: Any,
     method: str,
 ) -> None:
-    callback = getattr(hook, method, None)
-    if callback is None:
+    if getattr(hook, method, None) is None:
         return
 
     def call_for_each(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        # Capture the hook itself: a method bound on the driver would be pickled without the user's module.
+        callback = getattr(hook, method)
         for batch in batches:
             for context in contexts(batch):
                 with suppress(Exception):
