@@ -130,7 +130,7 @@ def requests_by_states(spark: SparkSession, states: pa.Table, from_check: bool) 
     known = states.filter(pa.compute.not_equal(states.column("state"), TransactionState.UNKNOWN.value))
     if not known.num_rows:
         return None
-    return spark.createDataFrame(known).select(
+    return spark.createDataFrame(known.combine_chunks()).select(
         F.col("physical_offset").alias("request"),
         "physical_offset",
         "state",

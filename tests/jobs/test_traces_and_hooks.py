@@ -180,7 +180,8 @@ def test_consumption_is_traced_and_may_be_limited_by_bytes(
     sizes = [row.size_bytes for row in store.rows()]
     reads = ("consume", B, "--group", "g", "--topic", "T", "--listener", listeners.name("by_body"), "--trace")
     # One message goes whatever its size; two of them fit exactly.
-    assert store.job(*reads, "--max-bytes", 1).result["consumed"] == 1
+    run = store.job(*reads, "--max-bytes", 1)
+    assert (run.result["consumed"], len(traces(store))) == (1, 1), run.stderr
     second = store.job(*reads, "--max-bytes", sizes[1] + sizes[2]).result
     assert (second["consumed"], second["failed"], second["sent_back"]) == (0, 2, 2)
     rest = store.job(*reads).result
