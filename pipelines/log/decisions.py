@@ -27,7 +27,7 @@ def with_decisions(log: DataFrame, decided: pa.Table) -> DataFrame:
     sources, others = ordered.column("source_offset").to_numpy(), ordered.drop_columns("source_offset")
     is_unique = not (sources[1:] == sources[:-1]).any()
     if not is_unique or not all(map(_can_be_looked_up, others.columns)):
-        return joined(log, log.sparkSession.createDataFrame(ordered))
+        return joined(log, log.sparkSession.createDataFrame(ordered.combine_chunks()))
     place = F.col("place_of_decision")
     found = log.withColumn("place_of_decision", search(sources, F.col("physical_offset"))).where(place >= 0)
     columns = {name: _value_at(others.column(name), place) for name in others.column_names}
