@@ -183,7 +183,7 @@ def _records(
 
     if are_short(pieces):
         table: Any = pa.Table.from_batches([*rows(range(len(pieces)))], SCHEMA_WITH_DUE_TIMES)
-        return spark.createDataFrame(table, schema)
+        return spark.createDataFrame(table.combine_chunks(), schema)
 
     def rows_of_task(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         for batch in batches:

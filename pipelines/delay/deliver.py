@@ -229,7 +229,7 @@ def with_rules(snapshot: Snapshot, chunk: pa.Table, is_whole: bool) -> DataFrame
         is_whole: Whether `chunk` has every row of its timer slots. If not, a row outside it may be a cancellation.
     """
     spans = spans_of_offsets(chunk.column("source_offset").to_numpy())
-    rows = unclaimed(snapshot, snapshot.store.spark.createDataFrame(chunk), spans)
+    rows = unclaimed(snapshot, snapshot.store.spark.createDataFrame(chunk.combine_chunks()), spans)
     settled = F.col("goes_nowhere")
     is_cancel = F.col("cancels").isNotNull()
     cancels = None
