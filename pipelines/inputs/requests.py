@@ -79,7 +79,8 @@ def read_requests(
         pc.drop_null(table["problem"])[: BAD_REQUESTS_LISTED + 1].to_pylist(), describe_source(source)
     )
     numbered = table.select(list(columns)).add_column(0, "request", pa.array(np.arange(table.num_rows)))
-    return spark.createDataFrame(numbered)
+    # Spark stops reading an Arrow table at an empty chunk.
+    return spark.createDataFrame(numbered.combine_chunks())
 
 
 def _collect(rows: DataFrame, columns: Mapping[str, str], *others: str) -> pa.Table:
