@@ -70,7 +70,9 @@ def apply_class_filter(
         stopped.append(ranges[index])
     ends = np.array([each.to_offset for each in ranges], np.int64)
     chosen = rows.column("physical_offset").filter(pa.array(matches & (offset < ends[queue])))
-    matched = F.broadcast(batch.rows.sparkSession.createDataFrame(pa.table({"physical_offset": chosen})))
+    matched = F.broadcast(
+        batch.rows.sparkSession.createDataFrame(pa.table({"physical_offset": chosen.combine_chunks()}))
+    )
     filtered = replace(batch, ranges=ranges, rows=batch.rows.join(matched, "physical_offset", "left_semi"))
     return FilteredBatch(filtered, stopped, rows.column("error").drop_null().to_pylist())
 

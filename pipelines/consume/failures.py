@@ -40,6 +40,8 @@ def send_back_failures(
         ]
         rows = failed.filter(pc.is_in(failed.column("queue"), pa.array(current, pa.int32())))
         defaults = {"order": F.col("source_offset"), "max_reconsume_times": F.lit(None).cast("int")}
-        return decide_retries(snapshot.store.spark.createDataFrame(rows).withColumns(defaults), group)
+        return decide_retries(
+            snapshot.store.spark.createDataFrame(rows.combine_chunks()).withColumns(defaults), group
+        )
 
     return commit_send_backs(context, group, failures, context.run_id, hook)

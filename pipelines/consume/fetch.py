@@ -94,7 +94,8 @@ class FetchBatch:
         excluded = pa.concat_tables(tables)
         if not excluded.num_rows:
             return self
-        frame = F.broadcast(self.rows.sparkSession.createDataFrame(excluded))
+        # createDataFrame silently stops at an empty Arrow chunk, so the chunks are always combined first.
+        frame = F.broadcast(self.rows.sparkSession.createDataFrame(excluded.combine_chunks()))
         return replace(
             self,
             rows=self.rows.join(frame, POSITIONS.names, "left_anti"),
@@ -155,7 +156,7 @@ def fetch_batch(
     if group is None or not (taken := _sent_back(home or snapshot, group, spans)).num_rows:
         return FetchBatch(ranges, rows, largest_size, POSITIONS.empty_table(), size_bytes)
     claim = claim_of(group, F.col("generation"))
-    mine = F.broadcast(snapshot.store.spark.createDataFrame(taken))
+    mine = F.broadcast(snapshot.store.spark.createDataFrame(taken.combine_chunks()))
     is_taken = (F.col("physical_offset") == mine["taken_offset"]) & (claim == mine["taken_claim"])
     # Collects 12 bytes per message whose claim is on the driver already.
     already = rows.join(mine, is_taken, "left_semi").select(*POSITIONS.names).toArrow()

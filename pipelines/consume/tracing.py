@@ -23,13 +23,13 @@ def trace_deliveries(
         return
     spark, request_id = context.spark, f"{context.run_id}:{sequence}"
     delivered = batch.rows.join(
-        F.broadcast(spark.createDataFrame(outcome.delivered)), POSITIONS.names, "left_semi"
+        F.broadcast(spark.createDataFrame(outcome.delivered.combine_chunks())), POSITIONS.names, "left_semi"
     )
     failed = outcome.failed.select(["source_offset", "return_type"]).rename_columns(
         ["physical_offset", "return_type"]
     )
     messages = as_messages(delivered).join(
-        F.broadcast(spark.createDataFrame(failed)), "physical_offset", "left"
+        F.broadcast(spark.createDataFrame(failed.combine_chunks())), "physical_offset", "left"
     )
     cost_ms = round(sum(outcome.task_seconds) * 1_000 / outcome.delivered.num_rows)
     traces = traces_of_consumption(messages, group, request_id, context.now_ms, cost_ms)

@@ -27,7 +27,7 @@ def failure_writes(snapshot: Snapshot, group: str, failures: pa.Table, now_ms: i
         failures: `source_offset`, `claim`, `reconsume_times`, `error` and `outcome`.
     """
     spans = spans_of_offsets(failures.column("source_offset").to_numpy())
-    new = snapshot.store.spark.createDataFrame(failures)
+    new = snapshot.store.spark.createDataFrame(failures.combine_chunks())
     if not snapshot.is_empty(FAILURES):
         recorded = snapshot.read(FAILURES).where(in_spans("source_offset", spans))
         new = new.join(recorded, list(FAILURES.key), "left_anti")

@@ -67,7 +67,7 @@ def notify_sent_back(snapshot: Snapshot, group: str, outcomes: pa.Table, hook: A
 
     store = snapshot.store
     sent = (
-        store.spark.createDataFrame(outcomes)
+        store.spark.createDataFrame(outcomes.combine_chunks())
         .where(F.col("outcome") != DROPPED)
         .select(F.col("source_offset").alias("physical_offset"), "outcome", "error")
     )

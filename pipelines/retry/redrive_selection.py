@@ -62,7 +62,7 @@ def select_messages(
         topics=snapshot.read(TOPICS),
     )
     # Two rows per subscription. Evaluated once, because the selection is read several times.
-    pop_topics = spark.createDataFrame(pop_topics.toArrow(), pop_topics.schema)
+    pop_topics = spark.createDataFrame(pop_topics.toArrow().combine_chunks(), pop_topics.schema)
     topic = F.col("topic")
     is_internal = topic.isin(SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC, DISCARD_TOPIC)
     origin = F.coalesce(

@@ -1,10 +1,12 @@
 """Pages: how much of which queue a run reads at once, and where a page is cut."""
 
+import numpy as np
 import pyarrow as pa
 import pytest
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.consume.fetch import (
+    POSITIONS,
     FetchBatch,
     QueueRange,
     fetch_batch,
@@ -124,3 +126,9 @@ def test_what_the_group_has_sent_back_is_not_handed_over_again(
     assert (found.already.num_rows, found.largest_size) == (already, 100)
     of_a_broadcasting_client = fetch_batch(store.snapshot(), [part], None, selection)
     assert sorted(row.queue_offset for row in of_a_broadcasting_client.rows.collect()) == [0, 1, 2]
+
+
+def test_delivered_messages_are_excluded_after_a_queue_without_any(spark: SparkSession) -> None:
+    rows = spark.range(3).selectExpr("int(id) AS queue", "0L AS queue_offset")
+    batch = FetchBatch([QueueRange(queue, 0, 1) for queue in (A, C, D)], rows, 1, POSITIONS.empty_table())
+    assert batch.without({A: np.array([0]), D: np.array([0])}).rows.collect() == [(1, 0)]
