@@ -164,7 +164,8 @@ def is_hidden(name: str) -> bool:
 
 def _has_delta_log(spark: SparkSession, path: str) -> bool:
     target, system = hadoop_path(spark, path)
-    return bool(system.isDirectory(target) and system.exists(target.suffix(f"/{_DELTA_LOG}")))
+    log, _ = hadoop_path(spark, _directory_prefix(system.makeQualified(target)) + _DELTA_LOG)
+    return bool(system.isDirectory(target) and system.exists(log))
 
 
 def _is_table(spark: SparkSession, path: str) -> bool:
