@@ -55,7 +55,7 @@ class Workload:
     Attributes:
         is_small: Planning and task overhead outweigh the per-row work.
         is_short: The process ends before the C2 compiler pays off.
-        runs_users_code: The job may read a Python data source.
+        runs_users_code: The job may run user code. If not, Spark can skip its search for Python data sources.
     """
 
     is_small: bool = False

@@ -64,7 +64,8 @@ def broker_databases(database: str, brokers: Iterable[str]) -> dict[str, str]:
     names = {broker: f"{database}_{re.sub('[^a-z0-9]', '_', broker.lower())}" for broker in brokers}
     if len(set(names.values())) < len(names):
         raise BadInput(
-            f"broker names must differ in their ASCII letters or digits to get separate databases; found {names}",
+            f"Two brokers map to the same catalog database: {names}. Names are lowercased, and characters "
+            "other than a-z and 0-9 become underscores. Rename the brokers that collide.",
             code="INVALID_CLUSTER",
         )
     return names

@@ -48,7 +48,7 @@ def piece_rows(
     found_at = segment.start_offset + chain.ended_at
     if piece.is_surveyed and (chain.stopped == "broken" or found_at != piece.to_offset):
         raise StoreError(
-            f"{segment.path} changed while it was read: {chain.reason or 'a blank'} at {found_at}, "
+            f"{segment.path} changed while it was read: {chain.reason or 'an end-of-segment marker'} at offset {found_at}, "
             f"expected records up to {piece.to_offset}. This append was not written; it is safe to retry.",
             code="BROKER_FILE_CHANGED",
         )

@@ -74,7 +74,7 @@ class FetchBatch:
         ranges: The queue ranges that the rows come from.
         rows: The log's columns, `queue` (an index into `ranges`) and `generation`.
         largest_size: An upper bound on the size of one record, in bytes.
-        already: POSITIONS of messages that match the filter but are excluded because they were delivered before.
+        already: Queue and offset of each message that matches the filter but was already delivered.
         size_bytes: An upper bound on the total size of the records.
     """
 

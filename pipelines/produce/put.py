@@ -35,7 +35,7 @@ InputRows = tuple[int, int]
 
 
 class QueuesChangedError(Exception):
-    """A topic's queue count changed after counting, so the input must be counted again."""
+    """A topic's number of write queues changed after the put scanned its input, so the scan must be repeated."""
 
 
 @dataclass(frozen=True)

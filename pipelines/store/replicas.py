@@ -24,7 +24,8 @@ class Replica:
     """A row of the `replicas` table.
 
     Attributes:
-        acked_offset: The replica's log end offset in bytes. In a slave's row for its master, the confirm offset.
+        acked_offset: The replica's log end offset in bytes. On a slave, the row that describes the master holds the
+            master's high watermark instead.
         in_sync: Whether its lag was at most haMaxGapNotInSync when it last reported.
     """
 
