@@ -19,6 +19,8 @@ PYTEST := $(VENV)/python -m pytest
 PYTEST_PARALLEL := $(PYTEST) -n 2 --dist loadfile --no-loadscope-reorder
 SHARD ?= core
 export PYTHON
+# Packages are installed uncompiled. Without cached bytecode, every process that a test starts recompiles its imports.
+unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help setup setup-dev demo airflow airflow-demo package wheel test test-quick test-slow test-all test-nightly \
 	test-shard test-install test-engine minio prepare-slow soak bench docs lint types audit clean
