@@ -5,7 +5,7 @@ An import maps the files to these tables:
 - `topics.json`, `subscriptionGroup.json`: `topics` and `subscription_groups`
 - `consumerOffset.json`, `lmqConsumerOffset.json`: `consumer_offsets`, in clustering mode
 - `consumerFilter.json`: `subscriptions`
-- internal progress: the import watermarks in `floors`
+- the progress of the broker's delay, timer and transaction services: these rows of `floors`
 
       schedule:LEVEL       next queue offset of that 1-based delay level (`delayOffset.json`)
       timer:read_time_ms   next slot that the timer reads, in epoch milliseconds (`timercheck`)
@@ -82,7 +82,7 @@ class BrokerConfig:
         groups: Groups by name, or None if the file is absent.
         consumer_offsets: Next offset per (group, topic, queue id).
         subscriptions: Tuples of (group, topic, expression_type, expression, sub_version).
-        floors: Import watermarks by name, except `dispatch`.
+        floors: The positions reached by the broker's delay, timer and transaction services, by name.
     """
 
     topics: Mapping[str, TopicConfig] | None
@@ -196,7 +196,7 @@ class BrokerConfig:
 
 
 def floor_queue(follower: str) -> tuple[str, int] | None:
-    """Return the system queue whose progress an import watermark tracks, or None if it is not a queue offset.
+    """Return the internal queue that a broker service reads, given its name in `floors`. None if it reads no queue.
 
     >>> floor_queue("schedule:3")
     ('SCHEDULE_TOPIC_XXXX', 2)
@@ -229,7 +229,7 @@ def _load(directory: BrokerDirectory, name: str, parse: Callable[[Any], Parsed])
     return None
 
 
-def _fitting(config: Named, table: Table) -> Named:
+def _type_checked(config: Named, table: Table) -> Named:
     """Return the config unchanged, or raise ValueError if a value does not fit its column's type."""
     for column in table.columns:
         value = getattr(config, column.name)
@@ -257,7 +257,7 @@ def _number(value: Any, most: int = LONG_MAX) -> int:
 
 def _topics(content: Any) -> dict[str, TopicConfig]:
     table = content["topicConfigTable"] or {}
-    return {name: _fitting(_topic(name, one), TOPICS) for name, one in table.items()}
+    return {name: _type_checked(_topic(name, one), TOPICS) for name, one in table.items()}
 
 
 def _topic(name: str, one: Mapping[str, Any]) -> TopicConfig:
@@ -277,7 +277,7 @@ def _topic(name: str, one: Mapping[str, Any]) -> TopicConfig:
 
 def _groups(content: Any) -> dict[str, SubscriptionGroupConfig]:
     table = content["subscriptionGroupTable"] or {}
-    return {name: _fitting(_group(name, one), SUBSCRIPTION_GROUPS) for name, one in table.items()}
+    return {name: _type_checked(_group(name, one), SUBSCRIPTION_GROUPS) for name, one in table.items()}
 
 
 def _group(name: str, one: Mapping[str, Any]) -> SubscriptionGroupConfig:
@@ -349,11 +349,11 @@ def _delay_floors(content: Any) -> dict[str, int]:
 
 
 def _timer_floors(directory: BrokerDirectory, exported: Sequence[int]) -> dict[str, int]:
-    """Read how far the broker's timer had delivered, from its checkpoint file.
+    """Read the delivery progress of the broker's timer service from its checkpoint file.
 
     Args:
-        exported: For an export, the timer's read time and the earliest overdue slot. If no broker has advanced the timer
-            since, messages from that slot on are still pending.
+        exported: If export_store wrote the directory, the timer position that it wrote and the time of the earliest
+            overdue message. If no broker has advanced the timer since, messages from that time on are still pending.
     """
     content = directory.read(f"{CONFIG}/timercheck")
     if content is None:

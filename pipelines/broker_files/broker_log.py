@@ -34,8 +34,8 @@ class ImportBatch:
     """The records in [from_offset, to_offset), which are imported in one append.
 
     Attributes:
-        pieces: The splits to read.
-        records: The record count; None if the surveys cover a different range.
+        pieces: The byte ranges to read, one per Spark task.
+        records: The record count, or None if this exact range has not been scanned.
         first_offset: Physical offset of the first record, if known.
     """
 
@@ -47,7 +47,7 @@ class ImportBatch:
 
     @property
     def planned(self) -> PlannedContents:
-        """The expected contents of the append."""
+        """The row count and offsets against which the commit is verified."""
         return PlannedContents(self.records, self.first_offset, None, self.to_offset)
 
     @property
@@ -63,7 +63,7 @@ class BrokerLog:
         recovered_from: Index of the segment at which recovery starts. Earlier corruption is skipped and reported.
         queues: The bounds of the queues that have files.
         deleted: Per deleted topic, the physical offset before which its records belong to no queue.
-        surveys: The surveys made so far, by segment start offset.
+        surveys: Summaries of the segments scanned so far, by segment start offset.
     """
 
     spark: SparkSession
@@ -161,7 +161,7 @@ class BrokerLog:
 
         Args:
             configured: The topics in topics.json, or None if that file is absent.
-            imported: The store's log head.
+            imported: The store's current log and queue end offsets.
         """
         if not self.queues_end:  # without queue files there is no evidence
             return

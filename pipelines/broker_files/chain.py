@@ -95,7 +95,7 @@ class RecordChain:
     def pieces(self) -> Iterator[tuple[int, RecordFields]]:
         """Yield each buffer's file position and the fields of its valid records, in log order."""
         while self.ended_at < self._to_at:
-            piece_at, going_on = self.ended_at, True
+            piece_at, continues = self.ended_at, True
             piece = self._piece(piece_at)
             walked = self._walk(piece, piece_at)
             if walked.stopped == "more" and not walked.starts:  # the record is larger than the buffer
@@ -110,22 +110,22 @@ class RecordChain:
                 self.ended_at, self._index = piece_at + begin, None
                 fields = read_fields(piece, starts[:good])
                 if self._header_bytes:
-                    self._pass_by(entry_bytes(piece, begin), reason)
+                    self._skip_entry(entry_bytes(piece, begin), reason)
                 else:
-                    going_on = self._broken(reason)
+                    continues = self._broken(reason)
             elif piece_at + walked.next_at >= self._to_at:
                 self.ended_at = self._to_at
             else:
                 self.ended_at, self._index = piece_at + walked.next_at, walked.index
                 if walked.stopped == "broken":
-                    going_on = self._broken(walked.reason)
+                    continues = self._broken(walked.reason)
                 elif walked.stopped == "no record":
-                    self._pass_by(entry_bytes(piece, walked.next_at), walked.reason)
+                    self._skip_entry(entry_bytes(piece, walked.next_at), walked.reason)
                 elif walked.stopped != "more":
-                    self.stopped, self.reason, going_on = walked.stopped, walked.reason, False
+                    self.stopped, self.reason, continues = walked.stopped, walked.reason, False
             if len(fields.starts):
                 yield piece_at, fields
-            if not going_on:
+            if not continues:
                 return
 
     def _walk(self, piece: memoryview, piece_at: int) -> ScanResult:
@@ -137,7 +137,7 @@ class RecordChain:
     def _length(self, piece: memoryview) -> int:
         return entry_bytes(piece) if self._header_bytes else int(struct.unpack_from(">i", piece)[0])
 
-    def _pass_by(self, length: int, reason: str) -> None:
+    def _skip_entry(self, length: int, reason: str) -> None:
         """Skip a valid DLedger entry that holds no valid record. DLedger's recovery ignores entry contents."""
         self._skip(CorruptRange(self.ended_at, self.ended_at + length, reason))
         self.ended_at, self._index = self.ended_at + length, None
@@ -161,9 +161,9 @@ class RecordChain:
             self.stopped, self.reason = "broken", reason
             return False
         found = self._next_record(self.ended_at + 1 + self._header_bytes)
-        going_on_at = self._to_at if found is None else min(found - self._header_bytes, self._to_at)
-        self._skip(CorruptRange(self.ended_at, going_on_at, reason))
-        self.ended_at, self._index = going_on_at, None
+        resume_at = self._to_at if found is None else min(found - self._header_bytes, self._to_at)
+        self._skip(CorruptRange(self.ended_at, resume_at, reason))
+        self.ended_at, self._index = resume_at, None
         return True
 
     def _skip(self, part: CorruptRange) -> None:

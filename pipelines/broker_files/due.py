@@ -1,8 +1,8 @@
 """Compute the due times of imported delayed, timed and half messages (docs/rocketmq/delay-retry-transaction.md 2.3).
 
 A delayed message uses the delivery time in its consume queue entry, or else its store time plus its level's delay. A timed
-message is due at the end of the slot TIMER_OUT_MS, so never early. A half message is due at its born time plus its check
-immunity, which defaults to transactionTimeOut.
+message is due at the end of the timer interval that starts at TIMER_OUT_MS, so never early. An uncommitted (half) message is
+due for its first status check CHECK_IMMUNITY_TIME_IN_SECONDS, by default transactionTimeOut, after it was produced.
 """
 
 from dataclasses import dataclass

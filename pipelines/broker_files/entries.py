@@ -25,7 +25,7 @@ _BLANK = -1
 def walk_entries(
     piece: memoryview, offset: int, left_in_file: int, committed_index: int, index_before: int | None
 ) -> ScanResult:
-    """Scan entries as DLedger's recovery does, and return the start positions of the records inside them.
+    """Scan a buffer of DLedger (Raft) log entries, and return the start positions of the message records inside them.
 
     Args:
         offset: Physical offset of the buffer's first byte, which must be an entry boundary.

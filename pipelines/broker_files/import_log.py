@@ -1,4 +1,4 @@
-"""Plan an import: first the broker's state, then its log in appends that each resume at the store's log end."""
+"""Plan the commits of an import: first the broker's metadata, then its records in resumable batches."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
@@ -17,7 +17,7 @@ from commitlake.pipelines.broker_files.directory import BrokerDirectory
 from commitlake.pipelines.broker_files.due import DelaySettings, DueTimes
 from commitlake.pipelines.broker_files.recovery import first_record
 from commitlake.pipelines.broker_files.rows import SegmentSplit, piece_rows
-from commitlake.pipelines.broker_files.survey import are_short
+from commitlake.pipelines.broker_files.survey import fit_on_driver
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.log.append import append_columns, head_after
 from commitlake.pipelines.log.one_row import last_row
@@ -53,8 +53,8 @@ class BrokerStore:
     therefore capped at the queue ends if recovery truncates the log.
 
     Attributes:
-        heads: Cache of verified log heads, keyed by append number and queue_bounds version. The version is needed because
-            retention moves the log's start by changing only queue_bounds.
+        heads: Cache of the store's verified log and queue offset ranges, keyed by the log's transaction version and the
+            Delta version of `queue_bounds`. Retention changes only the latter.
     """
 
     log: BrokerLog
@@ -71,7 +71,7 @@ class BrokerStore:
 
     @property
     def floors(self) -> dict[str, int]:
-        """How far the broker had delivered scheduled messages and checked transactions, capped at the queue ends."""
+        """The broker's progress in delivering scheduled messages and checking transactions, capped at the queue ends."""
         ends = self.log.queue_ends()
         return {
             name: min(position, ends.get(queue, position)) if (queue := floor_queue(name)) else position
@@ -129,7 +129,7 @@ def plan_import(snapshot: Snapshot, broker: BrokerStore, append_bytes: int) -> P
     """Plan to append the next batch of the broker's records and to update each queue's offset range.
 
     The result has `to_offset` (the end of the imported range), `segments` (the start offsets of those with rows), `head`
-    (the resulting log head) and `bounds_version` (the version of queue_bounds that the plan is based on).
+    (the new log and queue offset ranges) and `bounds_version` (the version of `queue_bounds` that the plan is based on).
     """
     log, head = broker.log, checked_head(snapshot, broker)
     following = log.next_rows(head.next_offset, append_bytes)
@@ -158,7 +158,7 @@ def plan_import(snapshot: Snapshot, broker: BrokerStore, append_bytes: int) -> P
 def read_rows(
     spark: SparkSession, directory: BrokerDirectory, pieces: Sequence[SegmentSplit], waits: DelaySettings
 ) -> DataFrame:
-    """Read splits as `commitlog` rows, with one task per split unless they are small.
+    """Read byte ranges of segment files as `commitlog` rows, with one Spark task per range unless they are small.
 
     Columns that do not come from the record are null.
     """
@@ -181,7 +181,7 @@ def _records(
         for number in numbers:
             yield from piece_rows(directory, pieces[number], columns)
 
-    if are_short(pieces):
+    if fit_on_driver(pieces):
         table: Any = pa.Table.from_batches([*rows(range(len(pieces)))], SCHEMA_WITH_DUE_TIMES)
         return spark.createDataFrame(table.combine_chunks(), schema)
 
@@ -303,7 +303,10 @@ def expect_continuation(snapshot: Snapshot, head: LogHead, log: BrokerLog) -> No
 
 
 def _expect_same_broker(snapshot: Snapshot, last: Row, log: BrokerLog) -> None:
-    """Identify the broker across a gap, where no record can be compared: by the mirrored directory or by its address."""
+    """Raise BadInput if a log that does not overlap the imported one seems to belong to another broker.
+
+    No record can be compared, so the broker is recognized by its directory, or else by the address in its records.
+    """
     first = first_record(log.directory, log.segments[0], RecordChecks())
     settings = settings_now(snapshot)
     if first is None or settings["mirrorOf"] == log.directory.uri:

@@ -12,8 +12,8 @@ from commitlake.pipelines.broker_files.segments import (
     COMMITLOG,
     LOG_PATHS,
     READ_ONLY_PATHS,
-    counted_as_copied,
-    read_only_left_out,
+    ignored_read_only_directories,
+    missing_log_directories,
 )
 
 CONFIG = "config"
@@ -49,12 +49,12 @@ def left_behind(directory: BrokerDirectory, conf: Mapping[str, str]) -> Iterator
             f"{directory.uri} is an interrupted export. It may lack messages, and overdue timers count as delivered. Run "
             "`commitlake export_store` again, then import into an empty store."
         )
-    for path in read_only_left_out(directory, conf):
+    for path in ignored_read_only_directories(directory, conf):
         yield (
             f"{path} is not imported. The broker ignores it too: {READ_ONLY_PATHS} applies only if {LOG_PATHS} lists "
             "several directories."
         )
-    for path in counted_as_copied(directory, conf):
+    for path in missing_log_directories(directory, conf):
         yield (
             f"The log directory {path} does not exist, so its files are assumed to be in {COMMITLOG}. If they are not, "
             "copy them there and import into an empty store."

@@ -51,7 +51,7 @@ def log_warnings(broker: BrokerStore, settings: Settings, invalid_names: Sequenc
 
 
 def corruption_warnings(log: BrokerLog) -> Iterator[str]:
-    """Yield warnings about corrupt ranges, displaced records and torn records."""
+    """Yield warnings about corrupt byte ranges, records with a wrong stored offset, and partially written records."""
     damaged = log.damage()
     for damage in damaged[:LISTED]:
         hold = "hold no record" if damage.parts == 1 else f"have {damage.parts} parts that hold no record"

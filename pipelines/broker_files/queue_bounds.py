@@ -23,7 +23,7 @@ from commitlake.pipelines.rocketmq.settings import INT_MAX, LONG_MAX
 _QUEUE = re.compile(r"[0-9]{1,10}")
 # A broker's recovery checks only this many trailing files per queue.
 RECOVERED_FILES = 3
-UNITS_AT_ONCE = 64 * 1024
+ENTRIES_PER_READ = 64 * 1024
 # Up to this many queues, reading on the driver is cheaper than a Spark job.
 QUEUES_ON_THE_DRIVER = 64
 
@@ -163,8 +163,8 @@ def _last_written(directory: BrokerDirectory, path: str, files: list[FileEntry])
         units = files[index].size_bytes // UNIT_BYTES
         with directory.open(f"{path}/{files[index].name}") as file:
             valid = 0
-            for from_unit in range(0, units, UNITS_AT_ONCE):
-                found = file_units(file, from_unit, UNITS_AT_ONCE)
+            for from_unit in range(0, units, ENTRIES_PER_READ):
+                found = file_units(file, from_unit, ENTRIES_PER_READ)
                 bad = np.flatnonzero(~_is_entry(found))
                 valid = from_unit + (int(bad[0]) if len(bad) else len(found))
                 if len(bad):
@@ -181,8 +181,8 @@ def _is_entry(units: npt.NDArray) -> npt.NDArray[np.bool_]:
 def _before(directory: BrokerDirectory, path: str, units: int, log_end: int) -> int:
     """Count a file's leading entries that point before `log_end`."""
     with directory.open(path) as file:
-        for from_unit in range(0, units, UNITS_AT_ONCE):
-            found = file_units(file, from_unit, min(UNITS_AT_ONCE, units - from_unit))
+        for from_unit in range(0, units, ENTRIES_PER_READ):
+            found = file_units(file, from_unit, min(ENTRIES_PER_READ, units - from_unit))
             cut = np.flatnonzero((found["physical_offset"] >= log_end) | ~_is_entry(found))
             if len(cut):
                 return from_unit + int(cut[0])

@@ -58,7 +58,10 @@ class QueueEntries:
     def tags_codes(
         self, queue_id: Longs, queue_offset: Longs, physical_offset: Longs, size_bytes: Longs
     ) -> tuple[Longs, npt.NDArray[np.bool_]]:
-        """Return each row's tags code, and a mask of the rows whose queue entry exists and points at the row."""
+        """Look up the tag-hash field of each record's queue entry, which holds the due time of a delayed message.
+
+        Also returns a mask of the records whose entry exists and points back at them.
+        """
         tags_code = np.zeros(len(queue_id), np.int64)
         is_there = np.zeros(len(queue_id), bool)
         for queue in np.unique(queue_id):

@@ -1,7 +1,7 @@
 """Locate, validate and decode commit log records in a buffer (docs/rocketmq/store.md 1.2).
 
-A piece is the part of a segment that is in memory. Only finding the record boundaries needs a Python loop; the fields are
-decoded with vectorized reads.
+Only finding the record boundaries needs a Python loop; the fields are decoded with vectorized reads. Throughout, `piece` is
+the buffer: a few megabytes of a segment file.
 """
 
 import struct

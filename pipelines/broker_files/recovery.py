@@ -47,7 +47,7 @@ class RecoveryRules:
 
 @dataclass(frozen=True)
 class FlushCheckpoint:
-    """The store times up to which the log, queues and index were flushed; 0 if there is no checkpoint."""
+    """The message timestamps up to which a broker had flushed its log, queues and index; 0 without a checkpoint."""
 
     log_ms: int = 0
     queues_ms: int = 0
@@ -59,7 +59,7 @@ class FlushCheckpoint:
         return cls(*struct.unpack_from(">qqq", content.ljust(24, b"\0")))
 
     @property
-    def sound_ms(self) -> int:
+    def durable_ms(self) -> int:
         return max(0, min(self.log_ms, self.queues_ms) - CHECKPOINT_SLACK_MS)
 
 
@@ -81,7 +81,7 @@ def first_recovered(
             continue
         if rules.index_is_safe and first.store_timestamp > checkpoint.index_ms:
             continue
-        if was_aborted and first.store_timestamp <= checkpoint.sound_ms:
+        if was_aborted and first.store_timestamp <= checkpoint.durable_ms:
             return index
         if not was_aborted and first.physical_offset <= queues_end:
             return index
@@ -126,17 +126,17 @@ class LogEnd:
 
     Attributes:
         offset: The log end offset.
-        cut_reason: Why recovery truncated the log here; None if only zeros follow.
+        truncation_reason: Why recovery truncated the log here; None if only zeros follow.
         left_out: Why later data cannot be imported yet, such as uncommitted DLedger entries or a write in progress.
     """
 
     offset: int
-    cut_reason: str | None = None
+    truncation_reason: str | None = None
     left_out: str | None = None
 
     @property
     def truncated_at(self) -> int | None:
-        return None if self.cut_reason is None else self.offset
+        return None if self.truncation_reason is None else self.offset
 
 
 def log_end(surveys: Sequence[SegmentSurvey]) -> LogEnd:

@@ -19,8 +19,8 @@ class SegmentSplit(InputPartition):
 
     Attributes:
         from_offset: Must be a record boundary.
-        skip_damage: Whether to skip invalid data. If not, the split was valid when surveyed and must still be.
-        is_surveyed: Whether records must reach `to_offset`. If not, the split ends at its last record.
+        skip_damage: Skip invalid data instead of stopping at it.
+        is_surveyed: An earlier scan found records up to `to_offset`, so stopping sooner means that the file changed.
     """
 
     segment: Segment

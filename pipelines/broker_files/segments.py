@@ -117,14 +117,14 @@ def log_directories(directory: BrokerDirectory, conf: Mapping[str, str]) -> list
     )
 
 
-def read_only_left_out(directory: BrokerDirectory, conf: Mapping[str, str]) -> list[str]:
+def ignored_read_only_directories(directory: BrokerDirectory, conf: Mapping[str, str]) -> list[str]:
     """Return the non-empty directories of readOnlyCommitLogStorePaths that the broker ignores."""
     is_read = group_directory(directory, conf) is not None or len(_named_directories(conf, LOG_PATHS)) > 1
     found = [] if is_read else _named_directories(conf, READ_ONLY_PATHS)
     return [path for path in found if directory.entries(path)]
 
 
-def counted_as_copied(directory: BrokerDirectory, conf: Mapping[str, str]) -> list[str]:
+def missing_log_directories(directory: BrokerDirectory, conf: Mapping[str, str]) -> list[str]:
     """Return the missing log directories whose files are assumed to have been copied to `commitlog`."""
     several = _named_directories(conf, LOG_PATHS)
     named = [*several, *_named_directories(conf, READ_ONLY_PATHS)] if len(several) > 1 else several

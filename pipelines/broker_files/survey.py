@@ -1,4 +1,4 @@
-"""Survey segments before importing them: find the valid records, the split boundaries and the queue offset ranges."""
+"""Scan segment files before an import, to find the valid records, task boundaries and queue offset ranges."""
 
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -25,7 +25,7 @@ BYTES_ON_THE_DRIVER = 4 * 1024 * 1024
 
 
 class QueueExtent(NamedTuple):
-    """A queue's records in one segment: their offset range, the offsets they occupy, and the first one's position."""
+    """The queue offset range, message count and first physical offset of one queue's records within one segment."""
 
     topic: str
     queue_id: int
@@ -41,16 +41,16 @@ class SegmentSurvey:
 
     Attributes:
         from_offset: Where the scan started.
-        end_offset: The end of the last valid record, which is also the position of a blank record.
+        end_offset: The end of the last valid record, where any end-of-segment padding starts.
         stopped: Why the scan ended; see RecordChain.
         reason: Description of the invalid data at `end_offset`.
         rest_is_zero: Whether the file is unwritten from `end_offset` on.
         records: The number of valid records.
         displaced: The number of records whose stored offset differs from their position.
-        torn: The number of torn records, the first of which is at `first_torn`.
+        torn: The number of partially written records, the first of which is at `first_torn`.
         borders: Possible split boundaries: the first record or entry, then one per `border_bytes`.
         skipped: The corrupt ranges that were skipped.
-        queues: The extent of each queue, without the records of deleted topics.
+        queues: The offset range of each queue, without the records of deleted topics.
         last_store_timestamp: The latest store time; 0 if there are no records.
     """
 
@@ -94,7 +94,7 @@ class SurveyTask:
     deleted: Mapping[str, int] = field(default_factory=dict)
 
 
-def are_short(parts: Iterable[SurveyTask | SegmentSplit]) -> bool:
+def fit_on_driver(parts: Iterable[SurveyTask | SegmentSplit]) -> bool:
     """Return whether the ranges are small enough to read on the driver."""
     return sum(part.to_offset - part.from_offset for part in parts) <= BYTES_ON_THE_DRIVER
 
@@ -103,7 +103,7 @@ def survey_segments(
     spark: SparkSession, directory: BrokerDirectory, tasks: Sequence[SurveyTask]
 ) -> list[SegmentSurvey]:
     """Scan and validate segment files in parallel, one task each, and collect a summary of each."""
-    if are_short(tasks):
+    if fit_on_driver(tasks):
         return [survey(directory, task) for task in tasks]
 
     def survey_tasks(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -140,8 +140,8 @@ def survey(directory: BrokerDirectory, task: SurveyTask) -> SegmentSurvey:
             in_zeros = offset[ends_in_zero(fields)]
             torn += len(in_zeros)
             first_torn = int(in_zeros[0]) if first_torn is None and len(in_zeros) else first_torn
-            of_a_calendar = fields.store_timestamp[fields.store_timestamp <= LAST_MS]
-            last_store_timestamp = int(of_a_calendar.max(initial=last_store_timestamp))
+            valid_timestamps = fields.store_timestamp[fields.store_timestamp <= LAST_MS]
+            last_store_timestamp = int(valid_timestamps.max(initial=last_store_timestamp))
             extents.append(_queue_extents(fields, offset, task.deleted))
             border = int(offset[0]) - task.segment.header_bytes
             if not borders or border >= borders[-1] + task.border_bytes:

@@ -1,8 +1,8 @@
 """Plan the exactly-once delivery of due delayed and timed messages to their target topics.
 
-Due messages come from `parked`, which is sorted by due time, and from appends that are not dispatched yet. A message is
-settled if a later row claims it, or if an imported broker had settled it. See docs/rocketmq/delay-retry-transaction.md
-1.3 to 1.5, 2.3, 2.4 and 3.
+Due messages come from `parked`, an index of scheduled messages by due time, and from log rows that are not indexed yet. A
+message is skipped if a later log row names it as its source, or if a broker delivered it before the import. See
+docs/rocketmq/delay-retry-transaction.md 1.3 to 1.5, 2.3, 2.4 and 3.
 """
 
 from collections.abc import Sequence
@@ -51,7 +51,7 @@ FOLLOWER = "deliver"
 DELIVER, HOP = "deliver", "hop"
 WAITING_KINDS = ("schedule", "timer")
 # Above this many rows, a separate claim lookup is faster than a join in the main query.
-MANY = 500_000
+SEPARATE_CLAIM_LOOKUP_ROWS = 500_000
 # Pending rows to read per batch when searching for the next due time.
 NEXT_DUE_PAGE = 1_000
 # The maximum size of the properties TIMER_ENQUEUE_MS and TIMER_DEQUEUE_MS together.
@@ -63,8 +63,8 @@ class DeliveryCursor:
     """Where a delivery that needs several commits resumes: messages up to (due_ms, physical_offset) are done.
 
     Attributes:
-        first_append: The log's last append when the run started. Later appends may contain messages due before the
-            cursor, which the next run delivers.
+        first_append: The log's transaction version when the run started. Later commits may add messages due before
+            the cursor, which the next run delivers.
     """
 
     due_ms: int
@@ -85,9 +85,9 @@ def plan_deliver(
         after: The cursor from the run's previous append.
 
     Returns:
-        A plan whose result has `delivered` (excluding POP checkpoints and acknowledgements), `hops` (moves to the next
-        level of a list), `skipped` (settled by rule, without a target topic, or too large), `too_large` (see CopyPlan;
-        left out so that they do not block other messages) and `stopped` (the next cursor, or None when done).
+        A plan whose result has `delivered` (excluding POP checkpoints and acknowledgements), `hops` (messages that began
+        the next stage of a multi-level delay), `skipped` (such as cancelled timers), `too_large` (oversized messages,
+        left out so that they do not block others) and `stopped` (the next cursor, or None when done).
     """
     known = seen_by(snapshot, FOLLOWER)
     candidates = due_messages(snapshot, now_ms, known)
@@ -106,15 +106,15 @@ def plan_deliver(
     snapshot.preload(PROGRESS)
     # Earlier runs read nothing due after their clock, so this run's only chunk contains its timer slots completely.
     is_whole = after is None and is_last and chunk.column("due_ms")[0].as_py() > known.clock_ms
-    chosen, left = _decided(chunk), None
-    if chunk.num_rows > MANY and _only_claims_settle(snapshot, chunk, is_whole):
+    chosen, left = _delivery_order(chunk), None
+    if chunk.num_rows > SEPARATE_CLAIM_LOOKUP_ROWS and _only_claims_settle(snapshot, chunk, is_whole):
         chosen = unclaimed_of_many(snapshot, chosen, SETTLE)
     else:
         left = with_rules(snapshot, chunk, is_whole).select(
             "source_offset", F.col("due_ms").alias("order"), "is_settled"
         )
     settings = snapshot.store.settings
-    levels = settings.delay_levels_ms if _some_have_lists(snapshot, chunk) else None
+    levels = settings.delay_levels_ms if _has_level_lists(snapshot, chunk) else None
     precision_ms = settings["timerPrecisionMs"]
     planned = plan_copies(
         snapshot,
@@ -165,12 +165,12 @@ def due_messages(snapshot: Snapshot, now_ms: int, since: ClockProgress) -> DataF
 
 
 def log_time_ms(snapshot: Snapshot, now_ms: int) -> int:
-    """Return the earliest store time of the next append: the later of the clock and the log's last store time."""
+    """Return the timestamp for new log rows: the clock, or the log's latest timestamp if that is later."""
     return max(now_ms, read_head(snapshot).last_store_timestamp)
 
 
 def _due_by_log_time(snapshot: Snapshot, now_ms: int, log_ms: int) -> DataFrame:
-    """Return level-delayed rows that were stored by a clock ahead of this one and are due by that clock.
+    """Return delayed messages that are not due by this machine's clock, but are by the faster clock that wrote them.
 
     This handles clock skew between machines. The log's last store time shows how far the faster clock has advanced.
     """
@@ -187,7 +187,7 @@ def _too_far(snapshot: Snapshot, log_ms: int, since: ClockProgress) -> DataFrame
 
 
 def is_too_far(snapshot: Snapshot, log_ms: int) -> Column:
-    """Return whether an imported row's remaining delay exceeds its level's delay, which makes it due immediately (1.3).
+    """Return whether an imported message would wait longer than its delay level allows. A broker delivers it at once.
 
     This happens if the broker used different delay levels. Rows that a commitlake store appended or exported keep their
     due times even if the levels change; an export has already applied this rule.
@@ -205,9 +205,9 @@ def is_too_far(snapshot: Snapshot, log_ms: int) -> Column:
     return is_scheduled & is_of_a_broker & is_further
 
 
-def _decided(chunk: pa.Table) -> pa.Table:
+def _delivery_order(chunk: pa.Table) -> pa.Table:
     """Reduce due messages to their offset, delivery order and a flag that skips those without a target topic."""
-    columns = {"source_offset": "source_offset", "order": "due_ms", "is_settled": "goes_nowhere"}
+    columns = {"source_offset": "source_offset", "order": "due_ms", "is_settled": "has_no_target"}
     return pa.table({name: chunk.column(column) for name, column in columns.items()})
 
 
@@ -221,16 +221,16 @@ def _only_claims_settle(snapshot: Snapshot, chunk: pa.Table, is_whole: bool) -> 
 def with_rules(snapshot: Snapshot, chunk: pa.Table, is_whole: bool) -> DataFrame:
     """Drop the messages that this store has already delivered, and flag with `is_settled` others that need no delivery.
 
-    These are cancelled timers, the cancellations themselves, rows that target the half topic or no topic, and rows that an
-    imported broker had settled.
+    These are cancelled timers, the cancellations themselves, messages without a valid target topic, and messages that a
+    broker delivered before the import.
 
     Args:
         chunk: Rows with the columns of `to_settle`.
-        is_whole: Whether `chunk` has every row of its timer slots. If not, a row outside it may be a cancellation.
+        is_whole: Whether `chunk` has every timer message with its due times. If not, cancellations are looked up too.
     """
     spans = spans_of_offsets(chunk.column("source_offset").to_numpy())
     rows = unclaimed(snapshot, snapshot.store.spark.createDataFrame(chunk.combine_chunks()), spans)
-    settled = F.col("goes_nowhere")
+    settled = F.col("has_no_target")
     is_cancel = F.col("cancels").isNotNull()
     cancels = None
     if not is_whole:
@@ -255,9 +255,9 @@ def with_rules(snapshot: Snapshot, chunk: pa.Table, is_whole: bool) -> DataFrame
 
 
 def _cancels_in_time_of(snapshot: Snapshot, chunk: pa.Table) -> DataFrame:
-    """Return all timer cancellations within the due time range of the sorted `chunk`, with the columns of `to_settle`.
+    """Return the timer cancellations whose due times fall within those of `chunk`, which is sorted by due time.
 
-    A slot may span several appends, and a message may arrive after its cancellation was processed.
+    A message and its cancellation have the same due time, but may be processed in different batches or runs.
     """
     times = chunk.column("due_ms")
     is_near = F.col("due_ms").between(times[0].as_py(), times[-1].as_py())
@@ -265,7 +265,7 @@ def _cancels_in_time_of(snapshot: Snapshot, chunk: pa.Table) -> DataFrame:
     return parked_rows(snapshot, is_near & is_cancel).select(*to_settle())
 
 
-def _some_have_lists(snapshot: Snapshot, parked: pa.Table) -> bool:
+def _has_level_lists(snapshot: Snapshot, parked: pa.Table) -> bool:
     """Return whether any of the messages waits through a sequence of delay levels (a level list).
 
     Level lists are rare, and their expressions generate more code than the JVM compiles, so most plans omit them.
@@ -294,7 +294,7 @@ def delivered_copies(
     topic, queue_id = real_place(properties)
     returning = rows.withColumns({"real_topic": topic, "real_queue_id": queue_id, "claim": F.lit(SETTLE)})
     has_target = F.col("real_topic").isNotNull() & F.col("real_queue_id").isNotNull()
-    goes_on = ~F.col("is_settled") & has_target
+    is_deliverable = ~F.col("is_settled") & has_target
     stored = clamp_time(F.col("store_timestamp"))
     enqueued = stored - F.pmod(stored, F.lit(precision_ms))
     timed = F.concat(
@@ -307,7 +307,7 @@ def delivered_copies(
     back = F.when((F.col("topic") == TIMER_TOPIC) & has_room, timed)
     if levels_ms is None:
         return copies_of(
-            returning.withColumn("purpose", F.when(goes_on, DELIVER)),
+            returning.withColumn("purpose", F.when(is_deliverable, DELIVER)),
             {
                 "topic": F.col("real_topic"),
                 "queue_id": F.col("real_queue_id"),
@@ -321,7 +321,7 @@ def delivered_copies(
     rest = rest_of(F.col("left_levels"), F.col("hop"))
     hopping = delayed_properties(properties, level, rest, F.col("real_topic"), F.col("real_queue_id"))
     return copies_of(
-        steps.withColumn("purpose", F.when(goes_on, F.when(is_hop, HOP).otherwise(DELIVER))),
+        steps.withColumn("purpose", F.when(is_deliverable, F.when(is_hop, HOP).otherwise(DELIVER))),
         {
             "topic": F.when(is_hop, SCHEDULE_TOPIC).otherwise(F.col("real_topic")),
             "queue_id": F.when(is_hop, level - 1).otherwise(F.col("real_queue_id")),
@@ -385,7 +385,7 @@ def _follows(due_ms: int, physical_offset: int) -> Column:
 def to_settle() -> list[Column]:
     """Return the few columns needed to decide whether a scheduled message still has to be delivered.
 
-    The columns are `source_offset`, `claim`, `due_ms`, `kind` and `goes_nowhere` (no valid target topic). Timers also have
+    The columns are `source_offset`, `claim`, `due_ms`, `kind` and `has_no_target` (no valid target topic). Timers also have
     `named` (the hash of their cancellation key) and `cancels` (the hash of the key that they cancel).
     """
     is_timer = F.col("kind") == "timer"
@@ -395,7 +395,7 @@ def to_settle() -> list[Column]:
         F.lit(SETTLE).alias("claim"),
         F.col("due_ms"),
         F.col("kind"),
-        (F.col("real_topic").isNull() | (F.col("real_topic") == HALF_TOPIC)).alias("goes_nowhere"),
+        (F.col("real_topic").isNull() | (F.col("real_topic") == HALF_TOPIC)).alias("has_no_target"),
         F.when(is_timer & name.isNotNull(), F.xxhash64(name)).alias("named"),
         F.when(is_timer & F.col("cancels").isNotNull(), F.xxhash64("cancels")).alias("cancels"),
     ]

@@ -1,4 +1,4 @@
-"""Find the delayed and timed messages that a broker had already settled before it was imported."""
+"""Find the scheduled messages that a broker delivered or cancelled before the import, so that they are not repeated."""
 
 from collections.abc import Mapping
 
@@ -56,7 +56,9 @@ def settled_by_import(
         & (slot < floors.get("timer:read_time_ms", 0))
     )
     beyond = of_import.where(~below)
-    settled = of_import.where(below).select("source_offset").unionByName(_back_in_topic(snapshot, beyond))
+    settled = (
+        of_import.where(below).select("source_offset").unionByName(_delivered_by_broker(snapshot, beyond))
+    )
     slots = chunk.filter(pc.equal(chunk.column("kind"), "timer")).column("due_ms")
     if len(slots):
         times = pc.min_max(slots).as_py()
@@ -68,7 +70,7 @@ def settled_by_import(
 
 
 def roll_times() -> Column:
-    """Return how often a broker rolled (re-appended) a timed message. Its timer covers only two days (2.5)."""
+    """Return how often a broker re-appended a timed message that was due beyond its timer's two-day window."""
     return F.coalesce(property_value(F.col("properties"), "TIMER_ROLL_TIMES").try_cast("int"), F.lit(0))
 
 
@@ -76,7 +78,7 @@ def _settled_in_the_timer(timed: DataFrame, rows: DataFrame) -> DataFrame:
     """Return the timed messages that the broker had rescheduled as a new record, or cancelled by unique key alone.
 
     Args:
-        timed: All imported log rows of the same timer slots.
+        timed: All imported timer messages in the candidates' range of due times.
         rows: Candidates with `source_offset`, `due_ms`, `real_topic`, `unique_key`, `born_timestamp` and `roll_times`.
     """
     properties = F.col("properties")
@@ -101,7 +103,7 @@ def _settled_in_the_timer(timed: DataFrame, rows: DataFrame) -> DataFrame:
     return is_rolled.select("source_offset").unionByName(is_cancelled.select("source_offset"))
 
 
-def _back_in_topic(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
+def _delivered_by_broker(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
     """Return the offsets of scheduled messages that the imported log already shows as delivered to their topic.
 
     Uses the rule of the `scheduled_messages` view. The key index only narrows the scan, because it also contains KEYS

@@ -1,4 +1,4 @@
-"""Level lists: delays composed of several consecutive delay levels.
+"""Compose an arbitrary delay from a sequence of RocketMQ's fixed delay levels, called a level list.
 
 Implements docs/rocketmq/delay-retry-transaction.md 3, with the corrections in 3.5.
 """
@@ -18,8 +18,7 @@ LONGEST_DAY_HOURS = 48
 def decomposition(seconds: int, levels_ms: tuple[int, ...]) -> tuple[int, ...] | None:
     """Return delay levels that add up to `seconds`, or None if the levels cannot express it.
 
-    Covers the seconds, then the minutes, then the hours, each greedily from the largest level. The level table in
-    section 3.1 gives the lists in 3.2.
+    Covers the seconds, then the minutes, then the hours, each greedily from the largest level.
 
     >>> decomposition(62, (1_000, 60_000))
     (1, 1, 2)
@@ -39,7 +38,9 @@ def decomposition(seconds: int, levels_ms: tuple[int, ...]) -> tuple[int, ...] |
     return tuple(levels)
 
 
-def lists_of_parts(levels_ms: tuple[int, ...]) -> tuple[list[str | None], list[str | None], list[str | None]]:
+def level_lists_by_unit(
+    levels_ms: tuple[int, ...],
+) -> tuple[list[str | None], list[str | None], list[str | None]]:
     """Precompute the delay levels that add up to each number of seconds, minutes and hours; None if there are none."""
 
     def text(seconds: int) -> str | None:
@@ -80,7 +81,7 @@ TIME_OF_DAY_PATTERN = r"\A([01][0-9]|2[0-3]):([0-5][0-9]):([0-5][0-9])\z"
 
 def list_until(seconds: Column, levels_ms: Sequence[int]) -> Column:
     """Return comma-terminated delay levels that add up to `seconds`, or null if no combination does."""
-    parts = lists_of_parts(tuple(levels_ms))
+    parts = level_lists_by_unit(tuple(levels_ms))
     indexes = (seconds % 60, F.floor(seconds / 60) % 60, F.floor(seconds / 3600))
     return F.concat(
         *[

@@ -66,7 +66,7 @@ def deliver(context: JobContext) -> DeliverResult:
 
 
 def _revive(context: JobContext) -> tuple[int, int | None]:
-    """Revive unacknowledged POP messages, and return their number and the time at which the next ones are due."""
+    """Redeliver unacknowledged POP messages, and return their number and the time at which the next ones are due."""
     revived = 0
     while True:
         part = context.commit(lambda snapshot: plan_revive(snapshot, context.now_ms, context.run_id)).result

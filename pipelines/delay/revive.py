@@ -43,8 +43,8 @@ def plan_revive(snapshot: Snapshot, now_ms: int, run_id: str, limit: int = MAX_C
     """Plan to redeliver up to `limit` messages that POP consumers did not acknowledge within the visibility timeout.
 
     The result has `revived`, `missing` (messages that are no longer in the log, and unreadable checkpoints), `too_large`
-    (see CopyPlan), `next_due_ms` (when the next checkpoint expires) and `has_more`. The last plan's `processed` holds the
-    revive group's new offsets, to be committed after it.
+    (oversized messages), `next_due_ms` (when the next visibility timeout ends) and `has_more`. In the last plan, `processed`
+    has the offsets up to which the POP checkpoints have been handled; the caller commits them afterwards.
     """
     result: dict[str, Any] = {
         "revived": 0, "missing": 0, "too_large": (), "next_due_ms": None, "has_more": False, "processed": {}

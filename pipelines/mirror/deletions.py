@@ -1,8 +1,8 @@
 """Apply a broker's topic deletions to the store.
 
-The watermark `deleted:TOPIC` keeps the topic's old rows out of the queues. If the store already has rows, its queue bounds,
-consumer offsets and consume queues must be corrected too. That takes several commits, so the watermark is committed together
-with a `resetting:TOPIC` marker, which is removed last. An interrupted import resumes from the marker.
+The row `deleted:TOPIC` of the `floors` table holds the log offset before which the topic's messages belong to no queue. If
+the store already has messages, its queue offset ranges, consumer offsets and consume queues must be corrected too. That
+takes several commits, so a `resetting:TOPIC` row is written first and removed last. An interrupted import resumes from it.
 """
 
 from collections.abc import Mapping

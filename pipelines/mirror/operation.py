@@ -87,7 +87,7 @@ def import_store(
 
 
 class BrokerImport:
-    """Runs `import_store` any number of times with the same arguments, without repeating unchanged notices."""
+    """An import that can run repeatedly, as with `--every`. It does not log a warning that its previous run logged."""
 
     def __init__(
         self,
@@ -134,9 +134,8 @@ class BrokerImport:
         valid, invalid_names = config.with_valid_names(context.store.settings)
         broker = BrokerStore(log, valid)
         if self._follow:
-            checked_head(
-                context.store.snapshot(), broker
-            )  # never mark a store that cannot follow this broker
+            # Raises if the store cannot continue this broker's log, before it is marked as a mirror.
+            checked_head(context.store.snapshot(), broker)
             context.commit(lambda snapshot: plan_mirror_of(snapshot, self.directory.uri))
         self._warn(losses.skipped_config(config, invalid_names))
         self._report_ignored(valid)
@@ -203,7 +202,7 @@ class BrokerImport:
             )
 
     def _import(self, broker: BrokerStore) -> tuple[int, int]:
-        """Append up to the broker's log end, and return the numbers of rows and of segments with rows."""
+        """Import all remaining records. Return their count and the number of segment files that contained them."""
         context, log = self._context, broker.log
         messages, segments, imported_to = 0, set[int](), None
         with context.progress("importing", log.end.offset - log.start_offset, "bytes") as advance:
@@ -218,10 +217,10 @@ class BrokerImport:
         return messages, len(segments)
 
     def _apply_deletions(self, broker: BrokerStore) -> bool:
-        """Apply the topic deletions that the next append reveals, and return whether there were any."""
+        """Check the next batch of records for topics that the broker deleted, and return whether any were newly recorded."""
         context, log = self._context, broker.log
         head = checked_head(context.store.snapshot(), broker)
-        log.next_rows(head.next_offset, APPEND_BYTES)  # surveys that append's segments
+        log.next_rows(head.next_offset, APPEND_BYTES)  # scans the batch's segments
         log.detect_deleted_topics(broker.config.topics, head)
         if not log.deleted:
             return False
@@ -260,10 +259,10 @@ class BrokerImport:
             self._info(
                 f"Data from offset {log.end.offset} on is left for a later import: {log.end.left_out}."
             )
-        if log.end.cut_reason is not None:
+        if log.end.truncation_reason is not None:
             self._warn(
                 [
-                    f"The log is truncated at {log.end.offset}, as in the broker's recovery: {log.end.cut_reason}."
+                    f"The log is truncated at {log.end.offset}, as in the broker's recovery: {log.end.truncation_reason}."
                 ]
             )
 

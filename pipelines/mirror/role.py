@@ -1,4 +1,4 @@
-"""The mirror role, kept in the setting `mirrorOf`: absent at first, the broker's directory, then empty after `promote`."""
+"""Record whether a store mirrors a live broker. The setting `mirrorOf` names its directory, and is empty after `promote`."""
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.store.plan import Plan

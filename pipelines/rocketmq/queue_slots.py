@@ -30,7 +30,7 @@ _WHOLE_NUMBER = r"\A[+-]?[0-9]{1,18}\z"
 
 
 def has_queue_slot() -> Column:
-    """Return whether a log row belongs to a queue: it is plain or committed, and its queue offset is valid."""
+    """Return whether a log row belongs to a queue: its offset is valid, and it is not uncommitted or rolled back."""
     is_in_queue = F.col("sys_flag").bitwiseAND(TRANSACTION_BITS).isin(*HAVE_A_SLOT)
     # queue_bounds reserves the empty topic for the log itself.
     return is_in_queue & F.col("queue_offset").between(0, LAST_OFFSET) & (F.col("topic") != LOG_TOPIC)
@@ -53,13 +53,13 @@ def next_in_queue() -> Column:
 def records_with_queue_slot(
     sys_flag: npt.NDArray[np.int64], queue_offset: npt.NDArray[np.int64], topic_bytes: npt.NDArray[np.int64]
 ) -> npt.NDArray[np.bool_]:
-    """NumPy version of `has_queue_slot` for records in a broker's file. `topic_bytes` holds the topic lengths."""
+    """Return a mask of the records in a broker's file that belong to a queue. `topic_bytes` holds the topic lengths."""
     is_in_queue = np.isin(sys_flag & TRANSACTION_BITS, HAVE_A_SLOT)
     return is_in_queue & (queue_offset >= 0) & (queue_offset <= LAST_OFFSET) & (topic_bytes > 0)
 
 
 def slots_of_batches(properties: pa.Array) -> npt.NDArray[np.int64]:
-    """NumPy version of `slots_taken` for inner batches in a broker's file, given their raw properties."""
+    """Return the number of messages in each batch record of a broker's file, given the records' raw properties."""
     number = whole_numbers(pc.struct_field(pc.extract_regex(properties, _INNER_NUM), "value"), 1)
     return np.where((number >= 1) & (number <= MOST_IN_A_BATCH), number, 1)
 

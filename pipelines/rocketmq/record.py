@@ -53,20 +53,20 @@ def is_ipv6(host: Column) -> Column:
 
 
 def with_host_bits(sys_flag: Column, born_host: Column, store_host_is_ipv6: bool) -> Column:
-    """Set the two IPv6 bits of sys_flag according to the born host and the store host (1.6)."""
+    """Set the two bits of sys_flag that mark the producer's and the broker's addresses as IPv6."""
     kept = sys_flag.bitwiseAND(~(BORN_HOST_IPV6 | STORE_HOST_IPV6))
     born = F.when(is_ipv6(born_host), F.lit(BORN_HOST_IPV6)).otherwise(0)
     return kept.bitwiseOR(born).bitwiseOR(F.lit(STORE_HOST_IPV6 if store_host_is_ipv6 else 0))
 
 
 def with_store_host_bit(sys_flag: Column, store_host: str) -> Column:
-    """Set the store host's IPv6 bit of sys_flag, for a row derived from one that another host stored (1.6)."""
+    """Set or clear the bit of sys_flag that marks the broker's address as IPv6, to match `store_host`."""
     bit = STORE_HOST_IPV6 if store_host.startswith("[") else 0
     return sys_flag.bitwiseAND(~STORE_HOST_IPV6).bitwiseOR(F.lit(bit))
 
 
 def v2_bytes(topic: Column) -> Column:
-    """Return 1 if the topic needs the extra length byte of a V2 record, otherwise 0 (1.4)."""
+    """Return 1 if the topic name is so long that the record needs a second byte for its length, otherwise 0."""
     # The byte length is known but characters must be counted, so test bytes first.
     is_v2 = (F.octet_length(topic) > V1_TOPIC_CHARS) & (F.length(topic) > V1_TOPIC_CHARS)
     return F.when(is_v2, F.lit(1)).otherwise(0)
@@ -79,7 +79,7 @@ def size_bytes(
     born_host: Column | None,
     store_host_is_ipv6: bool,
 ) -> Column:
-    """Return the record size in bytes (1.3). A `born_host` of None means the store's own host."""
+    """Return a message's size in a RocketMQ log file, in bytes. A `born_host` of None means the store's own address."""
     fixed = F.lit(FIXED_BYTES + (IPV6_EXTRA_BYTES if store_host_is_ipv6 else 0))
     if born_host is None:
         fixed = fixed + (IPV6_EXTRA_BYTES if store_host_is_ipv6 else 0)
@@ -89,5 +89,5 @@ def size_bytes(
 
 
 def body_crc(body: Column) -> Column:
-    """Return the CRC-32 of the stored body with its highest bit cleared; 0 for an empty body (1.7)."""
+    """Return the CRC-32 of the stored body with its highest bit cleared; 0 for an empty body."""
     return F.crc32(body).bitwiseAND(F.lit(0x7FFFFFFF).cast("long")).cast("int")

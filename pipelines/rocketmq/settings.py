@@ -290,34 +290,34 @@ class Settings:
 
     @property
     def without_effect(self) -> list[str]:
-        """Explicit RocketMQ settings that no job reads."""
-        return [name for name in self._not_acting if name not in RECOVERY_SETTINGS]
+        """The names of the configured RocketMQ settings that have no effect in commitlake."""
+        return [name for name in self._unsupported_names if name not in RECOVERY_SETTINGS]
 
     @property
-    def of_an_import(self) -> list[str]:
-        """Explicit settings that only an import reads."""
-        return [name for name in self._not_acting if name in RECOVERY_SETTINGS]
+    def import_only(self) -> list[str]:
+        """The names of the configured settings that affect only how an import recovers a broker's log."""
+        return [name for name in self._unsupported_names if name in RECOVERY_SETTINGS]
 
     @property
     def ignored_setting_notices(self) -> list[str]:
-        """Messages that list the explicit settings which do not affect normal operation."""
+        """Log lines that tell the user which configured settings have no effect, or affect only imports."""
         return [
             f"{what}: {', '.join(names)}"
             for what, names in (
                 ("kept, but without effect here", self.without_effect),
-                ("kept, and read by import_store alone", self.of_an_import),
+                ("kept, and read by import_store alone", self.import_only),
             )
             if names
         ]
 
     @property
-    def _not_acting(self) -> list[str]:
+    def _unsupported_names(self) -> list[str]:
         return sorted(name for name in self.given if OLD_SPELLINGS.get(name, name) not in SETTINGS)
 
     def differences(self, requested: "Settings") -> list[str]:
         """Describe each setting that differs in `requested`. An explicit default equals an absent setting."""
         acting = [(name, self[name], requested[name]) for name in sorted(SETTINGS)]
-        kept = sorted(set(self._not_acting) | set(requested._not_acting))
+        kept = sorted(set(self._unsupported_names) | set(requested._unsupported_names))
         others = [(name, self.given.get(name, "not set"), requested.given.get(name, "none")) for name in kept]
         return [
             f"{name} is {here}, requested {there}" for name, here, there in acting + others if here != there

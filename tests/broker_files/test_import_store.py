@@ -307,7 +307,8 @@ def test_a_file_that_changes_between_the_look_and_the_reading_stops_the_import(
         "import_store failed: "
     )  # which an error of an executor has
     assert told.startswith(f"commitlog/{file.name} changed while it was read: ")
-    assert "2265" in told and "2482" in told
+    assert "2265" in told
+    assert "2482" in told
     assert bodies(store) == []
     file.write_bytes(sound)
     assert commitlake("import_store", "--store", store.uri, "--from", broker).exit_status == 0

@@ -142,7 +142,7 @@ def test_a_tail_that_was_half_written_is_cut(spark: SparkSession, broker: Broker
     log = broker.with_queue(19).aborted(STORED + 18_000).log(spark)
     assert ends(log) == (last.physical_offset, last.physical_offset)
     # The zeros at the record's end are its lengths of body and topic or bytes of its body: its CRC or its length tells.
-    assert log.end.cut_reason in ("its CRC does not match", "its parts do not add up to its length")
+    assert log.end.truncation_reason in ("its CRC does not match", "its parts do not add up to its length")
 
 
 def test_damage_behind_which_segments_lie_says_what_is_lost(spark: SparkSession, broker: Broker):
@@ -152,7 +152,7 @@ def test_damage_behind_which_segments_lie_says_what_is_lost(spark: SparkSession,
     log = broker.with_queue().aborted(checkpoint_ms=STORED + 12_000 + 3_000).log(spark)
     assert log.segments[log.recovered_from].start_offset == 3 * SEGMENT_BYTES
     assert ends(log) == (thirteenth.physical_offset, thirteenth.physical_offset)
-    assert log.end.cut_reason == "its CRC does not match; 4 whole records in later segments follow it"
+    assert log.end.truncation_reason == "its CRC does not match; 4 whole records in later segments follow it"
     assert log.queues[0].next_offset == 13
     assert log.queues_end == thirteenth.physical_offset
 

@@ -12,6 +12,8 @@ from commitlake.pipelines.delay import deliver
 def few_or_many(request: pytest.FixtureRequest) -> Iterator[None]:
     """However few rows are due, their claims are looked up as where few are, or as where many are."""
     with patch.object(
-        deliver, "MANY", 0 if request.param == "many" else deliver.MANY
+        deliver,
+        "SEPARATE_CLAIM_LOOKUP_ROWS",
+        0 if request.param == "many" else deliver.SEPARATE_CLAIM_LOOKUP_ROWS,
     ):  # a test may undo its monkeypatch
         yield

@@ -99,7 +99,11 @@ class History:
                     model.put(late, late_clock)
 
             # At every second step claims are looked up as where many rows are due.
-            many = patch.object(deliver, "MANY", 0 if len(self.told) % 2 else deliver.MANY)
+            many = patch.object(
+                deliver,
+                "SEPARATE_CLAIM_LOOKUP_ROWS",
+                0 if len(self.told) % 2 else deliver.SEPARATE_CLAIM_LOOKUP_ROWS,
+            )
             with (
                 many,
                 few_an_append("commitlake.pipelines.delay.operation", "plan_deliver", limit),
