@@ -20,6 +20,8 @@ from commitlake.pipelines.spark_internals.jvm import is_running
 
 # Allows the first S3 URI to add jars and a log store to an application that commitlake started.
 _S3_AUTO_CONFIGURE = "spark.commitlake.s3.autoConfigure"
+# Allows a typed topic view to add Spark's Avro or Protobuf jar to an application that commitlake started.
+AUTO_LOAD_FORMATS = "spark.commitlake.bodyFormats.autoLoad"
 # Settings of local.conf that would also affect an application's own UDFs, tables and streams.
 _COMMAND_ONLY_SETTINGS = (
     "spark.python.daemon.module",
@@ -66,9 +68,8 @@ def start_session(
         **(jvm_environment or {}),
     }
     if starts_jvm():
-        variables["SPARK_HOME"] = (
-            None  # Another installation's scripts and jars do not work with this PySpark.
-        )
+        # Another installation's scripts and jars do not work with this PySpark.
+        variables["SPARK_HOME"] = None
     try:
         with environment(variables):
             spark = builder.appName(settings.get("spark.app.name", app_name)).getOrCreate()
@@ -88,8 +89,9 @@ def start_session(
     context = spark.sparkContext
     if not context.getConf().contains("spark.pyspark.python"):
         context.pythonExec = context.environment.get("PYSPARK_PYTHON", context.pythonExec)
-    if spark.conf.get(_S3_AUTO_CONFIGURE, None) is None:
-        spark.conf.set(_S3_AUTO_CONFIGURE, "true")
+    for name in (_S3_AUTO_CONFIGURE, AUTO_LOAD_FORMATS):
+        if spark.conf.get(name, None) is None:
+            spark.conf.set(name, "true")
     return spark
 
 

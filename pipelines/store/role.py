@@ -30,7 +30,7 @@ NO_MASTER = ""
 
 # On a slave, only replication writes these tables. The slave maintains its own derived tables, consumer offsets, locks and
 # reports.
-OF_THE_MASTER = (
+MASTER_ONLY_TABLES = (
     COMMITLOG,
     TOPICS,
     SUBSCRIPTION_GROUPS,
@@ -108,7 +108,7 @@ def expect_not_mirror(snapshot: Snapshot) -> None:
 
 
 def expect_role(snapshot: Snapshot, plan: Plan) -> None:
-    """Raise BadInput if the store's role does not allow the plan."""
+    """Raise BadInput if the store's role (master, slave or broker mirror) does not allow the planned writes."""
     if plan.follows_master is not None:
         if not follows(snapshot, plan.follows_master):
             raise BadInput(
@@ -133,4 +133,4 @@ def is_local_append(plan: Plan) -> bool:
 def _needs_master(write: Write) -> bool:
     # A slave may truncate a damaged append from its own log, because that adds no rows.
     is_truncation = write.table is COMMITLOG and write.replace_where is not None
-    return write.table in OF_THE_MASTER and not is_truncation
+    return write.table in MASTER_ONLY_TABLES and not is_truncation
