@@ -15,6 +15,7 @@ from commitlake.pipelines.admin.create import make_tables
 from commitlake.pipelines.consume.offsets import plan_reset
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.metadata.topics import TopicConfig, plan_create_topic
+from commitlake.pipelines.rocketmq.names import TRACE_TOPIC
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.plan import Plan
 from commitlake.pipelines.store.store import Store
@@ -76,7 +77,10 @@ def test_every_view_and_the_progress_of_groups_are_as_they_were(life: Callable[.
 
     def fail_on(offset: int) -> None:
         of_group = {"RETRY_TOPIC": "T", "ORIGIN_MESSAGE_ID": f"{offset}"}
-        at_work.append(*[{"topic": f"%{kind}%g", "properties": raw(**of_group)} for kind in ("RETRY", "DLQ")])
+        failed = [{"topic": f"%{kind}%g", "properties": raw(**of_group)} for kind in ("RETRY", "DLQ")]
+        at_work.append(
+            *failed, {"topic": TRACE_TOPIC, "body": b"SubAfter\x01request\x01key\x015\x01false\x02"}
+        )
 
     half = {"topic": "T", "transaction": True, "producer_group": "p"}
     at_work.put(B, {"topic": "T", "queue_id": 0}, {"topic": "T", "delay_level": 1}, half)
