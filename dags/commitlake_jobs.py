@@ -205,7 +205,7 @@ EVENT_KEYS = ("store", "profile", "connection")
 
 
 def stores_of(events: Iterable[Any]) -> list[dict[str, str]]:
-    """Return the distinct targets of asset events, keeping only the string values of EVENT_KEYS.
+    """Return the store, Spark profile and connection named by each Airflow asset event, without duplicates.
 
     >>> from types import SimpleNamespace as Event
     >>> by_hand = Event(extra={"store": "/a", "more": "--listener os:abort"})
@@ -222,7 +222,7 @@ def stores_of(events: Iterable[Any]) -> list[dict[str, str]]:
 
 
 def expect_profile(profile: str, allowed: Iterable[str]) -> None:
-    """Reject a profile that is neither bundled nor allowed by the Variable, because a profile can run arbitrary code.
+    """Reject a Spark profile unless it is bundled or listed in the Airflow Variable, because a profile can run code.
 
     >>> expect_profile("spark-conf/local.conf", []), expect_profile("/etc/mine.conf", ["/etc/mine.conf"])
     (None, None)

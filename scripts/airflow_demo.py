@@ -27,33 +27,33 @@ HOME = Path(os.environ.get("AIRFLOW_HOME") or PROJECT / ".airflow")
 DEMO = PROJECT / "demo" / "airflow"
 STORE = "demo/airflow/store"
 DAGS = ("ingest", "dispatch", "deliver", "transactions", "consume", "maintain", "quality")
-# A cold start of Airflow on a small machine, and a Spark job after it.
-PATIENCE_SECONDS = 300
+# Long enough for a cold start of Airflow on a small machine, followed by a Spark job.
+TIMEOUT_SECONDS = 300
 ENDED = ("success", "failed")
 
 
 def main() -> None:
-    options = argparse.ArgumentParser(description="Airflow with the DAGs at work on a sample store.")
+    options = argparse.ArgumentParser(description="Run the DAGs on a sample store in a local Airflow.")
     options.add_argument("--keep", action="store_true", help="stay up until Ctrl-C, also without a terminal")
     options.add_argument(
-        "--port", type=int, default=8080, help="the page's port; another is taken when it is in use"
+        "--port", type=int, default=8080, help="port of the Airflow UI; a free one is chosen if it is in use"
     )
     given = options.parse_args()
-    # Ctrl-C and a plain kill both end in the same way, so that no process of Airflow is left.
+    # Clean up on SIGTERM as on Ctrl-C, so that no Airflow process is left running.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    lay_out_the_broker()
+    extract_sample_broker()
     try:
         with airflow(free_port(given.port)) as api:
-            is_well = tour(api)
+            succeeded = tour(api)
             if given.keep or sys.stdout.isatty():
                 say(f"\nAirflow stays up at {api.base_url}; Ctrl-C stops it.")
                 signal.pause()
     except KeyboardInterrupt:
         return
-    sys.exit(0 if is_well else 1)
+    sys.exit(0 if succeeded else 1)
 
 
-def lay_out_the_broker() -> None:
+def extract_sample_broker() -> None:
     shutil.rmtree(DEMO, ignore_errors=True)
     DEMO.mkdir(parents=True)
     with tarfile.open(PROJECT / "tests" / "data" / "store-a.tar.gz") as broker:
@@ -62,22 +62,22 @@ def lay_out_the_broker() -> None:
 
 def tour(api: httpx.Client) -> bool:
     """Trigger the DAGs and show their results; returns whether all runs succeeded."""
-    seen = Seen(api)
+    tracker = RunTracker(api)
     say("\n# Import a broker's directory. The append triggers dispatch.")
-    seen.trigger("ingest", {"import_from": "demo/airflow/broker/store"})
-    seen.next_run("dispatch")
+    tracker.trigger("ingest", {"import_from": "demo/airflow/broker/store"})
+    tracker.next_run("dispatch")
     say("\n# Ingest a message file, which triggers dispatch again.")
-    seen.trigger("ingest", {"input": "tests/data/messages.jsonl"})
-    seen.next_run("dispatch")
+    tracker.trigger("ingest", {"input": "tests/data/messages.jsonl"})
+    tracker.next_run("dispatch")
     say("\n# Wait for the next scheduled deliver run, which appends due messages and triggers dispatch.")
     unpause(api, "deliver")
-    seen.next_run("deliver")
+    tracker.next_run("deliver")
     pause(api, "deliver")
-    seen.next_run("dispatch")
+    tracker.next_run("dispatch")
     say("\n# Validate the store and write the report.")
-    seen.trigger("quality", {"out": "demo/airflow/report.html"})
-    say(f"\nThe store is in {STORE}, the page in demo/airflow/report.html.")
-    return all(state == "success" for state in seen.runs.values())
+    tracker.trigger("quality", {"out": "demo/airflow/report.html"})
+    say(f"\nThe store is in {STORE}, and the report in demo/airflow/report.html.")
+    return all(state == "success" for state in tracker.runs.values())
 
 
 @contextmanager
@@ -89,7 +89,7 @@ def airflow(port: int) -> Iterator[httpx.Client]:
         "AIRFLOW__API__BASE_URL": url,
         "AIRFLOW_VAR_COMMITLAKE": json.dumps({"store": STORE}),
     }
-    say("making Airflow's database")
+    say("creating Airflow's database")
     HOME.mkdir(parents=True, exist_ok=True)
     log = HOME / "demo.log"
     with log.open("w") as output:
@@ -101,8 +101,8 @@ def airflow(port: int) -> Iterator[httpx.Client]:
             if subprocess.run(command(*words), env=env, cwd=PROJECT, stdout=output, stderr=output).returncode:
                 sys.exit(f"error: airflow {' '.join(words)} failed; see {log}")
         say("starting Airflow")
-        # Each in a process group of its own: a Ctrl-C goes to this program, which then stops them.
-        parts = [
+        # Separate process groups keep Ctrl-C from reaching the services, which this program stops itself.
+        services = [
             subprocess.Popen(
                 command(*words), env=env, cwd=PROJECT, stdout=output, stderr=output, start_new_session=True
             )
@@ -113,25 +113,25 @@ def airflow(port: int) -> Iterator[httpx.Client]:
             )
         ]
         try:
-            yield signed_in(url, parts, log)
+            yield signed_in(url, services, log)
         finally:
             say("stopping Airflow")
-            stop(parts)
+            stop(services)
 
 
-def signed_in(url: str, parts: list[subprocess.Popen[bytes]], log: Path) -> httpx.Client:
+def signed_in(url: str, services: list[subprocess.Popen[bytes]], log: Path) -> httpx.Client:
     """Wait until Airflow has started and parsed the DAGs, and return an API client."""
     api = httpx.Client(base_url=url, timeout=30)
 
     def is_up() -> bool:
-        dead = [part.args for part in parts if part.poll() is not None]
+        dead = [service.args for service in services if service.poll() is not None]
         if dead:
-            sys.exit(f"error: Airflow did not start, its log says why: {log}")
+            sys.exit(f"error: Airflow did not start; see {log}")
         try:
             health = api.get("/api/v2/monitor/health").json()
         except (httpx.HTTPError, ValueError):
             return False
-        return all(health[part]["status"] == "healthy" for part in ("scheduler", "dag_processor"))
+        return all(health[service]["status"] == "healthy" for service in ("scheduler", "dag_processor"))
 
     wait("Airflow", is_up)
     password = json.loads((HOME / "simple_auth_manager_passwords.json.generated").read_text())["admin"]
@@ -146,15 +146,15 @@ def signed_in(url: str, parts: list[subprocess.Popen[bytes]], log: Path) -> http
     return api
 
 
-def stop(parts: list[subprocess.Popen[bytes]]) -> None:
-    for part in parts:
-        if part.poll() is None:
-            os.killpg(part.pid, signal.SIGTERM)
-    for part in parts:
+def stop(services: list[subprocess.Popen[bytes]]) -> None:
+    for service in services:
+        if service.poll() is None:
+            os.killpg(service.pid, signal.SIGTERM)
+    for service in services:
         try:
-            part.wait(timeout=20)
+            service.wait(timeout=20)
         except subprocess.TimeoutExpired:
-            os.killpg(part.pid, signal.SIGKILL)
+            os.killpg(service.pid, signal.SIGKILL)
 
 
 def pause(api: httpx.Client, dag: str, is_paused: bool = True) -> None:
@@ -165,8 +165,8 @@ def unpause(api: httpx.Client, dag: str) -> None:
     pause(api, dag, is_paused=False)
 
 
-class Seen:
-    """The DAG runs seen so far, and the final state of each that was waited for."""
+class RunTracker:
+    """Triggers and awaits DAG runs, and records their final states."""
 
     def __init__(self, api: httpx.Client) -> None:
         self.api = api
@@ -212,13 +212,13 @@ class Seen:
         return str(answer.json()["value"]) if answer.is_success else ""
 
 
-def wait(what: str, look: Callable[[], Any]) -> Any:
-    """Poll `look` until it returns a value."""
-    deadline = time.monotonic() + PATIENCE_SECONDS
-    while not (found := look()):
+def wait(what: str, probe: Callable[[], Any]) -> Any:
+    """Poll `probe` until it returns a value."""
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    while not (found := probe()):
         if time.monotonic() > deadline:
             sys.exit(
-                f"error: {what} did not come within {PATIENCE_SECONDS} s; see {HOME}/demo.log and {HOME}/logs"
+                f"error: timed out after {TIMEOUT_SECONDS} s waiting for {what}; see {HOME}/demo.log and {HOME}/logs"
             )
         time.sleep(1)
     return found

@@ -1,1 +1,1 @@
-"""The cycle: put, dispatch, deliver, and end and check transactions in one run."""
+"""The `run_cycle` operation, which appends, dispatches and delivers messages and resolves transactions in one run."""

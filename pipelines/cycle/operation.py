@@ -28,8 +28,8 @@ from commitlake.pipelines.transaction.requests import read_end_requests
 from commitlake.pipelines.transaction.state_source import CHECK_TIMEOUT_SECONDS, Checkers, state_source
 from commitlake.schemas import COMMITLOG
 
-# Limit of `until_quiet`. A message with a level list advances one level per round, so rounds soon append nothing unless
-# messages become due as fast as rounds complete.
+# Limit of `until_quiet`. A message with several delay levels advances one level per round, so rounds soon append nothing
+# unless messages become due as fast as rounds complete.
 MAX_ROUNDS = 100
 # Result fields that describe a state, which every round reports afresh.
 _GAUGES = ("dispatched_to", "next_due_ms", "refused", "next_offset", "send_status")
@@ -111,9 +111,8 @@ def run_cycle(
                 steps["check_transactions"] = lambda: check_halves(context, source, checked_to)
             return steps
 
-        first_steps = (
-            transaction_steps()
-        )  # validates the request files and the checker before anything is written
+        # Validates the request files and the checker before anything is written.
+        first_steps = transaction_steps()
         put = None
         if messages is not None:
             put = put_messages(
@@ -140,7 +139,7 @@ def run_cycle(
 
 
 def _run_round(context: JobContext, transaction_steps: dict[str, Callable[[], Any]]) -> CycleResult:
-    """Run one round. `transaction_steps` are keyed by the field of CycleResult that they fill."""
+    """Dispatch, deliver due messages, run `transaction_steps` (keyed by CycleResult field), and dispatch again."""
     dispatched = dispatch(context)
     delivered = deliver(context)
     context.info(f"deliver: {delivered.delivered:,} messages delivered, {delivered.skipped:,} skipped")
@@ -158,7 +157,7 @@ def _run_round(context: JobContext, transaction_steps: dict[str, Callable[[], An
 
 
 def _combined(earlier: Any, later: Any, name: str = "") -> Any:
-    """Combine two results, or two values of the result field `name`."""
+    """Merge the results of two rounds field by field: counts are summed, and positions take the later value."""
     if name in _GAUGES or earlier is None:
         return later
     if name in ("first_offset", "already") or later is None:

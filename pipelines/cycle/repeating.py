@@ -17,7 +17,7 @@ class RepeatingCycle:
     """Runs one cycle per interval of `run_cycle --every` and adds up the results.
 
     Attributes:
-        error: The input error of the latest tick, if any.
+        error: The input error of the latest cycle, if any.
     """
 
     def __init__(self, context: JobContext, cycle: Callable[..., CycleResult], *, puts_once: bool) -> None:
@@ -28,12 +28,12 @@ class RepeatingCycle:
 
     @property
     def total(self) -> CycleResult:
-        """The combined result of all ticks."""
+        """The combined result of all cycles so far."""
         assert self._total is not None, "the first tick runs immediately"
         return self._total
 
     def tick(self) -> None:
-        """Run a cycle with the current settings and inputs. Only the first tick fails on an invalid input."""
+        """Run one cycle with the current settings. An invalid input fails the first cycle, and later ones skip it."""
         self._context.store.read_settings_again()
         if self._total is None:
             self._total = replace(self._cycle(), ticks=1)

@@ -77,7 +77,7 @@ def required_packages(with_reports: bool, search_path: list[str]) -> dict[str, D
 
 
 def write_code(path: Path) -> None:
-    """Zip the commitlake package and the version 0.1 aliases for `spark.submit.pyFiles`."""
+    """Zip commitlake's code for `spark.submit.pyFiles`, with the modules that keep version 0.1 imports working."""
     root = PACKAGE.parent
     with (
         _atomic(path) as partial,

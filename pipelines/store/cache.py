@@ -11,8 +11,8 @@ Versions = tuple[Any, ...]
 class StoreCache:
     """Caches the latest value per key, with the table versions it was computed from.
 
-    Jobs repeatedly need small values, such as the topics or the log head, that rarely change. Comparing versions takes a
-    tenth of the time of a query.
+    Jobs repeatedly need small values that rarely change, such as the topics or the log end offset. Comparing versions
+    takes a tenth of the time of a query.
     """
 
     def __init__(self) -> None:
@@ -20,7 +20,7 @@ class StoreCache:
         # A single, lazily started thread leaves the other cores to Spark tasks.
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="preload")
 
-    def answer(self, key: tuple[str, ...], versions: Versions, compute: Callable[[], T]) -> T:
+    def get_or_compute(self, key: tuple[str, ...], versions: Versions, compute: Callable[[], T]) -> T:
         """Return the value cached for these versions, computing it on a miss."""
         cached_versions, value = self._entries.get(key, ((), None))
         if cached_versions != versions:

@@ -63,7 +63,7 @@ class CommitResult:
 
 
 def commit(store: Store, planner: Callable[[Snapshot], Plan], attempts: int = ATTEMPTS) -> CommitResult:
-    """Plan from a snapshot and write the plan. After a conflict, plan again from a new snapshot.
+    """Call `planner` on a snapshot and commit the writes it returns. After a conflict, repeat with a new snapshot.
 
     The planner may be called several times and must have no side effects. Each write is atomic, but a plan is not: if one
     write conflicts, earlier and concurrent writes remain, and the next plan sees them.
@@ -93,7 +93,7 @@ def commit(store: Store, planner: Callable[[Snapshot], Plan], attempts: int = AT
             expect_role(store.snapshot(), committed.plan)
             snapshot.preload(*(write.table for write in committed.plan.writes if write.number is not None))
             ends_import = is_local_append(committed.plan) and _is_unmodified_import(snapshot)
-            for writes in committed.plan.in_turn:
+            for writes in committed.plan.stages:
                 _write(store, writes, committed)
             if ends_import:
                 log.warning(

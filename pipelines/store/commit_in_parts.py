@@ -16,20 +16,20 @@ def commit_in_parts(
     left: str = "more",
     after_each: Callable[[Mapping[str, Any]], None] = lambda result: None,
 ) -> dict[str, Any]:
-    """Plan and commit parts until none remains.
+    """Run a large operation as a series of smaller commits, until one reports that no work remains.
 
-    To terminate, a part that reports remaining work must make progress: it either writes rows that mark it as done, such
-    as claims, or returns a cursor that has advanced. That also applies to a part that turns out to be empty.
+    For the loop to end, a plan that reports remaining work must make progress, even if it selects no messages: it either
+    writes rows that mark its work as done, or returns a cursor that has advanced.
 
     Args:
         commit: Commits a plan, like `JobContext.commit`.
-        plan_part: Plans a part from a snapshot and the previous part's cursor, which is None for the first.
+        plan_part: Plans the next commit from a snapshot and the previous commit's cursor, which is None at first.
         added_up: Result keys to sum.
         left: Result key of the cursor. A falsy value ends the loop.
-        after_each: Called with each part's result.
+        after_each: Called with each commit's result.
 
     Returns:
-        The last part's result, with the `added_up` keys summed over all parts.
+        The last commit's result, with the `added_up` keys summed over all commits.
     """
     totals = dict.fromkeys(added_up, 0)
     rest = None

@@ -46,7 +46,7 @@ class JobContext(Protocol):
         """The current time in epoch milliseconds. Read it for each plan, because other jobs append meanwhile."""
 
     def commit(self, planner: Callable[[Snapshot], Plan]) -> CommitResult:
-        """Plan from a snapshot and commit, planning again after a conflict."""
+        """Call `planner` on a new snapshot and commit the writes it returns. Repeat if another writer conflicts."""
 
     def info(self, text: str) -> None:
         """Report progress."""
@@ -66,7 +66,7 @@ class JobContext(Protocol):
 def resolve_time(
     context: JobContext, name: str, value: int | str | datetime | None, store: Store | None = None
 ) -> int | None:
-    """Convert a time argument to epoch milliseconds, and report how it was understood. See `parse_time`."""
+    """Convert a time argument to epoch milliseconds in the store's time zone, and log the result. See `parse_time`."""
     if value is None:
         return None
     time_ms = parse_time(

@@ -38,7 +38,9 @@ def read_epochs(snapshot: Snapshot) -> Epochs:
 
 
 def consistent_point(own: Epochs, own_end: int, masters: Epochs, masters_end: int) -> int | None:
-    """Return the offset up to which a log matches its master's according to their epochs, or None if they share none.
+    """Compare the leader epochs of a replica and its master, and return the offset up to which their logs match.
+
+    Returns None if they have no epoch in common.
 
     >>> own = [Epoch(1, 0), Epoch(2, 300), Epoch(3, 500)]
     >>> masters = [Epoch(1, 0), Epoch(2, 300), Epoch(4, 700)]

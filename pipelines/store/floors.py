@@ -1,4 +1,4 @@
-"""Import watermarks: how far an imported broker had processed its log. Stored in the `floors` table."""
+"""Read the `floors` table of import watermarks: the offsets up to which an imported broker had processed its log."""
 
 import json
 from collections.abc import Mapping
@@ -21,7 +21,7 @@ DELETED_PREFIX = "deleted:"
 
 
 def read_floors(snapshot: Snapshot) -> Mapping[str, int]:
-    """Return how far the imported broker had processed each delay level and other internal queue.
+    """Return the position that the imported broker had reached in each delay level and other internal queue, by name.
 
     The result is empty if the store was not imported.
     """

@@ -61,8 +61,8 @@ def read_head(snapshot: Snapshot) -> LogHead:
     """Return the end offsets of the log and its queues, after checking that new messages can safely start there.
 
     Raises:
-        StoreError: If the last append differs from its plan, an external commit removed log rows, or queue_bounds is
-            ahead of the log or predates a retention run.
+        StoreError: If the last append has unexpected rows, another tool removed log rows, or the offset checkpoint in
+            `queue_bounds` is ahead of the log or predates a retention run.
     """
     head = head_as_found(snapshot)  # first, because it pins queue_bounds before the log
     expect_no_rows_lost(snapshot)

@@ -1,6 +1,6 @@
-"""Holes: ranges of the log whose data files were lost and removed, so that the rest stays readable.
+"""Read the `holes` table, which records the offset ranges of lost messages so that the rest of the log stays readable.
 
-Offsets do not change. The log and its queues continue after a hole, and readers report why its rows are missing.
+Later messages keep their offsets, and a reader that asks for a lost message is told why it is missing.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -14,7 +14,7 @@ from commitlake.schemas import COMMITLOG, HOLES, QUEUE_BOUNDS
 
 
 def holes_of_log(snapshot: Snapshot) -> Sequence[Row]:
-    """Return the lost log ranges (from_offset, to_offset, reason, cut_ms), at most one per lost file."""
+    """Return the commit log's byte ranges that are recorded as lost, in offset order. At most one per lost file."""
     try:
         return snapshot.cached("holes", (HOLES,), lambda: _of_log(snapshot))
     except TableMissingError:  # the store predates the table
@@ -61,9 +61,9 @@ def lost_ends(snapshot: Snapshot) -> DataFrame:
 
 
 def ends_in_holes(snapshot: Snapshot, offset: int) -> Mapping[tuple[str, int], int]:
-    """For a log truncation at `offset`, derive queue end offsets from the records of lost messages beyond it.
+    """Return each queue's first lost queue offset beyond log position `offset`, for truncating the log there.
 
-    Queues with a hole that spans `offset` are omitted, because the number of lost messages on each side is unknown.
+    A queue is omitted if one of its lost ranges spans `offset`, because the number of messages on each side is unknown.
     """
     if not holes_of_log(snapshot):
         return {}
@@ -91,9 +91,9 @@ def holes_before(snapshot: Snapshot, offset: int) -> DataFrame | None:
 
 
 def holes_without_rows(snapshot: Snapshot) -> DataFrame | None:
-    """Return the records of lost ranges minus those whose messages exist after all. None if all are accurate.
+    """Return the `holes` table without the ranges that it wrongly records as lost, or None if it has no such range.
 
-    Stale records arise if a repair is interrupted after recording the holes, and the damaged files are then restored.
+    That happens if a repair is interrupted after recording the loss, and the damaged files are then restored.
     """
     holes = [(row.from_offset, row.to_offset) for row in holes_of_log(snapshot)]
     if not holes:

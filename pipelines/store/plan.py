@@ -28,7 +28,7 @@ class PlannedContents:
 
 @dataclass(frozen=True)
 class Write:
-    """One atomic Delta commit to one table, with transaction version `after` + 1.
+    """A pending Delta commit to one table. It succeeds only if the table's `txnVersion` still equals `after`.
 
     Attributes:
         table: The target table.
@@ -37,10 +37,10 @@ class Write:
         base_version: The table's Delta version in that snapshot.
         replace_where: Predicate of the rows to replace, or None to append.
         key: The group whose transaction version is used, or "" for the table's.
-        may_lose: Skip the write if it conflicts, instead of planning again. For caches.
+        may_lose: Skip the write if it conflicts, instead of planning again. For tables that only cache derivable values.
         planned: The expected contents, if known.
         partitions: If whole partitions are replaced, their values by column; empty for the whole table.
-        all_groups_after: If `key` is set, the transaction version of ALL_GROUPS in the plan's snapshot.
+        all_groups_after: If `key` is set, the transaction version of the last write that covered all consumer groups.
     """
 
     table: Table
@@ -80,7 +80,7 @@ class Plan:
     is_import: bool = False
 
     @property
-    def in_turn(self) -> Iterator[Sequence[Write]]:
+    def stages(self) -> Iterator[Sequence[Write]]:
         """The writes in execution batches: the concurrent ones together, then the rest one at a time."""
         if self.side_by_side:
             yield self.writes[: self.side_by_side]

@@ -1,8 +1,8 @@
-"""Verify commits against their plans, and detect log rows removed by external commits.
+"""Verify that commits hold the expected rows, and detect commit log rows that other tools have removed.
 
-A plan assigns offsets before its rows are written. The commit's statistics are compared with the plan right after the write,
-and again when the log head is read, in case the writer crashed in between. For that, the plan is stored in the commit's user
-metadata. A mismatch blocks further appends, which could otherwise reuse offsets.
+Offsets are assigned before the rows are written, and the expected row count and offsets are stored in the commit's user
+metadata. The writer compares them with the commit's statistics. So does the next writer, in case the first one crashed. A
+mismatch blocks further appends, which could otherwise reuse offsets.
 """
 
 import json
@@ -25,7 +25,7 @@ from commitlake.schemas import COMMITLOG, DERIVED
 
 @dataclass(frozen=True)
 class Damage:
-    """A mismatch between an append and its plan."""
+    """A commit log append whose row count or offsets differ from those that its writer expected."""
 
     append_seq: int
     planned: PlannedContents
@@ -54,7 +54,7 @@ def plan_of(metadata: str) -> PlannedContents | None:
 
 
 def is_as_planned(planned: PlannedContents, found: AddedRows) -> bool:
-    """Return whether the row count and the first and last offsets match, and no row lies beyond the planned end.
+    """Return whether a commit has the expected row count and first and last offsets, and no row beyond the expected end.
 
     >>> planned = PlannedContents(3, 0, 200, 300)
     >>> is_as_planned(planned, AddedRows(3, 0, 200)), is_as_planned(planned, AddedRows(4, 0, 200))
@@ -81,7 +81,7 @@ def expect_as_planned(store: Store, write: Write, ours: CommitInfo) -> None:
     is_log = write.table is COMMITLOG
     found = store.delta(write.table).added_rows(ours.version, "physical_offset" if is_log else None)
     if found is None and is_log:
-        found = _counted(store.snapshot(), write.number)
+        found = _scan_append(store.snapshot(), write.number)
     if found is None or is_as_planned(write.planned, found):
         return
     if is_log:
@@ -157,11 +157,11 @@ def _damage_of(snapshot: Snapshot) -> Damage | None:
     planned = None if commit is None else plan_of(commit.token)
     if commit is None or planned is None:
         return None
-    found = table.added_rows(commit.version, "physical_offset") or _counted(snapshot, append_seq)
+    found = table.added_rows(commit.version, "physical_offset") or _scan_append(snapshot, append_seq)
     return None if is_as_planned(planned, found) else Damage(append_seq, planned, found)
 
 
-def _counted(snapshot: Snapshot, append_seq: int) -> AddedRows:
+def _scan_append(snapshot: Snapshot, append_seq: int) -> AddedRows:
     """Scan an append for its row count and offset range. Needed if its files were written without statistics."""
     offset = F.col("physical_offset")
     mine = snapshot.read(COMMITLOG).where(F.col("append_seq") == append_seq)

@@ -8,8 +8,8 @@ table, and queries read the log meanwhile. If the log itself has lost rows, no r
 Derived rows beyond the recorded append are ignored until the next dispatch replaces them. They come from an interrupted run
 or from appends that the log has lost.
 
-A scheduled job (deliver, check_transactions) stores its clock and its append in one row, because they are only meaningful
-together. That row refers to the log after the job's own appends, so it is invalid for a log that lacks them.
+`deliver` and `check_transactions` each store the due time and the last append that they have processed in one row, because
+the two are only meaningful together. That row is invalid for a log that lacks the messages the job itself appended.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -27,7 +27,7 @@ from commitlake.schemas import COMMITLOG, DERIVED, PROGRESS, Table
 
 # Format 1 stored a job's clock in the `append_seq` column of a separate row named `JOB:clock_ms`.
 CLOCK_ROW_SUFFIX = ":clock_ms"
-PROOF = ("log_id", "log_version", "log_commit")
+LOG_IDENTITY_COLUMNS = ("log_id", "log_version", "log_commit")
 
 
 @dataclass(frozen=True)
@@ -43,7 +43,7 @@ NOTHING_SEEN = ClockProgress(-1, -(2**62))
 
 @dataclass(frozen=True)
 class DerivedProgress:
-    """A derived table's position in the log.
+    """The checkpoint of a table that dispatch derives from the commit log, such as the key index.
 
     Attributes:
         append_seq: The last fully dispatched append, or -1.
@@ -62,7 +62,7 @@ def covered(snapshot: Snapshot, table: Table) -> int:
 
 
 def followed_rows(snapshot: Snapshot, table: Table) -> DataFrame:
-    """Return a derived table's rows, restricted to fully dispatched appends."""
+    """Read a derived table, such as the key index, omitting rows written by a dispatch that has not completed."""
     followed, rows = followed_by(snapshot, table), snapshot.read(table)
     if followed.append_seq < 0:
         return rows.limit(0)
@@ -70,9 +70,11 @@ def followed_rows(snapshot: Snapshot, table: Table) -> DataFrame:
 
 
 def followed_by(snapshot: Snapshot, table: Table) -> DerivedProgress:
-    """Return how far a derived table, such as the key index, has caught up with the commit log."""
+    """Return the last commit log append that a derived table contains, and whether the table needs a rebuild."""
     # Pin progress first: it may lag the table, but must not be ahead.
-    return snapshot.cached("followed", (PROGRESS, table, COMMITLOG), lambda: _followed(snapshot, table))
+    return snapshot.cached(
+        "followed", (PROGRESS, table, COMMITLOG), lambda: _derived_progress(snapshot, table)
+    )
 
 
 def expect_intact(snapshot: Snapshot, table: Table) -> None:
@@ -91,7 +93,7 @@ def greatest_append(snapshot: Snapshot, table: Table) -> int:
     return snapshot.cached("greatest", (table,), lambda: _greatest_append(snapshot, table))
 
 
-def _followed(snapshot: Snapshot, table: Table) -> DerivedProgress:
+def _derived_progress(snapshot: Snapshot, table: Table) -> DerivedProgress:
     row = next((row for row in progress_rows(snapshot) if row.follower == table.name), None)
     last_append = snapshot.number(COMMITLOG)
     if row is None or row.log_id is None:
@@ -104,7 +106,7 @@ def _followed(snapshot: Snapshot, table: Table) -> DerivedProgress:
             else DerivedProgress(greatest, True)
         )
     is_proven = (
-        row.follower in _proven(snapshot)
+        row.follower in _valid_checkpoints(snapshot)
         and row.table_id == snapshot.table_id(table)
         and row.table_number <= snapshot.number(table)
         and not snapshot.has_other_changes(table, _version_of(row, snapshot.version(table)))
@@ -133,18 +135,18 @@ def _greatest_append(snapshot: Snapshot, table: Table) -> int:
 
 
 def seen_by(snapshot: Snapshot, job: str) -> ClockProgress:
-    """Return how far `deliver` or `check_transactions` has processed the log, or NOTHING_SEEN if that is unknown.
+    """Return the last checkpoint of `deliver` or `check_transactions`, or NOTHING_SEEN if the job has no valid one.
 
     Starting over is safe, because the log itself records which messages were already handled.
     """
-    row = _proven(snapshot).get(job)
+    row = _valid_checkpoints(snapshot).get(job)
     return (
         NOTHING_SEEN if row is None or row.clock_ms is None else ClockProgress(row.append_seq, row.clock_ms)
     )
 
 
 def seen_write(snapshot: Snapshot, job: str, seen: ClockProgress) -> Write:
-    """Plan to checkpoint how far `deliver` or `check_transactions` has got. The write is skipped on a conflict.
+    """Plan to save the checkpoint of `deliver` or `check_transactions`. The write is skipped on a conflict.
 
     The snapshot must include the job's own appends.
     """
@@ -154,7 +156,7 @@ def seen_write(snapshot: Snapshot, job: str, seen: ClockProgress) -> Write:
 def progress_write(
     snapshot: Snapshot, followed: Mapping[str, int], writes: Iterable[Write] = (), clock_ms: int | None = None
 ) -> Write:
-    """Plan to checkpoint how far derived tables or jobs have processed the log. It is skipped on a conflict.
+    """Plan to save checkpoints of derived tables or jobs in the `progress` table. The write is skipped on a conflict.
 
     Args:
         followed: The last processed append, by derived table or job.
@@ -163,7 +165,7 @@ def progress_write(
     """
     log = _log_of(snapshot)
     numbers = {write.table.name: write.number for write in writes}
-    kept, proven = {row.follower: row for row in progress_rows(snapshot)}, _proven(snapshot)
+    kept, proven = {row.follower: row for row in progress_rows(snapshot)}, _valid_checkpoints(snapshot)
     rows = []
     for follower in sorted({*kept, *followed}):
         if follower in followed:
@@ -176,7 +178,7 @@ def progress_write(
             rows.append((follower, followed[follower], *of_table, *log, clock_ms))
             continue
         row = kept[follower]
-        of_log = tuple(row[name] for name in PROOF)
+        of_log = tuple(row[name] for name in LOG_IDENTITY_COLUMNS)
         if follower in proven:
             # Refer to the current log, so that verifying all rows reads a single, recent commit file.
             of_log = log if row.log_version < log[1] else of_log
@@ -192,7 +194,7 @@ def plan_invalidate_progress(snapshot: Snapshot, tables: Collection[Table]) -> P
     """Plan to invalidate derived tables until dispatch rebuilds them, before rows are removed from the log.
 
     The removed rows may include messages re-appended by deliver or check_transactions, so those jobs' positions are reset
-    too. They then examine every pending message again, and skip those that have a claim.
+    too. They then examine every pending message again, and skip those that the log records as handled.
     """
     names = {table.name for table in tables}
     kept = [
@@ -225,18 +227,18 @@ def _with_clocks(stored: Sequence[Row]) -> Sequence[Row]:
         values = row.asDict()
         clock = clocks.get(f"{row.follower}{CLOCK_ROW_SUFFIX}")
         # If the two rows refer to different log versions, the clock is stale or belongs to another log.
-        if clock is not None and all(row[name] == clock[name] for name in PROOF):
+        if clock is not None and all(row[name] == clock[name] for name in LOG_IDENTITY_COLUMNS):
             values["clock_ms"] = clock.append_seq
         rows.append(row_of(*(values[name] for name in PROGRESS.names)))
     return tuple(rows)
 
 
-def _proven(snapshot: Snapshot) -> Mapping[str, Row]:
+def _valid_checkpoints(snapshot: Snapshot) -> Mapping[str, Row]:
     """Return the progress checkpoints that are still valid because the commit log has not been replaced or rewound."""
-    return snapshot.cached("proven", (PROGRESS, COMMITLOG), lambda: _of_this_log(snapshot))
+    return snapshot.cached("proven", (PROGRESS, COMMITLOG), lambda: _verify_checkpoints(snapshot))
 
 
-def _of_this_log(snapshot: Snapshot) -> Mapping[str, Row]:
+def _verify_checkpoints(snapshot: Snapshot) -> Mapping[str, Row]:
     # A RESTORE keeps the commits that progress refers to, but removes the rows.
     if has_lost_rows(snapshot):
         return {}

@@ -1,4 +1,4 @@
-"""Track replicas and their acknowledged offsets (docs/rocketmq/consume-filter-ha.md 6, R2, R4).
+"""Track replicas and their acknowledged offsets. See docs/rocketmq/consume-filter-ha.md, sections 5.4, 5.5 and 6.
 
 A master's `replicas` table has a row per slave that has reported. Each replication run copies those rows to the slave and
 adds one for the master, so that the slave knows its peers if the master fails.
@@ -62,9 +62,9 @@ def has_followed(snapshot: Snapshot, master_uri: str) -> bool:
 
 
 def is_in_sync(snapshot: Snapshot, acked_offset: int, log_end: int) -> bool:
-    """Return whether a replica at `acked_offset` belongs in the in-sync set (5.4, R7).
+    """Return whether a replica that has acknowledged `acked_offset` belongs in the in-sync replica set.
 
-    With allAckInSyncStateSet it must have reached the confirm offset, which never moves backwards (5.5).
+    With allAckInSyncStateSet it must have reached the high watermark, which must never move backwards.
     """
     settings = settings_now(snapshot)
     if settings["allAckInSyncStateSet"] and acked_offset < confirm_offset(snapshot, log_end):
@@ -72,17 +72,17 @@ def is_in_sync(snapshot: Snapshot, acked_offset: int, log_end: int) -> bool:
     return bool(log_end - acked_offset <= settings["haMaxGapNotInSync"])
 
 
-def in_sync_copies(snapshot: Snapshot) -> int:
-    """Return the size of the in-sync set, including the master (SyncStateSet, 5.5)."""
+def in_sync_count(snapshot: Snapshot) -> int:
+    """Return the number of in-sync replicas, including the master (RocketMQ's SyncStateSet)."""
     return 1 + sum(each.in_sync for each in read_slaves(snapshot).values())
 
 
 def expect_enough_copies(snapshot: Snapshot) -> None:
-    """Raise StoreError if a SYNC_MASTER has fewer in-sync replicas than minInSyncReplicas (5.4)."""
+    """Raise StoreError if a SYNC_MASTER has fewer in-sync replicas than minInSyncReplicas."""
     settings = settings_now(snapshot)
     if settings["brokerRole"] != "SYNC_MASTER":
         return
-    copies, need = in_sync_copies(snapshot), settings["minInSyncReplicas"]
+    copies, need = in_sync_count(snapshot), settings["minInSyncReplicas"]
     if copies < need:
         raise StoreError(
             f"IN_SYNC_REPLICAS_NOT_ENOUGH: {copies} of the store's replicas are in sync, including the master; expected at "
@@ -92,7 +92,7 @@ def expect_enough_copies(snapshot: Snapshot) -> None:
 
 
 def is_acknowledged(snapshot: Snapshot, offset: int) -> bool:
-    """Return whether enough replicas have the log up to `offset` to acknowledge a put (5.4).
+    """Return whether enough replicas have the log up to `offset` to acknowledge a put.
 
     That takes `inSyncReplicas` including the master, and with allAckInSyncStateSet also every in-sync replica.
     """
@@ -103,7 +103,7 @@ def is_acknowledged(snapshot: Snapshot, offset: int) -> bool:
 
 
 def confirm_offset(snapshot: Snapshot, log_end: int) -> int:
-    """Return the high watermark: the physical offset up to which consumers may read (5.5, R4).
+    """Return the high watermark: the physical offset up to which consumers may read.
 
     On a master it is the log end, or with allAckInSyncStateSet the lowest in-sync offset. A slave uses the value from its
     last replication run, and 0 before the first.

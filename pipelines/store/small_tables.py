@@ -1,4 +1,4 @@
-"""Rewrite state tables of up to a few thousand rows in full from the driver."""
+"""Overwrite small tables, such as topics or settings, with up to a few thousand rows held on the driver."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict

@@ -1,4 +1,4 @@
-"""Consistent reads for planners: each table pinned to one Delta version, with its transaction versions."""
+"""Repeatable reads of a store: each table is pinned to one Delta version, against which writes are planned."""
 
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -34,13 +34,13 @@ T = TypeVar("T")
 ALL_GROUPS = "*"
 
 # Most partitions to read directly from their files. Each partition needs its own scan.
-PARTITIONS_READ = 8
+MAX_DIRECT_PARTITIONS = 8
 # Largest table, in files and bytes, to read directly instead of through Delta.
-FILES_READ, BYTES_READ = 32, 4 * 1024**2
+MAX_DIRECT_FILES, MAX_DIRECT_BYTES = 32, 4 * 1024**2
 
 
 class OpenStore(Protocol):
-    """The part of `Store` that snapshots and planners use."""
+    """The attributes of `Store` that a snapshot needs, declared as a protocol to avoid a circular import."""
 
     spark: SparkSession
     uri: str
@@ -94,11 +94,11 @@ class Snapshot:
         return self._pin(table).checkpoint()[0]
 
     def has_other_changes(self, table: Table, since: int) -> bool:
-        """Return whether an external commit changed rows after Delta version `since`."""
+        """Return whether a tool other than commitlake changed the table's rows after Delta version `since`."""
         return self._pin(table).has_other_changes(app_id(table), since)
 
     def lost_rows(self, table: Table, column: str) -> LostRows | None:
-        """Return the external commit that removed rows, or None if no rows are missing."""
+        """Return the commit by which another tool removed rows from the table, or None if no rows are missing."""
         return self.cached(
             f"lost rows {column}", (table,), lambda: self._pin(table).lost_rows(app_id(table), column)
         )
@@ -171,7 +171,7 @@ class Snapshot:
         if listed is None:
             return None
         files = [file for file in listed if all(file.partition[name] == where[name] for name in where)]
-        is_small = len(files) <= FILES_READ and sum(file.size for file in files) <= BYTES_READ
+        is_small = len(files) <= MAX_DIRECT_FILES and sum(file.size for file in files) <= MAX_DIRECT_BYTES
         return files if is_small else None
 
     def read_after(self, table: Table, append_seq: int) -> DataFrame:
@@ -181,7 +181,7 @@ class Snapshot:
         """
         listed = self.listed_files(table)
         files = None if listed is None else [file for file in listed if _may_have_later(file, append_seq)]
-        rows = None if files is None or len(files) > FILES_READ else self._read_files(table, files)
+        rows = None if files is None or len(files) > MAX_DIRECT_FILES else self._read_files(table, files)
         return (self.read(table) if rows is None else rows).where(F.col("append_seq") > append_seq)
 
     def _read_files(self, table: Table, files: Sequence[ListedFile]) -> DataFrame | None:
@@ -194,7 +194,7 @@ class Snapshot:
         for file in files:
             values = tuple(file.partition[name] for name in table.partition_by)
             by_partition.setdefault(values, {})[f"{self.store.path(table)}/{file.name}"] = file.size
-        if len(by_partition) > PARTITIONS_READ:
+        if len(by_partition) > MAX_DIRECT_PARTITIONS:
             return None
         if not by_partition:
             return frame_of(self.store.spark, [], table.columns)
@@ -224,7 +224,7 @@ class Snapshot:
         return self._pin(table).files(self.store.spark)
 
     def listed_files(self, table: Table) -> list[ListedFile] | None:
-        """Return the table's files if they are known without a query, otherwise None."""
+        """Return the table's data files from Delta's checksum file, or None if listing them needs a Spark query."""
         return self._pin(table).listed_files()
 
     def all_files(self, table: Table) -> list[ListedFile]:
@@ -252,7 +252,7 @@ class Snapshot:
         The result must depend on nothing else. Tables that are not pinned yet are pinned in the order given.
         """
         versions = tuple(self._pin(table).identity for table in tables)
-        return self.store.cache.answer((name, *(table.name for table in tables)), versions, compute)
+        return self.store.cache.get_or_compute((name, *(table.name for table in tables)), versions, compute)
 
     def append(
         self,
@@ -357,7 +357,7 @@ def _with_all_columns(table: Table, rows: DataFrame) -> DataFrame:
 
 
 def app_id(table: Table, key: str = "") -> str:
-    """Return the Delta `txnAppId` that holds the transaction version of a table or of one key."""
+    """Return the Delta `txnAppId` used for writes to a table, or to the rows of consumer group `key` in it."""
     assert table.numbered_by == ("group" if key else "table"), (
         f"{table.name} is numbered by {table.numbered_by}"
     )

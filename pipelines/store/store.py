@@ -75,7 +75,7 @@ class Store:
         )
 
     def exists(self) -> bool:
-        """Return whether the store's creation has completed, which the first commit of its settings marks."""
+        """Return whether the store has been fully created. Committing its settings is the last step of creation."""
         return self.has_table(STORE_SETTINGS) and (
             is_connect(self.spark) or self.snapshot().number(STORE_SETTINGS) >= 0
         )
@@ -196,7 +196,7 @@ class Store:
         return DeltaTable(self.spark, self.path(table), self.as_of_ms)
 
     def snapshot(self) -> Snapshot:
-        """Return a new snapshot, which pins each table on first use."""
+        """Return a repeatable-read view of the store, which fixes each table's Delta version when it is first read."""
         return Snapshot(self)
 
     @cached_property

@@ -53,7 +53,8 @@ def with_creation_lock(store: Store, create: Callable[[], None]) -> None:
 def create_missing(store: Store, tables: Sequence[Table]) -> None:
     """Create the given tables unless they exist. The caller holds the store's lock.
 
-    Older generations come first, so that after an interruption no table that is still missing looks deleted.
+    Tables are created in the order in which releases introduced them. After an interruption, a missing table would
+    otherwise be mistaken for a deleted one, because a newer table exists.
     """
     missing = missing_tables(store, tables)
     if not missing:

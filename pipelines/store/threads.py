@@ -11,7 +11,7 @@ from pyspark.sql import SparkSession
 from commitlake.pipelines.spark_internals.sessions import make_active
 
 # Cancellation repeats at this interval, because a thread may start another job after one is cancelled.
-SECONDS_BETWEEN_TRIES = 0.1
+CANCEL_INTERVAL_SECONDS = 0.1
 
 
 @contextmanager
@@ -32,7 +32,7 @@ def spark_thread_pool(spark: SparkSession, threads: int = 1) -> Iterator[ThreadP
         have_ended.set()
 
     def cancel() -> None:
-        while not have_ended.wait(SECONDS_BETWEEN_TRIES):
+        while not have_ended.wait(CANCEL_INTERVAL_SECONDS):
             with suppress(Exception):  # the JVM has exited, which ended the jobs
                 spark.sparkContext.cancelJobGroup(group)
 

@@ -1,4 +1,4 @@
-"""Detect Delta's expiry of transaction versions, on which append numbers and conflict detection depend."""
+"""Reject tables whose Delta `txnVersion` can expire, because it numbers the appends and detects concurrent writers."""
 
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.spark_internals.delta_log import DeltaSnapshot

@@ -15,7 +15,9 @@ def test_an_answer_is_found_out_again_when_a_table_has_another_version() -> None
     cache, asked = StoreCache(), []
 
     def answer(versions: tuple[int, ...]) -> int:
-        return cache.answer(("head", "commitlog"), versions, lambda: asked.append(versions) or len(asked))
+        return cache.get_or_compute(
+            ("head", "commitlog"), versions, lambda: asked.append(versions) or len(asked)
+        )
 
     assert [answer((1,)), answer((1,)), answer((2,)), answer((2,)), answer((1,))] == [1, 1, 2, 2, 3]
 
@@ -23,8 +25,8 @@ def test_an_answer_is_found_out_again_when_a_table_has_another_version() -> None
 def test_what_fails_is_not_kept() -> None:
     cache = StoreCache()
     with pytest.raises(ZeroDivisionError):
-        cache.answer(("head",), (1,), lambda: 1 // 0)
-    assert cache.answer(("head",), (1,), lambda: 7) == 7
+        cache.get_or_compute(("head",), (1,), lambda: 1 // 0)
+    assert cache.get_or_compute(("head",), (1,), lambda: 7) == 7
 
 
 def test_tables_are_preloaded_one_after_the_other_beside_the_caller() -> None:

@@ -18,7 +18,7 @@ from commitlake.pipelines.spark_internals.sessions import cloned
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.plan import Plan
 from commitlake.pipelines.store.progress import progress_write
-from commitlake.pipelines.store.snapshot import PARTITIONS_READ, Snapshot
+from commitlake.pipelines.store.snapshot import MAX_DIRECT_PARTITIONS, Snapshot
 from commitlake.pipelines.store.store import Store
 from commitlake.schemas import (
     COMMITLOG,
@@ -36,7 +36,7 @@ from tests.life import B, Life
 GROUPS = {
     "one": ["T"],
     "g|2%_-": ["T", "%RETRY%g|2%_-", "%DLQ%x"],
-    "wide": [f"T{number}" for number in range(PARTITIONS_READ + 1)],
+    "wide": [f"T{number}" for number in range(MAX_DIRECT_PARTITIONS + 1)],
 }
 
 
