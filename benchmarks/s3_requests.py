@@ -2,7 +2,7 @@
 
     python benchmarks/s3_requests.py
 
-Each measured command is a new process that gets only an endpoint and credentials from its environment.
+Each measured command is a new process. Its profile is local.conf plus the server's endpoint, region and keys.
 """
 
 import json
@@ -12,30 +12,26 @@ import sys
 import tarfile
 import tempfile
 from collections import Counter
+from functools import partial
 from pathlib import Path
 
+from commitlake.pipelines.runtime.profiles import LOCAL_PROFILE
 from commitlake.pipelines.runtime.resources import SAMPLE
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 from benchmarks.figures import keep
-from tests.s3.server import ACCESS_KEY, REGION, SECRET_KEY, FaultProxy, minio
+from tests.s3.server import FaultProxy, minio
 
 
-def count_requests(s3: FaultProxy, *arguments: object) -> tuple[Counter[str], dict]:
-    """Run a command and return its request counts by kind, and its result."""
-    environment = {
-        **os.environ,
-        "AWS_ENDPOINT_URL_S3": s3.hadoop_settings["fs.s3a.endpoint"],
-        "AWS_REGION": REGION,
-        "AWS_ACCESS_KEY_ID": ACCESS_KEY,
-        "AWS_SECRET_ACCESS_KEY": SECRET_KEY,
-    }
+def count_requests(
+    s3: FaultProxy, profile: Path, store: str, *arguments: object
+) -> tuple[Counter[str], dict]:
+    """Run a command on the store and return its request counts by kind, and its result."""
     s3.requests.clear()
-    command = [sys.executable, "-m", "commitlake", *map(str, arguments), "--quiet"]
-    output = subprocess.check_output(command, env=environment)
-    return Counter("LIST" if "list-type=" in path else method for method, path in s3.requests), json.loads(
-        output
-    )
+    command = [sys.executable, "-m", "commitlake", *map(str, arguments), "--store", store, "--quiet"]
+    output = subprocess.check_output(command, env={**os.environ, "COMMITLAKE_SPARK_CONF": str(profile)})
+    counts = Counter("LIST" if "list-type=" in path else method for method, path in s3.requests)
+    return counts, json.loads(output)
 
 
 def report(name: str, counts: Counter[str], rounds: int = 1) -> None:
@@ -46,20 +42,23 @@ def report(name: str, counts: Counter[str], rounds: int = 1) -> None:
 
 def main() -> None:
     with tempfile.TemporaryDirectory(prefix="commitlake-bench-") as name, minio(Path(name)) as s3:
-        directory, store = Path(name), ("--store", f"s3a://{s3.new_bucket()}/store")
+        directory = Path(name)
+        profile, ten = directory / "minio.conf", directory / "ten.jsonl"
+        settings = "".join(f"spark.hadoop.{key} {value}\n" for key, value in s3.hadoop_settings.items())
+        profile.write_text(LOCAL_PROFILE.read_text() + settings)
+        messages = [{"topic": "OrderTopic", "keys": f"key-{number}", "body": "b"} for number in range(10)]
+        ten.write_text("".join(f"{json.dumps(message)}\n" for message in messages))
         with tarfile.open(SAMPLE / "broker.tar.gz") as archive:
             archive.extractall(directory, filter="data")
-        messages = [{"topic": "OrderTopic", "keys": f"key-{number}", "body": "b"} for number in range(10)]
-        (directory / "ten.jsonl").write_text("".join(f"{json.dumps(message)}\n" for message in messages))
-        count_requests(
-            s3, "import_store", *store, "--from", s3.upload(directory / "store", f"{s3.new_bucket()}/broker")
-        )
-        count_requests(s3, "run_cycle", *store)
-        busy, _ = count_requests(s3, "run_cycle", *store, "--input", directory / "ten.jsonl")
+
+        run = partial(count_requests, s3, profile, f"s3a://{s3.new_bucket()}/store")
+        run("import_store", "--from", s3.upload(directory / "store", f"{s3.new_bucket()}/broker"))
+        run("run_cycle")
+        busy, _ = run("run_cycle", "--input", ten)
         report("ten-message cycle", busy)
-        idle, _ = count_requests(s3, "run_cycle", *store)
+        idle, _ = run("run_cycle")
         report("idle cycle", idle)
-        repeated, result = count_requests(s3, "run_cycle", *store, "--every", 2, "--for", 40)
+        repeated, result = run("run_cycle", "--every", 2, "--for", 40)
         report("idle round of --every", repeated - idle, result["ticks"] - 1)
 
 

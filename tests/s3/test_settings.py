@@ -5,8 +5,10 @@ import pickle
 import pytest
 from pyspark.sql import SparkSession
 
+from commitlake.pipelines.spark_internals.hadoop_runtime import HadoopRuntime
 from commitlake.pipelines.spark_internals.hadoop_s3 import s3_options
 from commitlake.pipelines.store.commit_safety import is_safe_log_store
+from commitlake.pipelines.store.s3 import enable_s3
 
 
 @pytest.mark.parametrize(
@@ -40,3 +42,21 @@ def test_bucket_settings_override_general_ones(spark: SparkSession) -> None:
     assert pickle.loads(pickle.dumps(special)).secret_key == "made-up-secret"
     assert "made-up-secret" not in repr(special)
     assert s3_options(session, "/local") is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("configured", ["", "http://127.0.0.1:2"])
+def test_environment_supplies_endpoint_unless_configured(
+    spark: SparkSession, monkeypatch: pytest.MonkeyPatch, configured: str
+) -> None:
+    hadoop = HadoopRuntime(spark)
+    before = {name: hadoop.setting(name) or "" for name in ("fs.s3a.endpoint", "fs.s3a.path.style.access")}
+    monkeypatch.setenv("AWS_ENDPOINT_URL_S3", "http://127.0.0.1:1")
+    hadoop.configure({"fs.s3a.endpoint": configured, "fs.s3a.path.style.access": "false"})
+    try:
+        enable_s3(spark, "s3a://bucket/store")
+        options, expected = s3_options(spark, "s3a://bucket/store"), configured or "http://127.0.0.1:1"
+        assert HadoopRuntime(spark).setting("fs.s3a.endpoint") == expected
+        assert (options.endpoint, options.path_style) == (expected, not configured)
+    finally:
+        hadoop.configure(before)
