@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 import sys
+import tarfile
 import time
 import venv
 from collections.abc import Iterator
@@ -15,6 +16,7 @@ from typing import Any
 import pyspark
 import pytest
 
+from commitlake.pipelines.runtime.bundle import PACKAGES
 from commitlake.pipelines.runtime.maven import Artifact, fetch_jars
 from commitlake.pipelines.runtime.profiles import parse_profile
 from commitlake.pipelines.store.store import Store
@@ -66,8 +68,8 @@ class YarnCluster:
     directory: Path
     env: dict[str, str]
 
-    def submit(self, *arguments: object) -> dict[str, Any]:
-        """Run `commitlake submit` with the generated YARN profile, and return the job's result."""
+    def submit(self, profile: str, *arguments: object) -> dict[str, Any]:
+        """Run `commitlake submit` with a profile, and return the job's result."""
         result = self.directory / "result.json"
         result.unlink(missing_ok=True)
         settings = SMALL_CLUSTER | {
@@ -76,7 +78,7 @@ class YarnCluster:
             "spark.executorEnv.PYSPARK_PYTHON": f"{self.directory}/bare/bin/python",
         }
         process = subprocess.run(
-            [sys.executable, "-m", "commitlake", "submit", "--profile", "dist/yarn.conf",
+            [sys.executable, "-m", "commitlake", "submit", "--profile", profile,
              *(f"--conf={name}={value}" for name, value in settings.items()),
              *map(str, arguments), "--result-path", result.as_uri()],
             cwd=self.directory, env=self.env, capture_output=True, text=True, timeout=600,
@@ -122,14 +124,32 @@ def yarn(tmp_path_factory: pytest.TempPathFactory) -> Iterator[YarnCluster]:
         yield YarnCluster(directory, env)
 
 
+@pytest.fixture(scope="module")
+def preinstalled(yarn: YarnCluster) -> list[str]:
+    """The profile and options for nodes that already have the dependencies, which saves unpacking them per job."""
+    packages = yarn.directory / "preinstalled"
+    with tarfile.open(yarn.directory / "dist" / PACKAGES) as archive:
+        archive.extractall(packages, filter="data")
+    profile = (yarn.directory / "dist" / "yarn.conf").read_text()
+    (yarn.directory / "own.conf").write_text(profile.replace("\nspark.archives", "\n# spark.archives"))
+    return [
+        "own.conf",
+        *(f"--conf=spark.{env}.PYTHONPATH={packages}" for env in ("executorEnv", "yarn.appMasterEnv")),
+    ]
+
+
 @pytest.fixture
 def messages(tmp_path: Path) -> Path:
     return write_jsonl(tmp_path / "in.jsonl", [{"topic": "T", "body": str(number)} for number in range(100)])
 
 
 @pytest.mark.parametrize("mode", ["cluster", "client"])
-def test_run_cycle(yarn: YarnCluster, store: Store, messages: Path, mode: str) -> None:
-    cycle = yarn.submit("--deploy-mode", mode, "run_cycle", "--store", store.uri, "--input", messages)
+def test_run_cycle(
+    yarn: YarnCluster, preinstalled: list[str], store: Store, messages: Path, mode: str
+) -> None:
+    cycle = yarn.submit(
+        *preinstalled, "--deploy-mode", mode, "run_cycle", "--store", store.uri, "--input", messages
+    )
     assert (cycle["put_messages"]["appended"], cycle["dispatch"]["queue_entries"]) == (100, 100)
 
 
@@ -140,7 +160,15 @@ def test_consume(yarn: YarnCluster, store: Store, messages: Path, tmp_path: Path
     listener.write_text(LISTENER.format(calls=str(calls)))
     group = ("--group", "g", "--topic", "T", "--listener", "shipping:listen")
     consumed = yarn.submit(
-        "--deploy-mode", mode, "--py-files", listener, "consume", "--store", store.uri, *group
+        "dist/yarn.conf",
+        "--deploy-mode",
+        mode,
+        "--py-files",
+        listener,
+        "consume",
+        "--store",
+        store.uri,
+        *group,
     )
     assert (consumed["consumed"], consumed["sent_back"]) == (99, 1)
     assert sorted(calls.read_text().splitlines()) == sorted(
