@@ -1,5 +1,6 @@
 """Table definitions, one module per table."""
 
+from commitlake.schemas.body_schemas import BODY_SCHEMAS
 from commitlake.schemas.claims import CLAIMS
 from commitlake.schemas.commitlog import COMMITLOG
 from commitlake.schemas.consume_queue import CONSUME_QUEUE
@@ -55,10 +56,12 @@ TABLES = (
     VALIDATIONS,
     FAILURES,
     INGESTIONS,
+    BODY_SCHEMAS,
 )
 TABLES_BY_NAME = {table.name: table for table in TABLES}
 
 __all__ = [
+    "BODY_SCHEMAS",
     "CLAIMS",
     "COMMITLOG",
     "CONSUMER_OFFSETS",

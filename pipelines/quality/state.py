@@ -14,6 +14,7 @@ from commitlake.pipelines.store.floors import in_deleted_queue
 from commitlake.pipelines.store.head import bounds_of, head_as_found
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import (
+    BODY_SCHEMAS,
     COMMITLOG,
     CONSUMER_OFFSETS,
     CUTS,
@@ -38,7 +39,7 @@ KEYS = Invariant("keys", "keys are unique in each metadata table", "critical")
 
 KEYED = (
     STORE_SETTINGS, TOPICS, SUBSCRIPTION_GROUPS, SUBSCRIPTIONS, CONSUMER_OFFSETS, IN_FLIGHT, PROGRESS, QUEUE_BOUNDS,
-    CUTS, FLOORS, FILTER_CLASSES, REPLICAS, EPOCHS,
+    CUTS, FLOORS, FILTER_CLASSES, REPLICAS, EPOCHS, BODY_SCHEMAS,
 )  # fmt: skip
 
 
