@@ -84,7 +84,7 @@ class TopicConfig:
 
     @property
     def without_effect(self) -> list[str]:
-        """The names of the options that are set but ignored, except attributes that match the actual behaviour."""
+        """The names of the topic's options and attributes that are stored for RocketMQ but that commitlake ignores."""
         columns = ["order"] if self.order else []
         columns += ["topic_sys_flag"] if self.topic_sys_flag else []
         return columns + sorted(

@@ -36,8 +36,8 @@ class AcceptedInput:
     """An input combined with the validation rules that turn its rows into messages.
 
     Attributes:
-        whole_files: Whether to read each file as one split. A split boundary could cut a message batch, and in a staged
-            copy only the file boundaries are deterministic.
+        whole_files: Whether to read each file as one split. A split boundary could divide a producer's message batch, and
+            in an input that was rewritten to temporary files only the file boundaries are deterministic.
     """
 
     spark: SparkSession
@@ -101,5 +101,5 @@ class AcceptedInput:
     def given_rows(self) -> DataFrame:
         """Return the input's rows with typed columns, before validation."""
         rows = self.source.read(self.session_with_splits())
-        # A staged copy is already typed, and has no sharding_key.
+        # An input that was rewritten to temporary files is already typed, and has no sharding_key.
         return rows if self.source.is_staged else rows.transform(with_typed_columns, self.source)

@@ -1,4 +1,4 @@
-"""Invariants of the commit log as a table: its last append matches its plan, and it is append-only."""
+"""Check that the commit log table is append-only, and that its last commit holds the rows its writer intended."""
 
 from pyspark.sql import functions as F
 

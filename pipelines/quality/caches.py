@@ -1,4 +1,4 @@
-"""Validate and repair `queue_bounds` and `progress`, which cache the end offsets and the log readers' watermarks."""
+"""Validate and repair two cache tables: `queue_bounds` (queue offsets) and `progress` (each job's position in the log)."""
 
 from dataclasses import replace
 
@@ -104,8 +104,8 @@ def queue_bounds(snapshot: Snapshot, scope: Scope, settings: Settings) -> Invari
     )
 
 
-def followers(snapshot: Snapshot) -> InvariantCheck:
-    """Check that no watermark in `progress` is beyond the log's last append."""
+def job_positions(snapshot: Snapshot) -> InvariantCheck:
+    """Check that no job's saved position in the `progress` table is beyond the last commit of the log."""
     last = snapshot.number(COMMITLOG)
     return check(
         "caches",
@@ -125,7 +125,7 @@ def followers(snapshot: Snapshot) -> InvariantCheck:
     )
 
 
-def plan_followers(snapshot: Snapshot) -> Plan:
+def plan_progress_reset(snapshot: Snapshot) -> Plan:
     """Plan making jobs rescan the log if their saved position is beyond its end.
 
     Nothing is delivered twice, because the log records each delivery. Dispatch corrects its own position.

@@ -236,7 +236,7 @@ def _repair_bounds(context: JobContext, damaged: DamagedTable, offsets_are_whole
     if before is not None:
         rows = before.read(store.spark).select(*QUEUE_BOUNDS.names)
     elif offsets_are_whole:
-        rows = _read_by_groups(store.snapshot(), store.snapshot().read(COMMITLOG))
+        rows = _bounds_from_consumer_offsets(store.snapshot(), store.snapshot().read(COMMITLOG))
     else:
         rows = frame_of(store.spark, [], QUEUE_BOUNDS.columns)
     _expect_no_expiry_since(store.snapshot(), rows)
@@ -257,7 +257,7 @@ def _begin_bounds(context: JobContext, lost: LostFiles) -> None:
     The other queues are added when the damaged log files are discarded.
     """
     _expect_not_after(lost.head.min_offset, LOG_BEGINS)
-    rows = _read_by_groups(lost.snapshot, lost.left)
+    rows = _bounds_from_consumer_offsets(lost.snapshot, lost.left)
     make_again(context.store, [QUEUE_BOUNDS])
     context.commit(
         lambda snapshot: Plan((snapshot.replace(QUEUE_BOUNDS, _with_lost_ends(snapshot, rows).coalesce(1)),))
@@ -265,7 +265,7 @@ def _begin_bounds(context: JobContext, lost: LostFiles) -> None:
     context.info("queue_bounds: recomputed from the log and the metadata of its lost records")
 
 
-def _read_by_groups(snapshot: Snapshot, log: DataFrame) -> DataFrame:
+def _bounds_from_consumer_offsets(snapshot: Snapshot, log: DataFrame) -> DataFrame:
     """Recover the end offsets of empty queues from consumer offsets, so that consumed offsets are not assigned again.
 
     Args:
@@ -353,7 +353,7 @@ def _discard_damaged(store: Store, damaged: DamagedTable, is_dry_run: bool) -> s
         _restore(store, damaged, before)
     restored = "will be restored" if is_dry_run else "was restored"
     return (
-        f"{table.name}: the version of {moment(before.last_commit_written_ms)} UTC {restored} in place of "
+        f"{table.name}: the version of {moment(before.last_commit_written_ms)} UTC {restored} because of damage to "
         f"{', '.join(names)}; later changes are lost"
     )
 

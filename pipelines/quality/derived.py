@@ -84,9 +84,9 @@ DERIVED_TABLES = (
 def derived_table(
     snapshot: Snapshot, scope: Scope, settings: Settings, derived: DerivedTableSpec
 ) -> InvariantCheck:
-    """Compare a derived table with its expected rows, as multisets.
+    """Check that a table derived from the log, such as the key index, has no missing, extra or duplicate rows.
 
-    Appends above the table's watermark and leftover rows of expired segments are ignored.
+    Messages that are not dispatched yet and leftover rows of expired segments are ignored.
     """
     table = derived.table
     followed = covered(snapshot, table)

@@ -1,4 +1,7 @@
-"""Invariants of parked messages and of re-appended messages' lineage (docs/rocketmq/delay-retry-transaction.md 0)."""
+"""Check the due times of pending messages, and the links from deliveries and retries to their original messages.
+
+The rules are in docs/rocketmq/delay-retry-transaction.md 0.
+"""
 
 from functools import reduce
 from operator import or_
@@ -77,7 +80,7 @@ def waiting_records(snapshot: Snapshot, scope: Scope) -> InvariantCheck:
     )
 
 
-def copies(snapshot: Snapshot, scope: Scope, settings: Settings) -> InvariantCheck:
+def reappended_records(snapshot: Snapshot, scope: Scope, settings: Settings) -> InvariantCheck:
     """Check that each delivery, retry or commit record points to a valid original message and is not a duplicate."""
     log = snapshot.read(COMMITLOG).drop("body", "properties")
     rows = scope.of(log).where(reduce(or_, [F.col(name).isNotNull() for name in LINEAGE]))

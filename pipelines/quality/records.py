@@ -103,7 +103,7 @@ def _flag_matches(bit: int, host: str) -> Column:
 
 
 def records_in_order(snapshot: Snapshot, scope: Scope, settings: Settings) -> InvariantCheck:
-    """Compare each record with its predecessor in the log and in its queue, sorting projected columns per segment."""
+    """Check each record's offsets and timestamp against the previous record in the log and in its queue."""
     log = snapshot.read(COMMITLOG).select(
         "segment",
         "physical_offset",
@@ -134,7 +134,7 @@ def records_in_order(snapshot: Snapshot, scope: Scope, settings: Settings) -> In
     has_one_before = F.col("before").isNotNull()
     gap = offset - F.col("before.end")
     room = segment - F.col("before.end")
-    # Recorded holes are reported by a separate finding.
+    # Ranges that are known to be lost are reported by a separate finding.
     is_after_hole = is_in_a_hole(snapshot, F.col("before.end"), offset)
     return check(
         "log",

@@ -1,11 +1,11 @@
-"""Repair caches and derived tables, and truncate a last append that differs from its plan."""
+"""Rebuild caches and derived tables, and undo the log's last commit if its rows differ from what its writer intended."""
 
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from commitlake.pipelines.admin.cut import cut_damaged_append, set_append_only
 from commitlake.pipelines.quality.appends import APPEND_ONLY, PLANNED
-from commitlake.pipelines.quality.caches import AHEAD, AS_OF, BEGINS, ENDS, plan_bounds, plan_followers
+from commitlake.pipelines.quality.caches import AHEAD, AS_OF, BEGINS, ENDS, plan_bounds, plan_progress_reset
 from commitlake.pipelines.quality.expectations import Finding
 from commitlake.pipelines.quality.validation import DERIVED_INVARIANTS
 from commitlake.pipelines.store.context import JobContext
@@ -24,7 +24,7 @@ def repair_broken(context: JobContext, findings: Sequence[Finding], dispatch: Ca
         dispatch: The dispatch operation, bound to `context`.
     """
     broken = {finding.invariant for finding in findings if finding.broken}
-    has_cut = _cut(context, dispatch)
+    has_cut = _truncate_last_append(context, dispatch)
     if context.commit(_plan_holes).wrote:
         context.info("holes: removed the entries for log ranges whose files have been restored")
     if broken & {AS_OF, ENDS, BEGINS}:
@@ -35,7 +35,7 @@ def repair_broken(context: JobContext, findings: Sequence[Finding], dispatch: Ca
                 "queue_bounds: cannot be recomputed because the log has no records left; restore the table from a backup"
             )
     if AHEAD in broken:
-        context.commit(plan_followers)
+        context.commit(plan_progress_reset)
         dispatch()
         context.info("progress: reset the watermarks that were ahead of the log")
     if broken & DERIVED_INVARIANTS:
@@ -54,7 +54,7 @@ def _plan_holes(snapshot: Snapshot) -> Plan:
     return Plan() if left is None else Plan((snapshot.replace(HOLES, left),))
 
 
-def _cut(context: JobContext, dispatch: Callable[..., Any]) -> bool:
+def _truncate_last_append(context: JobContext, dispatch: Callable[..., Any]) -> bool:
     """Truncate a damaged last append, and restore `delta.appendOnly` if an interrupted truncation left it off."""
     snapshot = context.store.snapshot()
     damage = damage_of(snapshot)

@@ -70,15 +70,15 @@ def validated_up_to(snapshot: Snapshot, suite: str, expectations: Sequence[str])
     counting = runs.where("has_failed OR has_all")
     # One row per run. If two runs have the same time, the failed one counts as later.
     in_order = sorted(counting.collect(), key=lambda run: (run.checked_ms, run.has_failed))
-    return sound_after((run.has_failed, (run.from_append, run.to_append)) for run in in_order)
+    return last_valid_append((run.has_failed, (run.from_append, run.to_append)) for run in in_order)
 
 
-def sound_after(runs: Iterable[tuple[bool, tuple[int, int]]]) -> int:
+def last_valid_append(runs: Iterable[tuple[bool, tuple[int, int]]]) -> int:
     """Compute how far the log is known to be valid, from past validations given as (failed, append range) in order.
 
     A failed run invalidates earlier results from the start of its range onward.
 
-    >>> sound_after([(False, (-1, 4)), (False, (4, 9)), (True, (4, 9))])
+    >>> last_valid_append([(False, (-1, 4)), (False, (4, 9)), (True, (4, 9))])
     4
     """
     spans: list[tuple[int, int]] = []
@@ -87,13 +87,13 @@ def sound_after(runs: Iterable[tuple[bool, tuple[int, int]]]) -> int:
             spans = [(begin, min(end, after)) for begin, end in spans if begin < after]
         else:
             spans.append((after, to))
-    return joined(spans)
+    return contiguous_end(spans)
 
 
-def joined(spans: Iterable[tuple[int, int]]) -> int:
-    """Return the last append reached from the start of the log by chaining the ranges (after, to] without a gap.
+def contiguous_end(spans: Iterable[tuple[int, int]]) -> int:
+    """Merge validated ranges of log commits, each (after, to], and return the last commit before the first gap.
 
-    >>> joined([(-1, 4), (9, 12), (4, 7)]), joined([(3, 4)])
+    >>> contiguous_end([(-1, 4), (9, 12), (4, 7)]), contiguous_end([(3, 4)])
     (7, -1)
     """
     reached = -1

@@ -49,12 +49,12 @@ SUITES: Mapping[str, Suite] = {
     ),
     "lineage": Suite(
         "re-appended messages, their sources and the claims table",
-        (lineage.copies, *derived_checks("lineage")),
+        (lineage.reappended_records, *derived_checks("lineage")),
         (*lineage.OF_COPIES, *derived_invariants("lineage")),
     ),
     "caches": Suite(
         "queue_bounds and progress agree with the log",
-        (caches.queue_bounds, lambda snapshot, scope, _: caches.followers(snapshot)),
+        (caches.queue_bounds, lambda snapshot, scope, _: caches.job_positions(snapshot)),
         (caches.AS_OF, caches.ENDS, caches.BEGINS, caches.AHEAD),
     ),
     "offsets": Suite(

@@ -44,9 +44,9 @@ def is_returned_sql(real_topic: str, unique_key: str, physical_offset: str, due_
     )
 
 
-# An imported message is settled if it is below the import watermark, reappeared in its topic once due, or was rolled over
-# in the timer. A cancellation applies within its time slot (by bare key before RocketMQ 5.3.2) and is never delivered
-# itself. A delayed message addressed to the half topic is dropped when due.
+# An imported message is no longer pending if the broker had processed its offset, it reappeared in its topic once due, or
+# the timer appended it again. A cancellation applies within its time slot (by bare key before RocketMQ 5.3.2) and is never
+# delivered itself. A delayed message addressed to the half topic is dropped when due.
 SCHEDULED_MESSAGES = View(
     "scheduled_messages",
     "Delayed and timed messages that have not been delivered or cancelled.",
@@ -101,8 +101,8 @@ WHERE parked.topic IN ('{SCHEDULE_TOPIC}', '{TIMER_TOPIC}')
 """,
 )
 
-# Above the import watermark, a broker's half message is settled by a commit that references it or by an op mark that lists
-# its queue offset.
+# An imported half message that the broker had not checked yet is complete if a commit references it, or if a record in the
+# transaction operations topic lists its queue offset.
 HALF_MESSAGES = View(
     "half_messages",
     "Half messages of open transactions: not committed, rolled back or discarded.",

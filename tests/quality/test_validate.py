@@ -21,7 +21,7 @@ from commitlake.pipelines.quality import appends, caches, lineage, records, stat
 from commitlake.pipelines.quality.damage import FILES, LOST
 from commitlake.pipelines.quality.expectations import Finding
 from commitlake.pipelines.quality.invariant import Invariant, at_least
-from commitlake.pipelines.quality.scope import Scope, joined, sound_after, validated_up_to
+from commitlake.pipelines.quality.scope import Scope, contiguous_end, last_valid_append, validated_up_to
 from commitlake.pipelines.quality.suites import SUITES, chosen_suites
 from commitlake.pipelines.quality.validation import DERIVED_INVARIANTS, plan_record
 from commitlake.pipelines.store.commit import commit
@@ -52,7 +52,7 @@ def test_a_sound_store_keeps_every_promise_and_is_looked_at_once(sound: Store, a
     looked_at = {sentence: found["checked"] for sentence, found in findings.items()}
     assert looked_at["physical offsets are contiguous"] == a_copy.commitlog.count()
     assert looked_at["each claim on a record is unique"] == 5
-    assert all(looked_at[sentence] for sentence in looked_at if "in flight" not in sentence)
+    assert all(looked_at[sentence] for sentence in looked_at if "in-flight" not in sentence)
 
     # Two more messages: only the last segment is looked at, and queues go on where the consume queue says they stopped.
     life = Life(
@@ -148,7 +148,7 @@ def test_every_broken_promise_is_found_and_what_is_derived_is_mended(a_copy: Sto
     mended, left = validate(a_copy, "--full", "--repair", exit_status=3)
     derived = {invariant.description for invariant in DERIVED_INVARIANTS}
     assert broken(left) & derived == set()
-    assert not any("queue_bounds" in sentence or "follower" in sentence for sentence in broken(left))
+    assert not any("queue_bounds" in sentence or "watermark" in sentence for sentence in broken(left))
     assert mended["repaired"] >= len(derived) + 4
     assert {sentence_of(column) for column in SAID} <= broken(left)
     assert a_copy.commitlog.count() == truth - 1  # the last append, which was not as planned
@@ -219,8 +219,8 @@ def test_names_severities_and_spans() -> None:
     assert at_least("critical") == ("critical",)
     assert at_least("info") == ("critical", "warning", "info")
     # One run must go on where another ended, or what lies between was never looked at.
-    assert joined([(-1, 4), (4, 9), (7, 12), (20, 30)]) == 12
-    assert joined([]) == -1
+    assert contiguous_end([(-1, 4), (4, 9), (7, 12), (20, 30)]) == 12
+    assert contiguous_end([]) == -1
 
 
 SPANS = st.lists(
@@ -235,17 +235,17 @@ def test_sound_is_what_runs_have_looked_at_append_by_append(spans: list[tuple[in
     reached = -1
     while reached + 1 in looked_at:
         reached += 1
-    assert joined(spans) == reached
+    assert contiguous_end(spans) == reached
 
 
 @pytest.mark.quick
 def test_a_run_that_failed_takes_back_what_was_sound() -> None:
     passed, failed = False, True
-    assert sound_after([(passed, (-1, 4)), (failed, (-1, 4))]) == -1
-    assert sound_after([(passed, (-1, 4)), (passed, (4, 9)), (failed, (2, 9))]) == 2
+    assert last_valid_append([(passed, (-1, 4)), (failed, (-1, 4))]) == -1
+    assert last_valid_append([(passed, (-1, 4)), (passed, (4, 9)), (failed, (2, 9))]) == 2
     # What follows the failed part counts again with the part itself.
-    assert sound_after([(passed, (-1, 9)), (failed, (2, 9)), (passed, (5, 9))]) == 2
-    assert sound_after([(passed, (-1, 9)), (failed, (2, 9)), (passed, (2, 9))]) == 9
+    assert last_valid_append([(passed, (-1, 9)), (failed, (2, 9)), (passed, (5, 9))]) == 2
+    assert last_valid_append([(passed, (-1, 9)), (failed, (2, 9)), (passed, (2, 9))]) == 9
 
 
 def test_runs_count_in_their_order_where_the_clocks_of_machines_differ(store: Store) -> None:
