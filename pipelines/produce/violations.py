@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.body_schemas.versions import SchemaHistory
 from commitlake.pipelines.inputs.messages import Input
 from commitlake.pipelines.produce.divert import diversion_violations, may_divert, time_range_violation
 from commitlake.pipelines.rocketmq.compression import Codec
@@ -41,7 +42,7 @@ RESERVED_PROPERTIES = (
 )  # fmt: skip
 
 MAX_PROPERTIES_BYTES = 32_767
-# Headroom for a parked message, which must still fit a segment when it is delivered. Delivery restores its real topic (up
+# Headroom for a delayed message, which must still fit a segment when it is delivered. Delivery restores its real topic (up
 # to 255 bytes) and adds a few short properties.
 DELIVERY_HEADROOM_BYTES = 512
 
@@ -61,11 +62,11 @@ def _ipv6() -> str:
         return rf"(?:{groups}{quad})?" if at_most else ""
 
     whole = rf"(?:{_GROUP}:){{7}}{_GROUP}|(?:{_GROUP}:){{6}}{_IPV4}"
-    cut = [
+    shortened = [
         (rf"{_GROUP}(?::{_GROUP}){{{before - 1}}}" if before else "") + "::" + last(7 - before)
         for before in range(8)
     ]
-    return "|".join([whole, *cut])
+    return "|".join([whole, *shortened])
 
 
 _PORT = r"(?:6553[0-5]|655[0-2]\d|65[0-4]\d\d|6[0-4]\d{3}|[0-5]?\d{1,4})"
@@ -87,8 +88,10 @@ class AcceptRules:
         queues_by_topic: The larger of the read and write queue counts, for each topic with a queue_id out of range.
         multi_tag_topics: Existing topics whose filter type is MULTI_TAG.
         new_are_multi_tag: Whether auto-created topics get that filter type.
-        has_begun: Whether part of the batch is in the log. Its cancellations stay valid even if they are late by now.
-        is_whole: Whether the whole batch is in the log, so that no message remains to be scheduled.
+        has_begun: Whether an earlier run appended part of this input. Requests to cancel a timed message then stay valid,
+            even if that message has become due.
+        is_whole: Whether an earlier run appended all of this input, so that repeating the put writes nothing.
+        body_schemas: The schemas that bodies must fit, by topic. None disables the check.
     """
 
     settings: Settings
@@ -104,6 +107,7 @@ class AcceptRules:
     new_are_multi_tag: bool = False
     has_begun: bool = False
     is_whole: bool = False
+    body_schemas: Mapping[str, SchemaHistory] | None = None
 
 
 def violations_of(source: Input, rules: AcceptRules, properties_bytes: Column) -> list[Column]:
@@ -120,9 +124,8 @@ def violations_of(source: Input, rules: AcceptRules, properties_bytes: Column) -
         violations += _text_violations(source)
     if has("born_timestamp"):
         violations.append(time_range_violation("born_timestamp"))
-    if (
-        not rules.is_whole
-    ):  # earlier releases accepted seconds, and repeating a completed put must still succeed
+    # Earlier releases accepted seconds, and repeating a completed put must still succeed.
+    if not rules.is_whole:
         violations += _seconds_violations(source)
     if may_divert(source):
         violations += diversion_violations(
@@ -363,7 +366,7 @@ def _queue_violations(rules: AcceptRules) -> list[Column]:
         violations.append(
             F.when(
                 too_large,
-                F.format_string(f"queue_id is %d; topic {name} has queues 0 to {queues - 1}", queue_id),
+                F.format_string(f"queue_id is %d; topic %s has queues 0 to {queues - 1}", queue_id, topic),
             )
         )
     return violations
