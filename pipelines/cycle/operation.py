@@ -131,15 +131,21 @@ def run_cycle(
         # Check each half message at most once per cycle. With a short transactionCheckInterval, every round would
         # otherwise check it again, and `until_quiet` would continue until the message is discarded.
         checked_to = last_append = _last_append(context)
-        result = _run_round(context, first_steps)
+        result = _run_round(context, first_steps, last_append)
         while until_quiet and result.rounds < MAX_ROUNDS and (latest := _last_append(context)) != last_append:
             last_append = latest
-            result = result.followed_by(_run_round(context, transaction_steps()))
+            result = result.followed_by(_run_round(context, transaction_steps(), last_append))
     return replace(result, put_messages=put)
 
 
-def _run_round(context: JobContext, transaction_steps: dict[str, Callable[[], Any]]) -> CycleResult:
-    """Dispatch, deliver due messages, run `transaction_steps` (keyed by CycleResult field), and dispatch again."""
+def _run_round(
+    context: JobContext, transaction_steps: dict[str, Callable[[], Any]], last_append: int
+) -> CycleResult:
+    """Dispatch, deliver due messages, run `transaction_steps` (keyed by CycleResult field), and dispatch again.
+
+    `last_append` is the log's last append before the round. An idle round skips the second dispatch, which would list
+    every derived table again.
+    """
     dispatched = dispatch(context)
     delivered = deliver(context)
     context.info(f"deliver: {delivered.delivered:,} messages delivered, {delivered.skipped:,} skipped")
@@ -148,7 +154,8 @@ def _run_round(context: JobContext, transaction_steps: dict[str, Callable[[], An
         results[name] = step()
         counts = ", ".join(f"{count:,} {key}" for key, count in results[name].as_dict().items())
         context.info(f"{name}: {counts}".replace("_", " "))
-    dispatched = _combined(dispatched, dispatch(context))
+    if dispatched.queue_entries or _last_append(context) != last_append:
+        dispatched = _combined(dispatched, dispatch(context))
     context.info(
         f"dispatch: {dispatched.queue_entries:,} queue entries and {dispatched.index_entries:,} keys, "
         f"up to offset {dispatched.dispatched_to:,}"
