@@ -12,6 +12,7 @@ from commitlake.pipelines.store.lock import is_same_directory
 from commitlake.pipelines.store.plan import Plan, Write
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import (
+    BODY_SCHEMAS,
     COMMITLOG,
     FILTER_CLASSES,
     FLOORS,
@@ -31,6 +32,7 @@ NO_MASTER = ""
 # On a slave, only replication writes these tables. The slave maintains its own derived tables, consumer offsets, locks and
 # reports.
 MASTER_ONLY_TABLES = (
+    BODY_SCHEMAS,
     COMMITLOG,
     TOPICS,
     SUBSCRIPTION_GROUPS,
