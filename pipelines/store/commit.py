@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NoReturn
 
+from pyspark.sql import DataFrame
 from tenacity import (
     RetryCallState,
     Retrying,
@@ -24,6 +25,7 @@ from commitlake.pipelines.errors import CommitConflictError, StoreError
 from commitlake.pipelines.spark_internals.conflicts import is_conflict
 from commitlake.pipelines.spark_internals.delta_commits import CommitInfo
 from commitlake.pipelines.spark_internals.delta_log import DeltaSnapshot, commit_file
+from commitlake.pipelines.spark_internals.sessions import cloned, moved
 from commitlake.pipelines.store.floors import LOG_OF_FLOORS, read_floors
 from commitlake.pipelines.store.head import head_as_found
 from commitlake.pipelines.store.lock import under_lock
@@ -43,6 +45,8 @@ log = logging.getLogger(__name__)
 # seconds last minutes; contention beyond that needs an operator.
 ATTEMPTS = 40
 LONGEST_PAUSE_SECONDS = 5
+# Target size of an appended row group before compression. Parquet's own limit counts compressed bytes.
+ROW_GROUP_BYTES = 128 * 1024**2
 
 
 @dataclass
@@ -178,7 +182,7 @@ def save(store: Store, write: Write, newest: DeltaSnapshot | None, token: str) -
 
     `newest` is the result of `expect_head`.
     """
-    rows, is_whole = write.rows.select(*write.table.names), write.replace_where == "true"
+    rows, is_whole = _with_row_group_limit(write).select(*write.table.names), write.replace_where == "true"
     number = None if write.number is None else (app_id(write.table, write.key), write.number)
     if (
         newest
@@ -199,6 +203,23 @@ def save(store: Store, write: Write, newest: DeltaSnapshot | None, token: str) -
         writer = writer.option("replaceWhere", write.replace_where)
     with _files_known(store, write, newest):
         writer.save(store.path(write.table))
+
+
+def _with_row_group_limit(write: Write) -> DataFrame:
+    """Return the rows to write, limiting a large log append's row groups by its average record size.
+
+    Spark 4.0's Parquet version ignores the limit.
+    """
+    planned = write.planned
+    if planned is None or not planned.rows or planned.first_offset is None or planned.next_offset is None:
+        return write.rows
+    size_bytes = planned.next_offset - planned.first_offset
+    if size_bytes <= ROW_GROUP_BYTES:
+        return write.rows
+    session = cloned(write.rows.sparkSession)
+    row_limit = max(1, planned.rows * ROW_GROUP_BYTES // size_bytes)
+    session.conf.set("parquet.block.row.count.limit", str(row_limit))
+    return moved(write.rows, session)
 
 
 def expect_head(store: Store, write: Write) -> DeltaSnapshot | None:
