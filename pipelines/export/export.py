@@ -25,6 +25,7 @@ from commitlake.pipelines.export.config import (
 )
 from commitlake.pipelines.export.directory import LOCK, ExportDirectory, expect_outside_store, locked
 from commitlake.pipelines.export.index import KnownIndex, write_index
+from commitlake.pipelines.export.long_properties import TrimmedRecords, trimmed_records
 from commitlake.pipelines.export.queues import topics_without_files, write_queues
 from commitlake.pipelines.export.segments import gap, segment_path, write_segments
 from commitlake.pipelines.export.settled import ResumeOffsets, read_settled
@@ -151,6 +152,11 @@ class Export:
     def topics_without_files(self) -> list[str]:
         """The topics for which no queue files can be written."""
         return topics_without_files(self._snapshot, self.head)
+
+    @property
+    def trimmed(self) -> TrimmedRecords:
+        """The records that are exported without some properties, because they exceed a broker's limit."""
+        return trimmed_records(self._snapshot)
 
     @property
     def size(self) -> int:

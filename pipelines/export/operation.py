@@ -9,6 +9,7 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.export.export import Export
 from commitlake.pipelines.export.rows import MessageSelection, write_rows
 from commitlake.pipelines.rocketmq.names import LIGHT_PREFIX
+from commitlake.pipelines.rocketmq.properties import LONGEST
 from commitlake.pipelines.store.context import JobContext, resolve_time
 from commitlake.pipelines.store.result import OMIT_IF_NONE, OperationResult
 
@@ -30,12 +31,15 @@ class ExportStoreResult(OperationResult):
         files: Files written.
         segments: Commit log files written. None for the row formats.
         next_offset: Log end offset of the export. None for the row formats.
+        properties_trimmed: Messages in a broker export that lack some properties, because those exceeded a broker's
+            size limit. None if there are none.
     """
 
     messages: int
     files: int
     segments: int | None = field(default=None, metadata=OMIT_IF_NONE)
     next_offset: int | None = field(default=None, metadata=OMIT_IF_NONE)
+    properties_trimmed: int | None = field(default=None, metadata=OMIT_IF_NONE)
 
 
 def export_store(
@@ -109,4 +113,13 @@ def _export_broker_directory(context: JobContext, to: str) -> ExportStoreResult:
             f"{exported.settled.again} messages that this store has delivered or settled follow a pending message in "
             "their queue. A broker tracks one offset per queue, so it will process them again."
         )
-    return ExportStoreResult(exported.messages, exported.files, exported.segments, exported.next_offset)
+    trimmed = export.trimmed
+    if trimmed.count:
+        context.warn(
+            f"{trimmed.count} messages, the first at byte {trimmed.first_offset}, have more properties than a broker can "
+            "read, so they were exported without their largest user properties. The store keeps them in full: "
+            f"SELECT * FROM commitlog WHERE octet_length(properties) > {LONGEST}"
+        )
+    return ExportStoreResult(
+        exported.messages, exported.files, exported.segments, exported.next_offset, trimmed.count or None
+    )

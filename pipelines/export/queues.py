@@ -16,6 +16,7 @@ from commitlake.pipelines.delay.deliver import is_too_far, log_time_ms
 from commitlake.pipelines.dispatch.entries import consume_queue_entries
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.export.directory import ExportDirectory
+from commitlake.pipelines.export.long_properties import with_trimmed_sizes
 from commitlake.pipelines.metadata.topics import read_topics
 from commitlake.pipelines.rocketmq.names import LIGHT_PREFIX
 from commitlake.pipelines.rocketmq.record import FIXED_BYTES
@@ -107,7 +108,7 @@ def write_queues(
     file_bytes = snapshot.store.settings.queue_file_bytes
     units = file_bytes // UNIT_BYTES
     in_file = F.floor(F.col("queue_offset") / F.lit(units)).cast("long")
-    entries = queue_entries(snapshot, now_ms).withColumn("file", in_file)
+    entries = with_trimmed_sizes(snapshot, queue_entries(snapshot, now_ms)).withColumn("file", in_file)
     bounds = _bounds(snapshot, head, units)
     if from_offset <= head.min_offset:
         return _write_files(QueueFileWriter(to, file_bytes), entries, bounds)[0]

@@ -11,7 +11,6 @@ from urllib.parse import unquote
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
@@ -19,6 +18,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.broker_files.directory import resolved
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.export.directory import ExportDirectory
+from commitlake.pipelines.export.long_properties import with_properties_trimmed
 from commitlake.pipelines.export.record_bytes import COLUMNS, blank_record, record_bytes
 from commitlake.pipelines.rocketmq.record import ENTRY_HEADER_BYTES
 from commitlake.pipelines.spark_internals.hadoop_s3 import S3Options, s3_options
@@ -28,7 +28,7 @@ from commitlake.schemas import COMMITLOG
 
 # Limits for the rows that a task decodes at once.
 BATCH_BYTES = 16 * 1024 * 1024
-MOST_ROWS_OF_A_BATCH = 64 * 1024
+MAX_BATCH_ROWS = 64 * 1024
 
 SUMMARY = "segment long, messages long, bytes long"
 
@@ -137,7 +137,7 @@ class _Records:
             batch.column("physical_offset")[last].as_py() + batch.column("size_bytes")[last].as_py()
         )
         self.messages += batch.num_rows
-        records = record_bytes(batch)
+        records = record_bytes(with_properties_trimmed(batch))
         begin, end = (pa_offset.as_py() for pa_offset in _ends_of(records))
         yield memoryview(records.buffers()[2])[begin:end]
 
@@ -169,23 +169,34 @@ class _Records:
                 yield batch
             else:
                 return
-            # Delta's OPTIMIZE merges files by size, not in log order, so a discontinuity may just mean that the row
-            # group is unsorted. Only a gap in the sorted rows is a gap in the log.
-        rows = pa.concat_tables(
+            # Compaction reorders rows, so a discontinuity may just mean that the row group is unsorted. Only a gap in
+            # the sorted rows is a gap in the log.
+        tables = [
             self._file(group.path).read_row_group(group.number, columns=list(COLUMNS)) for group in groups
-        ).combine_chunks()
-        offsets = rows.column("physical_offset").to_numpy()
-        order = np.argsort(offsets, kind="stable")
-        order = order[np.searchsorted(offsets, self._next_offset, sorter=order) :]
-        # Reorder a few megabytes at a time, because a full sorted copy would double the memory.
-        at_once = _rows_of_a_batch(rows.num_rows, pc.sum(rows.column("size_bytes")).as_py())
-        for first in range(0, len(order), at_once):
-            yield from rows.take(order[first : first + at_once]).combine_chunks().to_batches()
+        ]
+        yield from _in_log_order(tables, self._next_offset)
 
     def _file(self, path: str) -> pq.ParquetFile:
         if path not in self._open:
             self._open[path] = pq.ParquetFile(self._log.open_input_file(f"{self._base}/{path}"))
         return self._open[path]
+
+
+def _in_log_order(tables: Sequence[pa.Table], from_offset: int) -> Iterator[pa.RecordBatch]:
+    """Yield the rows from `from_offset` on, sorting BATCH_BYTES at a time because a full sort would double the memory."""
+    batch_numbers = [
+        (table.column("physical_offset").to_numpy() - from_offset) // BATCH_BYTES for table in tables
+    ]
+    for number in np.unique(np.concatenate(batch_numbers)):
+        if number >= 0:
+            rows = pa.concat_tables(
+                (
+                    table.filter(numbers == number)
+                    for table, numbers in zip(tables, batch_numbers, strict=True)
+                ),
+                promote_options="permissive",  # another tool's files may use Arrow's large types
+            )
+            yield from rows.combine_chunks().sort_by("physical_offset").to_batches()
 
 
 def _row_groups_of(path: str, metadata: Any) -> Iterator[RowGroup]:
@@ -219,11 +230,7 @@ def _rows_at_once(file: pq.ParquetFile, group: RowGroup) -> int:
     known = file.metadata.row_group(group.number)
     # Dictionary encoding stores repeated bodies once, so the Parquet size can understate the decoded size.
     group_bytes = max(known.total_byte_size, group.last_offset - group.first_offset)
-    return _rows_of_a_batch(known.num_rows, group_bytes)
-
-
-def _rows_of_a_batch(rows: int, rows_bytes: int) -> int:
-    return max(1, min(MOST_ROWS_OF_A_BATCH, BATCH_BYTES * rows // max(rows_bytes, 1)))
+    return max(1, min(MAX_BATCH_ROWS, BATCH_BYTES * known.num_rows // max(group_bytes, 1)))
 
 
 def _ends_of(records: pa.BinaryArray) -> tuple[pa.Scalar, pa.Scalar]:

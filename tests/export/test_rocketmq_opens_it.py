@@ -19,13 +19,11 @@ from tests.life import Life
 
 JARS = PROJECT / ".setup" / "rocketmq"  # made by scripts/test_jars.sh
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(
-        not JARS.exists() and os.environ.get("CI") != "true",
-        reason="there is no RocketMQ; scripts/test_jars.sh",
-    ),
-]
+needs_rocketmq = pytest.mark.skipif(
+    not JARS.exists() and os.environ.get("CI") != "true",
+    reason="there is no RocketMQ; scripts/test_jars.sh",
+)
+pytestmark = [pytest.mark.slow, needs_rocketmq]
 
 
 def asked(export: Path, segment_bytes: int, questions: Iterable[tuple[Any, ...]]) -> list[str]:
