@@ -44,7 +44,7 @@ def maintain(
         ),
     ] = False,
 ) -> operation.MaintainResult:
-    """Apply retention, compact small files, vacuum and write Delta checkpoints."""
+    """Apply retention, compact and sort files, vacuum and write Delta checkpoints."""
     return operation.maintain(
         run,
         retention_hours=retention_hours,

@@ -4,6 +4,7 @@ import time
 from dataclasses import dataclass, field
 from functools import partial
 
+from commitlake.pipelines.admin.compact_log import compact_log
 from commitlake.pipelines.admin.upkeep import checkpoint, pack, vacuum
 from commitlake.pipelines.dispatch.runs import mergeable, plan_merge, runs_of
 from commitlake.pipelines.errors import BadInput
@@ -16,7 +17,7 @@ from commitlake.pipelines.store.floors import read_floors
 from commitlake.pipelines.store.replicas import plan_forget, read_slaves
 from commitlake.pipelines.store.result import OMIT_IF_NONE, OperationResult
 from commitlake.pipelines.store.role import expect_master
-from commitlake.schemas import DERIVED, TABLES, Table
+from commitlake.schemas import COMMITLOG, DERIVED, TABLES, Table
 
 # A fixed clock further ahead than this is treated as a typo, because it would expire all but the last segment.
 MAX_CLOCK_AHEAD_MS = 31 * 24 * HOUR_MS
@@ -29,7 +30,7 @@ class MaintainResult(OperationResult):
     Attributes:
         segments_expired: Commit log segments deleted by retention.
         rolled: Pending scheduled and half messages re-appended before their segment was deleted.
-        files_compacted: Data files merged into larger ones.
+        files_compacted: Data files replaced by merged or sorted ones.
         bytes_freed: Bytes removed by VACUUM.
         group_losses: For each affected consumer group, the `unread` messages, unread `retries` and `dead_letters` that
             retention deleted. None if no group lost any.
@@ -51,7 +52,7 @@ def maintain(
     forget_replica: str | None = None,
     scheduled: bool = False,
 ) -> MaintainResult:
-    """Apply retention, compact small files, vacuum and write Delta checkpoints.
+    """Apply retention, compact and sort files, vacuum and write Delta checkpoints.
 
     Retention re-appends pending messages, then deletes whole segments, oldest first. It does not wait for lagging
     consumer groups, but warns about their losses. Safe to run concurrently with other jobs; an interrupted run resumes.
@@ -82,13 +83,14 @@ def maintain(
         return MaintainResult(0, 0, 0, 0)
     hours = hours_kept(context, retention_hours, force)
     expired = would_expire(context, hours) if dry_run else expire(context, hours)
-    compacted = freed = 0
+    compacted, freed = compact_log(context, dry_run), 0
     tables = [table for table in TABLES if is_delta_table(context.spark, store.path(table))]
     with context.progress("maintaining", len(tables), "tables") as advance:
         for table in tables:
-            compacted += (
-                _compact_derived(context, table, dry_run) if table in DERIVED else pack(store, table, dry_run)
-            )
+            if table in DERIVED:
+                compacted += _compact_derived(context, table, dry_run)
+            elif table is not COMMITLOG:
+                compacted += pack(store, table, dry_run)
             freed += vacuum(store, table, dry_run, context.now_ms)
             if not dry_run:
                 checkpoint(store, table)
