@@ -1,8 +1,8 @@
 """Replicate a master's metadata and consumer offsets (docs/rocketmq/consume-filter-ha.md 5.3).
 
-Topics, groups, subscriptions, filter classes and import watermarks (`floors`) are replaced by the master's, including
-deletions. Consumer offsets are overwritten but never deleted, as in RocketMQ, so a group that reads from both stores is
-reset to its position on the master. Delivery progress is part of the log (claims). Settings are not replicated.
+Topics, groups, subscriptions, filter classes, body schemas and import watermarks (`floors`) are replaced by the master's,
+including deletions. Consumer offsets are overwritten but never deleted, as in RocketMQ, so a group that reads from both
+stores is reset to its position on the master. Delivery progress is part of the log. Settings are not replicated.
 """
 
 from collections.abc import Mapping, Sequence
@@ -18,6 +18,7 @@ from commitlake.pipelines.store.plan import Plan, Write
 from commitlake.pipelines.store.small_tables import whole_table_write, write_if_changed
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import (
+    BODY_SCHEMAS,
     CONSUMER_OFFSETS,
     EPOCHS,
     FILTER_CLASSES,
@@ -28,7 +29,7 @@ from commitlake.schemas import (
     Table,
 )
 
-METADATA_TABLES = (TOPICS, SUBSCRIPTION_GROUPS, SUBSCRIPTIONS, FILTER_CLASSES, FLOORS)
+METADATA_TABLES = (TOPICS, SUBSCRIPTION_GROUPS, SUBSCRIPTIONS, FILTER_CLASSES, BODY_SCHEMAS, FLOORS)
 
 
 def plan_metadata(snapshot: Snapshot, master: Master) -> Plan:
