@@ -71,6 +71,10 @@ def test_large_bodies_fit_the_heap(
     *_, maintained, small, large, redriven = map(json.loads, output.read_text().splitlines())
     assert maintained["files_compacted"] > 0
     assert (small["consumed"], large["consumed"], redriven["redriven"]) == (1_000, count, count)
+    for path in Path(store.store.uri, "commitlog").glob("segment=*/*.parquet"):  # appended and compacted
+        file = pq.ParquetFile(path)
+        for number in range(file.num_row_groups):
+            assert sum(file.read_row_group(number, ["size_bytes"])[0].to_pylist()) <= 128 * 1024**2
 
 
 @pytest.mark.parametrize(("size_mib", "rows"), [(1, "32"), (64, "2")])
