@@ -14,13 +14,13 @@ from commitlake.schemas import Table
 # Files below the first size are compacted into files of up to the second. Delta's defaults of 1 GB exceed the compressed
 # size of a whole segment.
 SMALL_FILE_BYTES = 64 * 1024**2
-PACKED_FILE_BYTES = 256 * 1024**2
+COMPACTED_FILE_BYTES = 256 * 1024**2
 
 # Minimum number of commits since the last checkpoint to write a new one. Fewer are cheap to replay.
-COMMITS_READ = 10
+MIN_COMMITS_PER_CHECKPOINT = 10
 
 # Delta's default retention, which allows seven days of time travel.
-KEPT_HOURS = 168
+VACUUM_RETENTION_HOURS = 168
 
 
 def small_files(store: Store, table: Table) -> int:
@@ -42,7 +42,7 @@ def pack(store: Store, table: Table, dry_run: bool = False) -> int:
     store.expect_writable()
     session = cloned(store.spark)
     session.conf.set("spark.databricks.delta.optimize.minFileSize", str(SMALL_FILE_BYTES))
-    session.conf.set("spark.databricks.delta.optimize.maxFileSize", str(PACKED_FILE_BYTES))
+    session.conf.set("spark.databricks.delta.optimize.maxFileSize", str(COMPACTED_FILE_BYTES))
     try:
         metrics = under_lock(store.spark, store.uri, lambda: _optimize(store, table, session))
     except Exception as failure:
@@ -68,7 +68,7 @@ def checkpoint(store: Store, table: Table) -> bool:
 
 def _checkpoint(store: Store, table: Table) -> bool:
     newest = store.delta(table).update()
-    if newest.version - max(newest.checkpoint()[0], 0) < COMMITS_READ:
+    if newest.version - max(newest.checkpoint()[0], 0) < MIN_COMMITS_PER_CHECKPOINT:
         return False
     store.expect_writable()
     newest.write_checkpoint()
@@ -81,9 +81,9 @@ def vacuum(store: Store, table: Table, dry_run: bool, now_ms: int) -> int:
     A dry run only measures them. Tables younger than seven days at `now_ms` are skipped.
     """
     path = store.path(table)
-    if now_ms - store.delta(table).first_commit_ms() < KEPT_HOURS * 3_600_000:
+    if now_ms - store.delta(table).first_commit_ms() < VACUUM_RETENTION_HOURS * 3_600_000:
         return 0
-    statement = f"VACUUM {delta_table(path)} RETAIN {KEPT_HOURS} HOURS"
+    statement = f"VACUUM {delta_table(path)} RETAIN {VACUUM_RETENTION_HOURS} HOURS"
     if dry_run:
         leftovers = store.spark.sql(f"{statement} DRY RUN").collect()
         return sum(_length(store, row[0]) for row in leftovers)

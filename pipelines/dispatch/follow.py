@@ -51,7 +51,7 @@ KEYS_OF_A_MESSAGE = 2
 
 @dataclass(frozen=True)
 class NewRows:
-    """The number of log rows that feed each derived table."""
+    """Counts of the log rows to dispatch, used to size the files of each index table and to verify its write."""
 
     entries: int
     indexed: int
@@ -207,7 +207,7 @@ def _entries(snapshot: Snapshot, table: Table, log: DataFrame) -> DataFrame:
 
 
 def _sorted(table: Table, entries: DataFrame, new: NewRows) -> tuple[DataFrame, int]:
-    """Lay out a table's new rows for writing, and return them with the number of source log rows."""
+    """Sort a derived table's new rows by its lookup columns, and return them with the number of source log rows."""
     match table.name:
         case CONSUME_QUEUE.name:
             count, rows = new.entries, in_queue_order(entries, new.entries, are_new=True)

@@ -19,16 +19,16 @@ from commitlake.schemas import CLAIMS, CONSUME_QUEUE, MESSAGE_INDEX, PARKED, Tab
 # Small enough to write in parallel, large enough that a billion rows need only 1,000 files of about 20 MB.
 ROWS_PER_FILE = 1_000_000
 # Up to this size, sorting in a single task is faster than shuffling.
-ROWS_OF_ONE_TASK = 100_000
-# Up to this many new rows are sorted without a shuffle by at most FILES_UNMOVED tasks, which saves about 14% of the time.
+SINGLE_TASK_ROWS = 100_000
+# Up to this many new rows are sorted without a shuffle by at most MAX_UNSHUFFLED_FILES tasks, which is about 14% faster.
 # The files then overlap, so readers open all of them until the run is merged.
-NEW_ROWS_UNMOVED = 4_000_000
-FILES_UNMOVED = 4
+MAX_UNSHUFFLED_ROWS = 4_000_000
+MAX_UNSHUFFLED_FILES = 4
 # Above this size, code generation is about three times as fast, so it is enabled even in a session tuned for small jobs.
-MANY_ROWS = 200_000
-# Above MANY_ROWS, Parquet v2's delta encoding without dictionaries on near-unique columns writes 7% faster and 25% smaller.
+LARGE_WRITE_ROWS = 200_000
+# At that size, Parquet v2's delta encoding without dictionaries on near-unique columns writes 7% faster and 25% smaller.
 # A Delta checkpoint triggered by such a commit also uses Parquet v2.
-PARQUET_OF_MANY_ROWS = {
+LARGE_WRITE_SETTINGS = {
     "parquet.writer.version": "v2",
     # Parquet's defaults. Derived rows have no bodies, so they need no frequent size checks.
     "parquet.page.size.row.check.min": "100",
@@ -118,10 +118,10 @@ def in_order_of(rows: DataFrame, count: int, *columns: str, are_new: bool = Fals
 
 def _tasks_that_read(rows: DataFrame, count: int, are_new: bool) -> int:
     """Return the number of tasks that sort the rows without a shuffle, or 0 if a shuffle is needed."""
-    if count <= ROWS_OF_ONE_TASK:
+    if count <= SINGLE_TASK_ROWS:
         return 1
-    if are_new and count <= NEW_ROWS_UNMOVED:
-        return min(rows.sparkSession.sparkContext.defaultParallelism, FILES_UNMOVED)
+    if are_new and count <= MAX_UNSHUFFLED_ROWS:
+        return min(rows.sparkSession.sparkContext.defaultParallelism, MAX_UNSHUFFLED_FILES)
     return 0
 
 
@@ -135,17 +135,17 @@ def queue_spans(entries: DataFrame) -> list[QueueSpan]:
 
 
 def compile_for(count: int, rows: DataFrame) -> None:
-    """Enable code generation in the DataFrame's session if `count` exceeds MANY_ROWS."""
-    if count > MANY_ROWS:
+    """Enable code generation in the DataFrame's session if `count` exceeds LARGE_WRITE_ROWS."""
+    if count > LARGE_WRITE_ROWS:
         compile_plans(rows.sparkSession)
 
 
 def in_format_for(count: int, rows: DataFrame) -> DataFrame:
     """Apply a more compact Parquet encoding to a large write, in a cloned session so that others are unaffected."""
-    if count <= MANY_ROWS:
+    if count <= LARGE_WRITE_ROWS:
         return rows
     session = cloned(rows.sparkSession)
-    for name, value in PARQUET_OF_MANY_ROWS.items():
+    for name, value in LARGE_WRITE_SETTINGS.items():
         session.conf.set(name, value)
     return moved(rows, session)
 

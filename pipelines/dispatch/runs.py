@@ -1,4 +1,4 @@
-"""Size-tiered compaction of the sorted runs of a derived table.
+"""Merge the small files that dispatch adds to the consume queues and indexes, like size-tiered LSM compaction.
 
 Every dispatch adds a run, and a lookup opens about one file per run (up to four before the run is merged). Once FAN_IN
 runs of similar size exist, they are merged. This keeps the number of runs small, and rewrites each row only a few times
@@ -62,10 +62,10 @@ class RunFileGroup:
 
 def runs_of(snapshot: Snapshot, table: Table) -> list[SortedRun]:
     """List the sets of files that compaction can merge (LSM-style sorted runs), oldest first, from Delta statistics."""
-    return joined_runs([part.run for part in parts_of(snapshot, table)])
+    return joined_runs([part.run for part in file_groups(snapshot, table)])
 
 
-def parts_of(snapshot: Snapshot, table: Table) -> list[RunFileGroup]:
+def file_groups(snapshot: Snapshot, table: Table) -> list[RunFileGroup]:
     """List which log appends and segments a derived table's files cover, using Delta statistics only.
 
     If the table has many files, Spark groups them before they are collected.
@@ -139,7 +139,7 @@ def mergeable(runs: Sequence[SortedRun], fan_in: int = FAN_IN) -> Sequence[Sorte
 def plan_merge(snapshot: Snapshot, table: Table, fan_in: int = FAN_IN) -> Plan:
     """Plan compacting a derived table's newest files into one sorted set. The plan is empty if there are too few.
 
-    Runs above the table's watermark are skipped, because the next dispatch replaces them.
+    Files left by an interrupted dispatch are skipped, because the next dispatch replaces them.
     """
     followed = covered(snapshot, table)
     merged = mergeable([run for run in runs_of(snapshot, table) if run.last_append <= followed], fan_in)

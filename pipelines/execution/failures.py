@@ -64,7 +64,7 @@ def as_store_error(run: BaseRun, failure: BaseException) -> StoreError:
 
 
 def classify(job: str, failure: BaseException) -> StoreError:
-    """Give a failure the code and remedy of its cause, if that is a known one."""
+    """Wrap an exception in a StoreError, with an error code and advice if the cause is known, such as a full disk."""
     text = f"{type(failure).__name__}: {_text(failure)}"
     for code, pattern, explanation in KNOWN_CAUSES:
         if found := re.search(f"^.*(?:{pattern}).*", text, re.MULTILINE):

@@ -15,7 +15,7 @@ log = logging.getLogger("commitlake")
 
 
 def record_run(run: BaseRun, started_ms: int, line: dict[str, Any]) -> None:
-    """Append a run's result line. A failure is only a warning, because the run's own work is committed."""
+    """Append a job's JSON result to `job_runs`. If that fails, only warn, because the job's own work is committed."""
     try:
         # File names in the result need not be valid UTF-8.
         result = json.dumps(line, ensure_ascii=False).encode(errors="replace").decode()

@@ -1,4 +1,4 @@
-"""Prepare a session for the files that an operation's arguments name."""
+"""Enable S3 access in a Spark session if a job's input or output path needs it."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path

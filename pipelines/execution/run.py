@@ -1,4 +1,4 @@
-"""The part of `JobContext` that the CLI and the Python API share."""
+"""Open the store, keep the clock and commit for a job. Shared by the CLI and the Python API."""
 
 import time
 import uuid

@@ -19,7 +19,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.admin.cut import is_append_only, set_append_only, take_out
 from commitlake.pipelines.dispatch.entries import consume_queue_entries
 from commitlake.pipelines.dispatch.layout import arranged
-from commitlake.pipelines.dispatch.runs import joined_runs, parts_of
+from commitlake.pipelines.dispatch.runs import file_groups, joined_runs
 from commitlake.pipelines.expiry.losses import GroupLosses, describe_losses, group_losses
 from commitlake.pipelines.expiry.pending import count_pending, next_pending, plan_rolls
 from commitlake.pipelines.expiry.retention import HOUR_MS, ExpiryCandidates, expiring
@@ -44,10 +44,10 @@ from commitlake.schemas import (
 )
 from commitlake.schemas.failures import FAILURES
 
-# A partly expired sorted run above this size is rewritten only once SHARE_EXPIRED of it has expired. Otherwise a run that
+# A partly expired sorted run above this size is rewritten only once MIN_EXPIRED_SHARE of it has expired. Otherwise one that
 # spans many days would be rewritten daily. Readers skip the expired rows in the meantime.
-ROWS_SORTED_AGAIN = 32_000_000
-SHARE_EXPIRED = 0.25
+LARGE_RUN_ROWS = 32_000_000
+MIN_EXPIRED_SHARE = 0.25
 # A failure is recorded at about the store time of its retry or dead letter. This margin covers clock differences.
 FAILURE_MARGIN_MS = 24 * HOUR_MS
 
@@ -91,7 +91,7 @@ def expire(context: JobContext, retention_hours: int | None) -> ExpiryOutcome:
 
 
 def would_expire(context: JobContext, retention_hours: int | None) -> ExpiryOutcome:
-    """Predict the outcome of `expire`. At most MAX_COPIES_PER_APPEND scheduled messages are counted."""
+    """Report what retention would delete and re-append, counting at most MAX_COPIES_PER_APPEND scheduled messages."""
     snapshot = context.store.snapshot()
     found = None if retention_hours is None else _expiring(snapshot, context.now_ms, retention_hours)
     segments, rolled = set(expired_segments(snapshot)), 0
@@ -222,11 +222,11 @@ def plan_delete_segments(snapshot: Snapshot) -> Plan:
 def plan_delete_derived(snapshot: Snapshot, table: Table) -> Plan:
     """Plan deleting the rows of expired segments from a derived table.
 
-    Sorted runs expire oldest first, so at most one is partly expired. Its remaining rows are rewritten.
+    Its files form sorted sets in log order, so at most one set is partly expired. That set's other rows are rewritten.
     """
     snapshot.version(table)  # pinned before the log, so that it is never ahead of it
     followed, log_start = covered(snapshot, table), _log_start(snapshot)
-    parts = [part for part in parts_of(snapshot, table) if part.run.last_append <= followed]
+    parts = [part for part in file_groups(snapshot, table) if part.run.last_append <= followed]
     last_append, left = -1, None
     for run in joined_runs([part.run for part in parts]):
         mine = [part for part in parts if run.first_append <= part.run.first_append <= run.last_append]
@@ -236,7 +236,7 @@ def plan_delete_derived(snapshot: Snapshot, table: Table) -> Plan:
             in_run = F.col("append_seq").between(run.first_append, run.last_append)
             rows = snapshot.read(table).where(in_run & (F.col("segment") >= log_start))
             count = rows.count()
-            if run.rows > ROWS_SORTED_AGAIN and run.rows - count < run.rows * SHARE_EXPIRED:
+            if run.rows > LARGE_RUN_ROWS and run.rows - count < run.rows * MIN_EXPIRED_SHARE:
                 break
             left = (rows, count)
         last_append = run.last_append

@@ -1,7 +1,7 @@
 """Re-append the pending scheduled and half messages of segments that are about to be deleted.
 
-This is called rolling: the new record keeps the due time and settles its source. A broker does the same for timers beyond
-the range of its timer wheel (docs/rocketmq/delay-retry-transaction.md 2.5).
+This is called rolling: the new record keeps the due time and supersedes the original. A broker does the same for timers
+beyond the range of its timer wheel (docs/rocketmq/delay-retry-transaction.md 2.5).
 """
 
 from collections.abc import Sequence
@@ -118,8 +118,8 @@ def _open_halves(snapshot: Snapshot, log_start: int) -> DataFrame:
 def _expires(snapshot: Snapshot, log_start: int) -> Column:
     """Match the scheduled and half messages in the log segments that this retention run deletes.
 
-    Segments that expired earlier are excluded: their rows can linger in a large sorted run after their claims are
-    deleted, and would look pending.
+    Segments that expired earlier are excluded. Their messages can stay listed in the `parked` table after the records
+    of their delivery are deleted, and would then look undelivered.
     """
     start = read_head(snapshot).min_offset
     return F.col("segment").between(start - start % snapshot.store.settings.segment_bytes, log_start - 1)

@@ -247,7 +247,7 @@ class Export:
         return ExportSummary(messages, segments, files + timer.files + 3, self.head.next_offset, settled)
 
     def _expect_no_hole(self) -> None:
-        """Raise BadInput if the range to export has a hole, because a broker's log must be contiguous."""
+        """Raise BadInput if records to export were lost to file damage, because a broker's log must be contiguous."""
         lost = [
             row for row in holes_of_log(self._snapshot) if self.size and row.to_offset > self._first_segment
         ]

@@ -147,7 +147,7 @@ class IndexFiles:
     items: SortedItems
 
     def write(self, file: int) -> int:
-        """Write one file and return its item count."""
+        """Write one key index file and return its number of entries."""
         found = self.items.read(file * self.size, (file + 1) * self.size)
         header, slots, items = file_content(
             found["key_hash"],

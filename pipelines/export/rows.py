@@ -25,8 +25,8 @@ BEGUN = "_commitlake-rows"
 # Locked during the export. Readers ignore names that start with an underscore.
 ROWS_LOCK = "_lock"
 # Possible leftovers of an interrupted run: Spark's output, Hadoop's checksum files and staging directories.
-FILES_OF_A_RUN = re.compile(r"part-[0-9]{5,}-.+|\.part-[0-9]{5,}-.+\.crc|_SUCCESS|\._SUCCESS\.crc")
-DIRECTORIES_OF_A_RUN = (STAGING_DIRECTORY, "_temporary")
+LEFTOVER_FILES = re.compile(r"part-[0-9]{5,}-.+|\.part-[0-9]{5,}-.+\.crc|_SUCCESS|\._SUCCESS\.crc")
+LEFTOVER_DIRECTORIES = (STAGING_DIRECTORY, "_temporary")
 FORMATS = {"jsonl": "json", "parquet": "parquet"}
 
 
@@ -106,8 +106,8 @@ def _leftovers(directory: ExportDirectory) -> list[str]:
 
 def _is_leftover(entry: FileEntry) -> bool:
     if entry.is_directory:
-        return entry.name in DIRECTORIES_OF_A_RUN
-    return entry.name == BEGUN or FILES_OF_A_RUN.fullmatch(entry.name) is not None
+        return entry.name in LEFTOVER_DIRECTORIES
+    return entry.name == BEGUN or LEFTOVER_FILES.fullmatch(entry.name) is not None
 
 
 def _write_rows(

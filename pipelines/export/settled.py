@@ -83,7 +83,7 @@ def _has_messages(head: LogHead, topic: str) -> bool:
 
 @contextmanager
 def _persisted(rows: DataFrame) -> Iterator[DataFrame]:
-    """Persist a DataFrame for the duration of the context."""
+    """Cache a DataFrame for the duration of the `with` block."""
     kept = rows.persist()
     try:
         yield kept
@@ -99,7 +99,7 @@ def _is_of_another_time(snapshot: Snapshot) -> Column:
 
 
 def _positions(head: LogHead, topic: str, open_rows: DataFrame) -> dict[int, int]:
-    """Return each queue's first pending offset, or its end if nothing is pending."""
+    """Return the offset of each queue's first undelivered message, or its end offset if there is none."""
     first = open_rows.groupBy("queue_id").agg(F.min("queue_offset").alias("queue_offset")).collect()
     ends = {
         queue_id: end for (name, queue_id), end in head.next_queue_offsets.items() if name == topic and end

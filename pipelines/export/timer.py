@@ -1,7 +1,7 @@
 """Write a broker's timer log, timing wheel and timer checkpoint (docs/rocketmq/delay-retry-transaction.md 2.5).
 
-The files contain only pending messages. A broker resumes reading the timer queue after the row that the last timer log
-entry points at, so the log ends with a sentinel entry for the queue's last row, in a slot that has already passed.
+The files contain only pending messages. A broker resumes reading its timer topic after the message that the last timer log
+entry points at. The log therefore ends with a sentinel entry for the topic's last message, dated so that it never fires.
 """
 
 import struct
@@ -147,7 +147,7 @@ class _TimerLog:
     def positions(self, count: int) -> npt.NDArray[np.int64]:
         """Return the log positions of the next `count` entries."""
         numbers = np.arange(self.units, self.units + count)
-        return (numbers // UNITS_OF_A_FILE) * LOG_FILE_BYTES + (numbers % UNITS_OF_A_FILE) * UNIT.itemsize
+        return (numbers // UNITS_PER_FILE) * LOG_FILE_BYTES + (numbers % UNITS_PER_FILE) * UNIT.itemsize
 
     def append(self, units: npt.NDArray, positions: npt.NDArray[np.int64]) -> None:
         for number in np.unique(positions // LOG_FILE_BYTES).tolist():
@@ -167,7 +167,7 @@ class _TimerLog:
         self._to.write(path, [bytes(self._file)], LOG_FILE_BYTES)
 
 
-UNITS_OF_A_FILE = (LOG_FILE_BYTES - _BLANK_BYTES) // UNIT.itemsize
+UNITS_PER_FILE = (LOG_FILE_BYTES - _BLANK_BYTES) // UNIT.itemsize
 
 
 def log_bytes(units: int) -> int:
@@ -176,7 +176,7 @@ def log_bytes(units: int) -> int:
     >>> log_bytes(3)
     156
     """
-    whole, rest = divmod(units, UNITS_OF_A_FILE)
+    whole, rest = divmod(units, UNITS_PER_FILE)
     return whole * LOG_FILE_BYTES + rest * UNIT.itemsize
 
 
@@ -197,12 +197,12 @@ def write_timer(snapshot: Snapshot, to: ExportDirectory, head: LogHead, now_ms: 
     check = struct.pack(">qqqqqqq", read_time_ms, log_bytes(count), queue_offset, queue_offset, 0, now_ms, 1)
     to.write(TIMER_CHECK, [check.ljust(CHECKPOINT_BYTES, b"\0")])
     return TimerSummary(
-        2 + -(-max(count, 1) // UNITS_OF_A_FILE), [read_time_ms, min(first_slot, read_time_ms)]
+        2 + -(-max(count, 1) // UNITS_PER_FILE), [read_time_ms, min(first_slot, read_time_ms)]
     )
 
 
 def timer_units(snapshot: Snapshot, precision_ms: int, read_time_ms: int, queue_offset: int) -> DataFrame:
-    """Return one row per pending timed message, plus the sentinel for the timer queue's last row.
+    """Return a broker's timer log entries: one per pending timed message, and a last one that marks where to resume.
 
     The columns are `slot`, `magic`, `physical_offset`, `size_bytes`, `topic_hash` and `own_slot` (the original slot). An
     overdue message moves to the timer's next slot, and one beyond the roll window to an intermediate slot.

@@ -55,7 +55,7 @@ def _expect_valid(replica_id: str) -> None:
 
 
 def _expect_of_no_other(snapshot: Snapshot, known: Mapping[str, Replica], replica_id: str, uri: str) -> None:
-    """Raise BadInput if the id belongs to another store that still exists."""
+    """Raise BadInput if the replica id is registered for another store that still exists."""
     other = known.get(replica_id)
     if (
         other is None
@@ -110,7 +110,7 @@ def plan_first_ack(snapshot: Snapshot, replica_id: str, uri: str, now_ms: int, h
 def demotion_writes(snapshot: Snapshot, now_ms: int) -> tuple[Write, ...]:
     """Return the write that marks a store as not yet replicated from its new master, before it becomes a slave.
 
-    It preserves the confirm offset and a demoted master's `brokerRole`, which is restored if the store is promoted again
+    It preserves the high watermark and a demoted master's `brokerRole`, which is restored if the store is promoted again
     before it has replicated.
     """
     known = read_replicas(snapshot)
@@ -126,7 +126,7 @@ def demotion_writes(snapshot: Snapshot, now_ms: int) -> tuple[Write, ...]:
     return write_if_changed(snapshot, REPLICAS, known, {**known, MASTERS_ID: before})
 
 
-def plan_set(snapshot: Snapshot, master: Snapshot, now_ms: int) -> Plan:
+def plan_replica_list(snapshot: Snapshot, master: Snapshot, now_ms: int) -> Plan:
     """Plan storing the master's replica list and high watermark on the slave, for dispatch and failover decisions.
 
     Args:

@@ -69,7 +69,7 @@ class QueueRows:
 
 @dataclass(frozen=True)
 class BatchSummary:
-    """The offset ranges and counts of a batch. `clock` is its latest store timestamp, in epoch milliseconds."""
+    """The offset ranges and row count of a replication batch. `clock` is its latest store time in epoch milliseconds."""
 
     rows: int
     first_offset: int
@@ -133,7 +133,7 @@ def plan_copy(
     master = master.reaching(head.next_offset)
     part = ahead
     if part is None or part.start != head.next_offset:
-        part = next_part(master, head.next_offset, part_bytes)
+        part = next_batch(master, head.next_offset, part_bytes)
     if part is None:
         return _plan_end(snapshot, head, master)
     found = part.survey
@@ -149,8 +149,8 @@ def plan_copy(
     return Plan((append, bounds_write(snapshot, after)), result, follows_master=master.uri)
 
 
-def next_part(master: Master, start: int, part_bytes: int) -> ReplicationBatch | None:
-    """Return the batch of about `part_bytes` that begins at `start`, or None at the end of the master's log."""
+def next_batch(master: Master, start: int, part_bytes: int) -> ReplicationBatch | None:
+    """Select about `part_bytes` of the master's log to replicate from offset `start`, or None if nothing is left."""
     if master.end <= start:
         return None
     rows, is_last = master.rows_from(start), True

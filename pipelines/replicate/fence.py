@@ -10,7 +10,7 @@ from commitlake.schemas import COMMITLOG, CUTS
 def plan_fence(snapshot: Snapshot, master_uri: str) -> Plan:
     """Plan empty commits to a slave's log and truncation table, so that writes already in progress conflict.
 
-    Call finish_truncation afterwards, because a recorded truncation may have reserved the log's version.
+    Call finish_truncation afterwards: the empty commit may take the transaction version that a pending truncation needs.
 
     Args:
         master_uri: The slave's master, or '' if it has none.
@@ -20,7 +20,7 @@ def plan_fence(snapshot: Snapshot, master_uri: str) -> Plan:
     return Plan((no_cut, nothing), follows_master=master_uri)
 
 
-def plan_fence_of_whole(snapshot: Snapshot, master_uri: str) -> Plan:
+def plan_verified_fence(snapshot: Snapshot, master_uri: str) -> Plan:
     """Check that the log's last append is intact, then plan empty commits that make in-progress writes conflict.
 
     Raises:

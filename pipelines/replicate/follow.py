@@ -8,20 +8,20 @@ from typing import Any
 from commitlake.pipelines.admin.create import make_store, make_tables
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.replicate import copy_log
-from commitlake.pipelines.replicate.acks import plan_ack, plan_first_ack, plan_set, replica_id_of
+from commitlake.pipelines.replicate.acks import plan_ack, plan_first_ack, plan_replica_list, replica_id_of
 from commitlake.pipelines.replicate.copy_log import (
     corrupt_record_errors,
-    next_part,
+    next_batch,
     plan_copy,
     plan_start,
     start_of,
 )
-from commitlake.pipelines.replicate.fence import plan_fence_of_whole
+from commitlake.pipelines.replicate.fence import plan_verified_fence
 from commitlake.pipelines.replicate.join import expect_joins, plan_role, settings_of_slave
 from commitlake.pipelines.replicate.journals import ingestion_writes, plan_failures
 from commitlake.pipelines.replicate.master import Master, open_master
 from commitlake.pipelines.replicate.metadata import offset_planners, plan_epochs, plan_metadata
-from commitlake.pipelines.replicate.truncate import cut_not_reported, finish_truncation, truncate
+from commitlake.pipelines.replicate.truncate import finish_truncation, truncate, unreported_truncation
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.commit_in_parts import commit_in_parts
 from commitlake.pipelines.store.context import JobContext
@@ -120,11 +120,11 @@ def _first_of(cuts: Iterable[int | None]) -> int | None:
 
 
 def _fence(slave: Store, master: Master) -> int | None:
-    """Fence the log, even an empty one, so that writes planned under the previous role conflict.
+    """Commit an empty append, so that writes prepared before this store became a slave conflict and are rejected.
 
-    The fence may take the transaction version of a recorded truncation. If so, complete it and return its offset.
+    If a log truncation is pending, complete it afterwards and return its offset.
     """
-    commit(slave, partial(plan_fence_of_whole, master_uri=master.uri))
+    commit(slave, partial(plan_verified_fence, master_uri=master.uri))
     return finish_truncation(slave, master)
 
 
@@ -132,11 +132,11 @@ def follow(context: JobContext, joined: ReplicationLink, from_last_file: bool) -
     """Copy everything in the master's snapshot and acknowledge it. Returns the fields of ReplicateResult."""
     slave = context.store
     master = joined.master.reaching(head_as_found(slave.snapshot()).next_offset)
-    truncated_from = _cut_to_master(context, master, joined.cut_from)
+    truncated_from = _truncate_to_master(context, master, joined.cut_from)
     part_bytes = copy_log.PART_BYTES
     start = start_of(slave.snapshot(), master, from_last_file)
     with spark_thread_pool(context.spark) as thread:
-        first_part = thread.submit(next_part, master, start, part_bytes)
+        first_part = thread.submit(next_batch, master, start, part_bytes)
         context.commit(lambda snapshot: _plan_before_rows(snapshot, master, from_last_file))
     with (
         context.progress("copying", max(0, master.end - start), "bytes") as advance,
@@ -169,7 +169,7 @@ def follow(context: JobContext, joined: ReplicationLink, from_last_file: bool) -
         is_whole=not _has_local_hole(context, master),
     )
     commit(master.store, ack)
-    context.commit(partial(plan_set, master=master.store.snapshot(), now_ms=context.now_ms))
+    context.commit(partial(plan_replica_list, master=master.store.snapshot(), now_ms=context.now_ms))
     return {
         "copied": result["copied"],
         "max_offset": result["reached"],
@@ -215,7 +215,7 @@ def _plan_before_rows(snapshot: Snapshot, master: Master, from_last_file: bool) 
     return Plan(writes, side_by_side=len(writes), follows_master=master.uri)
 
 
-def _cut_to_master(context: JobContext, master: Master, made_before: int | None) -> int | None:
+def _truncate_to_master(context: JobContext, master: Master, made_before: int | None) -> int | None:
     """Remove the slave's records that the master never had, as after a failover, and warn about it.
 
     Returns the offset at which this run or an interrupted earlier one truncated the log, or None.
@@ -231,7 +231,7 @@ def _cut_to_master(context: JobContext, master: Master, made_before: int | None)
         cuts.append(truncate(context.store, point, master.uri, master))
     cut_from = _first_of(cuts)
     if cut_from is None:
-        cut_from = cut_not_reported(context.store.snapshot())
+        cut_from = unreported_truncation(context.store.snapshot())
     if cut_from is not None:
         context.wrote = True
         context.warn(

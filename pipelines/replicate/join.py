@@ -37,7 +37,7 @@ def _role_in(settings: Settings | Mapping[str, str]) -> tuple[Any, Any]:
 
 
 def _is_number(replica_id: str) -> bool:
-    """Whether an id can be a brokerId, which is a Java long."""
+    """Whether a replica id can also serve as RocketMQ's brokerId, which is a Java long."""
     return replica_id.isascii() and replica_id.isdecimal() and int(replica_id) <= LONG_MAX
 
 
@@ -173,7 +173,7 @@ def _shared_epoch(snapshot: Snapshot, point: int, master: Master) -> Epoch | Non
 
 
 def _is_later(snapshot: Snapshot, master: Master) -> bool:
-    """Whether the master's current epoch is higher than the store's."""
+    """Whether the master's leader epoch is higher than that of the store that is to replicate it."""
     return max(master.epochs).epoch > max(read_epochs(snapshot)).epoch
 
 
@@ -200,7 +200,11 @@ def _is_blank(snapshot: Snapshot, end: int, master: Master) -> bool:
 
 
 def _point(snapshot: Snapshot, own_end: int, master: Master) -> int:
-    """Return the divergence offset. Raises BadInput unless a promotion or truncation justifies dropping later rows."""
+    """Return the offset at which the slave's log diverges from the master's, judging by their leader epochs.
+
+    Raises:
+        BadInput: If the slave has extra records that no failover or truncation on the master explains.
+    """
     epochs, masters = read_epochs(snapshot), master.epochs
     point = consistent_point(epochs, own_end, masters, master.end)
     if point is None:

@@ -19,7 +19,7 @@ from commitlake.pipelines.election.replicas import open_replica
 from commitlake.pipelines.errors import BadInput, describe_failure
 from commitlake.pipelines.log.one_row import diverging_record, last_row
 from commitlake.pipelines.replicate.acks import demotion_writes
-from commitlake.pipelines.replicate.fence import plan_fence_of_whole
+from commitlake.pipelines.replicate.fence import plan_verified_fence
 from commitlake.pipelines.replicate.join import expect_compared, joining_point
 from commitlake.pipelines.replicate.master import Master
 from commitlake.pipelines.replicate.truncate import finish_truncation
@@ -103,8 +103,8 @@ def promote_slave(context: JobContext, epoch: int | None, old: Store | None) -> 
     if old is not None:
         _expect_one_log(context, Master(store, snapshot, read_head(snapshot), epochs), old)
         _depose(context, old, settings_now(snapshot)["brokerId"] or 1)
-    context.commit(_plan_letting_go)
-    context.commit(partial(plan_fence_of_whole, master_uri=NO_MASTER))
+    context.commit(_plan_detach)
+    context.commit(partial(plan_verified_fence, master_uri=NO_MASTER))
     _finish_truncation(context)
     context.commit(partial(_plan_epoch, number=number, of=NO_MASTER))
     context.commit(_plan_no_replicas)
@@ -138,7 +138,7 @@ def _depose(context: JobContext, old: Store, broker_id: int) -> None:
             f"the old master at {old.uri} was damaged: {damage}. Its rows are kept in cut_rows there"
         )
     commit(old, partial(_plan_demotion, new_uri=new_uri, broker_id=broker_id, now_ms=context.now_ms))
-    commit(old, partial(plan_fence_of_whole, master_uri=new_uri))
+    commit(old, partial(plan_verified_fence, master_uri=new_uri))
     begins, ends = (head_as_found(store.snapshot()).next_offset for store in (context.store, old))
     if begins < ends:
         context.warn(
@@ -238,7 +238,7 @@ def _expect_one_log(context: JobContext, new: Master, old: Store) -> None:
 
 
 def _expect_would_follow(old: Snapshot, new: Master) -> None:
-    """Raise BadInput if the log of a detached slave is unrelated to that of the given old master."""
+    """Raise BadInput if the store given as --old-master has a log unrelated to that of the store being promoted."""
     try:
         expect_compared(old, joining_point(old, new), new)
     except BadInput as refusal:
@@ -329,7 +329,7 @@ def _plan_demotion(snapshot: Snapshot, new_uri: str, broker_id: int, now_ms: int
     return Plan((*demotion_writes(snapshot, now_ms), *role.writes))
 
 
-def _plan_letting_go(snapshot: Snapshot) -> Plan:
+def _plan_detach(snapshot: Snapshot) -> Plan:
     if not is_slave(snapshot) or master_of(snapshot) is None:
         return Plan()
     return _settings(snapshot, {"haMasterAddress": NO_MASTER})

@@ -84,7 +84,7 @@ def finish_truncation(store: Store, master: Master | None = None) -> int | None:
     """
     made = None
     while (offset := unfinished(store.snapshot())) is not None:
-        _make_cut(store, offset, master)
+        _truncate_at(store, offset, master)
         made = offset if made is None else min(made, offset)
     return made
 
@@ -99,7 +99,7 @@ def _not_reported(snapshot: Snapshot) -> tuple[Write, ...]:
     return tuple(replace(write, may_lose=True) for write in writes)
 
 
-def cut_not_reported(snapshot: Snapshot) -> int | None:
+def unreported_truncation(snapshot: Snapshot) -> int | None:
     """Return the offset of the last truncation if its run was interrupted before reporting it."""
     itself = read_replicas(snapshot).get(MASTERS_ID)
     if itself is None or itself.updated_timestamp != NOT_REPORTED:
@@ -109,7 +109,7 @@ def cut_not_reported(snapshot: Snapshot) -> int | None:
     return max(cuts)[1] if cuts else None
 
 
-def _make_cut(store: Store, offset: int, master: Master | None) -> None:
+def _truncate_at(store: Store, offset: int, master: Master | None) -> None:
     """Rewind the state that depends on the log to `offset`, then delete the log records from there on.
 
     A concurrent commit to the log can prevent the deletion; the caller then tries again.
@@ -147,12 +147,12 @@ def _recorded(snapshot: Snapshot, offset: int) -> Plan:
 
 
 def _plan_record_again(snapshot: Snapshot, offset: int) -> Plan:
-    """Plan recording the truncation again if another commit has taken its transaction version."""
+    """Plan reserving a new transaction version for a pending log truncation, if another commit has used its own."""
     return Plan() if _is_next(snapshot) or unfinished(snapshot) != offset else _recorded(snapshot, offset)
 
 
 def _is_next(snapshot: Snapshot) -> bool:
-    """Whether a recorded truncation has reserved the log's next transaction version."""
+    """Whether a pending truncation, listed in the `cuts` table, is due to be the log's next commit."""
     return any(row.append_seq == snapshot.number(COMMITLOG) + 1 for row in snapshot.rows(CUTS))
 
 
@@ -197,7 +197,7 @@ def _plan_bounds(snapshot: Snapshot, offset: int, master: Master | None = None) 
 def _ends_without_rows(snapshot: Snapshot, offset: int, master: Master | None) -> Mapping[Queue, int]:
     """Return the queue end offsets at the truncation point without relying on local records, which may be lost.
 
-    The master knows them for all queues. The fallback, the `holes` table, knows only some.
+    The master knows them for all queues. Without it, they come from the `holes` table, which lists lost offset ranges.
     """
     if (
         master is None
@@ -273,7 +273,7 @@ def _plan_holes(snapshot: Snapshot, offset: int) -> Plan:
 
 
 def _plan_failures(snapshot: Snapshot, offset: int) -> Plan:
-    """Plan deleting the failures of truncated messages, which would otherwise apply to new ones at the same offsets."""
+    """Plan deleting the consumer errors recorded for truncated messages, whose offsets new messages will reuse."""
     if snapshot.is_empty(FAILURES) or unfinished(snapshot) != offset:
         return Plan()
     return Plan((snapshot.replace(FAILURES, snapshot.read(FAILURES).limit(0), f"source_offset >= {offset}"),))

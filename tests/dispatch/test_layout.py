@@ -16,7 +16,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.dispatch import layout
 from commitlake.pipelines.dispatch.follow import plan_dispatch
 from commitlake.pipelines.dispatch.layout import (
-    PARQUET_OF_MANY_ROWS,
+    LARGE_WRITE_SETTINGS,
     QueueSpan,
     file_count,
     in_hash_order,
@@ -51,7 +51,7 @@ def test_the_span_of_a_queue_is_half_open(spark: SparkSession) -> None:
 def test_hashes_that_are_near_each_other_lie_in_one_file(
     spark: SparkSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(layout, "ROWS_OF_ONE_TASK", 1)
+    monkeypatch.setattr(layout, "SINGLE_TASK_ROWS", 1)
     monkeypatch.setattr(layout, "ROWS_PER_FILE", 2)
     hashes = [2**31 - 1, 0, 2**30, 2**30 - 1]
     rows = spark.createDataFrame([(each,) for each in hashes], "key_hash int")
@@ -64,8 +64,8 @@ def test_hashes_that_are_near_each_other_lie_in_one_file(
 def test_many_rows_lie_sorted_in_files_that_do_not_overlap(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(layout, "ROWS_OF_ONE_TASK", 10)
-    monkeypatch.setattr(layout, "NEW_ROWS_UNMOVED", 10)
+    monkeypatch.setattr(layout, "SINGLE_TASK_ROWS", 10)
+    monkeypatch.setattr(layout, "MAX_UNSHUFFLED_ROWS", 10)
     monkeypatch.setattr(layout, "ROWS_PER_FILE", 10)
     hot = [{"queue_id": 0, "queue_offset": place} for place in range(36)]
     cold = [{"queue_id": 1 + place, "queue_offset": 7} for place in range(4)]
@@ -87,7 +87,7 @@ def test_many_rows_lie_sorted_in_files_that_do_not_overlap(
 def test_rows_that_are_not_moved_lie_sorted_in_a_file_a_task(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(layout, "ROWS_OF_ONE_TASK", 10)
+    monkeypatch.setattr(layout, "SINGLE_TASK_ROWS", 10)
     for _ in range(4):  # a file of the log each
         append(store, *[{**MESSAGE, "queue_id": number % 3, "queue_offset": number} for number in range(10)])
     commit(store, plan_dispatch)
@@ -113,8 +113,8 @@ def test_many_rows_are_the_same_rows_in_files_of_differences(
     store: Store, monkeypatch: pytest.MonkeyPatch, unmoved: int
 ) -> None:
     """As many are made again, dispatched and merged; what else reads Delta tables reads them too."""
-    monkeypatch.setattr(layout, "ROWS_OF_ONE_TASK", 4)
-    monkeypatch.setattr(layout, "NEW_ROWS_UNMOVED", unmoved)
+    monkeypatch.setattr(layout, "SINGLE_TASK_ROWS", 4)
+    monkeypatch.setattr(layout, "MAX_UNSHUFFLED_ROWS", unmoved)
     store = Store.open(cloned(store.spark), store.uri)  # its session compiles plans once it has many rows
     waiting = {"topic": SCHEDULE_TOPIC, "queue_id": 1, "due_ms": 5_000, "origin_offset": 7}
     copied = {"claim": "c", "purpose": "retry", "source_offset": 100, "origin_offset": 100}
@@ -125,7 +125,7 @@ def test_many_rows_are_the_same_rows_in_files_of_differences(
     assert [len(rows) for rows in few.values()] == [20, 40, 10, 10]
     assert encodings(store) == set()
 
-    monkeypatch.setattr(layout, "MANY_ROWS", 5)
+    monkeypatch.setattr(layout, "LARGE_WRITE_ROWS", 5)
     commit(store, partial(plan_dispatch, rebuild=True))
     assert encodings(store) == {DIFFERENCES}
     assert rows_of(store) == few
@@ -147,7 +147,7 @@ def test_many_rows_are_the_same_rows_in_files_of_differences(
             )
     assert encodings(store) == {DIFFERENCES}
     assert rows_of(store) == many
-    assert all(store.spark.conf.get(name, None) is None for name in PARQUET_OF_MANY_ROWS)
+    assert all(store.spark.conf.get(name, None) is None for name in LARGE_WRITE_SETTINGS)
 
 
 def rows_of(store: Store) -> dict[str, list[tuple[Any, ...]]]:

@@ -8,9 +8,9 @@ from commitlake.pipelines.dispatch.follow import plan_dispatch
 from commitlake.pipelines.dispatch.runs import (
     FAN_IN,
     SortedRun,
+    file_groups,
     joined_runs,
     mergeable,
-    parts_of,
     plan_merge,
     runs_of,
 )
@@ -76,9 +76,9 @@ def test_merging_keeps_every_row_and_goes_on_after_it(store: Store, monkeypatch:
     append(store, MESSAGE)
     assert commit(store, plan_dispatch).counts["message_index"] == 2
     assert runs_of(store.snapshot(), MESSAGE_INDEX) == [SortedRun(0, 2, 12), SortedRun(3, 3, 2)]
-    listed = parts_of(store.snapshot(), MESSAGE_INDEX)
+    listed = file_groups(store.snapshot(), MESSAGE_INDEX)
     monkeypatch.setattr(Snapshot, "listed_files", lambda *_: None)  # as of a table of many files
-    assert {*parts_of(store.snapshot(), MESSAGE_INDEX)} == {*listed}
+    assert {*file_groups(store.snapshot(), MESSAGE_INDEX)} == {*listed}
     assert len(listed) == 2
 
 

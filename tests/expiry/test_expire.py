@@ -311,7 +311,7 @@ def test_rows_of_segments_that_expired_earlier_hide_nothing_that_is_owed(life: C
     one.put(FOUR - HOUR, {"topic": "T", "queue_id": 0, "body": "young"})
     one.job("dispatch", FOUR - HOUR)
     # The sorted run of the parked rows is large, and stays as it is; that of their claims is sorted again.
-    with mock.patch.object(expire, "ROWS_SORTED_AGAIN", 6):
+    with mock.patch.object(expire, "LARGE_RUN_ROWS", 6):
         maintain(one, B + 90 * HOUR, "--retention-hours", 80)
     stayed = {row.unique_key for row in one.store.read(PARKED).collect()}
     assert {"short 1", "short 2", "ended"} < stayed

@@ -36,13 +36,13 @@ def written(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
     """Whether files went on from what they had, for each time that queue files are written."""
     went_on: list[bool] = []
 
-    make = queues.QueueFiles
+    make = queues.QueueFileWriter
 
-    def noted(to: ExportDirectory, file_bytes: int, from_offset: int | None = None) -> queues.QueueFiles:
+    def noted(to: ExportDirectory, file_bytes: int, from_offset: int | None = None) -> queues.QueueFileWriter:
         went_on.append(from_offset is not None)
         return make(to, file_bytes, from_offset)
 
-    monkeypatch.setattr(queues, "QueueFiles", noted)
+    monkeypatch.setattr(queues, "QueueFileWriter", noted)
     return went_on
 
 

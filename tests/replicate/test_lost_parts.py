@@ -381,7 +381,7 @@ def test_a_slave_that_has_lost_what_its_master_has_is_no_copy_in_sync(
     assert "has lost bytes" in slave.job("promote", B).stderr
 
 
-@pytest.mark.parametrize("step", ["_plan_letting_go", "_plan_epoch"])
+@pytest.mark.parametrize("step", ["_plan_detach", "_plan_epoch"])
 def test_a_promotion_that_was_stopped_halfway_is_named_by_both_stores(
     life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:

@@ -407,7 +407,7 @@ def test_a_store_whose_promotion_was_killed_names_it_where_its_master_is_to_be_r
     new = slave_of(old, tmp_path / "new")
     promotion = ("promote", B, "--old-master", old.store.uri)
     with monkeypatch.context() as killed:
-        killed.setattr("commitlake.pipelines.replicate.promote._plan_letting_go", lambda *_: sys.exit(9))
+        killed.setattr("commitlake.pipelines.replicate.promote._plan_detach", lambda *_: sys.exit(9))
         new.job(*promotion, exit_status=9)
     refused = new.job("query", B, "topic-status", "--replica", "master", exit_status=2)
     assert f"`commitlake promote --store {new.store.uri} --old-master {old.store.uri}`" in refused.stderr

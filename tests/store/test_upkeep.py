@@ -10,7 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.admin.upkeep import COMMITS_READ, KEPT_HOURS, checkpoint, pack, vacuum
+from commitlake.pipelines.admin.upkeep import (
+    MIN_COMMITS_PER_CHECKPOINT,
+    VACUUM_RETENTION_HOURS,
+    checkpoint,
+    pack,
+    vacuum,
+)
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.plan import Plan
 from commitlake.pipelines.store.progress import progress_write
@@ -101,23 +107,25 @@ def test_what_nobody_needs_is_deleted_and_the_rest_stays(old: Store) -> None:
 
 def test_a_table_of_this_week_is_not_looked_through(old: Store) -> None:
     written_ms = int(time.time() * 1_000) - 10 * DAY * 1_000
-    assert vacuum(old, PROGRESS, dry_run=True, now_ms=written_ms + (KEPT_HOURS - 1) * 3_600_000) == 0
+    assert (
+        vacuum(old, PROGRESS, dry_run=True, now_ms=written_ms + (VACUUM_RETENTION_HOURS - 1) * 3_600_000) == 0
+    )
 
 
 @pytest.mark.slow
 def test_a_table_with_many_commits_after_its_checkpoint_gets_one(store: Store) -> None:
     table = store.delta(PROGRESS)
-    while table.update().version < COMMITS_READ:
+    while table.update().version < MIN_COMMITS_PER_CHECKPOINT:
         assert not checkpoint(store, PROGRESS)
         commit(store, lambda at: Plan((progress_write(at, {"deliver": at.version(PROGRESS)}),)))
     assert checkpoint(store, PROGRESS)
     newest = table.update()
-    assert newest.checkpoint()[0] == newest.version == COMMITS_READ
+    assert newest.checkpoint()[0] == newest.version == MIN_COMMITS_PER_CHECKPOINT
     assert not checkpoint(store, PROGRESS)
     # A session that opens the table reads the checkpoint, and commits follow it.
     table.java.org.apache.spark.sql.delta.DeltaLog.clearCache()
     again = Store(store.spark, store.uri)
-    assert [row.append_seq for row in again.progress.collect()] == [COMMITS_READ - 1]
+    assert [row.append_seq for row in again.progress.collect()] == [MIN_COMMITS_PER_CHECKPOINT - 1]
     commit(again, lambda at: Plan((progress_write(at, {"deliver": 77}),)))
     assert [row.append_seq for row in again.progress.collect()] == [77]
 
@@ -125,7 +133,7 @@ def test_a_table_with_many_commits_after_its_checkpoint_gets_one(store: Store) -
 def test_a_log_that_does_not_add_up_gets_none_and_delta_says_why(store: Store) -> None:
     """Delta asks for the active session to say it. A thread that has run no query has none."""
     table = store.delta(PROGRESS)
-    while table.update().version < COMMITS_READ:
+    while table.update().version < MIN_COMMITS_PER_CHECKPOINT:
         commit(store, lambda at: Plan((progress_write(at, {"deliver": at.version(PROGRESS)}),)))
     log = Path(store.path(PROGRESS), "_delta_log")
     newest = max(log.glob("*.json"))
