@@ -155,6 +155,8 @@ def rows_with_keys(snapshot: Snapshot, keys: DataFrame, topic: str | None, words
         entries = entries.where(F.col("topic") == topic)
         messages = messages.where(F.col("topic") == topic)
     found = messages_of(snapshot, entries.select("segment", "physical_offset").distinct())
+    if topic is not None:
+        found = found.where(F.col("topic") == topic)  # skips other topics' row groups
     if followed is not None:
         found = found.unionByName(messages.where((F.col("append_seq") > followed) & is_indexed()))
     # Index entries may be stale, so match on the messages' own keys.
