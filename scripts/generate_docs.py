@@ -5,6 +5,7 @@ import inspect
 import re
 import sys
 import textwrap
+import tomllib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum
@@ -149,40 +150,51 @@ def python_page() -> Iterator[str]:
         yield from (f"### {name}", docstring(result))
 
 
+def message_template(message: ast.expr) -> str:
+    """Render the source of an error message, with an ellipsis for each value that is filled in at run time."""
+    parts = message.values if isinstance(message, ast.JoinedStr) else [message]
+    return "".join(str(part.value) if isinstance(part, ast.Constant) else "…" for part in parts)
+
+
+def declared_errors(source: str) -> Iterator[tuple[str, str, str]]:
+    """Yield the code, class and message (or class docstring) of each error that a module declares."""
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Call) and node.args:
+            owner, text = ast.unparse(node.func), message_template(node.args[0])
+            values = [keyword.value for keyword in node.keywords if keyword.arg == "code"]
+        elif isinstance(node, ast.ClassDef):
+            owner = (
+                node.name if node.name in commitlake.__all__ or not node.bases else ast.unparse(node.bases[0])
+            )
+            text = (ast.get_docstring(node) or "").partition("\n")[0]
+            assignments = (line for line in node.body if isinstance(line, ast.Assign))
+            values = [line.value for line in assignments if ast.unparse(line.targets[0]) == "code"]
+        else:
+            continue
+        for code in re.findall(r"'([A-Z][A-Z0-9_]+)'", " ".join(map(ast.unparse, values))):
+            # A class that is chosen at run time is documented as the common base.
+            yield code, owner if owner in commitlake.__all__ else "StoreError", text
+
+
 def errors_page() -> Iterator[str]:
     yield "# Error codes"
     yield (
         "A failed command reports `error_code` in its result line; in Python it is `StoreError.code`. Codes are stable, "
-        "while messages may change. The message gives the details and the remedy."
+        "while messages may change. The message gives the details and the remedy. The exit status is 2 for `BadInput` "
+        "and its subclasses, and otherwise 1."
     )
-    classes = defaultdict(set, {code: {"StoreError"} for code, *_ in KNOWN_CAUSES})
-    for path in (
-        path
-        for folder in ("jobs", "pipelines", "src/commitlake/api")
-        for path in (PROJECT / folder).rglob("*.py")
-    ):
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
-            if isinstance(node, ast.Call):
-                owner, values = (
-                    ast.unparse(node.func),
-                    [keyword.value for keyword in node.keywords if keyword.arg == "code"],
-                )
-            elif isinstance(node, ast.ClassDef):
-                owner, values = (
-                    node.name,
-                    [
-                        line.value
-                        for line in node.body
-                        if isinstance(line, ast.Assign) and ast.unparse(line.targets[0]) == "code"
-                    ],
-                )
-            else:
-                continue
-            for code in re.findall(r"'([A-Z][A-Z0-9_]+)'", " ".join(map(ast.unparse, values))):
-                # Subclasses and classes chosen at run time are documented as their public base.
-                classes[code].add(owner if owner in commitlake.__all__ else "StoreError")
+    errors = [(code, "StoreError", f"{explanation}.") for code, _, explanation in KNOWN_CAUSES]
+    for folder in ("jobs", "pipelines", "src/commitlake/api"):
+        for path in sorted((PROJECT / folder).rglob("*.py")):
+            errors += declared_errors(path.read_text(encoding="utf-8"))
+    meanings = tomllib.loads((PROJECT / "pipelines" / "error_codes.toml").read_text(encoding="utf-8"))
+    classes = defaultdict(set)
+    for code, owner, text in errors:
+        classes[code].add(owner)
+        meanings.setdefault(code, text)
     yield table(
-        ("Code", "Exception"), ((f"`{code}`", ", ".join(sorted(classes[code]))) for code in sorted(classes))
+        ("Code", "Meaning", "Exception"),
+        ((f"`{code}`", meanings[code], ", ".join(sorted(classes[code]))) for code in sorted(classes)),
     )
 
 

@@ -1,4 +1,4 @@
-"""Error handling and the result line for commands that take no store."""
+"""Error handling and JSON results for commands without `--store`, such as `install_jars`."""
 
 import sys
 import time
@@ -31,8 +31,9 @@ def setup_command(function: Callable[..., dict[str, Any] | None]) -> Callable[..
         try:
             result = function(**options)
         except (StoreError, OSError) as failure:
-            print(f"error: {printable(str(failure))}", file=sys.stderr)
-            report("failed", {"error_code": failure.code if isinstance(failure, StoreError) else "IO_ERROR"})
+            error = failure if isinstance(failure, StoreError) else StoreError(failure, code="IO_ERROR")
+            print(f"error: {printable(str(error))}", file=sys.stderr)
+            report("failed", {"error_code": error.code})
             raise SystemExit(EXIT_BAD_INPUT if isinstance(failure, BadInput) else EXIT_FAILED) from None
         if result is not None:
             report("ok", result)
