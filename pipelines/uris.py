@@ -2,14 +2,18 @@
 
 import posixpath
 import re
-from urllib.parse import urlsplit
 
 from commitlake.pipelines.errors import BadInput
 
-# Matches a URI's user information. In abfss://CONTAINER@ACCOUNT and hdfs://USER@HOST it is not a secret.
-_USER = re.compile(r"\A([A-Za-z][A-Za-z0-9+.-]*://)[^/@]*@")
 S3_SCHEMES = ("s3", "s3a", "s3n")
-_KEYS_IN_PLACE_OF_USERS = (*S3_SCHEMES, "gs")
+# Matches a URI up to the end of its credentials. abfss://CONTAINER@ACCOUNT and hdfs://USER@HOST have none.
+_CREDENTIALS = re.compile(
+    r"""\A(?:
+        [a-z][a-z0-9+.-]*://[^/@:]*:[^/@]*           # USER:PASSWORD
+        | (?:s3[an]?|gs)://[^/@:]*(?::(?!\d+/)[^@]*)?  # an access key, whose secret may contain slashes; not HOST:PORT
+    )@""",
+    re.IGNORECASE | re.VERBOSE,
+)
 # Default NameNode port.
 HDFS_PORT = 8020
 # A scheme has at least two characters, to distinguish it from a drive letter.
@@ -39,27 +43,22 @@ def without_user(uri: str) -> str:
 
     >>> without_user("s3a://KEY:SECRET@bucket/a"), without_user("abfss://box@account/a"), without_user("a:b@c")
     ('s3a://***@bucket/a', 'abfss://box@account/a', 'a:b@c')
+    >>> without_user("s3a://KEY:SEC/RET@bucket/a"), without_user("s3a://bucket/a:b@c")
+    ('s3a://***@bucket/a', 's3a://bucket/a:b@c')
     """
-    return _USER.sub(r"\1***@", uri) if _has_secret(uri) else uri
+    found = _CREDENTIALS.match(uri)
+    return f"{uri.partition('://')[0]}://***@{uri[found.end() :]}" if found else uri
 
 
 def expect_no_secret(uri: str) -> str:
     """Return the URI unchanged, or raise BadInput if it contains a password or access key."""
-    if _has_secret(uri):
+    if _CREDENTIALS.match(uri):
         raise BadInput(
             f"{without_user(uri)} contains a password or a key, which would be recorded in tables and logs. Remove it "
             "from the URI, and use Spark's spark.hadoop.fs.* settings or a credentials provider",
             code="CREDENTIALS_IN_URI",
         )
     return uri
-
-
-def _has_secret(uri: str) -> bool:
-    found = _USER.match(uri)
-    if found is None:
-        return False
-    user = found[0][len(found[1]) : -1]
-    return ":" in user or urlsplit(uri).scheme.lower() in _KEYS_IN_PLACE_OF_USERS
 
 
 def one_spelling(uri: str) -> tuple[str, str, str]:
