@@ -19,7 +19,7 @@ def check_transactions(
     producer_group: ProducerGroup = None,
     check_timeout: CheckTimeout = CHECK_TIMEOUT_SECONDS,
 ) -> operation.CheckTransactionsResult:
-    """Resolve timed-out half messages, and discard those that ran out of checks."""
+    """Look up the outcome of overdue transactions, and discard those that stay unresolved."""
     return operation.check_transactions(
         run,
         checker=parse_checkers(checker),

@@ -26,7 +26,7 @@ def end_transactions(
         ),
     ],
 ) -> operation.EndTransactionsResult:
-    """Commit or roll back half messages."""
+    """Commit or roll back pending transactional messages."""
     return operation.end_transactions(run, input_, input_options=input_options)
 
 

@@ -14,7 +14,7 @@ def promote(
     run: Run,
     epoch: Annotated[
         int | None,
-        typer.Option("--epoch", metavar="N", min=1, help="Number of the new epoch. Default: the next one."),
+        typer.Option("--epoch", metavar="N", min=1, help="The new leader epoch. Default: the next number."),
     ] = None,
     old_master: Annotated[
         str | None,
@@ -25,7 +25,7 @@ def promote(
         ),
     ] = None,
 ) -> operation.PromoteResult:
-    """Promote a slave to master, or cut over from a broker to its mirror."""
+    """Make a read-only replica of a store, or of a RocketMQ broker, the writable master."""
     return operation.promote(run, epoch=epoch, old_master=old_master)
 
 

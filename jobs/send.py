@@ -38,7 +38,7 @@ def send(
     ] = None,
     force_clock: ForceClock = False,
 ) -> operation.SendResult:
-    """Put one message and dispatch it."""
+    """Append one message and update the queues that consumers read."""
     return operation.send(
         run,
         topic,

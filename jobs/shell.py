@@ -127,21 +127,19 @@ def _run_line(run: Run, line: str) -> int:
         return 2
     if arguments[:1] == ["commitlake"]:
         arguments = arguments[1:]
-    if arguments and arguments[0].replace("-", "_") in UNAVAILABLE:
+    name = arguments[0].replace("-", "_") if arguments else ""
+    if name in UNAVAILABLE:
         print(f"error: {arguments[0]} needs its own process; run it outside the shell", file=sys.stderr)
         return 2
-    if (
-        run.store_uri
-        and arguments[:1]
-        and not any(each.split("=")[0] in ("--store", "--cluster") for each in arguments)
-    ):
+    names_a_store = any(each.split("=")[0] in ("--store", "--cluster") for each in arguments)
+    if run.store_uri and name in JOBS and not names_a_store:
         arguments[1:1] = ["--store", run.store_uri]  # first, in case the line contains `--`
     try:
         run_command(arguments)
     except SystemExit as leave:
         return int(leave.code or 0)
     except (BadInput, KeyboardInterrupt) as failure:
-        print(f"error: {failure or 'interrupted'}", file=sys.stderr)
+        print(f"error: {str(failure) or 'interrupted'}", file=sys.stderr)
         return 1
     finally:
         run.interruptions = 0  # Ctrl-C ends the command, not the shell

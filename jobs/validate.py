@@ -28,7 +28,7 @@ def validate(
         typer.Option(
             metavar="N",
             min=-1,
-            help="Check segments written after append N. Default: after the last validated append.",
+            help="Check only log segments written after append_seq N. Default: since the last validation.",
         ),
     ] = None,
     full: Annotated[
@@ -38,7 +38,7 @@ def validate(
         bool,
         typer.Option(
             "--repair",
-            help="Rebuild inconsistent derived tables, and truncate a last append that differs from its plan.",
+            help="Rebuild inconsistent indexes, and undo the last append if it wrote the wrong rows.",
         ),
     ] = False,
     cut_damaged: Annotated[

@@ -15,6 +15,7 @@ from commitlake.jobs.launch.command_line import (
     end_interrupted,
     guard_output_streams,
     run_app,
+    simplify_metavars,
     summary,
 )
 
@@ -35,6 +36,10 @@ JOBS = tuple(_GROUP_OF)
 
 class LazyCommands(TyperGroup):
     """Lists commands without importing them, so that --help and completion do not load PySpark."""
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        simplify_metavars(self.get_params(ctx))
+        super().format_help(ctx, formatter)
 
     def list_commands(self, ctx: Any) -> list[str]:
         return list(JOBS)

@@ -14,6 +14,7 @@ from urllib.parse import urlparse
 
 import typer
 import typer.exceptions
+from typer.core import TyperCommand, TyperOption
 
 from commitlake.jobs.launch.examples import epilog
 from commitlake.jobs.launch.printable import printable
@@ -29,16 +30,32 @@ HELP_OPTIONS = {"help_option_names": ["-h", "--help"]}
 has_begun = threading.Event()
 
 
+def simplify_metavars(parameters: Sequence[Any]) -> None:
+    """Replace two of Typer's placeholders in --help: a flag takes no `<bool>`, and a repeatable option no `<list>`."""
+    for option in parameters:
+        if isinstance(option, TyperOption) and option.metavar is None:
+            if option.is_flag:
+                option.metavar = ""
+            elif option.multiple:
+                option.metavar = option.opts[0].lstrip("-").upper()
+
+
+class _Command(TyperCommand):
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        simplify_metavars(self.get_params(ctx))
+        super().format_help(ctx, formatter)
+
+
 def command_app(name: str, function: Callable[..., None], **options: Any) -> typer.Typer:
-    """Build the application of one command. `options` go to `Typer.command`."""
+    """Build a Typer application with a single command. `options` are passed to `Typer.command`."""
     app = typer.Typer(add_completion=False, pretty_exceptions_enable=False)
     settings = HELP_OPTIONS | getattr(function, "context_settings", {})
-    app.command(name=name, epilog=epilog(name), context_settings=settings, **options)(function)
+    app.command(name=name, cls=_Command, epilog=epilog(name), context_settings=settings, **options)(function)
     return app
 
 
 def run_app(app: typer.Typer, job_name: Sequence[str], arguments: list[str]) -> None:
-    """Run an application. A usage error prints a message and a result line, and exits with status 2."""
+    """Run a Typer application. A usage error prints a message and the JSON result, and exits with status 2."""
     has_begun.clear()
     try:
         status = app(arguments, standalone_mode=False)
@@ -73,18 +90,18 @@ class Stderr(io.TextIOWrapper):
         try:
             return super().write(text)
         except BrokenPipeError:
-            leave(self)
+            discard_output(self)
             return len(text)
 
     def flush(self) -> None:
         try:
             super().flush()
         except BrokenPipeError:
-            leave(self)
+            discard_output(self)
 
 
 def end_interrupted(job_name: Sequence[str], arguments: Sequence[str]) -> NoReturn:
-    """Exit after a Ctrl-C that arrived before or after the operation itself."""
+    """Report a Ctrl-C that arrived while the command was starting or finishing, and exit with status 1."""
     before, after = (
         "interrupted before it began; nothing was changed",
         f"interrupted while finishing; {SAFE_TO_RETRY}",
@@ -94,7 +111,7 @@ def end_interrupted(job_name: Sequence[str], arguments: Sequence[str]) -> NoRetu
 
 
 def _fail(job_name: Sequence[str], arguments: Sequence[str], message: str, code: str) -> None:
-    """Print the error and result line for a failure outside the operation."""
+    """Print the error message and JSON result for a usage error, or for an interruption during start-up or exit."""
     print(f"error: {message}", file=sys.stderr)
     store = _option_value(arguments, "--store")
     line = result_line(job_name[0] if job_name else "", "failed", store, 0.0, {"error_code": code})
@@ -112,7 +129,7 @@ def _option_value(arguments: Sequence[str], option: str) -> str | None:
 
 
 def _write_local_result(path: str | None, line: dict[str, Any]) -> None:
-    """Write the result line if the path is local. A remote path would need Spark, which has not started."""
+    """Write the JSON result to `--result-path` if that is local. A remote path needs Spark, which has not started."""
     if path is None or len(urlparse(path).scheme) > 1:
         return
     try:
@@ -133,10 +150,10 @@ def print_result(line: dict[str, Any]) -> None:
     try:
         print(json.dumps(line, ensure_ascii=False), flush=True)
     except BrokenPipeError:
-        leave(sys.stdout)
+        discard_output(sys.stdout)
 
 
-def leave(stream: TextIO) -> None:
+def discard_output(stream: TextIO) -> None:
     """Redirect a stream to the null device after its reader has exited."""
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, stream.fileno())

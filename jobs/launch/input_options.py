@@ -82,7 +82,7 @@ def message_input_options(function: Callable[..., Result]) -> Callable[..., Resu
 
 
 def request_input_options(function: Callable[..., Result]) -> Callable[..., Result]:
-    """Replace a job's `input_options` parameter with the flags for request files. Apply it below `@job`."""
+    """Like `message_input_options`, for files that list transactions to end or messages to retry."""
     return _with_flags(function, _FILE_PARAMETERS)
 
 

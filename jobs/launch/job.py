@@ -1,4 +1,4 @@
-"""Turn a function into a command with the common options, a result line, an exit status and a `job_runs` row."""
+"""Turn a function into a CLI command with the common options, a JSON result, an exit status and a run history entry."""
 
 import inspect
 import json
@@ -53,7 +53,7 @@ Now = Annotated[
     _common("--now", metavar="TIME", help="Run as if the current time were TIME. For tests and replays."),
 ]
 ResultPath = Annotated[
-    str | None, _common(metavar="FILE", help="Also write the result line to this file or URI.")
+    str | None, _common(metavar="FILE", help="Also write the JSON result to this file or URI.")
 ]
 Quiet = Annotated[bool, _common("--quiet", help="Print only the result, warnings and errors.")]
 Debug = Annotated[bool, _common("--debug", help="Print the stack trace of an error.")]

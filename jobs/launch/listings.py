@@ -52,7 +52,7 @@ def list_groups(configs: Sequence[SubscriptionGroupConfig], output: Output, quie
 
 
 def list_settings(settings: Settings, names: Iterable[str], output: Output, quiet: bool) -> int:
-    """Print the named settings, by default all that are effective or explicitly set, and return their number.
+    """Print the named settings and return how many. Without names, print every supported or explicitly set one.
 
     Raises:
         BadInput: If a name is unknown.

@@ -17,7 +17,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from commitlake.jobs.launch.command_line import leave
+from commitlake.jobs.launch.command_line import discard_output
 from commitlake.jobs.launch.printable import printable
 from commitlake.pipelines.query.encoding import CsvEncoder, column_of, json_lines, with_unique_names
 from commitlake.pipelines.views.bodies import is_compressed
@@ -69,7 +69,7 @@ def show(
 
 
 def readable_messages(messages: DataFrame) -> DataFrame:
-    """Select the columns of `messages` that a table shows, and `key` and `broker_name` if present."""
+    """Select and format the message columns shown on a terminal, including `key` and `broker_name` if present."""
     return messages.select(
         *(name for name in ("key", BROKER_NAME) if name in messages.columns),
         "topic",
@@ -117,7 +117,7 @@ def print_lines(lines: Iterable[str], limit: int | None = None) -> PrintedRows:
             count += 1
         sys.stdout.flush()
     except BrokenPipeError:
-        leave(sys.stdout)
+        discard_output(sys.stdout)
         return PrintedRows(count, was_cut=True)
     return PrintedRows(count, was_cut=False)
 
@@ -252,5 +252,9 @@ def terminal() -> Console:
     """Create a console on stderr. It uses the terminal's width and colours if there is a terminal."""
     is_known = sys.stderr.isatty() or "COLUMNS" in os.environ
     return Console(
-        stderr=True, highlight=False, markup=False, width=None if is_known else WIDTH_WITHOUT_TERMINAL
+        stderr=True,
+        highlight=False,
+        markup=False,
+        emoji=False,
+        width=None if is_known else WIDTH_WITHOUT_TERMINAL,
     )

@@ -27,7 +27,7 @@ def progress_bar(
     """Show a bar for `total` units if stderr is a terminal. Yields a callback that takes newly completed units."""
     bar = Progress(
         SpinnerColumn(),
-        TextColumn("{task.description}"),
+        TextColumn("{task.description}", markup=False),
         BarColumn(),
         MofNCompleteColumn(),
         TextColumn(unit),
@@ -58,7 +58,7 @@ class Speed(ProgressColumn):
 
 
 class Tasks(ProgressColumn):
-    """Shows the completed tasks of running stages, because a large append advances the bar only once."""
+    """Shows completed Spark tasks, because the bar itself does not move until a whole write has committed."""
 
     max_refresh = 0.5  # seconds
 

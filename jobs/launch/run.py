@@ -27,7 +27,7 @@ from commitlake.pipelines.store.plan import Plan
 from commitlake.pipelines.store.snapshot import Snapshot
 
 # These evaluate the user's own expressions or display times, so the profile's SQL dialect and time zone apply.
-FOLLOW_THE_PROFILE = ("consume", "query", "redrive", "shell", "sql", "tail", "validate")
+USE_PROFILE_DIALECT = ("consume", "query", "redrive", "shell", "sql", "tail", "validate")
 
 
 @dataclass
@@ -67,7 +67,7 @@ class Run(BaseRun):
         )
         if is_main:
             self._notice_control_c()  # PySpark installs its own handler
-        self.at_end.enter_context(engine_settings(spark, keep_dialect=self.job in FOLLOW_THE_PROFILE))
+        self.at_end.enter_context(engine_settings(spark, keep_dialect=self.job in USE_PROFILE_DIALECT))
         enable_file_systems(spark, self.options)
         return spark
 
@@ -97,7 +97,7 @@ class Run(BaseRun):
         return self.interruptions > 0 or isinstance(failure, KeyboardInterrupt)
 
     def commit(self, planner: Callable[[Snapshot], Plan]) -> CommitResult:
-        """Plan and commit. Raises KeyboardInterrupt after an earlier Ctrl-C that py4j may have swallowed."""
+        """Commit the writes that `planner` computes, unless the user has pressed Ctrl-C, which py4j can swallow."""
         if self.interruptions:
             raise KeyboardInterrupt
         return super().commit(planner)
@@ -110,7 +110,8 @@ class Run(BaseRun):
     def info(self, text: str) -> None:
         """Print progress on stderr unless quiet."""
         if not self.quiet:
-            Console(stderr=True, highlight=False).print(printable(text), markup=False, soft_wrap=True)
+            console = Console(stderr=True, highlight=False, markup=False, emoji=False)
+            console.print(printable(text), soft_wrap=True)
 
     def warn(self, text: str) -> None:
         """Print a warning on stderr, even if quiet."""

@@ -18,12 +18,12 @@ from commitlake.pipelines.uris import local_path
 
 # Up to this size, code generation and JIT optimization gain nothing.
 SMALL_BYTES = 16 * 1024 * 1024
-# Up to this size, a READ_ONCE job is fastest with generated code but without the C2 compiler.
+# Up to this size, a job that scans the store once is fastest with generated code but without the C2 compiler.
 MODERATE_BYTES = 512 * 1024 * 1024
 # Jobs that scan the store once.
-READ_ONCE = frozenset(("sql",))
+SINGLE_SCAN_JOBS = frozenset(("sql",))
 # Jobs that read a few files regardless of the size of the store.
-READ_LITTLE = frozenset(
+LOOKUP_JOBS = frozenset(
     (
         "create_store",
         "doctor",
@@ -37,11 +37,11 @@ READ_LITTLE = frozenset(
         "topics",
     )
 )
-# Jobs whose cost depends on their input, the pending messages and the undispatched part of the log.
-FOLLOW_THE_LOG = frozenset(
+# Jobs whose cost depends only on their input, on scheduled messages and on log records that are not indexed yet.
+INCREMENTAL_JOBS = frozenset(
     ("check_transactions", "deliver", "dispatch", "end_transactions", "put_messages", "run_cycle", "send")
 )
-# Jobs that may run user code that no option names. Such code may read a Python data source.
+# Jobs that may run user code even if no option names any, such as a stored filter. It may read a Python data source.
 RUN_USERS_CODE = frozenset(("check_transactions", "consume", "run_cycle", "validate"))
 
 # Tells a URI from MODULE:NAME and from SQL text.
@@ -82,7 +82,7 @@ def is_small(job: str, store_uri: str, options: Mapping[str, Any]) -> bool:
 
 def is_moderate(job: str, store_uri: str, options: Mapping[str, Any]) -> bool:
     """Return whether the job scans the store once and reads at most MODERATE_BYTES."""
-    return job in READ_ONCE and _is_within(MODERATE_BYTES, job, store_uri, options)
+    return job in SINGLE_SCAN_JOBS and _is_within(MODERATE_BYTES, job, store_uri, options)
 
 
 def _is_within(limit: int, job: str, store_uri: str, options: Mapping[str, Any]) -> bool:
@@ -97,15 +97,15 @@ def _is_within(limit: int, job: str, store_uri: str, options: Mapping[str, Any])
         return False
     store, *inputs = (Path(place) for place in places if place is not None)
     sizes = [_bytes_in(path) for path in inputs]
-    if job in FOLLOW_THE_LOG and not options.get("rebuild"):
-        dispatched = _committed(store / "progress" / "_delta_log")
+    if job in INCREMENTAL_JOBS and not options.get("rebuild"):
+        dispatched = _last_commit_time(store / "progress" / "_delta_log")
         sizes += [_bytes_in(store / "parked"), _bytes_in(store / "commitlog", newer_than=dispatched)]
-    elif job not in READ_LITTLE:
+    elif job not in LOOKUP_JOBS:
         sizes.append(_bytes_in(store))
     return all(total <= limit for total in accumulate(chain.from_iterable(sizes)))
 
 
-def _committed(log: Path) -> float:
+def _last_commit_time(log: Path) -> float:
     """Read the time of a Delta log's last commit from its content, because copying a store changes file times."""
     try:
         last = max(path for path in log.iterdir() if path.suffix == ".json")

@@ -20,7 +20,7 @@ def test_a_store_is_made_from_a_broker_conf(commitlake, spark, conf, tmp_path):
         "create_store", "--store", tmp_path / "store", "--broker-conf", conf, "--set", "brokerName=broker-c"
     )
     assert (run.exit_status, run.result["status"], run.result["settings"]) == (0, "ok", 3)
-    assert "kept, but without effect here: flushDiskType" in run.stderr
+    assert "flushDiskType" in run.stderr
     store = Store.open(spark, str(tmp_path / "store"))
     assert store.settings.segment_bytes == 65_536
     assert store.settings["brokerName"] == "broker-c"  # --set wins

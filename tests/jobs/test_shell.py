@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.jobs.shell import _history, _words
+from commitlake.jobs.launch.run import Run
+from commitlake.jobs.shell import _history, _run_line, _words
 from tests.conftest import PROJECT, JobRun
 from tests.life import Life
 
@@ -25,6 +26,12 @@ def test_jobs_their_options_and_the_words_of_their_arguments_are_completed() -> 
     assert {"create", "list-groups", "--queues"} <= words["topics"].keys()
     assert {"exit", "sql", "run_cycle"} <= words.keys()
     assert not {"shell", "register"} & words.keys()
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("line", ["help", "help dispatch", "--version"])
+def test_help_works_in_a_shell_with_a_store(line: str) -> None:
+    assert _run_line(Run("shell", "store"), line) == 0
 
 
 def test_lines_of_a_file_are_commands_on_one_store(

@@ -18,7 +18,9 @@ from rich.text import Text
 from commitlake.jobs.launch.cli import COMMAND_GROUPS, JOBS, application, load_command
 from commitlake.jobs.launch.command_line import summary
 from commitlake.jobs.launch.examples import EXAMPLES
+from commitlake.jobs.launch.output import terminal
 from commitlake.jobs.launch.progress_bar import Speed, Tasks
+from commitlake.jobs.launch.run import Run
 from tests.conftest import PROJECT, run_job
 
 pytestmark = pytest.mark.quick
@@ -47,6 +49,20 @@ def test_every_job_has_an_example_that_parses(job, monkeypatch):
 def test_help_of_a_job_ends_with_its_example():
     shown = " ".join(run_job_help("dispatch").split())
     assert shown.endswith("Example: commitlake dispatch --store demo/store")
+
+
+@pytest.mark.parametrize("command", [(), ("validate",)])
+def test_help_shows_no_python_types_for_flags_and_repeatable_options(command):
+    shown = run_job_help(*command)
+    assert "--help" in shown
+    assert re.findall(r"<bool|<list", shown) == []
+
+
+def test_colons_in_values_are_not_read_as_emoji_codes(capsys):
+    address = "2001:db8:a:100::1"
+    Run("settings", "store").info(address)
+    terminal().print(address)
+    assert capsys.readouterr().err.split() == [address, address]
 
 
 def test_help_lists_every_job_with_its_first_sentence():
