@@ -1,4 +1,4 @@
-"""Class filters that were uploaded."""
+"""The `filter_classes` table: the source code of Python message filters that consumer groups have uploaded."""
 
 from commitlake.schemas.table import Table, columns
 

@@ -1,10 +1,10 @@
-"""Import watermarks: the progress of an imported broker's internal services."""
+"""The `floors` table: watermarks of the work that an imported RocketMQ broker had finished, so that it is not repeated."""
 
 from commitlake.schemas.table import Table, columns
 
 FLOORS = Table(
     "floors",
-    "Import watermarks: how far an imported broker had delivered, checked and dispatched, and which topics it had deleted.",
+    "One row per watermark of an imported broker: delivery, transaction check and dispatch positions, and deleted topics.",
     columns(
         ("follower", "string", "name of the watermark, such as schedule:LEVEL, half or deleted:TOPIC"),
         ("position", "long", "offset or time below which the broker had finished"),

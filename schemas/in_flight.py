@@ -1,4 +1,4 @@
-"""Failed messages that block their queues in orderly consumption."""
+"""The `in_flight` table: failed messages that block their queue, because the group consumes it strictly in order."""
 
 from commitlake.schemas.table import Table, columns
 

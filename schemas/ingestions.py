@@ -1,4 +1,4 @@
-"""The ingestion journal: which files, Delta versions and DataFrames were put."""
+"""The `ingestions` table, which records the files, Delta versions and DataFrames already loaded, to load each once."""
 
 from commitlake.schemas.table import Table, columns
 

@@ -1,4 +1,4 @@
-"""The `parked` table, an index of delayed, timed and half messages by due time."""
+"""The `parked` table, an index of delayed messages and uncommitted transactional messages by due time."""
 
 from commitlake.schemas.table import Table, columns
 

@@ -1,4 +1,4 @@
-"""The `progress` table: a cache of each log reader's position, with the table versions for which it is valid."""
+"""The `progress` table: the commit log position that each index and scheduled job has processed up to."""
 
 from commitlake.schemas.table import Table, columns
 

@@ -1,4 +1,4 @@
-"""The commands of the documents do what their pages say: each page is typed from its top to its end."""
+"""Run the indented commands of the documentation pages, from top to bottom."""
 
 import json
 import re
@@ -27,14 +27,13 @@ SEGMENT_BYTES = 65_536
 CODE = r"^    # (\w+)\.py\n((?:(?!    commitlake )(?:    .*)?\n)+)"
 # A block of Python; one that is a module begins with its file's name.
 BLOCK = r"^```python\n(?:# (\w+)\.py\n)?(.*?)^```$"
-# Typed by other tests: tests/reports/test_page_in_a_browser.py, which ends it, and tests/quality, with every option of
-# validate. It takes as long as a page's other commands together.
+# Slow or endless commands, which tests/reports/test_page_in_a_browser.py and tests/quality cover.
 LEFT_OUT = re.compile(r"report .*--watch|validate .* --(full|repair|cut-damaged)")
 
 
 @pytest.fixture(autouse=True)
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The folder where a reader types: with the files that the pages name, and the Python that they show."""
+    """Change to a directory with the input files and Python modules that the pages mention."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "tests").symlink_to(PROJECT / "tests")
     text = (PROJECT / "docs/quality.md").read_text(encoding="utf-8")
@@ -53,7 +52,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def seen_from_anywhere(word: str) -> str:
-    """A word that is a path, made absolute: the suite's JVM and its workers are in another folder than the reader."""
+    """Make a path argument absolute, because the shared JVM has a different working directory."""
     return str(Path.cwd() / word) if word.startswith("demo/") or Path(word).exists() else word
 
 
@@ -64,11 +63,12 @@ def typed(
     before: Mapping[str, Callable[[], object]] | None = None,
     done: Collection[str] = (),
 ) -> dict[str, JobRun]:
-    """Run a page's commands in their order, each once; returns each with its run.
+    """Run each distinct command of a page in order, and return the runs by command.
 
-    words   what stands in a page for something of the reader's, and what the reader types instead
-    before  what a reader has to do before a command, by the command's beginning
-    done    commands that have been run already
+    Args:
+        words: Values for the page's placeholders, such as STORE.
+        before: Preparation to run before the commands that start with each prefix.
+        done: Commands to skip.
     """
     ran = dict[str, JobRun]()
     for command in dict.fromkeys(commands_of(PROJECT / page)):
@@ -127,10 +127,7 @@ def test_what_is_done_every_day_and_when_something_happens(
     def is_lost() -> None:
         shutil.move(store.uri, here / "lost")
 
-    def now() -> None:
-        words["2026-11-20T06:00:00"] = datetime.now(UTC).isoformat()
-
-    before = {"backup --store BACKUP": is_lost, "sql --store STORE --as-of": now}
+    before = {"backup --store BACKUP": is_lost}
     words |= {name: str(here / f"the-{name.lower()}") for name in ("BACKUP", "SLAVE", "EXPORT", "RESTORED")}
     ran = typed(commitlake, "docs/operations.md", words, before)
     ran |= typed(commitlake, "docs/replication.md", words, done=ran)
@@ -140,7 +137,7 @@ def test_what_is_done_every_day_and_when_something_happens(
 
 @pytest.fixture
 def python_page(here: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The modules that docs/python.md shows, where a reader would save them; returns its blocks that are no modules."""
+    """Save the modules that docs/python.md shows, and return its other Python blocks."""
     (here / "demo").mkdir()
     text = (PROJECT / "docs" / "python.md").read_text(encoding="utf-8")
     programs = []

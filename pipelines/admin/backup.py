@@ -37,6 +37,7 @@ from commitlake.schemas import (
     Table,
 )
 
+# Tables that refer to commit log rows. Pinning them before the log ensures that the backup has those rows.
 SPEAK_OF_THE_LOG = (PROGRESS, *DERIVED, CONSUMER_OFFSETS, IN_FLIGHT, QUEUE_BOUNDS)
 # Copying is I/O-bound, so this does not depend on the number of cores.
 COPY_THREADS = 8
@@ -124,7 +125,7 @@ class Backup:
 
     @property
     def append_seq(self) -> int:
-        """The last append in the backup, or -1 if the log is empty."""
+        """The sequence number of the last commit log write in the backup, or -1 if the log is empty."""
         return self._snapshot.number(COMMITLOG)
 
     @property
@@ -241,7 +242,7 @@ class Backup:
         stream.close()
 
     def _expect_same_store(self) -> None:
-        """Raise BadInput unless every table of the previous backup is an ancestor of the store's table."""
+        """Raise BadInput unless the destination's existing backup is an unmodified, earlier state of this store."""
         if self.before is None:
             return
         for name, before in self.before.items():

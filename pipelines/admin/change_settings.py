@@ -77,6 +77,8 @@ def change_settings(
     differences = plan.result["changes"]
     for name, (before, after) in differences.items():
         context.info(f"{name}: {before or 'not set'} -> {after or 'not set'}")
+    if "fileReservedTime" in differences and "fileReservedTime" not in new_values:
+        context.info("while fileReservedTime is unset, scheduled maintenance keeps all messages")
     for line in Settings.of(new_values).ignored_setting_notices:
         context.info(line)
     current = show_settings(context)
@@ -97,7 +99,7 @@ def setting_text(name: str, value: object) -> str:
 
 
 def plan_change(snapshot: Snapshot, changes: Mapping[str, str | None]) -> Plan:
-    """Validate and plan a `change_settings`. The result key `changes` maps each changed name to its old and new text."""
+    """Validate new setting values and compute the write. `result["changes"]` has each old and new value by name."""
     unknown = [name for name, text in changes.items() if text is None and name not in KNOWN_NAMES]
     Settings.of(dict.fromkeys(unknown, ""))  # raises for unknown names
     before = Settings.of(_with_current_names(settings_now(snapshot).given))

@@ -100,7 +100,7 @@ def _read_settings(context: JobContext, broker_conf: Path) -> dict[str, str]:
 
 
 def _plan_system_metadata(snapshot: Snapshot, settings: Settings) -> Plan:
-    """Plan the initial topics and groups, skipping a table that an earlier run has written."""
+    """Compute the writes that add RocketMQ's system topics and groups, unless an earlier run has added them."""
     writes = (*plan_first_topics(snapshot, settings).writes, *plan_first_groups(snapshot).writes)
     return Plan(writes, side_by_side=len(writes))
 
@@ -143,17 +143,17 @@ def _expect_java_time_zone(spark: SparkSession, zone: str) -> None:
 
 
 def _plan_settings(snapshot: Snapshot, given: Mapping[str, str]) -> Plan:
-    """Plan the settings of a new store, unless a concurrent run has written them."""
+    """Compute the write that saves a new store's settings, unless a concurrent run has saved them."""
     if snapshot.number(STORE_SETTINGS) >= 0:
         return Plan()
     return Plan((whole_table_write(snapshot, STORE_SETTINGS, sorted(given.items())),))
 
 
 def make_tables(store: Store) -> None:
-    """Create missing derived tables, and tables introduced after the store was created.
+    """Create the missing tables that can be rebuilt from the log, or that a later release introduced.
 
     Raises:
-        StoreError: If a state table was deleted. An empty replacement would reuse offsets or repeat deliveries.
+        StoreError: If any other table was deleted. An empty replacement would reuse offsets or repeat deliveries.
     """
     _make_tables(store, TABLES)
 
@@ -172,7 +172,8 @@ def make_again(store: Store, tables: Sequence[Table]) -> None:
 def lost_of(missing: Sequence[Table], recorded: int) -> list[Table]:
     """Return the missing tables that must have been deleted, as opposed to introduced by a later release.
 
-    A table existed if its generation is recorded, or if a table of a later generation exists.
+    Tables are introduced in numbered generations. A table once existed if the store has recorded that generation or has a
+    table of a later one. Optional tables and those that can be rebuilt from the log are never returned.
 
     Args:
         missing: Every table that the store lacks.

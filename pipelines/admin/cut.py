@@ -1,7 +1,7 @@
-"""Truncate the log's last append if it differs from its plan.
+"""Undo the last write to the commit log if its row count or offsets differ from what the writer declared.
 
-The rows are quarantined in `cut_rows`, then removed in a commit with the next transaction version, so versions are never
-reused. `delta.appendOnly` is lifted only for such commits and for retention. An interrupted truncation can be repeated.
+The rows are saved in `cut_rows`, then deleted in a commit with the next Delta txnVersion, so versions are never reused.
+`delta.appendOnly` is turned off only for such commits and for retention. An interrupted truncation can be repeated.
 """
 
 from collections.abc import Callable
@@ -37,16 +37,16 @@ def cut_damaged_append(store: Store) -> Damage | None:
 
 def take_out(store: Store, planner: Callable[[Snapshot], Plan]) -> CommitResult:
     """Commit a plan that removes rows from the otherwise append-only log."""
-    return while_open(store, lambda: commit(store, planner))
+    return with_deletes_allowed(store, lambda: commit(store, planner))
 
 
-def while_open(store: Store, take: Callable[[], T]) -> T:
-    """Run `take`, which deletes commit log rows, with the store locked and `delta.appendOnly` temporarily off."""
+def with_deletes_allowed(store: Store, delete: Callable[[], T]) -> T:
+    """Run `delete`, which deletes commit log rows, with the store locked and `delta.appendOnly` temporarily off."""
 
     def opened() -> T:
         set_append_only(store, False)
         try:
-            return take()
+            return delete()
         finally:
             set_append_only(store, True)
 
@@ -54,7 +54,7 @@ def while_open(store: Store, take: Callable[[], T]) -> T:
 
 
 def plan_set_aside(snapshot: Snapshot) -> Plan:
-    """Plan to quarantine a damaged last append and record the truncation, replacing any earlier attempt."""
+    """Compute the writes that save the rows of a faulty last append in `cut_rows` before they are deleted. Idempotent."""
     damage = damage_of(snapshot)
     if damage is None:
         return Plan()
@@ -68,7 +68,7 @@ def plan_record_cut(
 ) -> Plan:
     """Plan the preparation of a log truncation: save the affected rows in `cut_rows`, then record `offset` in `cuts`.
 
-    The copy is verified against `planned`, if given.
+    If `planned` is given, the commit verifies the number of saved rows against it.
     """
     cut_seq = snapshot.number(COMMITLOG) + 1
     numbers = ", ".join(str(number) for number in sorted({cut_seq, *_earlier_tries(snapshot, rows)}))
@@ -95,7 +95,7 @@ def _earlier_tries(snapshot: Snapshot, rows: DataFrame) -> list[int]:
 
 
 def plan_cut(snapshot: Snapshot) -> Plan:
-    """Plan to remove the rows of a damaged last append, using the next transaction version."""
+    """Compute the write that deletes the commit log's last append, if its rows are not those its writer declared."""
     damage = damage_of(snapshot)
     if damage is None:
         return Plan()
@@ -109,7 +109,7 @@ def is_append_only(snapshot: Snapshot) -> bool:
 
 
 def set_append_only(store: Store, on: bool) -> None:
-    """Set or lift `delta.appendOnly` on the log. Idempotent."""
+    """Turn `delta.appendOnly` on or off for the commit log. Idempotent."""
     if is_append_only(store.snapshot()) != on:
         store.expect_writable()
         value = "true" if on else "false"

@@ -1,8 +1,8 @@
 """Remove damaged data files from the log, discarding their rows so that the rest is readable.
 
 Offsets must never be reused. The end offsets of the log and its queues are therefore recorded first, reconstructed from
-`queue_bounds`, `consume_queue`, the plans stored with the appends and file statistics. The holes are recorded next, and the
-files are removed last, with the next transaction version. An interrupted run can be repeated.
+`queue_bounds`, `consume_queue`, commit metadata and file statistics. The lost ranges are then recorded in `holes`, and the
+files are removed last, with the next Delta txnVersion. An interrupted run can be repeated.
 """
 
 import uuid
@@ -13,7 +13,7 @@ from functools import cached_property
 from pyspark.sql import DataFrame, Window
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.admin.cut import plan_set_aside, while_open
+from commitlake.pipelines.admin.cut import plan_set_aside, with_deletes_allowed
 from commitlake.pipelines.admin.damaged import DamagedTable
 from commitlake.pipelines.errors import CommitConflictError
 from commitlake.pipelines.rocketmq.queue_slots import has_queue_slot, next_in_queue
@@ -36,7 +36,7 @@ ATTEMPTS = 10
 
 # Delta truncates string statistics to this length, so a value this long may be only a prefix of a topic.
 STATISTICS_CHARS = 32
-# Most unknown queue ids to consider between a file's minimum and maximum.
+# Limits how many queue ids are assumed to exist between the minimum and maximum in a lost file's statistics.
 QUEUES_TRIED = 1_024
 
 
@@ -56,7 +56,7 @@ class LostFiles:
 
     @property
     def reason(self) -> str:
-        """The cause of the loss, as recorded in `holes`."""
+        """A description of the damaged files, stored with each lost offset range."""
         first = self.files[0]
         found = "was missing" if first.found is None else f"had {first.found} bytes of {first.size}"
         more = f", and {len(self.files) - 1} more files" if len(self.files) > 1 else ""
@@ -78,7 +78,7 @@ class LostFiles:
 
     @cached_property
     def head(self) -> LogHead:
-        """End offsets of the log and its queues that lie beyond every known row, including lost ones."""
+        """The offsets at which the log and each queue can resume without reusing those of lost rows."""
         rows = self.snapshot.rows(QUEUE_BOUNDS) if self.bounds_are_whole else ()  # one row per queue
         known = {(row.topic, row.queue_id): (row.min_offset, row.next_offset) for row in rows}
         as_of = max((row.append_seq for row in rows), default=-1)
@@ -169,7 +169,7 @@ class LostFiles:
 
     @cached_property
     def ranges(self) -> list[tuple[int, int]]:
-        """The byte ranges that removing the files leaves empty."""
+        """The half-open ranges of log offsets that have no rows once the damaged files are removed."""
         segments = sorted({int(file.partition["segment"] or 0) for file in self.files})
         end = F.col("physical_offset") + F.col("size_bytes")
         in_order = Window.partitionBy("segment").orderBy("physical_offset")
@@ -213,7 +213,7 @@ class LostFiles:
         return int(least), int(last)
 
     def holes(self, now_ms: int) -> DataFrame:
-        """Build the `holes` rows: one per lost log range, and one per resulting gap in a queue."""
+        """Describe the data loss as rows of the `holes` table: one per lost log range, and one per gap in a queue."""
         spark, head = self.snapshot.store.spark, self.head
         of_log = [(begin, end, "", -1, None, None, self.reason, now_ms) for begin, end in self.ranges]
         ends = [
@@ -265,7 +265,7 @@ def _bounds(bounds: DataFrame) -> dict[Queue, tuple[int, int]]:
 
 
 def cut_out(store: Store, damaged: DamagedTable, queues_are_whole: bool, now_ms: int) -> None:
-    """Remove the damaged files from the log. The caller must rebuild the derived tables afterwards."""
+    """Remove damaged data files from the commit log and record the lost offsets. The caller must rebuild the indexes."""
 
     def plan_ends(snapshot: Snapshot) -> Plan:
         # Advancing the transaction version would hide that a RESTORE has removed rows.
@@ -282,7 +282,7 @@ def cut_out(store: Store, damaged: DamagedTable, queues_are_whole: bool, now_ms:
     commit(store, plan_holes)
     # Invalidate first, so that a crash cannot leave valid index entries for removed rows.
     commit(store, lambda snapshot: plan_invalidate_progress(snapshot, DERIVED))
-    while_open(store, lambda: _take_out(store, damaged.data))
+    with_deletes_allowed(store, lambda: _take_out(store, damaged.data))
     # A concurrent deliver may have recorded its progress meanwhile, and its re-appended messages may be among the lost.
     commit(store, lambda snapshot: plan_invalidate_progress(snapshot, DERIVED))
 
@@ -309,7 +309,7 @@ def cut_out_last_append(store: Store, damaged: DamagedTable) -> Damage | None:
     followed = [table for table in DERIVED if covered(snapshot, table) >= damage.append_seq]
     if followed:
         commit(store, lambda snapshot: plan_invalidate_progress(snapshot, followed))
-    while_open(store, lambda: _take_out(store, own))
+    with_deletes_allowed(store, lambda: _take_out(store, own))
     return damage
 
 

@@ -31,15 +31,15 @@ ELECTION = (
 
 def open_replica(spark: SparkSession, uri: str) -> Store | None:
     """Open a replica. Returns None if it is unreachable or no longer exists."""
-    copy = Store(spark, uri)
+    replica = Store(spark, uri)
     try:
-        return copy if copy.exists() else None
+        return replica if replica.exists() else None
     except Exception:  # each file system raises its own exceptions when unreachable
         return None
 
 
 def master_store(store: Store) -> Store | None:
-    """Open a slave's master, or return None if it is unreachable. A master is returned as it is.
+    """Open the master that `store` replicates, or return None if it is unreachable. A master returns itself.
 
     Raises:
         BadInput: If the master has been demoted, because its log may have diverged from the new master's.
@@ -87,13 +87,13 @@ def replica_by_id(store: Store, replica_id: str) -> Store:
             code="REPLICA_NOT_FOUND",
         )
     uri = slaves[replica_id].uri
-    if (copy := open_replica(store.spark, uri)) is None:
+    if (replica := open_replica(store.spark, uri)) is None:
         raise BadInput(
             f"--replica is {replica_id}, but there is no store at {uri} any more; choose another replica",
             code="REPLICA_UNREACHABLE",
         )
-    expect_follows(copy.snapshot(), _master_uri(store))
-    return copy
+    expect_follows(replica.snapshot(), _master_uri(store))
+    return replica
 
 
 def expect_follows(snapshot: Snapshot, master_uri: str) -> None:
@@ -182,9 +182,11 @@ def _master_uri(store: Store) -> str:
     return master_of(store.snapshot()) or store.uri
 
 
-def allows_consumers(copy: Store, master_uri: str) -> bool:
+def allows_consumers(replica: Store, master_uri: str) -> bool:
     """Return whether consumers may read a replica. A slave needs `slaveReadEnable` in its own settings."""
-    return is_same_directory(copy.uri, master_uri) or bool(settings_now(copy.snapshot())["slaveReadEnable"])
+    return is_same_directory(replica.uri, master_uri) or bool(
+        settings_now(replica.snapshot())["slaveReadEnable"]
+    )
 
 
 def first_that_serves(
@@ -195,18 +197,23 @@ def first_that_serves(
     Args:
         position: Physical offset of the first message to read.
     """
-    copies = (open_replica(spark, uri) for uri in uris)
+    replicas = (open_replica(spark, uri) for uri in uris)
     return next(
-        (copy for copy in copies if copy is not None and _serves_from(copy, master_uri, position)), None
+        (
+            replica
+            for replica in replicas
+            if replica is not None and _serves_from(replica, master_uri, position)
+        ),
+        None,
     )
 
 
-def _serves_from(copy: Store, master_uri: str, position: int) -> bool:
+def _serves_from(replica: Store, master_uri: str, position: int) -> bool:
     try:
-        snapshot = copy.snapshot()
+        snapshot = replica.snapshot()
         begins = head_as_found(snapshot).min_offset
         return (
-            allows_consumers(copy, master_uri)
+            allows_consumers(replica, master_uri)
             and begins <= position
             and _divergence(snapshot, master_uri) is None
         )
@@ -285,8 +292,8 @@ def _candidates(snapshot: Snapshot) -> Iterator[Candidate]:
         # Before the first replication, the master's row has a role but no URI.
         uri = each.uri or master_of(snapshot) or ""
         candidate = Candidate(each.replica_id, uri, each.role, each.in_sync)
-        copy = open_replica(snapshot.store.spark, uri) if uri else None
-        yield candidate if copy is None else _refreshed(candidate, copy.snapshot())
+        replica = open_replica(snapshot.store.spark, uri) if uri else None
+        yield candidate if replica is None else _refreshed(candidate, replica.snapshot())
 
 
 def _refreshed(candidate: Candidate, snapshot: Snapshot) -> Candidate:

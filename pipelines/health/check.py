@@ -23,7 +23,7 @@ class Check:
     remedy: str = ""
 
 
-Look = Callable[[], Check]
+CheckFunction = Callable[[], Check]
 
 
 def ok(name: str, found: str) -> Check:
@@ -38,11 +38,11 @@ def bad(name: str, found: str, remedy: str) -> Check:
     return Check(name, Verdict.bad, found, remedy)
 
 
-def run_checks(checks: Iterable[tuple[str, Look]]) -> Iterator[Check]:
+def run_checks(checks: Iterable[tuple[str, CheckFunction]]) -> Iterator[Check]:
     """Run named checks lazily. An exception becomes a `bad` result and does not stop the remaining checks."""
-    for name, look in checks:
+    for name, check in checks:
         try:
-            yield look()
+            yield check()
         except Exception as failure:
             cause = str(failure).strip().partition("\n")[0] or type(failure).__name__
             yield bad(name, f"the check failed: {cause}", "fix this error, then run doctor again")

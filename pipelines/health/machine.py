@@ -17,7 +17,7 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from rich.filesize import decimal
 
-from commitlake.pipelines.health.check import Check, Look, bad, ok, warn
+from commitlake.pipelines.health.check import Check, CheckFunction, bad, ok, warn
 from commitlake.pipelines.runtime.delta_jars import delta_jars, installed_delta_artifact
 from commitlake.pipelines.runtime.maven import jar_cache
 from commitlake.pipelines.runtime.resources import IS_CHECKOUT
@@ -37,7 +37,7 @@ _UNITS = {"": 1024**2, "b": 1, "k": 1024, "m": 1024**2, "g": 1024**3, "t": 1024*
 
 def machine_checks(
     project: Path, settings: Mapping[str, str], places: Sequence[Path]
-) -> list[tuple[str, Look]]:
+) -> list[tuple[str, CheckFunction]]:
     """List the machine checks.
 
     Args:
@@ -46,7 +46,7 @@ def machine_checks(
         places: Directories that jobs write to, in addition to the temporary directory.
     """
     temporary = Path(settings.get("spark.local.dir", tempfile.gettempdir()))
-    looks: list[tuple[str, Look]] = [
+    checks: list[tuple[str, CheckFunction]] = [
         ("python", python),
         ("java", java),
         ("packages", packages),
@@ -55,12 +55,12 @@ def machine_checks(
         ("cores", cores),
         ("loopback", loopback),
     ]
-    return looks + [
+    return checks + [
         (f"disk of {place}", partial(disk, place)) for place in dict.fromkeys((temporary, *places))
     ]
 
 
-def _jar_checks(project: Path, settings: Mapping[str, str]) -> list[tuple[str, Look]]:
+def _jar_checks(project: Path, settings: Mapping[str, str]) -> list[tuple[str, CheckFunction]]:
     if (project / "jars").exists():
         return [("jars", partial(jars, project)), ("delta and spark", partial(delta_and_spark, project))]
     # Otherwise the profile or spark-submit may provide Delta, and then the cache is not used.

@@ -8,16 +8,16 @@ from pathlib import Path
 import pyarrow as pa
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.health.check import Check, Look, bad, ok, warn
+from commitlake.pipelines.health.check import Check, CheckFunction, bad, ok, warn
 from commitlake.pipelines.health.machine import SET_UP
 from commitlake.pipelines.spark_internals.process import has_mapped
 
 ROWS = 100
 
 
-def session_checks(spark: SparkSession, archive: Path | None) -> list[tuple[str, Look]]:
+def session_checks(spark: SparkSession, archive: Path | None) -> list[tuple[str, CheckFunction]]:
     """Return the named session checks. The class data sharing archive is checked only if `archive` is given."""
-    checks: list[tuple[str, Look]] = [
+    checks: list[tuple[str, CheckFunction]] = [
         ("delta", partial(delta, spark)),
         ("python workers", partial(python_workers, spark)),
     ]

@@ -13,7 +13,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.admin.damaged import damaged_tables
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import moment, plural
-from commitlake.pipelines.health.check import Check, Look, bad, ok, warn
+from commitlake.pipelines.health.check import Check, CheckFunction, bad, ok, warn
 from commitlake.pipelines.spark_internals.delta_log import is_delta_table
 from commitlake.pipelines.spark_internals.files import hadoop_path
 from commitlake.pipelines.store.commit_safety import REMEDY, declares_single_writer, unsafe_commit_reason
@@ -33,7 +33,7 @@ STAGING = "_staging"
 TRANSACTION_RETENTION = "delta.setTransactionRetentionDuration"
 
 
-def store_checks(store: Store, now_ms: int) -> list[tuple[str, Look]]:
+def store_checks(store: Store, now_ms: int) -> list[tuple[str, CheckFunction]]:
     """Return the named checks of an existing store."""
     return [
         ("files", partial(files, store)),
@@ -143,7 +143,7 @@ def settings(store: Store) -> Check:
 
 
 def retention(store: Store) -> Check:
-    """Warn if retention applies to an archive of a broker, which earlier releases configured on import."""
+    """Report the retention period. Warn if it would delete messages that were imported from a RocketMQ broker."""
     snapshot = store.snapshot()
     subject = "this mirror of a broker" if is_mirror(snapshot) else "this store"
     if "fileReservedTime" not in store.settings.given:
@@ -226,7 +226,7 @@ def job_runs(store: Store, now_ms: int) -> Check:
 
 
 def leftovers(store: Store) -> Check:
-    """Warn about staged input left behind by interrupted puts."""
+    """Warn about temporary copies of input that interrupted `put_messages` runs left in `_staging`."""
     staging, files = hadoop_path(store.spark, store.path_of(STAGING))
     runs = (
         [status.getPath().getName() for status in files.listStatus(staging)] if files.exists(staging) else []

@@ -19,7 +19,7 @@ BYTES_OF_A_BATCH = "spark.sql.execution.arrow.maxBytesPerBatch"
 # Spark's default limit for a batch, and the value that disables the limit.
 BATCH_BYTES, NO_LIMIT = 64 * 1024**2, str(2**31 - 1)
 # Below this many rows, the per-batch overhead outweighs the saving.
-FEWEST_ROWS = 1_000
+MIN_BATCH_ROWS = 1_000
 
 
 @contextmanager
@@ -29,10 +29,10 @@ def unweighed(spark: SparkSession, largest_row: int) -> Iterator[None]:
     Applies within the block. No row may exceed `largest_row` bytes.
 
     With a byte limit, Spark measures the batch after every row, which is a third of the transfer time for 300-byte
-    messages. The row limit keeps batches within the same size. Does nothing if it would be below FEWEST_ROWS.
+    messages. The row limit keeps batches within the same size. Does nothing if it would be below MIN_BATCH_ROWS.
     """
     rows = BATCH_BYTES // max(largest_row, 1)
-    if rows < FEWEST_ROWS:
+    if rows < MIN_BATCH_ROWS:
         yield
         return
     configured = spark.sparkContext.getConf()

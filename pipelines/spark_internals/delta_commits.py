@@ -61,7 +61,7 @@ class DeltaCommit:
         return next((int(txn["version"]) for txn in transactions if txn["appId"] == app_id), None)
 
     def added_rows(self, column: str | None) -> AddedRows | None:
-        """Sum up the statistics of the added files. Return None if a file lacks them."""
+        """Return the number of added rows and the range of `column`. None if an added file has no statistics."""
         added = [json.loads(action["add"].get("stats") or "{}") for action in self.actions if "add" in action]
         rows = [file.get("numRecords") for file in added]
         if None in rows:

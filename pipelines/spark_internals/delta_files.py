@@ -34,7 +34,7 @@ _CHECKSUM = re.compile(r"(\d{20})\.crc")
 _CHECKPOINT = re.compile(r"(\d{20})\.checkpoint\..*parquet")
 _HINT = "_last_checkpoint"
 _USER_METADATA = "spark.databricks.delta.commitInfo.userMetadata"
-# Most damaged files to report per Delta log.
+# Maximum number of damaged files to report per Delta log.
 _DAMAGE_LISTED = 20
 _PARQUET_ENDS_WITH = b"PAR1"
 
@@ -221,7 +221,7 @@ class TableFiles:
                     yield f"{folder}/{name}" if folder else name, size
 
     def _named_files(self, apart_from: int) -> set[str]:
-        """Return the data files referenced by the other commits or by the latest intact checkpoint."""
+        """Return the data files that the latest intact checkpoint or any commit except `apart_from` refers to."""
         paths = [
             (action.get("add") or action.get("remove") or {}).get("path")
             for version in self.commits

@@ -38,7 +38,7 @@ STRICT_READ = {"ignoreMissingFiles": "false", "ignoreCorruptFiles": "false"}
 
 _COLUMN_MAPPING = "delta.columnMapping.mode"
 
-# Most files to take from a checksum file. Larger tables are listed by a query.
+# Maximum number of data files to list from a `.crc` file. Larger tables are listed by a query.
 FILES_LISTED = 500
 
 # LogStore class by URI scheme. It is an application setting, so it is the same for all tables.
@@ -62,7 +62,7 @@ class DeltaTable:
         return self.java.org.apache.spark.sql.delta.DeltaLog.forTable(java_session(self._spark), self.path)
 
     def update(self) -> "DeltaSnapshot":
-        """List the log and return the latest snapshot. On a local disk that takes 85 ms per thousand commits."""
+        """List `_delta_log` and return the latest snapshot. On a local disk that takes 85 ms per thousand commits."""
         # Opening a table lists its log. Given this time, Delta does not list it a second time.
         called_ms = self.java.scala.Some(time.time_ns() // 1_000_000)
         return DeltaSnapshot(self, self.delta_log.update(False, called_ms, self.java.scala.Option.empty()))
@@ -77,7 +77,7 @@ class DeltaTable:
         return known if self._is_newest(known) else self.update()
 
     def _is_newest(self, known: "DeltaSnapshot") -> bool:
-        """Check that no later commit file exists, and by modification time that the table was not recreated."""
+        """Return whether a cached snapshot is current: no later commit exists, and the table was not recreated."""
         if not self.commits_are_files or self._has_file(commit_file(known.version + 1)):
             return False
         last, files = self._file(commit_file(known.version)), self._log_directory[1]
@@ -88,7 +88,7 @@ class DeltaTable:
 
     @property
     def commits_are_files(self) -> bool:
-        """Whether every commit is visible as a file as soon as it succeeds."""
+        """Whether the table's LogStore creates the commit file before it reports success. DynamoDB's may do so later."""
         scheme = self.path.partition("/")[0]
         if scheme not in _log_stores:
             _log_stores[scheme] = log_store_class(self.delta_log.store(), self._log_directory[0])
@@ -275,7 +275,7 @@ class DeltaSnapshot:
         return spark.createDataFrame(as_arrow(listed))
 
     def listed_files(self) -> list[ListedFile] | None:
-        """Return the files from the checksum file, or None if it omits them or has more than FILES_LISTED.
+        """List the data files from Delta's `.crc` file. None if it omits them or has more than FILES_LISTED.
 
         This avoids the four Spark jobs, about half a second, with which Delta lists a version that it has not read yet.
         """
@@ -344,7 +344,7 @@ class DeltaSnapshot:
         return LostRows(first.version, first.info.operation or "commit")
 
     def _commits_after(self, since: int) -> Iterator[DeltaCommit]:
-        """Yield the commits after `since`, newest first, until one has been cleaned up."""
+        """Yield the commits after version `since`, newest first, stopping at one that Delta's log cleanup has deleted."""
         for version in range(self.version, since, -1):
             commit = self._last_commit if version == self.version else self._table._commit(version)
             if commit is None:
@@ -357,7 +357,7 @@ class DeltaSnapshot:
         return str(found.get()) if found.isDefined() else None
 
     def load_state(self) -> None:
-        """Load the state that Delta needs for a versioned or replacing commit, from the checksum file if possible."""
+        """Preload the table state that Delta needs to commit. Uses the `.crc` file if possible, to avoid a log replay."""
         checksum = self._checksum_file
         parts = [] if checksum is None else [checksum.setTransactions(), checksum.domainMetadata()]
         is_whole = bool(parts) and all(part.isDefined() for part in parts)
@@ -400,7 +400,7 @@ class DeltaSnapshot:
 
     @property
     def _lists_its_files(self) -> bool:
-        """Whether `listed_files` matches the file count and total size in the checksum file."""
+        """Whether Delta's `.crc` file has a complete list of data files, judging by their count and total size."""
         checksum, listed = self._checksum_file, self.listed_files()
         return listed is not None and (len(listed), sum(file.size for file in listed)) == (
             checksum.numFiles(),
@@ -417,7 +417,7 @@ class DeltaSnapshot:
 
     @cached_property
     def _known_numbers(self) -> dict[str, int] | None:
-        """Transaction versions from the checksum file, which saves a log replay. Delta omits them beyond 100 ids."""
+        """The txnVersion of each txnAppId, from the `.crc` file. None if it omits them, as it does beyond 100 ids."""
         numbered = self._in_checksum_file("setTransactions")
         return None if numbered is None else {each["appId"]: each["version"] for each in numbered}
 

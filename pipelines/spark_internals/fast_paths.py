@@ -18,5 +18,5 @@ def claim_process() -> None:
 
 
 def fast_paths_enabled() -> bool:
-    """Return whether the CLI owns this process and the fast paths are not switched off."""
+    """Return whether py4j and Delta may be patched for speed: only in the CLI, unless COMMITLAKE_FAST_PATHS is off."""
     return _cli_owns_process and os.environ.get(SWITCH, "").strip().lower() not in ("off", "false", "no", "0")

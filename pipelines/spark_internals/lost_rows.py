@@ -8,7 +8,7 @@ from typing import Any
 
 @dataclass(frozen=True)
 class LostRows:
-    """An external commit that removed rows.
+    """A Delta commit in which another tool removed rows.
 
     Attributes:
         version: The commit's version. The previous version still has the rows.
@@ -20,9 +20,9 @@ class LostRows:
 
 
 def loses_rows(actions: Sequence[Mapping[str, Any]], column: str) -> bool:
-    """Return whether the actions lower a partition's row count or its maximum of `column`. True without statistics.
+    """Return whether Delta actions delete data, by lowering a partition's row count or its maximum of `column`.
 
-    Removing and adding the same file cancel out.
+    A removed file without statistics counts as a loss. Removing and adding the same file cancel out.
     """
     added, removed = dict[str, Mapping[str, Any]](), dict[str, Mapping[str, Any]]()
     for action in actions:

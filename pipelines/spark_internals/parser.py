@@ -82,13 +82,13 @@ class DoesMore(Exception):
 
 
 @dataclass(frozen=True)
-class Reads:
+class ReferencedRelations:
     """The dotted names of the relations that SQL text reads, excluding its own common table expressions."""
 
     relations: frozenset[str]
 
 
-def reads_of_query(spark: SparkSession, statement: str) -> Reads:
+def reads_of_query(spark: SparkSession, statement: str) -> ReferencedRelations:
     """Return the relations that a query reads.
 
     Raises:
@@ -98,7 +98,7 @@ def reads_of_query(spark: SparkSession, statement: str) -> Reads:
     return _reads_of(spark, java_session(spark).sessionState().sqlParser().parsePlan(statement))
 
 
-def reads_of_expression(spark: SparkSession, expression: str) -> Reads:
+def reads_of_expression(spark: SparkSession, expression: str) -> ReferencedRelations:
     """Return the relations that an expression's subqueries read. Raises the same errors as `reads_of_query`."""
     return _reads_of(spark, java_session(spark).sessionState().sqlParser().parseExpression(expression))
 
@@ -108,7 +108,7 @@ def is_too_deep(failure: BaseException) -> bool:
     return any(is_java(cause, "java.lang.StackOverflowError") for cause in java_causes(failure))
 
 
-def _reads_of(spark: SparkSession, root: Any) -> Reads:
+def _reads_of(spark: SparkSession, root: Any) -> ReferencedRelations:
     relations: set[str] = set()
     # Iterative, because the JVM's parser accepts nesting beyond Python's recursion limit.
     pending: list[tuple[Any, frozenset[str]]] = [(root, frozenset())]
@@ -134,7 +134,7 @@ def _reads_of(spark: SparkSession, root: Any) -> Reads:
         elif kind == "UnresolvedTableValuedFunction":
             _expect_table_function(_texts(node.name()))
         pending += [(inner, cte_names) for inner in _fields(node)]
-    return Reads(frozenset(relations))
+    return ReferencedRelations(frozenset(relations))
 
 
 def _expect_known(node: Any) -> str:

@@ -15,7 +15,7 @@ _PROC = Path("/proc")
 
 
 def process_of(spark: SparkSession) -> str | None:
-    """Return the identity of a local-mode JVM. None on a cluster, or if /proc is unavailable."""
+    """Return a unique id of the driver's JVM process, for `is_gone`. None outside local mode or without /proc."""
     if not re.fullmatch(r"local(\[.*\])?", spark.sparkContext.master or ""):
         return None
     process_id = _process_id(spark)

@@ -81,7 +81,7 @@ def _gets_checkpoint(snapshot: Any) -> bool:
 
 
 def forget_state(java: Any, snapshot: Any) -> None:
-    """Discard any injected state, so that Delta replays the log on the next access."""
+    """Undo `put_state` and `put_files`, so that Delta recomputes the snapshot from its log on the next access."""
     if has_known_layout(java):
         _forget(snapshot, _STATE_BIT | _FILES_BIT)
 

@@ -31,7 +31,7 @@ def rows_of_batches(spark: SparkSession) -> list[int]:
 def test_batches_of_larger_rows_have_fewer_of_them(
     spark: SparkSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(arrow, "FEWEST_ROWS", 10)
+    monkeypatch.setattr(arrow, "MIN_BATCH_ROWS", 10)
     with unweighed(spark, BATCH_BYTES // 80):
         assert spark.conf.get(BYTES_OF_A_BATCH) == NO_LIMIT
         assert rows_of_batches(spark) == [80, 80, 40]
