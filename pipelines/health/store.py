@@ -26,7 +26,7 @@ from commitlake.pipelines.store.sql_text import delta_table
 from commitlake.pipelines.store.store import Store
 from commitlake.pipelines.store.tables import PLAIN_DELTA
 from commitlake.pipelines.uris import local_path
-from commitlake.schemas import COMMITLOG, DERIVED, JOB_RUNS, PROGRESS, TABLES, Table
+from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, DERIVED, JOB_RUNS, PROGRESS, TABLES, Table
 from commitlake.schemas.job_runs import WRITE_ELSEWHERE, is_missed
 
 STAGING = "_staging"
@@ -96,7 +96,9 @@ def _column_violations(store: Store, table: Table) -> list[str]:
 
 def _layout_violations(table: Table, detail: Row) -> list[str]:
     violations = []
-    if tuple(detail.partitionColumns) != table.partition_by:
+    # A store that follows a live broker keeps the offsets of all groups in one file.
+    is_single_file = table == CONSUMER_OFFSETS and not detail.partitionColumns
+    if tuple(detail.partitionColumns) != table.partition_by and not is_single_file:
         there, wanted = ", ".join(detail.partitionColumns), ", ".join(table.partition_by)
         violations.append(
             f"{table.name} is partitioned by {there or 'nothing'}, expected {wanted or 'nothing'}"
