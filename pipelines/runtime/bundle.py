@@ -24,6 +24,7 @@ CLUSTER_MANAGERS = ("standalone", "yarn", "kubernetes")
 # Large packages that only the drivers of `validate` and `report` import.
 REPORT_PACKAGES = frozenset((
     "great-expectations", "grpcio", "grpcio-status", "googleapis-common-protos", "altair", "vl-convert-python", "itables",
+    "flask", "werkzeug",
 ))  # fmt: skip
 # Scripts outside site-packages, bytecode and large test suites.
 _OMITTED_FILES = re.compile(r"^\.\./|\.pyc$|^(pandas|pyarrow|scipy)/(.+/)?tests/")
