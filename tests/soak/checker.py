@@ -1,144 +1,153 @@
-"""Verify a finished simulation from plain Delta reads of the commit log and the listener's own records.
+"""Verify a simulation from plain Delta reads of the commit log and the listener's own records.
 
 This module uses no commitlake code, views or job results.
 """
 
-import json
+import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
-from statistics import median
+from functools import cached_property
+from itertools import pairwise
 from typing import Any
 
-from tests.soak.workload import DAILY_GROUP, TOPIC, PlannedMessage, cycle_time_ms
+from tests.soak.workload import MAIN_GROUP, TOPIC, PlannedMessage
 
 Record = Mapping[str, Any]
-# The largest allowed ratio of a measurement's median in the last third of a run to that in the middle third.
-MAX_GROWTH = 1.3
+
+
+@dataclass(frozen=True)
+class Observation:
+    """The whole commit log at one time, and the steps and listener calls since the previous observation.
+
+    Attributes:
+        steps: Each has `action`, `group`, its number of `attempts`, and the clock `now_ms` of the last attempt.
+        calls: Each has `group`, `body` and `attempt`.
+    """
+
+    log: Sequence[Record]
+    steps: Sequence[Record]
+    calls: Sequence[Record]
 
 
 @dataclass(frozen=True)
 class Evidence:
-    """The observations of one simulation.
+    """The observations of one simulation. One precedes each retention run, so every record is seen.
 
     Attributes:
-        daily_logs: Per day, the whole commit log after the consumers ran and before retention did.
-        final_log: The commit log at the end.
-        replica_log: The slave's commit log at the end. The slave never applies retention.
-        calls: Every listener call: group, body and attempt.
-        consumers: Per day, the groups that consumed.
-        crashed_groups: Groups that were interrupted while consuming, whose listener calls may repeat.
+        replica_log: The final commit log of the slave, which never applies retention. None if the run is unfinished.
     """
 
-    daily_logs: Sequence[Sequence[Record]]
-    final_log: Sequence[Record]
-    replica_log: Sequence[Record]
-    calls: Sequence[Record]
-    consumers: Sequence[Sequence[str]]
-    crashed_groups: frozenset[str] = frozenset()
+    observations: Sequence[Observation]
+    retention_ms: int
+    replica_log: Sequence[Record] | None = None
 
-    @property
+    @cached_property
     def history(self) -> list[Record]:
         """Every distinct record that was ever in the log, by offset."""
-        distinct = {tuple(row.values()): row for log in (*self.daily_logs, self.final_log) for row in log}
+        distinct = {tuple(row.values()): row for seen in self.observations for row in seen.log}
         return sorted(distinct.values(), key=lambda row: row["physical_offset"])
 
-
-def read_lines(path: Path) -> list[Any]:
-    return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
+    def run_times_ms(self, action: str, group: str | None = None) -> list[int]:
+        steps = (step for seen in self.observations for step in seen.steps)
+        return [step["now_ms"] for step in steps if (step["action"], step["group"]) == (action, group)]
 
 
 def violations(planned: Sequence[PlannedMessage], evidence: Evidence) -> list[str]:
-    """Describe every lost, duplicated or early message. Each description starts with its category."""
-    return [*_log_violations(evidence), *_message_violations(planned, evidence), *_call_violations(evidence)]
+    """Describe every lost, duplicated, early or late message. Each description starts with its category."""
+    return [
+        *_log_violations(evidence),
+        *_retention_violations(evidence),
+        *_message_violations(planned, evidence),
+        *_call_violations(evidence),
+    ]
 
 
 def _log_violations(evidence: Evidence) -> Iterator[str]:
-    history = evidence.history
-    for log in (*evidence.daily_logs, evidence.final_log, history):
+    for log in (*(seen.log for seen in evidence.observations), evidence.history):
         for offset, count in Counter(row["physical_offset"] for row in log).items():
             if count > 1:
                 yield f"duplicated: {count} records at byte {offset}"
     queues = defaultdict(list)
-    for row in history:
+    for row in evidence.history:
         queues[row["topic"], row["queue_id"]].append(row["queue_offset"])
     for queue, offsets in queues.items():
         if offsets != list(range(len(offsets))):
             yield f"gap: the offsets of queue {queue} are not consecutive"
-    if list(evidence.replica_log) != history:
+    if evidence.replica_log not in (None, evidence.history):
         yield "replica: its log differs from the master's history"
 
 
+def _retention_violations(evidence: Evidence) -> Iterator[str]:
+    for before, after in pairwise(evidence.observations):
+        kept = {row["physical_offset"] for row in after.log}
+        maintained_ms = max(
+            (step["now_ms"] for step in after.steps if step["action"] == "maintain"), default=0
+        )
+        for row in before.log:
+            if (
+                row["physical_offset"] not in kept
+                and row["store_timestamp"] > maintained_ms - evidence.retention_ms
+            ):
+                yield f"lost: the record at byte {row['physical_offset']} was deleted before it expired"
+
+
 def _message_violations(planned: Sequence[PlannedMessage], evidence: Evidence) -> Iterator[str]:
-    history, end_ms = evidence.history, cycle_time_ms(len(evidence.daily_logs) - 1)
-    stored_ms = defaultdict(list)
-    for row in history:
-        stored_ms[row["topic"], row["body"]].append(row["store_timestamp"])
-    puts = Counter(row["body"] for row in history if row["source_offset"] is None)
-    settled = {row["source_offset"] for row in history}
-    pending = Counter(
-        (row["body"], row["due_ms"]) for row in evidence.final_log if row["physical_offset"] not in settled
+    deliveries, consumptions = (
+        evidence.run_times_ms("run_cycle"),
+        evidence.run_times_ms("consume", MAIN_GROUP),
     )
-    for body in puts.keys() - {message.body for message in planned}:
+    stored_ms, put_ms = defaultdict(list), defaultdict(list)
+    for row in evidence.history:
+        stored_ms[row["topic"], row["body"]].append(row["store_timestamp"])
+        if row["source_offset"] is None:
+            put_ms[row["body"]].append(row["store_timestamp"])
+    for body in put_ms.keys() - {message.body for message in planned}:
         yield f"unexpected: {body} was never sent"
     for message in planned:
-        body, is_due = message.body, message.due_ms <= end_ms
-        times = stored_ms[TOPIC, body]
-        # A retry is consumed on the day after the first attempt, and a second failure is final.
-        is_retried = message.handling != "ok" and any(
-            time <= cycle_time_ms(len(evidence.daily_logs) - 2) for time in times
-        )
-        counts = [
-            ("put", puts[body], True),
-            ("delivered", len(times), is_due and message.kind != "rollback"),
-            ("retried", len(stored_ms[f"%RETRY%{DAILY_GROUP}", body]), is_retried),
-            (
-                "dead-lettered",
-                len(stored_ms[f"%DLQ%{DAILY_GROUP}", body]),
-                is_retried and message.handling == "poison",
-            ),
-        ]
-        if not is_due:
-            waiting = sum(pending[body, due_ms] for due_ms in _slots(message))
-            counts.append(("pending", waiting, True))
-        for action, found, expected in counts:
-            if found != expected:
-                category = "lost" if found < expected else "duplicated"
-                yield f"{category}: {body} was {action} {found} times, expected {int(expected)}"
-        if any(time < message.due_ms for time in times):
-            yield f"early: {body} was delivered at {min(times)}, due at {message.due_ms}"
+        body = message.body
+        due_ms = message.due_ms(min(put_ms[body], default=0))
+        # When the message should reach each stage; infinite if it should not have.
+        delivered = math.inf if message.kind == "rollback" else _next_run(deliveries, due_ms)
+        failed = math.inf if message.handling == "ok" else _next_run(consumptions, delivered)
+        retried = _next_run(deliveries, failed)
+        dead = _next_run(consumptions, retried) if message.handling == "poison" else math.inf
+        for stage, times, deadline_ms in (
+            ("put", put_ms[body], due_ms),
+            ("delivered", stored_ms[TOPIC, body], delivered),
+            ("retried", stored_ms[f"%RETRY%{MAIN_GROUP}", body], retried),
+            ("dead-lettered", stored_ms[f"%DLQ%{MAIN_GROUP}", body], dead),
+        ):
+            if len(times) != (expected := int(deadline_ms < math.inf)):
+                category = "lost" if len(times) < expected else "duplicated" if expected else "unexpected"
+                yield f"{category}: {body} was {stage} {len(times)} times, expected {expected}"
+            elif times and times[0] > deadline_ms:
+                yield f"late: {body} was {stage} at {times[0]}, expected by {deadline_ms}"
+        if (first_ms := min(stored_ms[TOPIC, body], default=math.inf)) < due_ms:
+            yield f"early: {body} was delivered at {first_ms}, due at {due_ms}"
 
 
-def _slots(message: PlannedMessage) -> tuple[int, int]:
-    """Return the acceptable stored due times. RocketMQ files a timer on a whole second under the previous second."""
-    return message.due_ms, message.due_ms - 1_000
+def _next_run(times_ms: Sequence[int], earliest_ms: float) -> float:
+    return min((time for time in times_ms if time >= earliest_ms), default=math.inf)
 
 
 def _call_violations(evidence: Evidence) -> Iterator[str]:
-    expected = {
-        (group, row["body"], row["reconsume_times"])
-        for log, groups in zip(evidence.daily_logs, evidence.consumers, strict=True)
-        for group in groups
-        for row in log
-        if row["topic"] in (TOPIC, f"%RETRY%{group}")
-    }
-    calls = Counter((call["group"], call["body"], call["attempt"]) for call in evidence.calls)
-    for call in sorted(expected - calls.keys()):
-        yield f"lost: no listener call for {call}"
-    for call, count in calls.items():
-        if call not in expected:
-            yield f"unexpected: listener call for {call}"
-        elif count > 1 and call[0] not in evidence.crashed_groups:
-            yield f"duplicated: {count} listener calls for {call} without a crash"
-
-
-def thirds(values: Sequence[float]) -> list[float]:
-    """Return the median of each third of a series."""
-    return [median(values[len(values) * part // 3 : len(values) * (part + 1) // 3]) for part in range(3)]
-
-
-def levels_off(values: Sequence[float]) -> bool:
-    """Whether a daily measurement stopped growing. Linear growth from zero has a ratio of 1.67."""
-    _, middle, last = thirds(values)
-    return last <= MAX_GROWTH * middle
+    """Check that each consumer run received exactly its unread messages, at most once per attempt of that run."""
+    consumed: set[tuple[str, str, int]] = set()
+    for seen in evidence.observations:
+        attempts = {step["group"]: step["attempts"] for step in seen.steps if step["action"] == "consume"}
+        unread = {
+            (group, row["body"], row["reconsume_times"])
+            for group in attempts
+            for row in seen.log
+            if row["topic"] in (TOPIC, f"%RETRY%{group}")
+        } - consumed
+        calls = Counter((call["group"], call["body"], call["attempt"]) for call in seen.calls)
+        for call in sorted(unread - calls.keys()):
+            yield f"lost: no listener call for {call}"
+        for call, count in calls.items():
+            if call in consumed or (call in unread and count > attempts[call[0]]):
+                yield f"duplicated: the listener call for {call} was repeated without a crash"
+            elif call not in unread:
+                yield f"unexpected: listener call for {call}"
+        consumed |= unread

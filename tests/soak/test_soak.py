@@ -1,71 +1,103 @@
 """A short soak, and proof that its checker detects each kind of fault."""
 
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.soak.checker import Evidence, levels_off, violations
-from tests.soak.supervisor import run_soak
-from tests.soak.workload import DAILY_GROUP, DAY_MS, START_MS, TOPIC, PlannedMessage, SoakOptions
+from tests.soak.checker import Evidence, Observation, violations
+from tests.soak.journal import Journal
+from tests.soak.report import MUST_LEVEL_OFF, build_report
+from tests.soak.schedule import plan_steps
+from tests.soak.supervisor import simulate
+from tests.soak.workload import DAY_MS, MAIN_GROUP, START_MS, TOPIC, PlannedMessage, SoakOptions
 
-TIMER = PlannedMessage(0, 0, "timer", "ok", START_MS + 60_000)
+DUE_MS = START_MS + 60_000
+TIMER = PlannedMessage(0, 0, "timer", "ok", DUE_MS)
 PARKED = {
     "physical_offset": 0, "topic": "timers", "queue_id": 0, "queue_offset": 0, "store_timestamp": START_MS,
-    "due_ms": TIMER.due_ms, "source_offset": None, "reconsume_times": 0, "body": TIMER.body,
+    "source_offset": None, "reconsume_times": 0, "body": TIMER.body,
 }  # fmt: skip
-DELIVERED = PARKED | {
-    "physical_offset": 100,
-    "topic": TOPIC,
-    "store_timestamp": TIMER.due_ms,
-    "due_ms": None,
-    "source_offset": 0,
-}
-CALL = {"group": DAILY_GROUP, "body": TIMER.body, "attempt": 0}
+DELIVERED = PARKED | {"physical_offset": 100, "topic": TOPIC, "store_timestamp": DUE_MS, "source_offset": 0}
+LOG = [PARKED, DELIVERED]
 
 
-def categories(message: PlannedMessage, log: list[Any], calls: int, **changes: Any) -> set[str]:
-    evidence = replace(Evidence([log], log, log, [CALL] * calls, [[DAILY_GROUP]]), **changes)
-    return {violation.partition(":")[0] for violation in violations([message], evidence)}
+def cycle(log: list[Any], calls: int, *, day: int = 0, attempts: int = 1) -> Observation:
+    jobs = (("run_cycle", None), ("consume", MAIN_GROUP), ("maintain", None))
+    steps = [
+        {"action": action, "group": group, "now_ms": DUE_MS + day * DAY_MS + index, "attempts": attempts}
+        for index, (action, group) in enumerate(jobs)
+    ]
+    return Observation(log, steps, [{"group": MAIN_GROUP, "body": log[0]["body"], "attempt": 0}] * calls)
+
+
+def categories(
+    cycles: list[Observation], message: PlannedMessage = TIMER, replica_log: Any = None
+) -> set[str]:
+    found = violations([message], Evidence(cycles, 2 * DAY_MS, replica_log))
+    return {violation.partition(":")[0] for violation in found}
 
 
 @pytest.mark.parametrize(
-    ("log", "calls", "expected"),
+    ("cycles", "expected"),
     [
-        ([PARKED, DELIVERED], 1, set()),
-        ([PARKED], 0, {"lost"}),
-        ([PARKED, DELIVERED], 0, {"lost"}),
-        ([PARKED, DELIVERED], 2, {"duplicated"}),
-        ([PARKED, DELIVERED, DELIVERED | {"physical_offset": 200, "queue_offset": 1}], 1, {"duplicated"}),
-        ([PARKED, DELIVERED | {"store_timestamp": TIMER.due_ms - 1}], 1, {"early"}),
-        ([PARKED, DELIVERED | {"queue_offset": 1}], 1, {"gap"}),
+        ([cycle(LOG, 1)], set()),
+        ([cycle([PARKED], 0)], {"lost"}),
+        ([cycle(LOG, 0)], {"lost"}),
+        ([cycle(LOG, 2)], {"duplicated"}),
+        ([cycle(LOG, 2, attempts=2)], set()),
+        ([cycle(LOG, 1), cycle(LOG, 1, day=1, attempts=2)], {"duplicated"}),
+        ([cycle([*LOG, DELIVERED | {"physical_offset": 200, "queue_offset": 1}], 1)], {"duplicated"}),
+        ([cycle([PARKED, DELIVERED | {"store_timestamp": DUE_MS - 1}], 1)], {"early"}),
+        ([cycle([PARKED, DELIVERED | {"store_timestamp": DUE_MS + 1}], 1)], {"late"}),
+        ([cycle([PARKED, DELIVERED | {"queue_offset": 1}], 1)], {"gap"}),
+        ([cycle(LOG, 1), cycle([DELIVERED], 0, day=1)], {"lost"}),
+        ([cycle(LOG, 1), cycle([DELIVERED], 0, day=2)], set()),
     ],
 )
-def test_checker_detects_faults(log: list[Any], calls: int, expected: set[str]) -> None:
-    assert categories(TIMER, log, calls) == expected
+def test_checker_detects_faults(cycles: list[Observation], expected: set[str]) -> None:
+    assert categories(cycles) == expected
 
 
-def test_checker_detects_expired_pending_timer() -> None:
-    later = replace(TIMER, due_ms=START_MS + DAY_MS)
-    log = [PARKED | {"due_ms": later.due_ms}]
-    assert categories(later, log, 0) == set()
-    assert categories(later, log, 0, final_log=[]) == {"lost"}
+def test_checker_detects_missing_retry() -> None:
+    flaky = replace(TIMER, handling="flaky")
+    log = [row | {"body": flaky.body} for row in LOG]
+    assert categories([cycle(log, 1)], flaky) == set()
+    assert categories([cycle(log, 1), cycle(log, 0, day=1)], flaky) == {"lost"}
 
 
 def test_checker_detects_incomplete_replica() -> None:
-    assert categories(TIMER, [PARKED, DELIVERED], 1, replica_log=[PARKED]) == {"replica"}
+    assert categories([cycle(LOG, 1)], replica_log=[PARKED]) == {"replica"}
 
 
-def test_linear_growth_does_not_level_off() -> None:
-    assert not levels_off(range(90))
-    assert levels_off([min(day, 30) for day in range(90)])
+@pytest.mark.parametrize(("last_growing_cycle", "expected"), [(5, 0), (100, len(MUST_LEVEL_OFF))])
+def test_full_run_must_level_off(tmp_path: Path, last_growing_cycle: int, expected: int) -> None:
+    journal = Journal.create(tmp_path, SoakOptions("unused"))
+    assert build_report(journal)["violations"][0].startswith("unfinished")
+    for step in plan_steps(journal.options):
+        size = min(step.cycle, last_growing_cycle) + 1
+        result = {"heap_mb": size, "files": size, "log": "none", "calls": 0}
+        journal.append("steps", **asdict(step), attempts=1, seconds=size, cpu_seconds=size, result=result)
+    assert sum(found.startswith("growth") for found in build_report(journal)["violations"]) == expected
+
+
+def check_short_soak(store: str, directory: Path, conf: dict[str, str]) -> None:
+    """Run two cycles that include every kind of step and crash."""
+    # Two groups then exceed what Delta's checksum file lists, as more than 100 do by default.
+    conf = conf | {"spark.databricks.delta.setTransactionsInCrc.maxAllowed": "1"}
+    options = SoakOptions(
+        store, seed=2, days=14, cycles=2, groups=1, retention_days=4, kills=1, aborts=3, conf=conf
+    )
+    journal = Journal.create(directory, options)
+    simulate(journal)
+    report = build_report(journal)
+    assert report["violations"] == []
+    assert (report["groups"], set(report["crashes"])) == (2, {"SIGKILL", "abort"})
+    assert report["records_expired"] > 0
+    assert report["dead_letters"] > 0
 
 
 @pytest.mark.slow
 def test_short_soak(tmp_path: Path) -> None:
-    options = SoakOptions(str(tmp_path / "store"), days=3, groups=1, retention_days=1, kills=1)
-    report = run_soak(options, tmp_path)
-    assert report["violations"] == []
-    assert (report["groups"], report["crashes"]["SIGKILL"]) == (2, 1)
-    assert report["records_expired"] > 0
+    check_short_soak(str(tmp_path / "store"), tmp_path, {})

@@ -1,25 +1,22 @@
 """The simulated application's listener and transaction checker."""
 
-import json
 import os
 from pathlib import Path
 from typing import Any
 
 from commitlake.pipelines.consume import ConsumeStatus, Message
 from commitlake.pipelines.transaction import TransactionState
-from tests.soak.workload import DAILY_GROUP
+from tests.soak.journal import DIRECTORY_VARIABLE, Journal
+from tests.soak.workload import MAIN_GROUP
 
 
 def listen(message: Message, context: Any) -> ConsumeStatus:
-    body = bytes(message.body).decode()
-    fails = context.group == DAILY_GROUP and (
-        body.endswith(":poison") or (body.endswith(":flaky") and message.reconsume_times == 0)
-    )
-    with Path(os.environ["SOAK_DIRECTORY"], "calls.jsonl").open("a") as calls:
-        calls.write(
-            json.dumps({"group": context.group, "body": body, "attempt": message.reconsume_times}) + "\n"
-        )
-    if fails:
+    body, attempt = bytes(message.body).decode(), message.reconsume_times
+    journal = Journal(Path(os.environ[DIRECTORY_VARIABLE]))
+    journal.append("calls", group=context.group, body=body, attempt=attempt)
+    if context.group == MAIN_GROUP and (
+        body.endswith(":poison") or (body.endswith(":flaky") and not attempt)
+    ):
         raise RuntimeError("simulated listener failure")
     return ConsumeStatus.CONSUME_SUCCESS
 

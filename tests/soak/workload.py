@@ -1,4 +1,4 @@
-"""The simulation's options and its messages, which are a pure function of the seed."""
+"""The simulation's options, calendar and messages. All are a pure function of the seed."""
 
 import random
 from dataclasses import dataclass, field
@@ -9,9 +9,13 @@ DAY_MS = 24 * 60 * MINUTE_MS
 TIME_ZONE = "Asia/Shanghai"
 # 2024-01-01 04:00 in TIME_ZONE, the default deleteWhen hour.
 START_MS = 1_704_052_800_000
+# The time between the put, the delivery, the consumer and the maintenance of one cycle.
+STAGE_MS = 15 * MINUTE_MS
 TOPIC = "orders"
-# The group that consumes every day and whose listener fails. All other groups take turns.
-DAILY_GROUP = "daily"
+# The group that consumes in every cycle and whose listener fails. All other groups take turns.
+MAIN_GROUP = "main"
+# Two of RocketMQ's default delay levels: one is due in the cycle that puts it, and one is not.
+LEVEL_MINUTES = {14: 10, 15: 20}
 
 
 @dataclass(frozen=True)
@@ -21,13 +25,32 @@ class SoakOptions:
     store: str
     seed: int = 1
     days: int = 90
-    groups: int = 110
-    retention_days: int = 5
-    kills: int = 6
+    cycles: int = 18
+    groups: int = 101
+    retention_days: int = 7
+    kills: int = 3
+    aborts: int = 15
     conf: dict[str, str] = field(default_factory=dict)
 
     def random(self, purpose: str) -> random.Random:
         return random.Random(f"{self.seed}:{purpose}")
+
+    @property
+    def ramp_up_cycles(self) -> int:
+        """The first third of the cycles. Groups join and JVMs are killed only then, so the other thirds are comparable."""
+        return max(self.cycles // 3, 1)
+
+    def day_of(self, cycle: int) -> int:
+        """Return the day on which a cycle runs: a random one in the second half of its share of the days."""
+        last_day = self.days * (cycle + 1) // self.cycles - 1
+        return last_day - self.random(f"day:{cycle}").randint(0, self.days // self.cycles // 2)
+
+    def start_ms(self, cycle: int) -> int:
+        return START_MS + self.day_of(cycle) * DAY_MS
+
+    @property
+    def end_ms(self) -> int:
+        return START_MS + self.days * DAY_MS
 
 
 @dataclass(frozen=True)
@@ -35,55 +58,61 @@ class PlannedMessage:
     """A message and its intended fate.
 
     Attributes:
+        day: The day on which its file arrives.
         kind: plain, level, timer, commit or rollback.
-        handling: How the daily group's listener treats it: ok, flaky (fails once) or poison (always fails).
-        due_ms: The earliest time at which it may appear in its topic.
+        handling: How the main group's listener treats it: ok, flaky (fails once) or poison (always fails).
+        schedule: The delay level, or a timer's due time in epoch milliseconds.
     """
 
     day: int
     number: int
     kind: str
     handling: str
-    due_ms: int
+    schedule: int = 0
 
     @property
     def body(self) -> str:
         return f"{self.day}:{self.number}:{self.kind}:{self.handling}"
 
+    def due_ms(self, put_ms: int) -> int:
+        """Return the earliest time at which the message may appear in its topic."""
+        if self.kind == "level":
+            return put_ms + LEVEL_MINUTES[self.schedule] * MINUTE_MS
+        return max(put_ms, self.schedule)
+
     def as_input(self) -> dict[str, Any]:
         half = {"transaction": True, "producer_group": "shop"}
         extras = {
-            "level": {"delay_level": 18},
-            "timer": {"deliver_at_ms": self.due_ms},
+            "level": {"delay_level": self.schedule},
+            "timer": {"deliver_at_ms": self.schedule},
             "commit": half,
             "rollback": half,
         }
         return {"topic": TOPIC, "body": self.body, **extras.get(self.kind, {})}
 
 
-def put_time_ms(day: int) -> int:
-    return START_MS + day * DAY_MS
-
-
-def cycle_time_ms(day: int) -> int:
-    """Return the clock of all jobs that follow the day's put."""
-    return put_time_ms(day) + 10 * MINUTE_MS
-
-
-def messages_of_day(options: SoakOptions, day: int) -> list[PlannedMessage]:
-    """Return the day's arrivals. Every seventh day is idle, and some timers outlive the retention period."""
-    chance = options.random(f"messages:{day}")
-    messages = []
-    for number in range(0 if day % 7 == 6 else chance.randint(40, 60)):
-        kind = chance.choice(["plain", "plain", "level", "timer", "timer", "commit", "rollback"])
-        timer_minutes = chance.randint(1, 4 * options.retention_days * 24 * 60)
-        delay_ms = {"level": 120, "timer": timer_minutes}.get(kind, 0) * MINUTE_MS
-        handling = chance.choice(["ok", "ok", "ok", "flaky", "poison"])
-        messages.append(PlannedMessage(day, number, kind, handling, put_time_ms(day) + delay_ms))
+def arrivals(options: SoakOptions, cycle: int) -> list[PlannedMessage]:
+    """Return the messages that arrived since the previous cycle. Every sixth cycle finds none."""
+    if cycle % 6 == 3:
+        return []
+    chance, messages = options.random(f"messages:{cycle}"), []
+    for day in range(options.day_of(cycle - 1) + 1 if cycle else 0, options.day_of(cycle) + 1):
+        for number in range(chance.randint(15, 25)):
+            kind = chance.choice(["plain", "plain", "level", "timer", "timer", "commit", "rollback"])
+            handling = chance.choice(["ok", "ok", "ok", "flaky", "poison"])
+            # Timers fall five seconds before or after a day's delivery time, and many outlive the retention period.
+            delay_ms = chance.randint(0, 3 * options.retention_days) * DAY_MS + STAGE_MS
+            timer_ms = min(options.start_ms(cycle) + delay_ms, options.end_ms - MINUTE_MS)
+            schedules = {"level": list(LEVEL_MINUTES), "timer": [timer_ms - 5_000, timer_ms + 5_000]}
+            messages.append(
+                PlannedMessage(day, number, kind, handling, chance.choice(schedules.get(kind, [0])))
+            )
     return messages
 
 
-def groups_of_day(options: SoakOptions, day: int) -> list[str]:
-    """Return the groups that consume on a day. Weekly, one returns after retention has passed its offsets."""
-    new = [f"group-{number}" for number in range(options.groups) if number % options.days == day]
-    return [DAILY_GROUP, *new, *(["group-0"] if day % 7 == 6 else [])]
+def other_groups(options: SoakOptions, cycle: int) -> list[str]:
+    """Return the groups whose turn it is. After all have joined, one returns per cycle, usually to expired offsets."""
+    groups = [f"group-{number}" for number in range(options.groups)]
+    if cycle < options.ramp_up_cycles:
+        return groups[cycle :: options.ramp_up_cycles]
+    return [options.random(f"group:{cycle}").choice(groups)]
