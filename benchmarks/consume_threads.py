@@ -33,7 +33,8 @@ def main() -> None:
     spark = commitlake.spark_session()
     with tempfile.TemporaryDirectory() as directory:
         store = commitlake.Store.create(spark, f"{directory}/store")
-        backlog = spark.range(round(seconds / CALL_SECONDS * THREADS * QUEUES))
+        # Twice what one task per queue can consume, so that the second run has a backlog on any machine.
+        backlog = spark.range(round(2 * seconds / CALL_SECONDS * THREADS * QUEUES))
         store.put_messages(
             backlog.selectExpr("'T' AS topic", "lpad(id, 300, 'x') AS body"), batch_id="backlog"
         )

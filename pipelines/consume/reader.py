@@ -3,6 +3,7 @@
 import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 
 import numpy as np
 import pyarrow.compute as pc
@@ -42,7 +43,14 @@ class ConsumerRun:
     trace: bool
     locks: HeldQueues | None
     counts: ConsumeCounts = field(default_factory=ConsumeCounts)
-    began: float = field(default_factory=lambda: time.monotonic())
+
+    @cached_property
+    def _deadline(self) -> float:
+        """The monotonic time at which `--max-seconds` ends the run.
+
+        It counts from the first batch. Otherwise a slow start could use up the limit, and the group would never advance.
+        """
+        return time.monotonic() + (self.limits.seconds or 0)
 
     def owns(self, queue: Queue) -> bool:
         """Return whether the run may still read a queue and commit its offset."""
@@ -52,7 +60,7 @@ class ConsumerRun:
         """Return the time available for the next batch; zero or less after `--max-seconds`."""
         if self.limits.seconds is None:
             return pacing.COMMIT_SECONDS
-        return min(pacing.COMMIT_SECONDS, self.began + self.limits.seconds - time.monotonic())
+        return min(pacing.COMMIT_SECONDS, self._deadline - time.monotonic())
 
     def remaining(self) -> tuple[int | None, int | None]:
         """Return the messages and bytes that may still be delivered; None for no limit."""
@@ -80,7 +88,7 @@ class QueueReader:
         self._starts = {queue: self._position.starts[queue] for queue in queues if run.owns(queue)}
         self._ends = dict(self._position.ends)
         self._pace = pacing.Pace()
-        # Offsets delivered beyond a gap, which a direct batch leaves if it stops early. Later batches skip them.
+        # An unsorted batch that stops early may have delivered offsets beyond an undelivered one. Later batches skip them.
         self._ahead: dict[Queue, np.ndarray] = {}
 
     def read(self) -> None:

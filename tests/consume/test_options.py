@@ -1,10 +1,12 @@
 """Consume options are validated, and default to the group's configuration."""
 
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from commitlake.pipelines.consume import reader
 from commitlake.pipelines.consume.operation import speculation_warning
 from commitlake.pipelines.consume.options import CallOptions, RunLimits, StartOptions
 from commitlake.pipelines.errors import BadInput
@@ -60,3 +62,13 @@ def test_invalid_options_are_rejected(build: Callable[[], Any], code: str) -> No
 def test_speculation_is_warned_about() -> None:
     assert speculation_warning("false") is None
     assert "spark.speculation" in speculation_warning("TRUE")
+
+
+def test_max_seconds_excludes_start_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = SimpleNamespace(monotonic=lambda: 0)
+    monkeypatch.setattr(reader, "time", clock)
+    run = reader.ConsumerRun(None, None, None, RunLimits(seconds=5), True, False, None)
+    clock.monotonic = lambda: 60
+    assert run.batch_seconds() == 5
+    clock.monotonic = lambda: 65
+    assert run.batch_seconds() == 0
