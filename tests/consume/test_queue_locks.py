@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -273,7 +274,7 @@ def test_the_offsets_of_a_run_whose_locks_were_taken_over_are_refused(two: Two) 
     two.fill(0, 0)
     thread = two.begin(orderly=True)
     two.fill(0, 0)
-    later = B + LOCK_MS + MAX_CLOCK_SKEW_MS + 1_000
+    later = B + 10 * LOCK_MS  # beyond any renewal, however slowly the test runs
     result, _ = two.run("fast", later, "--orderly")
     assert (result["consumed"], two.offsets()) == (4, {0: 4})
     two.end(thread)
@@ -303,18 +304,25 @@ def test_locks_are_renewed_while_a_run_reads(two: Two, monkeypatch: pytest.Monke
 def test_a_run_whose_locks_cannot_be_renewed_hands_nothing_more_over_once_they_ended(
     two: Two, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def fails(*_: Any) -> None:
+    clock, has_failed = SimpleNamespace(monotonic=lambda: 0), threading.Event()
+
+    def fails(store: Store, holder: str, until_ms: int) -> None:
+        if until_ms > B + LOCK_MS:
+            has_failed.set()
         raise OSError("no space left")
 
     two.fill(0, 0, 0)
     with monkeypatch.context() as slow:
         slow.setattr(held_queues, "RENEWED_AFTER_SECONDS", 0.1)
-        slow.setattr(held_queues, "LOCK_MS", 1_500)
+        slow.setattr(held_queues, "time", clock)
         slow.setattr(held_queues, "renew", fails)
         slow.setattr(pacing, "FIRST_ENTRIES", 1)
         thread = two.begin(orderly=True)
-        time.sleep(2)
+        clock.monotonic = lambda: LOCK_MS / 2_000
+        has_failed.wait(60)
+        clock.monotonic = lambda: LOCK_MS / 1_000
         two.end(thread)
+    assert has_failed.is_set()
     # Another run may have it by now, so what was read after the end is not recorded either.
     assert (two.handed(), two.offsets()) == ([["slow", 0, 0]], {})
     two.run("fast", B, "--orderly")
