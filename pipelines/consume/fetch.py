@@ -103,7 +103,7 @@ class FetchBatch:
         )
 
     def distance(self) -> Column:
-        """Return each row's offset relative to the start of its range."""
+        """Return a column with each message's queue offset minus the first offset that this batch reads from its queue."""
         return F.col("queue_offset") - _looked_up([each.from_offset for each in self.ranges], "queue")
 
 
@@ -114,12 +114,12 @@ def fetch_batch(
     selection: Selection,
     home: Snapshot | None = None,
 ) -> FetchBatch:
-    """Fetch the rows in the ranges that match the subscription.
+    """Select the commit log rows that lie in the given queue offset ranges and match the subscription's filter.
 
     Args:
-        group: Exclude messages that this group has sent back, as a run may have done just before it was killed. None for
-            a broadcasting client, which does not read retries.
-        home: The store that holds the send-backs, if `snapshot` is of another replica.
+        group: Exclude messages for which this group already has a retry or dead letter, as happens if a run was killed
+            before committing its offsets. None for a broadcasting client, which does not read retries.
+        home: A snapshot of the master, which has the newest retries. Needed only if `snapshot` is of a slave.
     """
     entries = _in_ranges(followed_rows(snapshot, CONSUME_QUEUE), ranges)
     if selection.has_codes:
@@ -133,6 +133,7 @@ def fetch_batch(
         size_bytes = pc.sum(selected.column("size_bytes")).as_py() or 0
         index = search(offsets, F.col("physical_offset"))
         within = snapshot.read_in_tasks(COMMITLOG).where(in_spans("physical_offset", spans))
+        within = within.where(F.col("topic").isin(*{each.queue[0] for each in ranges}))  # skips row groups
         # A join takes 50% longer than this binary search. Tags are parsed only for the rows it finds.
         found = within.where(F.when(index >= 0, selection.of_row()))
         rows = found.withColumn("queue", number_at(queues, index).cast("int"))
