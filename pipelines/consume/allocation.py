@@ -54,17 +54,17 @@ def allocate(
         raise _invalid("There is no client to allocate queues to; expected at least one client id.")
     queues = sorted(queues, key=_queue_order)
     clients = sorted(clients, key=_utf16_units)
-    if strategy in SHARES:
-        return SHARES[strategy](queues, clients, topic)
-    if strategy in NEARBY_SHARES:
-        return _nearby(NEARBY_SHARES[strategy], queues, clients, topic, rooms)
+    if strategy in STRATEGIES:
+        return STRATEGIES[strategy](queues, clients, topic)
+    if strategy in NEARBY_STRATEGIES:
+        return _nearby(NEARBY_STRATEGIES[strategy], queues, clients, topic, rooms)
     if strategy == "MACHINE_ROOM":
         return _by_machine_room(queues, clients, rooms)
     if strategy == "CONFIG":
         if config is None:
             raise _invalid("CONFIG has no config; expected each client's queues, {client: [broker:id, …]}")
         return {client: list(config.get(client, ())) for client in clients}
-    known = ", ".join([*SHARES, *NEARBY_SHARES, "MACHINE_ROOM", "CONFIG"])
+    known = ", ".join([*STRATEGIES, *NEARBY_STRATEGIES, "MACHINE_ROOM", "CONFIG"])
     raise _invalid(f'"{strategy}" is not a valid strategy; expected one of {known}')
 
 
@@ -112,7 +112,7 @@ def _ring_hash(key: str) -> int:
 def _by_machine_room(
     queues: list[str], clients: list[str], rooms: Collection[str] | Mapping[str, str] | None
 ) -> Allocation:
-    """Split the queues in these rooms evenly. The remaining queues go to the first clients, one each."""
+    """Share the queues of brokers in the given data centres (rooms) evenly. The first clients get the remainder."""
     if rooms is None or isinstance(rooms, str | Mapping):
         raise _invalid(f'MACHINE_ROOM has rooms {rooms}; expected the rooms to read from, ["room1", …]')
     near = [queue for queue in queues if _room_in_name(queue) in rooms]
@@ -138,7 +138,7 @@ def _nearby(
     topic: str | None,
     rooms: Collection[str] | Mapping[str, str] | None,
 ) -> Allocation:
-    """Allocate each room's queues to its own clients, or to all clients if it has none."""
+    """Allocate the queues of each data centre (room) to the clients there, or to all clients if it has none."""
     if not isinstance(rooms, Mapping):
         raise _invalid(
             f"MACHINE_ROOM_NEARBY has rooms {rooms}; expected the room of every broker and client, {{name: room}}"
@@ -190,12 +190,12 @@ def _check_names(kind: str, names: Collection[str]) -> None:
 
 
 # Each of these allocates every queue to exactly one client.
-SHARES: Mapping[str, Share] = {
+STRATEGIES: Mapping[str, Share] = {
     "AVG": _averagely,
     "AVG_BY_CIRCLE": _by_circle,
     "CONSISTENT_HASH": _by_consistent_hash,
 }
-NEARBY_SHARES: Mapping[str, Share] = {
+NEARBY_STRATEGIES: Mapping[str, Share] = {
     "MACHINE_ROOM_NEARBY": _averagely,
-    **{f"MACHINE_ROOM_NEARBY-{name}": share for name, share in SHARES.items()},
+    **{f"MACHINE_ROOM_NEARBY-{name}": share for name, share in STRATEGIES.items()},
 }

@@ -45,7 +45,7 @@ class PickledListener:
 
 @dataclass(frozen=True)
 class ListenerOutcome:
-    """The result of one call. The messages after `ack_index` failed.
+    """The result of one listener call. The messages after position `ack_index` in the call's list failed.
 
     Attributes:
         return_type: SUCCESS, TIME_OUT, EXCEPTION, RETURNNULL or FAILED.

@@ -1,7 +1,7 @@
-"""Find a subscription's class filter and apply it to a fetch batch before the listener runs.
+"""Load a subscription's class filter, a user's Python predicate on messages, and apply it before the listener runs.
 
-If the filter raises, no message of that pull is delivered and the queue's offset stays at the start of the pull
-(docs/rocketmq/consume-filter-ha.md 4.6).
+RocketMQ filters 32 messages of a queue at a time. As there, if the filter raises, none of those 32 is delivered and the
+queue's offset stays before them (docs/rocketmq/consume-filter-ha.md 4.6).
 """
 
 from collections.abc import Sequence
@@ -50,7 +50,7 @@ def apply_class_filter(
     retry_topics: Sequence[str],
     max_unpacked_bytes: int,
 ) -> FilteredBatch:
-    """Keep the messages that a class filter matches. Retries bypass the filter (4.1)."""
+    """Keep the messages of a batch that the user's filter class accepts. Retries bypass the filter."""
     is_retry = F.col("topic").isin(*retry_topics)
     # Collects about 30 bytes per message of the batch.
     positions = batch.rows.select(
@@ -97,7 +97,7 @@ def find_class_filter(snapshot: Snapshot, group: str, topic: str, expression: st
 
 
 def plan_upload(snapshot: Snapshot, uploaded: UploadedClass) -> Plan:
-    """Plan to store an uploaded class, replacing the group's previous one for the topic."""
+    """Plan to store the source code of a filter class, replacing the group's previous one for the topic."""
     known = _uploaded(snapshot)
     after = {**known, (uploaded.topic, uploaded.group): uploaded}
     return Plan(write_if_changed(snapshot, FILTER_CLASSES, known, after))

@@ -13,7 +13,7 @@ from commitlake.pipelines.consume.calls import PickledListener
 from commitlake.pipelines.consume.dataframe_listener import deliver_dataframe, takes_a_dataframe
 from commitlake.pipelines.consume.fetch import FetchBatch
 from commitlake.pipelines.consume.listener_task import QUEUE_COLUMNS, ListenerTask
-from commitlake.pipelines.consume.offsets import Queue, Waits
+from commitlake.pipelines.consume.offsets import BlockingMessages, Queue
 from commitlake.pipelines.consume.options import CallOptions, conflict
 from commitlake.pipelines.consume.outcomes import BatchOutcome
 from commitlake.pipelines.consume.pacing import OVERRUN_SECONDS
@@ -60,7 +60,7 @@ class ListenerDelivery:
         self,
         batch: FetchBatch,
         selection: Selection,
-        in_flight: Mapping[Queue, Waits],
+        in_flight: Mapping[Queue, BlockingMessages],
         seconds: float,
         is_direct: bool,
     ) -> BatchOutcome:
@@ -69,7 +69,7 @@ class ListenerDelivery:
         If a Python worker dies, the batch is repeated with each call isolated in a child process.
 
         Args:
-            is_direct: Skip the shuffle that sorts the queues. See `pacing`.
+            is_direct: Call the listener in the tasks that scan the log, without first sorting the messages by queue.
 
         Raises:
             StoreError: If the listener cannot be loaded on a worker or returns an invalid result.
@@ -99,7 +99,7 @@ class ListenerDelivery:
         self,
         batch: FetchBatch,
         selection: Selection,
-        in_flight: Mapping[Queue, Waits],
+        in_flight: Mapping[Queue, BlockingMessages],
         seconds: float,
         *,
         is_direct: bool = False,

@@ -1,4 +1,4 @@
-"""Send back the failed messages of a fetch batch (docs/rocketmq/consume-filter-ha.md 6, C5)."""
+"""Retry or dead-letter the messages on which a listener failed (docs/rocketmq/consume-filter-ha.md 6, C5)."""
 
 from collections.abc import Sequence
 from typing import Any

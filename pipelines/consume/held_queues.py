@@ -11,7 +11,7 @@ from commitlake.pipelines.consume.offsets import Queue
 from commitlake.pipelines.consume.queue_locks import (
     LOCK_MS,
     RENEWED_AFTER_SECONDS,
-    Lock,
+    QueueLock,
     forget_renewals,
     is_held,
     plan_lock,
@@ -40,7 +40,7 @@ class HeldQueues:
     def __init__(self, context: JobContext, group: str) -> None:
         self.context = context
         self.group = group
-        self.left: Mapping[Queue, Lock] = {}
+        self.left: Mapping[Queue, QueueLock] = {}
         self._held: frozenset[Queue] = frozenset()
         # Renewals need an advancing clock even if --now fixes the run's, so elapsed time is added to it.
         self._began_ms, self._began = context.now_ms, time.monotonic()
@@ -53,7 +53,7 @@ class HeldQueues:
         store = self.context.store
         make_table(store, QUEUE_LOCKS)
         process = process_of(self.context.spark)
-        mine = Lock(self.context.run_id, process, self._now_ms + LOCK_MS)
+        mine = QueueLock(self.context.run_id, process, self._now_ms + LOCK_MS)
         result = self.context.commit(
             lambda snapshot: plan_lock(
                 snapshot, self.group, queues, mine, lambda lock: is_held(store, lock, self._now_ms)

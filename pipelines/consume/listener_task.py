@@ -1,4 +1,4 @@
-"""The Spark task that delivers its part of a fetch batch to a listener (docs/rocketmq/consume-filter-ha.md 2.6, 2.7)."""
+"""The Spark task that delivers one partition of a batch to a listener (docs/rocketmq/consume-filter-ha.md 2.6, 2.7)."""
 
 import math
 import pickle
@@ -39,11 +39,11 @@ MAX_ERROR_CHARS = 32 * 1024**2
 
 @dataclass(frozen=True)
 class ListenerTask:
-    """Everything that a task needs to deliver messages.
+    """The listener, queues and time limits that are sent to each Spark task that delivers messages.
 
     Attributes:
         queues: The queue of each index in the `queue` column.
-        seconds: Start no call later than this after the first. At least one call is made, so a run always advances.
+        seconds: Stop starting listener calls after this long. At least one call is made, so a run always advances.
         stop_time: Start no call after this time, in epoch seconds. For stages that have more tasks than cores.
         tries: Earlier failed attempts of orderly messages, by queue index and offset.
         is_isolated: Call the listener in child processes.
@@ -87,7 +87,7 @@ class ListenerTask:
 
 
 @dataclass
-class _Lane:
+class _QueueCursor:
     """The undelivered rows of one queue in an Arrow batch, in offset order.
 
     Attributes:
@@ -135,7 +135,7 @@ class _CallScheduler:
             if task.is_isolated
             else open_listener(task.listener, in_threads=in_threads)
         )
-        self._threads: CallThreads[tuple[_Lane, list[int], list[StoredMessage]]] | None = None
+        self._threads: CallThreads[tuple[_QueueCursor, list[int], list[StoredMessage]]] | None = None
         if in_threads:
             # A child process enforces the timeout itself.
             timeout_seconds = math.inf if task.is_isolated else self._options.timeout_seconds
@@ -163,10 +163,11 @@ class _CallScheduler:
             order = (
                 pc.sort_indices(batch, [(name, "ascending") for name in POSITIONS.names]).to_numpy().tolist()
             )
-            lanes = deque(
-                _Lane(queue, list(rows)) for queue, rows in groupby(order, columns["queue"].__getitem__)
+            cursors = deque(
+                _QueueCursor(queue, list(rows))
+                for queue, rows in groupby(order, columns["queue"].__getitem__)
             )
-            self._drain(lanes, columns)
+            self._drain(cursors, columns)
         is_delivered = np.zeros(batch.num_rows, bool)
         is_delivered[self._delivered] = True
         positions = pa.table([batch.column(name) for name in POSITIONS.names], schema=POSITIONS)
@@ -191,37 +192,37 @@ class _CallScheduler:
     def _has_time(self) -> bool:
         return not self._may_stop or time.monotonic() < self._deadline
 
-    def _drain(self, lanes: deque[_Lane], columns: _BatchColumns) -> None:
+    def _drain(self, cursors: deque[_QueueCursor], columns: _BatchColumns) -> None:
         threads, orderly, size = self._threads, self._options.orderly, self._options.batch_size
         while True:
-            if lanes and (threads is None or threads.has_capacity) and self._has_time():
-                lane = lanes.popleft()
-                if lane.queue in self._suspended or not (rows := lane.take(size)):
+            if cursors and (threads is None or threads.has_capacity) and self._has_time():
+                cursor = cursors.popleft()
+                if cursor.queue in self._suspended or not (rows := cursor.take(size)):
                     continue
                 # Built per call: with thousands of live messages, garbage collection costs as much as building them.
                 messages = [StoredMessage.of(columns, row) for row in rows]
-                if lane.queue in self._retry_queues or lane.queue in self._task.tries:
-                    messages = [self._as_retry(lane.queue, message) for message in messages]
+                if cursor.queue in self._retry_queues or cursor.queue in self._task.tries:
+                    messages = [self._as_retry(cursor.queue, message) for message in messages]
                 if not orderly:
-                    lanes.append(lane)
+                    cursors.append(cursor)
                 if threads is not None:
-                    threads.submit((lane, rows, messages), messages)
+                    threads.submit((cursor, rows, messages), messages)
                     continue
                 outcome = self._call(messages)
             elif threads is not None and not threads.is_idle:
-                (lane, rows, messages), outcome = threads.next_result()
+                (cursor, rows, messages), outcome = threads.next_result()
             else:
                 return
             if outcome.has_crashed and len(rows) > 1:
-                lane.suspects.extend(rows)
-                lanes.appendleft(lane)
+                cursor.suspects.extend(rows)
+                cursors.appendleft(cursor)
                 continue
             self._may_stop = True
             self._delivered += rows
             if outcome is not ALL_SUCCEEDED:
-                self._record_failures(lane.queue, messages, outcome)
+                self._record_failures(cursor.queue, messages, outcome)
             if orderly:  # only now may the queue's next call start
-                lanes.append(lane)
+                cursors.append(cursor)
 
     def _as_retry(self, queue: int, message: StoredMessage) -> StoredMessage:
         """Present a retried message to the listener with its original topic and its total number of earlier attempts."""
@@ -233,9 +234,10 @@ class _CallScheduler:
     def _record_failures(
         self, queue: int, messages: Sequence[StoredMessage], outcome: ListenerOutcome
     ) -> None:
-        """Record the unacknowledged messages of a call.
+        """Record the messages that a listener call did not acknowledge as failed.
 
-        An orderly call fails as a whole. Messages without attempts left are dead-lettered; any other suspends the queue.
+        In ordered consumption all of the call's messages fail: those out of retries are dead-lettered, and the others block
+        their queue.
         """
         orderly, failed = self._options.orderly, messages[outcome.ack_index + 1 :]
         for message in messages if orderly and failed else failed:

@@ -3,12 +3,11 @@
 from collections.abc import Callable, Mapping, Sequence
 
 from commitlake.pipelines.consume import offset_files
-from commitlake.pipelines.consume.known_cuts import KnownCuts
 from commitlake.pipelines.consume.offsets import (
+    BlockingMessages,
     Offset,
     OffsetAdvance,
     Queue,
-    Waits,
     has_started,
     plan_commit,
     plan_in_flight,
@@ -17,6 +16,7 @@ from commitlake.pipelines.consume.offsets import (
 from commitlake.pipelines.consume.options import From
 from commitlake.pipelines.consume.position import SUSPEND_MS, ClientQueues, ConsumerPosition
 from commitlake.pipelines.consume.start_offsets import queues_started_together, start_offset
+from commitlake.pipelines.consume.truncations import KnownTruncations
 from commitlake.pipelines.query.queues import read_queues
 from commitlake.pipelines.store.commit import CommitResult
 from commitlake.pipelines.store.context import JobContext
@@ -38,7 +38,7 @@ class OffsetTracker:
         # Start offsets to include in the next commit: of new queues, and of those whose offset was out of range.
         self._uncommitted: dict[Queue, OffsetAdvance] = {}
         self._beyond_end: set[Queue] = set()
-        self._known_cuts: KnownCuts | None = None
+        self._truncations: KnownTruncations | None = None
 
     def locate(self, snapshot: Snapshot) -> ConsumerPosition:
         """Return the start and end offset of each of the client's queues, without writing anything."""
@@ -52,7 +52,7 @@ class OffsetTracker:
         snapshot = self._context.store.snapshot()
         if self._file is None:
             snapshot.preload(CONSUMER_OFFSETS)
-        self._known_cuts = KnownCuts.before(snapshot)
+        self._truncations = KnownTruncations.before(snapshot)
         position = self.locate(snapshot)
         for warning in self._client.warnings(position, queues):
             self._context.warn(warning)
@@ -66,15 +66,17 @@ class OffsetTracker:
             is_replay = options.ignores_offsets and has_started(queue[0], position.committed)
             is_new = queue not in position.committed and not is_replay
             if is_new or queue in self._beyond_end or start > committed.next_offset:
-                self._uncommitted[queue] = self.advance(queue, start, committed.generation, is_alone=True)
+                self._uncommitted[queue] = self.advance(queue, start, committed.generation, is_exclusive=True)
         if options.from_ != From.first:
             self.flush()  # if this run were killed, the next could compute a later start
         return position
 
-    def advance(self, queue: Queue, next_offset: int, generation: int, is_alone: bool) -> OffsetAdvance:
+    def advance(self, queue: Queue, next_offset: int, generation: int, is_exclusive: bool) -> OffsetAdvance:
         """Build a request to commit an offset."""
-        goes_back = self._client.orderly or queue in self._beyond_end
-        return OffsetAdvance(queue, next_offset, generation, self._expected[queue], is_alone, goes_back)
+        may_decrease = self._client.orderly or queue in self._beyond_end
+        return OffsetAdvance(
+            queue, next_offset, generation, self._expected[queue], is_exclusive, may_decrease
+        )
 
     def commit(self, advances: Sequence[OffsetAdvance]) -> set[Queue]:
         """Commit consumer offsets, together with the initial offsets of queues that have none stored yet.
@@ -106,14 +108,14 @@ class OffsetTracker:
         self,
         advances: Sequence[OffsetAdvance],
         suspended: Mapping[Queue, Sequence[int]],
-        before: Mapping[Queue, Waits],
+        before: Mapping[Queue, BlockingMessages],
     ) -> None:
         """Persist which failed messages now block their queues in ordered consumption, and their attempt counts.
 
         `suspended` has the offsets that just failed. Messages that the consumer has moved past are removed.
         """
         due_ms = self._context.now_ms + SUSPEND_MS
-        changes: dict[Queue, Waits] = {}
+        changes: dict[Queue, BlockingMessages] = {}
         for each in advances:
             waits = before.get(each.queue, ())
             tries = {offset: tried for offset, tried, _ in waits}
@@ -130,7 +132,7 @@ class OffsetTracker:
 
         Later, a queue without an offset must therefore be newly created, and is read from its beginning.
         """
-        self._known_cuts = KnownCuts.before(snapshot)
+        self._truncations = KnownTruncations.before(snapshot)
         start, selection, committed = self._client.start, self._client.selection, self._read(snapshot)
         queues = queues_started_together(
             snapshot, start, selection, committed, reads_retries=not self._client_id
@@ -140,7 +142,7 @@ class OffsetTracker:
         advances = []
         for queue, bounds in read_queues(snapshot, queues).items():
             offset = max(start_offset(snapshot, start, selection, bounds, committed), bounds.min_offset)
-            advances.append(OffsetAdvance(queue, offset, was=offset, is_alone=True))
+            advances.append(OffsetAdvance(queue, offset, was=offset, is_exclusive=True))
         self.commit(advances)
 
     def _commit_unless_truncated(self, planner: Callable[[Snapshot], Plan]) -> CommitResult:
@@ -151,8 +153,8 @@ class OffsetTracker:
         return self._context.commit(plan)
 
     def _expect_not_truncated(self, snapshot: Snapshot) -> None:
-        assert self._known_cuts is not None, "start() has read them"
-        self._known_cuts.expect_no_other(snapshot, self._group)
+        assert self._truncations is not None, "start() has read them"
+        self._truncations.expect_no_other(snapshot, self._group)
 
     def _read(self, snapshot: Snapshot) -> dict[Queue, Offset]:
         if self._file is None:

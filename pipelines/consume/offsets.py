@@ -1,7 +1,8 @@
 """Read, commit and reset consumer offsets (docs/rocketmq/consume-filter-ha.md 2.2, 3).
 
-A group's offsets share one transaction version, so a commit moves them atomically and concurrent writers conflict. A reset
-increases a queue's generation. That fences runs which read the queue earlier, and voids earlier send-back claims.
+A group's offsets share one Delta transaction version, so a commit moves them atomically and concurrent writers conflict.
+Each reset increments a per-queue counter, the generation. A consumer that read the queue in an earlier generation cannot
+commit, and messages that failed in one are delivered again.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -22,9 +23,9 @@ from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import CONSUMER_OFFSETS, IN_FLIGHT, Table
 
 Queue = tuple[str, int]  # (topic, queue_id)
-Waiting = tuple[int, int, int]  # queue offset, failed attempts, time of the next attempt (epoch ms)
+BlockingMessage = tuple[int, int, int]  # queue offset, failed attempts, time of the next attempt (epoch ms)
 # The messages of the failed listener call that blocks an orderly queue, in offset order. Each counts its own attempts.
-Waits = tuple[Waiting, ...]
+BlockingMessages = tuple[BlockingMessage, ...]
 
 
 @dataclass(frozen=True)
@@ -52,16 +53,16 @@ class OffsetAdvance:
 
     Attributes:
         was: The committed offset that the run read, or its start position if there was none.
-        is_alone: The run has exclusive access, so an offset other than `was` means that another run took the queue over.
-        goes_back: The offset may decrease if it still equals `was`.
+        is_exclusive: The run has exclusive access, so an offset other than `was` means that another run took the queue over.
+        may_decrease: The offset may decrease if it still equals `was`.
     """
 
     queue: Queue
     next_offset: int
     generation: int = 0
     was: int = -1
-    is_alone: bool = False
-    goes_back: bool = False
+    is_exclusive: bool = False
+    may_decrease: bool = False
 
     def is_reset(self, found: Offset | None) -> bool:
         """Return whether the queue was reset after the run read it."""
@@ -69,13 +70,15 @@ class OffsetAdvance:
 
     def is_taken(self, found: Offset | None) -> bool:
         """Return whether another run has moved the offset despite this run's exclusive access."""
-        return self.is_alone and found is not None and found.next_offset not in (self.was, self.next_offset)
+        return (
+            self.is_exclusive and found is not None and found.next_offset not in (self.was, self.next_offset)
+        )
 
     def moves(self, found: Offset | None) -> bool:
         """Return whether the committed offset must change."""
         if found is None or self.next_offset > found.next_offset:
             return True
-        return self.goes_back and found.next_offset == self.was and self.next_offset < self.was
+        return self.may_decrease and found.next_offset == self.was and self.next_offset < self.was
 
 
 def read_offsets(snapshot: Snapshot, group: str, client_id: str = "") -> dict[Queue, Offset]:
@@ -105,7 +108,7 @@ def _offsets_of(client_id: str, rows: Sequence[Row]) -> dict[Queue, Offset]:
 def plan_commit(
     snapshot: Snapshot, group: str, client_id: str, reached: Iterable[OffsetAdvance], now_ms: int
 ) -> Plan:
-    """Plan to commit a run's offsets, except for queues that were reset or taken over. Empty if nothing changes.
+    """Plan to commit a consumer's offsets, except for queues that were reset or taken over by another consumer.
 
     The result lists those queues as `reset` and `taken`, and has the offsets of the others as `recorded`.
     """
@@ -138,8 +141,8 @@ def clients_of(snapshot: Snapshot, group: str, topic: str) -> list[str]:
 def plan_reset(snapshot: Snapshot, group: str, targets: Mapping[Queue, int], now_ms: int) -> Plan:
     """Plan an offset reset for a group and its broadcasting clients. Queues blocked by a failed message are released.
 
-    The new generation is higher than any that has a claim, even if the table was restored to an older version. Reusing one
-    would skip the messages that were sent back in it. The result counts the `queues`.
+    Each queue's reset counter (generation) is raised above any recorded on the group's retries, even if the offsets table
+    was restored to an older version. Reusing a value would skip the messages that failed under it.
     """
     rows = _read_rows(snapshot, group)
     claimed = claimed_generation(snapshot, group) or 0
@@ -183,7 +186,7 @@ def _offset_writes(
     known: Sequence[Row],
     now_ms: int,
 ) -> tuple[Write, ...]:
-    """Rewrite the partitions of the topics that have changed offsets.
+    """Build the write that replaces a group's `consumer_offsets` partitions for the topics whose offsets changed.
 
     Args:
         changed: The new offsets by client id.
@@ -214,7 +217,7 @@ def _offset_writes(
     return (keyed_write(snapshot, CONSUMER_OFFSETS, unchanged + new, group, topics, is_first),)
 
 
-def read_in_flight(snapshot: Snapshot, group: str) -> dict[Queue, Waits]:
+def read_in_flight(snapshot: Snapshot, group: str) -> dict[Queue, BlockingMessages]:
     """Read the failed messages that block a group's orderly queues."""
     # At most --batch-size rows per queue.
     rows = sorted(
@@ -228,7 +231,10 @@ def read_in_flight(snapshot: Snapshot, group: str) -> dict[Queue, Waits]:
 
 
 def plan_in_flight(
-    snapshot: Snapshot, group: str, changes: Mapping[Queue, Waits], reached: Iterable[OffsetAdvance]
+    snapshot: Snapshot,
+    group: str,
+    changes: Mapping[Queue, BlockingMessages],
+    reached: Iterable[OffsetAdvance],
 ) -> Plan:
     """Plan to update `in_flight`, the table of failed messages that block their queues in ordered consumption.
 
@@ -244,7 +250,9 @@ def plan_in_flight(
     return Plan(_in_flight_writes(snapshot, group, kept))
 
 
-def _in_flight_writes(snapshot: Snapshot, group: str, changes: Mapping[Queue, Waits]) -> tuple[Write, ...]:
+def _in_flight_writes(
+    snapshot: Snapshot, group: str, changes: Mapping[Queue, BlockingMessages]
+) -> tuple[Write, ...]:
     known = read_in_flight(snapshot, group)
     changed = {queue: waits for queue, waits in changes.items() if known.get(queue, ()) != waits}
     if not changed:

@@ -117,7 +117,7 @@ class StartOptions:
 
 @dataclass(frozen=True)
 class CallOptions:
-    """How the listener is called.
+    """The batch size, concurrency, ordering, timeout and retry limit of listener calls.
 
     Attributes:
         batch_size: Maximum messages per call. Above 1, the listener takes a list.
@@ -163,7 +163,7 @@ class CallOptions:
 
 @dataclass(frozen=True)
 class RunLimits:
-    """When a run stops before its queues are drained. None means no limit."""
+    """Limits that end a consumer run before its queues are drained. None means no limit."""
 
     messages: int | None = None
     size_bytes: int | None = None

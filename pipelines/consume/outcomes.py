@@ -30,12 +30,12 @@ ERRORS_LISTED, LISTED_ERROR_CHARS = 20, 300
 
 @dataclass(frozen=True)
 class BatchOutcome:
-    """What the listener did with a fetch batch.
+    """The delivered, failed and undelivered messages of one batch, as Arrow tables.
 
     Attributes:
-        delivered: POSITIONS of the messages passed to the listener, including those that failed.
-        failed: FAILED rows.
-        pending: POSITIONS that include each queue's first undelivered message, if it has one.
+        delivered: Queue index and offset of each message passed to the listener, including those that failed.
+        failed: One row per failed message, with its error.
+        pending: Queue index and offset of some undelivered messages, always including the first of each queue.
         size_bytes: Total record size of the delivered messages.
         task_seconds: The time each task spent calling the listener.
     """
@@ -48,7 +48,7 @@ class BatchOutcome:
 
     @classmethod
     def combine(cls, outcomes: Sequence["BatchOutcome"]) -> "BatchOutcome":
-        """Merge the outcomes of disjoint parts of a batch."""
+        """Merge delivery results that cover different messages, such as those of a batch's Spark tasks."""
         return cls(
             pa.concat_tables([POSITIONS.empty_table(), *(each.delivered for each in outcomes)]),
             pa.concat_tables([FAILED.empty_table(), *(each.failed for each in outcomes)]).combine_chunks(),
@@ -94,7 +94,7 @@ class ConsumeCounts:
     Attributes:
         delivered: Messages passed to the listener, including those that failed.
         filter_errors: Messages on which a class filter raised.
-        sent_back: The counts returned by `commit_send_backs`.
+        sent_back: The number of failed messages that were retried, dead-lettered or dropped.
         errors: Exceptions and timeouts, by text.
     """
 

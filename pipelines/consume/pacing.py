@@ -41,16 +41,16 @@ class Pace:
     max_entries: int = MAX_ENTRIES
 
     def entries(self, seconds: float, minimum: int) -> int:
-        """Return the size of a batch that should take `seconds`."""
+        """Return how many queue entries to fetch so that the next batch takes about `seconds` to deliver."""
         if self.entries_per_second is None:
             return FIRST_ENTRIES
         return round(min(max(self.entries_per_second * seconds, minimum), self.max_entries))
 
     def after(self, entries: int, seconds: float, call_seconds: float | None) -> "Pace":
-        """Return the pace after a batch that advanced by `entries` in `seconds`.
+        """Compute the throughput estimate and delivery mode for the next batch, after `entries` took `seconds`.
 
         Args:
-            call_seconds: Listener time per message. None if the next batch must be sorted regardless.
+            call_seconds: Listener time per message. None if the next batch must be sorted by queue at any speed.
         """
         is_direct = call_seconds is not None and call_seconds <= FAST_SECONDS
         max_entries = FIRST_DIRECT_ENTRIES if is_direct and not self.is_direct else MAX_ENTRIES

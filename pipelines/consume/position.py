@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from commitlake.pipelines.consume.offsets import Offset, Queue, Waits, read_in_flight
+from commitlake.pipelines.consume.offsets import BlockingMessages, Offset, Queue, read_in_flight
 from commitlake.pipelines.consume.options import StartOptions
 from commitlake.pipelines.consume.queue_locks import MAX_CLOCK_SKEW_MS
 from commitlake.pipelines.consume.start_offsets import start_offset
@@ -41,7 +41,7 @@ class ConsumerPosition:
     starts: Mapping[Queue, int]
     ends: Mapping[Queue, int]
     committed: Mapping[Queue, Offset]
-    in_flight: Mapping[Queue, Waits]
+    in_flight: Mapping[Queue, BlockingMessages]
 
     @property
     def unread(self) -> list[Queue]:
@@ -102,7 +102,7 @@ class ClientQueues:
     def _replica_ends(
         self, source: Snapshot, starts: Mapping[Queue, int], bounds: Mapping[Queue, Bounds]
     ) -> dict[Queue, int]:
-        """Return the end offsets that both stores have reached. Raises BadInput if the replica's log starts too late."""
+        """Return the queue end offsets common to master and slave. Raises BadInput if the slave's log starts too late."""
         ends = {}
         for queue, replica in read_queues(source, self.queues).items():
             ends[queue] = min(replica.max_offset, bounds[queue].max_offset)

@@ -29,7 +29,7 @@ RENEWALS = "_queue_locks"
 
 
 @dataclass(frozen=True)
-class Lock:
+class QueueLock:
     """A consumer job's lease on one queue, as stored in the table `queue_locks`.
 
     Attributes:
@@ -47,7 +47,7 @@ class Lock:
         return not -MAX_CLOCK_SKEW_MS <= self.expires_ms - now_ms <= LOCK_MS + MAX_CLOCK_SKEW_MS
 
 
-Locks = Mapping[Queue, Lock]
+Locks = Mapping[Queue, QueueLock]
 
 
 def read_locks(snapshot: Snapshot, group: str) -> Locks:
@@ -55,13 +55,17 @@ def read_locks(snapshot: Snapshot, group: str) -> Locks:
 
     def find() -> Locks:
         rows = snapshot.rows(QUEUE_LOCKS, group=group)  # one row per locked queue
-        return {(row.topic, row.queue_id): Lock(row.holder, row.process, row.expires_ms) for row in rows}
+        return {(row.topic, row.queue_id): QueueLock(row.holder, row.process, row.expires_ms) for row in rows}
 
     return snapshot.cached(f"locks of {group}", (QUEUE_LOCKS,), find)
 
 
 def plan_lock(
-    snapshot: Snapshot, group: str, queues: Collection[Queue], mine: Lock, is_held: Callable[[Lock], bool]
+    snapshot: Snapshot,
+    group: str,
+    queues: Collection[Queue],
+    mine: QueueLock,
+    is_held: Callable[[QueueLock], bool],
 ) -> Plan:
     """Plan to lock those queues that no other consumer job holds. `is_held` tells whether a lock is still valid.
 
@@ -95,7 +99,7 @@ def _plan(snapshot: Snapshot, group: str, known: Locks, after: Locks, result: Ma
     return Plan((keyed_write(snapshot, QUEUE_LOCKS, rows, group, None, is_first=not known),), result)
 
 
-def is_held(store: Store, lock: Lock, now_ms: int) -> bool:
+def is_held(store: Store, lock: QueueLock, now_ms: int) -> bool:
     """Return whether a lock is still valid, taking renewals into account."""
     if lock.process is not None and is_gone(lock.process):
         return False

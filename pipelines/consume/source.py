@@ -1,4 +1,4 @@
-"""Choose the replica that a group reads messages from (docs/rocketmq/consume-filter-ha.md 5.6).
+"""Choose the replica that a consumer group reads messages from (docs/rocketmq/consume-filter-ha.md 5.6).
 
 Offsets and retries go to the master, which has the same messages at the same offsets. A slave stores the offsets itself
 only if the master is unreachable.

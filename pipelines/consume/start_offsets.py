@@ -1,10 +1,10 @@
 """Choose the start offset of a queue that has no committed offset (docs/rocketmq/consume-filter-ha.md 2.2).
 
-`--from last` skips existing messages, and `--from timestamp` existing retries, only in a group's first run. As in a broker,
-queues created later are read from the beginning.
+`--from last` skips existing messages only in a group's first run. As in a broker, queues created later are read from the
+beginning.
 
-If a group without offsets has sent messages back, `--from timestamp` applies to its retries too. Skipping them would lose
-those messages, because their sources are not delivered again.
+In a first run, `--from timestamp` skips the existing retries, unless the group wrote retries in this store before it had
+offsets. The timestamp then applies to them too, because the failed originals are not delivered again.
 """
 
 from collections.abc import Mapping

@@ -67,7 +67,7 @@ def expect_subscription(subscription: Subscription, settings: Settings) -> None:
 
 @dataclass(frozen=True)
 class Selection:
-    """The conditions that a subscription's filter puts on rows. Retries are never filtered (4.1).
+    """A subscription's tag or SQL92 filter, compiled to Spark conditions. Retries are never filtered.
 
     A class filter selects everything here and is applied later, by `apply_class_filter`.
 

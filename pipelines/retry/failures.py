@@ -1,4 +1,4 @@
-"""Write and read the `failures` table.
+"""Write and read the `failures` table, which records why a consumer failed on each message.
 
 Reasons cannot be message properties, because a retry must have the same bytes as RocketMQ's.
 """

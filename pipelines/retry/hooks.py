@@ -1,4 +1,4 @@
-"""Notify a user's hook of messages that were sent back."""
+"""Notify a user's hook of failed messages that were scheduled for a retry or dead-lettered."""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field

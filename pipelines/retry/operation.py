@@ -48,7 +48,7 @@ from commitlake.schemas import FAILURES
 
 @dataclass(frozen=True)
 class SendBackResult(OperationResult):
-    """The outcome of a send-back.
+    """The number of failed messages that `send_back` retried, dead-lettered, dropped or skipped.
 
     Attributes:
         sent_back: Messages scheduled for a retry.

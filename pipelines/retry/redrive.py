@@ -1,6 +1,6 @@
 """Plan a redrive: append selected messages to their target topics.
 
-Each appended row claims `redrive:ID` on its source, which makes a redrive idempotent.
+Each appended row stores the original's offset and the key `redrive:ID`, so repeating a redrive skips the messages done.
 """
 
 import hashlib
@@ -24,7 +24,7 @@ from commitlake.pipelines.store.snapshot import Snapshot
 
 REDRIVE = "redrive"
 # Delay and transaction properties of the source, which must not take effect again.
-DROPPED = (
+REMOVED_PROPERTIES = (
     "DELAY", LEVEL_LIST, "REAL_TOPIC", "REAL_QID", "TRAN_MSG", "TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS",
     "TIMER_DELAY_LEVEL", "TIMER_OUT_MS", "TIMER_ENQUEUE_MS", "TIMER_DEQUEUE_MS", "TIMER_ROLL_TIMES", "TIMER_DEL_UNIQKEY",
 )  # fmt: skip
@@ -112,8 +112,9 @@ def redriven_copies(rows: DataFrame, topics: Mapping[str, TopicConfig], settings
             "topic": target,
             "queue_id": F.when(keeps_queue, F.col("queue_id")).otherwise(hashed),
             "properties": F.when(
-                consumed_as == property_value(properties, "RETRY_TOPIC"), without(properties, *DROPPED)
-            ).otherwise(F.concat(without(properties, *DROPPED, "RETRY_TOPIC"), replacement)),
+                consumed_as == property_value(properties, "RETRY_TOPIC"),
+                without(properties, *REMOVED_PROPERTIES),
+            ).otherwise(F.concat(without(properties, *REMOVED_PROPERTIES, "RETRY_TOPIC"), replacement)),
             "reconsume_times": F.lit(0),
             "store_host": F.lit(settings.store_host),
             "sys_flag": with_store_host_bit(

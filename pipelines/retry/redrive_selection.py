@@ -125,7 +125,7 @@ def ended_discards(snapshot: Snapshot) -> DataFrame:
     Returns their physical offset as `source_offset`, and `is_committed` (false for a rollback).
 
     A broker may discard a half message before it has read the producer's answer (docs/rocketmq/delay-retry-transaction.md
-    5.7). The answer leaves an op mark on one copy of the half message and, if it is a commit, a committed row.
+    5.7). The answer leaves a record in the op topic and, if it is a commit, the committed message.
     """
     key, topic = ["unique_key", "born_timestamp"], F.col("topic")
     log = snapshot.read(COMMITLOG).withColumn("unique_key", property_value(F.col("properties"), "UNIQ_KEY"))

@@ -1,7 +1,7 @@
 """Plan send-backs: append a failed message as a delayed retry or as a dead letter.
 
-See docs/rocketmq/delay-retry-transaction.md 4.3, and columns R and Q of 0.5. A send-back is idempotent: its claim names the
-group and the queue's generation. An offset reset increases the generation, so the same message can fail again.
+See docs/rocketmq/delay-retry-transaction.md 4.3, and columns R and Q of 0.5. Each appended row has an idempotency key
+(`claim`) made of the group and the queue's offset-reset counter, so a message is sent back again only after a reset.
 
 The backoff comes from retryDelayLevel and is stored in `due_ms`, so a custom messageDelayLevel does not affect it (3.5,
 defect 7). The DELAY property and the schedule queue still follow messageDelayLevel, as in RocketMQ (1.2).
@@ -85,7 +85,7 @@ def plan_group(snapshot: Snapshot, group: str) -> Plan:
 
 
 def _retries_violation(snapshot: Snapshot, group: SubscriptionGroupConfig) -> str | None:
-    """Return why the retry topic is not writable. A group without retry queues never writes to it (4.3-4)."""
+    """Return why the group's retry topic is not writable, or None if it is or if the group has no retry queues."""
     return topic_writing_violation(snapshot, retry_topic(group.group)) if group.retry_queue_nums > 0 else None
 
 
@@ -119,7 +119,7 @@ def expect_retries_writable(snapshot: Snapshot, group: SubscriptionGroupConfig) 
 
 
 def plan_group_topics(snapshot: Snapshot, group: SubscriptionGroupConfig) -> Plan:
-    """Plan to create or extend a group's retry and dead-letter topics. Raises StoreError if send-backs are denied."""
+    """Plan to create or extend a group's retry and dead-letter topics. Raises StoreError if permissions forbid retries."""
     expect_sending_back(snapshot, group, StoreError)
     return plan_retry_topics(snapshot, group.group, group.retry_queue_nums)
 
@@ -153,7 +153,7 @@ def _saturating_add(times: Column, increment: int) -> Column:
 
 
 def decide_retries(failures: DataFrame, group: SubscriptionGroupConfig) -> DataFrame:
-    """Choose between a retry and a dead letter for each failure, and choose the backoff level (4.3-9 to 12).
+    """Choose between a retry and a dead letter for each failed message, and choose the retry's backoff level.
 
     Args:
         failures: `segment`, `source_offset`, `reconsume_times` (including orderly attempts), `generation`, `delay_level`
@@ -190,16 +190,16 @@ def plan_send_back(
 
     Messages that already have a retry or dead letter are skipped.
 
-    A retry is larger than its source. If it does not fit a record, the source itself becomes the dead letter: it is
-    recorded in `failures` as oversized, and nothing is appended.
+    A retry is larger than the failed message. If it exceeds the record size limits, nothing is appended, and the message
+    is marked in `failures` as an oversized dead letter.
 
     Args:
         failures: Rows from `decide_retries`.
-        from_order: The `more` value of this run's previous append.
+        from_order: Skip failures with a lower `order`, which this run's earlier appends handled.
 
     Returns:
-        A plan whose result has SENT_BACK_COUNTS, `outcomes` (the chosen rows with an `outcome` column, or None) and
-        `more` (the `order` to resume from, or None).
+        A plan whose result has the counts per outcome, `outcomes` (the chosen rows with an `outcome` column, or None) and
+        `more` (the next `from_order`, or None after the last append).
 
     Raises:
         StoreError: If permissions do not allow send-backs.

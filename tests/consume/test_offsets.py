@@ -23,7 +23,7 @@ FIRST, SECOND, OTHER = ("T", 0), ("T", 1), ("U", 0)
 
 @pytest.mark.quick
 @pytest.mark.parametrize(
-    ("next_offset", "was", "goes_back", "found", "moves"),
+    ("next_offset", "was", "may_decrease", "found", "moves"),
     [
         (5, 3, False, 3, True),
         (5, 5, False, 5, False),
@@ -40,21 +40,21 @@ FIRST, SECOND, OTHER = ("T", 0), ("T", 1), ("U", 0)
     ],
 )  # fmt: skip
 def test_an_offset_moves_on_or_back_from_what_the_run_has_read(
-    next_offset: int, was: int, goes_back: bool, found: int | None, moves: bool
+    next_offset: int, was: int, may_decrease: bool, found: int | None, moves: bool
 ) -> None:
-    reached = OffsetAdvance(FIRST, next_offset, was=was, goes_back=goes_back)
+    reached = OffsetAdvance(FIRST, next_offset, was=was, may_decrease=may_decrease)
     assert reached.moves(None if found is None else Offset(found)) == moves
 
 
 @pytest.mark.quick
 @pytest.mark.parametrize(
-    ("found", "is_alone", "is_taken"),
+    ("found", "is_exclusive", "is_taken"),
     [(3, True, False), (5, True, False), (4, True, True), (4, False, False)],
 )
 def test_a_queue_that_a_run_reads_alone_is_taken_where_its_offset_is_another_s(
-    found: int, is_alone: bool, is_taken: bool
+    found: int, is_exclusive: bool, is_taken: bool
 ) -> None:
-    assert OffsetAdvance(FIRST, 5, was=3, is_alone=is_alone).is_taken(Offset(found)) == is_taken
+    assert OffsetAdvance(FIRST, 5, was=3, is_exclusive=is_exclusive).is_taken(Offset(found)) == is_taken
 
 
 def test_a_reset_lets_go_what_waits_in_its_queues_and_in_no_other(store: Store) -> None:
@@ -90,7 +90,7 @@ def test_what_is_recorded_of_a_queue_leaves_all_others_as_they_are(store: Store)
         "g",
         "",
         OffsetAdvance(FIRST, 7),
-        OffsetAdvance(SECOND, 7, was=3, is_alone=True),
+        OffsetAdvance(SECOND, 7, was=3, is_exclusive=True),
         OffsetAdvance(OTHER, 3),
     )
     assert late == Plan((), {"reset": [FIRST], "taken": [SECOND], "recorded": {OTHER: 4}})
@@ -118,10 +118,10 @@ def test_where_a_queue_waits_is_changed_by_the_run_that_reads_it(store: Store) -
         lambda at: plan_in_flight(at, "g", {FIRST: ((0, 1, B),)}, [OffsetAdvance(FIRST, 0, generation=1)]),
     )
 
-    by_others = [OffsetAdvance(FIRST, 6), OffsetAdvance(SECOND, 6, was=5, is_alone=True)]
+    by_others = [OffsetAdvance(FIRST, 6), OffsetAdvance(SECOND, 6, was=5, is_exclusive=True)]
     changes = dict.fromkeys([FIRST, SECOND], ())
     assert plan_in_flight(store.snapshot(), "g", changes, by_others) == Plan()
-    own = [OffsetAdvance(FIRST, 6, generation=1), OffsetAdvance(SECOND, 6, was=4, is_alone=True)]
+    own = [OffsetAdvance(FIRST, 6, generation=1), OffsetAdvance(SECOND, 6, was=4, is_exclusive=True)]
     commit(store, lambda at: plan_in_flight(at, "g", {FIRST: (), SECOND: ((5, 2, B),)}, own))
     assert read_in_flight(store.snapshot(), "g") == {SECOND: ((5, 2, B),), OTHER: waits[OTHER]}
     assert read_in_flight(store.snapshot(), "h") == waits

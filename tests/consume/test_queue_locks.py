@@ -28,7 +28,7 @@ from commitlake.pipelines.consume.operation import consume
 from commitlake.pipelines.consume.queue_locks import (
     LOCK_MS,
     MAX_CLOCK_SKEW_MS,
-    Lock,
+    QueueLock,
     forget_renewals,
     is_held,
     plan_lock,
@@ -47,10 +47,12 @@ from tests.life import B, Life
 from tests.store.earlier_versions import forget_tables
 
 FIRST, SECOND = ("T", 0), ("T", 1)
-MINE = Lock("me", None, B + LOCK_MS)
+MINE = QueueLock("me", None, B + LOCK_MS)
 
 
-def lock(store: Store, queues: list[Queue], mine: Lock, now_ms: int = B) -> tuple[list[Queue], list[Queue]]:
+def lock(
+    store: Store, queues: list[Queue], mine: QueueLock, now_ms: int = B
+) -> tuple[list[Queue], list[Queue]]:
     """Which queues are locked, and which are left to others."""
     plan: Callable[[Snapshot], Plan] = lambda at: plan_lock(  # noqa: E731
         at, "g", queues, mine, lambda each: is_held(store, each, now_ms)
@@ -127,26 +129,29 @@ def record(store: Store, *reached: OffsetAdvance, now_ms: int = 1) -> dict[str, 
 
 
 def test_a_run_that_lost_its_queue_moves_it_neither_back_nor_on(store: Store) -> None:
-    record(store, OffsetAdvance(FIRST, 2, was=0, is_alone=True))
-    record(store, OffsetAdvance(FIRST, 4, was=2, is_alone=True))
+    record(store, OffsetAdvance(FIRST, 2, was=0, is_exclusive=True))
+    record(store, OffsetAdvance(FIRST, 4, was=2, is_exclusive=True))
     # One that began to read at 0, and is slow.
     for reached in (2, 3, 5):
-        slow = OffsetAdvance(FIRST, reached, was=0, is_alone=True, goes_back=True)
+        slow = OffsetAdvance(FIRST, reached, was=0, is_exclusive=True, may_decrease=True)
         assert record(store, slow)["taken"] == [FIRST]
-    assert record(store, OffsetAdvance(FIRST, 4, was=0, is_alone=True))["recorded"] == {FIRST: 4}
+    assert record(store, OffsetAdvance(FIRST, 4, was=0, is_exclusive=True))["recorded"] == {FIRST: 4}
     # One of several that share the queues moves it on, never back.
     assert record(store, OffsetAdvance(FIRST, 3, was=0))["recorded"] == {FIRST: 4}
     assert record(store, OffsetAdvance(FIRST, 6, was=0))["recorded"] == {FIRST: 6}
     # Back from what was read, where that is what is there.
-    assert record(store, OffsetAdvance(FIRST, 1, was=6, goes_back=True))["recorded"] == {FIRST: 1}
+    assert record(store, OffsetAdvance(FIRST, 1, was=6, may_decrease=True))["recorded"] == {FIRST: 1}
     commit(store, lambda at: plan_reset(at, "g", {FIRST: 0}, 1))
-    assert record(store, OffsetAdvance(FIRST, 3, was=1, is_alone=True))["reset"] == [FIRST]
+    assert record(store, OffsetAdvance(FIRST, 3, was=1, is_exclusive=True))["reset"] == [FIRST]
     assert read_offsets(store.snapshot(), "g")[FIRST].next_offset == 0
 
 
 def test_a_run_that_lost_its_queue_does_not_have_it_wait(store: Store) -> None:
     record(store, OffsetAdvance(FIRST, 4, was=0), OffsetAdvance(SECOND, 1, was=0))
-    mine, lost = OffsetAdvance(SECOND, 1, was=1, is_alone=True), OffsetAdvance(FIRST, 2, was=0, is_alone=True)
+    mine, lost = (
+        OffsetAdvance(SECOND, 1, was=1, is_exclusive=True),
+        OffsetAdvance(FIRST, 2, was=0, is_exclusive=True),
+    )
     waits = {FIRST: ((2, 1, B),), SECOND: ((1, 1, B),)}
     commit(store, lambda at: plan_in_flight(at, "g", waits, [mine, lost]))
     assert read_in_flight(store.snapshot(), "g") == {SECOND: ((1, 1, B),)}

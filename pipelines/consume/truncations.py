@@ -12,7 +12,7 @@ from commitlake.schemas import COMMITLOG, CUTS
 
 
 @dataclass(frozen=True)
-class KnownCuts:
+class KnownTruncations:
     """The log truncations that had completed when a consumer started, kept to detect any later one.
 
     Attributes:
@@ -24,7 +24,7 @@ class KnownCuts:
     rows: frozenset[Row]
 
     @classmethod
-    def before(cls, snapshot: Snapshot) -> "KnownCuts":
+    def before(cls, snapshot: Snapshot) -> "KnownTruncations":
         """Remember the truncations so far. Call this before reading the commit log from the snapshot."""
         recorded = _recorded(snapshot)
         # A truncation is recorded before it is applied, so exclude one that is still pending.
