@@ -85,7 +85,7 @@ class Simulation:
             path.write_text("".join(json.dumps(message.as_input()) + "\n" for message in messages))
 
     def put(self, step: Step) -> Result:
-        return self._command(step, "put_messages", f"--input={self.landing.as_uri()}")
+        return self._command(step, "put_messages", f"--input={self.landing.as_uri()}", "--force-clock")
 
     def run_cycle(self, step: Step) -> Result:
         return self._command(
