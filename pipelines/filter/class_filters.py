@@ -40,7 +40,7 @@ class ClassFilter(Protocol):
 
 @dataclass(frozen=True)
 class UploadedClass:
-    """A row of `filter_classes`: source text that a group uploaded for a topic."""
+    """The source code of a filter class that a consumer group uploaded for a topic; a row of `filter_classes`."""
 
     topic: str
     group: str
@@ -107,7 +107,7 @@ def load_class_filter(option: str, target: str | type) -> ClassFilter:
 
 
 def expect_uploads(settings: Settings) -> None:
-    """Raise BadInput unless uploads are enabled. Uploaded code runs with the permissions of every consumer."""
+    """Raise BadInput unless the store allows uploaded filter classes, which run with each consumer's permissions."""
     if not settings["filterSupportUpload"]:
         raise BadInput(
             "Uploaded class filters are disabled (filterSupportUpload is false). Name a class as MODULE:NAME, or enable "

@@ -66,7 +66,10 @@ SEARCHES = {"CONTAINS": Column.contains, "STARTSWITH": Column.startswith, "ENDSW
 
 @dataclass(frozen=True)
 class Operand:
-    """A compiled subexpression. `kind` is CONDITION (an int outcome), STRING (nullable) or one of NUMBERS."""
+    """A filter subexpression compiled to a Spark column.
+
+    `kind` is STRING, one of NUMBERS, or CONDITION: an int that encodes false, true, null or evaluation error.
+    """
 
     kind: str
     column: Column
@@ -127,7 +130,7 @@ class _FilterCompiler:
         raise AssertionError(f"{node} is not a condition")
 
     def truth(self, node: Node) -> Column:
-        """Compile a condition that cannot fail to a nullable boolean."""
+        """Compile a condition that cannot cause an evaluation error into a nullable boolean column."""
         match node:
             case AllOf(terms):
                 return _balanced(operator.and_, [self.truth(term) for term in terms])
@@ -258,8 +261,9 @@ def _equal(left: Operand, right: Operand) -> Column:
 
 
 def _or_else(answer: Column, outcome: Column) -> Column:
-    """Encode a comparison's result as an int, falling back to `outcome` if it is null: (answer - outcome) + outcome.
+    """Return a comparison's result as 0 or 1, or the fallback `outcome` if the result is null.
 
+    This is computed as `coalesce(answer - outcome, 0) + outcome`.
     Both operands are then evaluated unconditionally, so Spark extracts a property that they share only once. With
     `coalesce(answer, outcome)` the second would be a conditional branch, which subexpression elimination skips.
     """

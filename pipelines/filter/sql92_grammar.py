@@ -133,7 +133,7 @@ def _keyword(name: Token) -> Token:
 
 
 def _describe_terminals(terminals: Collection[str]) -> str:
-    """Describe the expected terminals, words before symbols: `a name, NOT or (`."""
+    """List the tokens that the parser expected, for a syntax error: `a name, NOT or (`."""
     patterns = {terminal.name: terminal.pattern.value for terminal in _parser().terminals}
     words = {TERMINAL_NAMES.get(name) or patterns[name] for name in terminals}
     in_order = sorted(words, key=lambda word: (not word[0].isalpha(), word.isupper(), word))

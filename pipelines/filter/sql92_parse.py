@@ -191,7 +191,7 @@ def _one_of(node: Node, texts: tuple[str, ...]) -> OneOf:
 
 
 def _is_less(left: Literal, right: Literal) -> bool:
-    """Compare two numbers as Java does: exactly if both are integers, otherwise as doubles (4.3)."""
+    """Compare two numbers as Java does: exactly if both are integers, otherwise as doubles."""
     assert isinstance(left.value, int | float), "limits are numbers"
     assert isinstance(right.value, int | float), "limits are numbers"
     if isinstance(left.value, int) and isinstance(right.value, int):

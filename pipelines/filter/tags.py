@@ -49,7 +49,7 @@ class TagFilter:
         return frozenset(map(java_hash_of, self.tags))
 
     def matches_code(self, tags_code: Column) -> Column:
-        """Test whether a consume queue entry may match, by the low 32 bits of its `tags_code`. Hashes can collide."""
+        """Pre-filter queue index entries by tag hash. Hashes can collide, so matches still need `matches_tags`."""
         if self.matches_all:
             return F.lit(True)
         # A cast to int would overflow in the schedule topic, whose tags_code holds the delivery time.

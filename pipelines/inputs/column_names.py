@@ -25,7 +25,7 @@ def normalized(name: str) -> str:
 
 @dataclass(frozen=True)
 class ColumnSpec:
-    """The columns that one kind of input may have.
+    """The column names that are allowed in a message file, or in one kind of request file.
 
     Attributes:
         aliases: Alternative names, each with the column it stands for.
@@ -85,14 +85,14 @@ class ColumnMapping:
 
     @property
     def used(self) -> frozenset[str]:
-        """The input names whose values are read."""
+        """The names of the input columns that are read rather than ignored."""
         return frozenset(self.body_fields or ()).union(*self.sources.values())
 
 
 def map_columns(
     found: Sequence[str], spec: ColumnSpec, options: InputOptions, *, is_json: bool = False
 ) -> ColumnMapping:
-    """Match the input's column names to ours: `--column` options first, then any known spelling, then Kafka's names.
+    """Map input columns to message or request columns: by `--column` first, then by name or alias, then as Kafka's.
 
     Unknown names are rejected by default, so that a misspelled column does not lose its values.
 
@@ -151,7 +151,7 @@ def _is_kafka(keys: set[str]) -> bool:
 def _explicit_sources(
     found: Sequence[str], spec: ColumnSpec, options: InputOptions, is_json: bool
 ) -> tuple[dict[str, tuple[str, ...]], tuple[str, ...]]:
-    """Resolve `options.columns` to input names. Also returns warnings about absent JSON fields."""
+    """Find the input columns that the `--column NAME=SOURCE` options name. Also return warnings for absent JSON fields."""
     sources, warnings = {}, []
     for given, source in options.columns.items():
         option, target = f"--column {given}={source}", spec.by_normalized_name.get(normalized(given))

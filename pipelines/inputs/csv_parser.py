@@ -32,7 +32,7 @@ _QUOTING_ADVICE = 'write a quote inside a field as "", or pass --csv-escape back
 
 
 class CsvRecord(NamedTuple):
-    """A record's fields (None if empty and unquoted), its source text, and why it is invalid, if it is."""
+    """A parsed CSV record: its fields (None if empty and unquoted), its original text and any parse error."""
 
     fields: Sequence[str | None]
     text: str
@@ -162,7 +162,10 @@ def _valid_chars(head: str, dialect: CsvDialect) -> int:
 def _with_header(
     head: str, dialect: CsvDialect, vocabulary: Collection[str]
 ) -> tuple[tuple[int, ...], CsvDialect]:
-    """Find the most plausible header under one delimiter, and score it. The earliest row wins a tie."""
+    """Find the likeliest header row of a CSV sample for one candidate delimiter.
+
+    Returns a score for comparing delimiters, and the dialect with that header. The earliest row wins a tie.
+    """
     sample = enumerate(islice(_sample(head, dialect), HEADER_SEARCH_ROWS))
     rows = [(index, row) for index, row in sample if not _is_empty(row)]
     widths = Counter(len(row.fields) for _, row in rows if not row.problem)

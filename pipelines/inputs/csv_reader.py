@@ -130,7 +130,7 @@ def _parse_file(
 
 
 def _list_cell(name: str, cell: Column) -> ConvertedValue:
-    """Unpack `keys` or `tags` written as a JSON or Python list."""
+    """Parse a `keys` or `tags` cell that holds a JSON or Python list. Any other cell is kept as plain text."""
     is_list = cell.startswith("[") & cell.rlike(_LIST + (r"|\A\[\d+\]\z" if name == "keys" else ""))
     items = F.from_json(protect_decimals(cell), "array<string>")
     value, problem = single_tag(items) if name == "tags" else (F.array_join(items, " "), F.lit(None))

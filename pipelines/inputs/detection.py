@@ -37,7 +37,7 @@ class FileLayout:
 
     Attributes:
         format: `jsonl`, `csv` or `parquet`; None if the file gives no evidence.
-        is_document: Whether it is JSON that is not one object per line.
+        is_document: Whether the file is a JSON array or pretty-printed JSON rather than JSON Lines.
     """
 
     format: str | None

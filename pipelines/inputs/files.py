@@ -69,7 +69,7 @@ class InputListing:
     Attributes:
         path: The paths as the user gave them, or the location of the Delta table.
         version: The Delta table version; None for plain files.
-        is_subset: Whether `files` may omit files of that version.
+        is_subset: Whether `files` holds only some of the files that were listed.
     """
 
     path: str
@@ -201,7 +201,7 @@ def _glob(spark: SparkSession, system: Any, pattern: Any, given: str) -> Iterato
 
 
 def _as_listed(uri: str) -> str:
-    """Spell a local URI as Hadoop's directory listings do, so that a file has one identity however it was found."""
+    """Normalize `file:/path` to `file:///path`, so that globs and directory listings give a file the same URI."""
     return re.sub(r"\Afile:/(?!/)", "file:///", uri)
 
 

@@ -1,4 +1,4 @@
-"""Split JSON that Spark cannot read line by line into one text per object. The text itself is not rewritten."""
+"""Split JSON arrays and pretty-printed JSON into one string per object, preserving each object's original text."""
 
 import json
 import re

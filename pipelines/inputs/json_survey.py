@@ -21,7 +21,7 @@ class JsonSurvey:
         bytes_by_file: Per file index, the size of the lines that were read, including their newlines.
         overlong_files: Indexes of the files in which a line over the limit was read.
         has_garbled: Whether a line has invalid UTF-8 or an unpaired surrogate.
-        has_decimals: Whether a line has a number whose digits need protection.
+        has_decimals: Whether a line has a number that Spark's parser would reformat, such as `1.50`.
         has_repeated_names: Whether an object has the same name twice.
     """
 

@@ -84,7 +84,7 @@ def unpaired_surrogate(line: Column) -> Column:
 
 
 def with_replacement_characters(line: Column) -> Column:
-    """Put U+FFFD in place of garbled text, so that parsing the line shows which fields are affected."""
+    """Replace invalid UTF-8 and unpaired surrogates with U+FFFD, so that parsing reveals the affected fields."""
     return F.regexp_replace(_without_pairs(F.make_valid_utf8(line)), _SURROGATE, r"\\uFFFD")
 
 

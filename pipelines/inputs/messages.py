@@ -47,8 +47,8 @@ class Input:
         columns: The message columns that the input supplies.
         hashes: Maps a row's `file_hash` to the index of its file.
         version: The Delta table version; None for plain files.
-        reader: Parses the files; None for a staged copy, which is already normalized.
-        staged_from: For a staged copy, the format of the original input.
+        reader: Parses the files; None if they are a put's temporary Parquet files, which need no parsing.
+        staged_from: For such temporary files, the format of the original input.
     """
 
     path: str
@@ -63,7 +63,7 @@ class Input:
 
     @property
     def given_format(self) -> str:
-        """The format of the user's files."""
+        """The format of the user's original files, even if the put has since rewritten them as Parquet."""
         return self.staged_from or self.format
 
     @property
@@ -78,7 +78,7 @@ class Input:
 
     @property
     def is_staged(self) -> bool:
-        """Whether this is a sorted and typed copy of the user's input."""
+        """Whether these are temporary Parquet files that the put wrote to sort its input or to select queues."""
         return self.staged_from is not None
 
     @property
@@ -196,7 +196,7 @@ def reporting_read_errors(source: Input) -> AbstractContextManager[None]:
 
 
 def staged_input(spark: SparkSession, directory: str, source: Input) -> Input:
-    """Open the sorted and typed copy of `source` that was written to `directory`."""
+    """Open the temporary Parquet files in `directory` to which a put has rewritten its input `source`."""
     files = files_at(spark, directory)
     return Input(
         directory, "parquet", files, source.columns, uri_hashes(spark, files), staged_from=source.format

@@ -144,7 +144,7 @@ def with_rows(snapshot: Snapshot, requests: DataFrame) -> DataFrame:
 
 
 def refuse_parked(found: DataFrame, path: str) -> None:
-    """Raise BadInput if a request names a scheduled or half message, which no group can have consumed."""
+    """Raise BadInput if a request names a delayed or uncommitted message, which no consumer can have received."""
     is_parked = is_parking_topic(F.col("topic"))
     message = F.format_string(
         "message %d is in the system topic %s, awaiting its due time or transaction, so no group has consumed it",
@@ -160,7 +160,7 @@ def refuse_missing(found: DataFrame, path: str) -> None:
 
 
 def missing_message() -> Column:
-    """Return the error for a request that `with_rows` could not match; null for a matched one."""
+    """Build a column with the error text for requests whose message is not in the log; null for the others."""
     name = F.coalesce(F.col("message_id"), F.col("physical_offset").cast("string"))
     nameless = F.lit("a request names no message: give physical_offset or message_id")
     missing = F.col("source_offset").isNull()

@@ -193,7 +193,7 @@ def _is_foreign(kind: pa.DataType) -> bool:
 def _group(
     spark: SparkSession, files: Sequence[InputFile], arrow: pa.Schema, mapping: ColumnMapping
 ) -> ParquetGroup:
-    """Derive the Spark schema of the used columns of files that share an Arrow schema."""
+    """Derive the Spark read schema for Parquet files that share an Arrow schema, omitting ignored columns."""
     used = [each for each in arrow if each.name in mapping.used and not pa.types.is_null(each.type)]
     for each in used:
         children = [each.type.field(index).type for index in range(each.type.num_fields)]

@@ -17,7 +17,7 @@ from commitlake.pipelines.store.replicas import acks_within_log
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
-# An append of at least this many rows also updates queue_bounds, so that reading the log head need not scan it.
+# An append of at least this many rows also checkpoints the end offsets in queue_bounds, so that readers need not scan it.
 ROWS_BETWEEN_BOUNDS = 100_000
 
 
@@ -40,8 +40,8 @@ def append_writes(
 ) -> tuple[Write, ...]:
     """Return the Delta writes that append `rows` to the commit log. `after` holds the resulting end offsets.
 
-    Slave acknowledgements beyond the log end are reset first, so that they do not count for the new rows. queue_bounds is
-    updated last if finding the end offsets would otherwise need a long scan.
+    Replica acknowledgements beyond the log end are reset first, so that they do not count for the new rows. The end
+    offsets are then checkpointed in `queue_bounds` if recomputing them would need a long scan.
     """
     append = snapshot.append(COMMITLOG, rows, planned=planned)
     many_appends = after.append_seq - after.bounds_append_seq >= APPENDS_BETWEEN_BOUNDS

@@ -21,7 +21,7 @@ _APPEND_ID = re.compile(rf".*:{_RANGE}", re.DOTALL)
 
 
 def expect_batch_id(batch_id: str | None) -> None:
-    """Raise BadInput if a batch id is malformed or could collide with an internal append id."""
+    """Raise BadInput if a user's batch id is malformed or has a prefix or suffix that is reserved for internal use."""
     if batch_id is None:
         return
     if not isinstance(batch_id, str):

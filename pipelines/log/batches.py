@@ -18,8 +18,9 @@ class Unit(NamedTuple):
 
     Attributes:
         queue_id: None if round robin chooses the queue.
-        size_bytes: Total record size, assuming a one-digit REAL_QID for a parked message.
-        parked: The system topic and queue that hold the message until it is due; None if it is not parked.
+        size_bytes: Total record size. A delayed or transactional message stores its target queue id as text, which is
+            counted here as one digit.
+        parked: The system topic and queue in which such a message waits; None for other messages.
     """
 
     first_row: int

@@ -20,7 +20,8 @@ from commitlake.pipelines.store.progress import covered, followed_rows
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import CLAIMS, COMMITLOG
 
-# The row that delivers, ends or replaces a parked message claims `settle`. A commit's op message claims `mark`.
+# Action names in claims. `settle`: a waiting message was delivered, committed, rolled back or replaced by a newer record.
+# `mark`: the end marker of a committed transaction was written.
 SETTLE = "settle"
 MARK = "mark"
 
@@ -40,7 +41,7 @@ def unclaimed(snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span] | None 
 
     Args:
         rows: Rows with `source_offset` and `claim`.
-        spans: Offset ranges that contain the sources, to limit the claims that are read. None reads all claims.
+        spans: Offset ranges that cover every `source_offset`, used to skip files. By default all keys are read.
     """
     taken = claims_taken(snapshot)
     if spans is not None:
@@ -80,7 +81,7 @@ def claims_taken(snapshot: Snapshot) -> DataFrame:
 
 
 def claims_of(log: DataFrame) -> DataFrame:
-    """Extract the idempotency keys of re-appended log rows, as rows of the `claims` table."""
+    """Extract the idempotency keys that deliveries, retries and similar log rows carry, for the `claims` table."""
     return log.where(F.col("claim").isNotNull()).select(*CLAIMS.names)
 
 

@@ -1,7 +1,8 @@
-"""Re-append modified copies of log messages, with their lineage (docs/rocketmq/delay-retry-transaction.md 0).
+"""Append an existing message to the log again with changes, such as a new topic, and record which row it came from.
 
-Delivery, send-back, redrive and transactions all work this way. Offsets are planned from a few narrow columns, so bodies
-are read only once, during the write.
+The log is immutable, so delayed delivery, retries, redrives and transaction commits all work this way
+(docs/rocketmq/delay-retry-transaction.md 0). Offsets are planned from a few narrow columns, so bodies are read only once,
+during the write.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -40,7 +41,7 @@ from commitlake.schemas import COMMITLOG
 MAX_COPIES_PER_APPEND = 1_000_000
 # Target file size when re-appended messages are shuffled.
 BYTES_OF_A_FILE = 128 * 1024 * 1024
-# Sources are dense if more than this fraction of the scanned bytes is re-appended.
+# The shuffle is skipped only if more than this fraction of the scanned bytes is re-appended.
 DENSE = 0.5
 
 # Maximum number of oversized messages to report individually per append.
@@ -87,7 +88,8 @@ def copies_of(chosen: DataFrame, columns: Mapping[str, Column]) -> DataFrame:
     The new offsets are included only if `chosen` already has them.
 
     Args:
-        chosen: Log rows with `claim`, `purpose` and `order`, plus an integer `rank` if a source yields several rows.
+        chosen: Log rows with `claim` (idempotency key), `purpose` (action) and `order` (sort key), plus an integer
+            `rank` that orders the new rows if one message yields several.
         columns: Overrides for any of KEPT, `due_ms`, `due_after_ms` (relative to the append),
             `prepared_transaction_offset`, `body` and `body_bytes`.
     """
@@ -145,13 +147,16 @@ def plan_copies(
     left: DataFrame | None = None,
     leaves_out_too_large: bool = False,
 ) -> CopyPlan:
-    """Plan to re-append the `chosen` messages, sorted by `order`. Messages that are no longer in the log are skipped.
+    """Plan one commit that appends existing messages again, for example to deliver or retry them.
+
+    Messages that are no longer in the log are skipped.
 
     Args:
-        chosen: At most MAX_COPIES_PER_APPEND rows, one per new message, with `source_offset` and any decision columns.
-        copy: Builds the new rows through `copies_of`, from log rows joined with `chosen`. Rows with a null purpose are
+        chosen: One row per new message, at most MAX_COPIES_PER_APPEND: the existing message's offset (`source_offset`),
+            the sort key `order`, and any values that `copy` needs.
+        copy: Builds the new rows through `copies_of`, from log rows joined with `chosen`. Rows with a null `purpose` are
             not appended.
-        left: The subset of `chosen` that remains after checking claims and rules, evaluated within the planning query.
+        left: If given, only this subset of `chosen` is appended. It lets the caller filter without a separate query.
         leaves_out_too_large: Skip and report messages that would not fit a segment, instead of failing. A re-appended
             message can outgrow its source through a longer topic and additional properties.
     """
@@ -204,8 +209,8 @@ def warn_of_oversized(context: JobContext, consequence: str, part: Mapping[str, 
     """Warn about messages that were not re-appended because they would not fit a segment.
 
     Args:
-        consequence: The consequence for such a message, which starts the warning.
-        part: The plan's result, with `too_large` as in CopyPlan.
+        consequence: The start of the warning, which says what happens to such a message.
+        part: The result of one commit. Its `too_large` lists the (offset, size in bytes) of these messages.
     """
     for message in _describe_oversized(context.store.snapshot(), part["too_large"]):
         context.warn(f"{consequence}: {message}")

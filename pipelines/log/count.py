@@ -41,17 +41,18 @@ class CountedSplit:
         size_bytes: Total record size of the valid rows.
         sizes: Record size (int32) of each valid row; None unless `CountRules.with_sizes` is set.
         rows_by_queue: Rows with an explicit or hashed queue, per queue.
-        turns: Round-robin rows per topic, including parked ones.
-        parked: Parked rows per system queue.
+        turns: Rows whose queue is chosen by round robin, per topic.
+        parked: Delayed and transactional ("parked") rows, per system queue in which they wait.
         parked_for: Parked rows with an explicit or hashed target queue, per target queue.
-        parked_turns: Parked round-robin rows per (topic, turn modulo queue count).
-        wide: Per topic, the indexes among valid rows and the turns of parked rows whose REAL_QID may exceed one digit.
+        parked_turns: Parked round-robin rows per (topic, round-robin position modulo queue count).
+        wide: For topics with over ten queues, the valid-row indexes and round-robin positions of parked rows. These
+            store their target queue id as text, so their size depends on the queue.
         bad: (row, reason) of the first BAD_ROWS_SHOWN invalid rows.
         bad_rows: Number of invalid rows.
         arrival: (first, last, is sorted) for the valid rows' `arrival`; None if none has a value.
         without_arrival: Number of valid rows with a null `arrival`.
         arrivals: Sampled `arrival` values (int64), used to range-partition unsorted input.
-        units: The send units in order if the split has message batches. Replaces `sizes`.
+        units: If the split has producer batches, its batches and single messages in order. Replaces `sizes`.
     """
 
     id: SplitId
@@ -193,7 +194,7 @@ def split_runs(file_hash: pa.Array, block_start: pa.Array) -> Iterator[tuple[int
 
 
 def _count_rows(counted: CountedSplit, run: pa.RecordBatch) -> pa.Array | None:
-    """Update the row, size and arrival statistics. Return a mask of the valid rows, or None if all are valid."""
+    """Add an Arrow batch to its file split's statistics. Return a mask of the valid rows, or None if all are valid."""
     first_row = counted.rows
     counted.rows += run.num_rows
     good = None
@@ -240,7 +241,7 @@ def _count_queues(
 ) -> np.ndarray | int:
     """Add a record batch to the per-queue message counts, and return a size correction per row.
 
-    Delayed and half messages store their target queue id as text, and their size so far assumes one digit.
+    Delayed and transactional messages store their target queue id as text, and their size so far assumes one digit.
     """
     codes, topics = topic_codes(run.column("topic"))
     queue = chosen_queues(run, codes, topics, rules.queue_nums.of)
@@ -293,7 +294,7 @@ def _count_parked(
 
 
 def is_parked(run: pa.RecordBatch) -> np.ndarray | None:
-    """Return a mask of the delayed, timed and half messages, or None if there are none."""
+    """Return a mask of the scheduled and transactional messages, or None if there are none."""
     if "parked_topic" not in run.schema.names or run.column("parked_topic").null_count == run.num_rows:
         return None
     return pc.is_valid(run.column("parked_topic")).to_numpy(zero_copy_only=False)

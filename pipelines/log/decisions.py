@@ -17,7 +17,7 @@ _NUMBERS = {pa.bool_(): "boolean", pa.int32(): "int", pa.int64(): "bigint"}
 
 
 def with_decisions(log: DataFrame, decided: pa.Table) -> DataFrame:
-    """Inner-join log rows with `decided` on its `source_offset` column.
+    """Inner-join log rows with an Arrow table of per-message values, whose `source_offset` is the row's log offset.
 
     If the offsets are unique, this uses a binary search instead of a broadcast join. Spark builds a broadcast hash table
     on one core, which takes a third as long as re-appending the messages. Each task receives eight bytes per decision and

@@ -45,7 +45,14 @@ class BatchAppend(NamedTuple):
 
 @dataclass(frozen=True)
 class JournalBatch:
-    """The progress of a put batch. The attributes are columns of `ingestions`."""
+    """The progress of one put, as recorded in the `ingestions` table.
+
+    Attributes:
+        end_row: The input row that the appends must reach for the put to be complete.
+        appends: The log commits that the put has made so far.
+        verified_offset: The log end offset when `appends` was last compared with the log.
+        modified_ms: For a put that predates the table, the time of its first append.
+    """
 
     batch_id: str
     end_row: int
@@ -64,7 +71,7 @@ class JournalBatch:
 
 @dataclass(frozen=True)
 class JournalInput:
-    """A file, a version range of a Delta table, or a DataFrame. The attributes are columns of `ingestions`."""
+    """A row of `ingestions` that assigns a file, a range of Delta versions or a DataFrame to the batch that puts it."""
 
     kind: str
     name: str
@@ -119,7 +126,7 @@ class Journal:
         """Return the batch that must be resumed to finish putting this input, or None if the input is fully stored.
 
         Raises:
-            StoreError: If the batch's appends may have expired without being journaled.
+            StoreError: If retention may have deleted the batch's messages before its progress was recorded.
         """
         batch = self.batches.get(entry.batch_id or "")
         if batch is None or batch.is_complete:
@@ -139,7 +146,7 @@ class Journal:
         return list({row["name"]: JournalInput(*_INPUT_FIELDS(row)) for row in rows}.values())
 
     def write(self, inputs: Iterable[JournalInput] = (), batch: JournalBatch | None = None) -> Write:
-        """Return the write that journals inputs, an optional new batch, and the observed progress of other batches."""
+        """Return the `ingestions` write that records inputs, an optional new batch, and other batches' progress."""
         batches = {**self.batches, **({} if batch is None else {batch.batch_id: batch})}
         rows = [*map(vars, inputs), *(_batch_row(_BATCH, each) for each in batches.values())]
         if self.seq < 0:
@@ -150,7 +157,7 @@ class Journal:
 
 
 def read_journal(snapshot: Snapshot, kind: str = "", names: Collection[str] = ()) -> Journal:
-    """Look up whether the named files, tables or DataFrames have been put, and how far their batches got.
+    """Look up whether the named files, tables or DataFrames have been ingested fully, partly or not at all.
 
     Call this before reading the log through `snapshot`, so that the log is at least as new as the journal.
     """
@@ -173,7 +180,7 @@ def read_journal(snapshot: Snapshot, kind: str = "", names: Collection[str] = ()
 
 
 def name_range(names: Collection[str]) -> tuple[str, str]:
-    """Return an inclusive range of journal keys that covers these inputs under any `--topic` override."""
+    """Return the lowest and highest `ingestions.name` that these inputs can have, with or without a `--topic` suffix."""
     uris = [name.partition("#")[0] for name in names]
     return min(uris, default=""), max((f"{uri}$" for uri in uris), default="")  # "$" sorts just after "#"
 

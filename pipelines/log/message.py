@@ -107,7 +107,7 @@ class StoredMessage(Message):
         return changed
 
     def placed(self, topic: str, queue_id: int) -> "StoredMessage":
-        """Return a copy that shows another topic and queue, such as the original ones of a retry or half message."""
+        """Return this message with another topic and queue, to show user code its original topic, not a system one."""
         return self._with(topic=topic, queue_id=queue_id)
 
     def tried(self, times: int) -> "StoredMessage":
@@ -165,7 +165,7 @@ class Columns(dict[str, list[Any]]):
 
 
 def message_columns(max_unpacked_bytes: int = MAX_UNPACKED_BYTES) -> list[Column]:
-    """Select the log columns that `messages_of` needs."""
+    """Select the commit log columns that are needed to build Message objects for user code."""
     return [
         *[F.col(name) for name in STORED],
         F.col("body").alias("stored_body"),
@@ -175,7 +175,7 @@ def message_columns(max_unpacked_bytes: int = MAX_UNPACKED_BYTES) -> list[Column
 
 
 def messages_of(batch: pa.RecordBatch) -> Iterator[StoredMessage]:
-    """Yield a message per row of a batch that has `message_columns`."""
+    """Yield a Message for each row of an Arrow batch whose columns were selected with `message_columns`."""
     columns = Columns(batch)
     for row in range(batch.num_rows):
         yield StoredMessage.of(columns, row)

@@ -28,7 +28,7 @@ SAME = (
 def first_records_differ(snapshot: Snapshot, since: int, other: Snapshot) -> bool:
     """Return whether two logs differ in their first record at or after offset `since`.
 
-    Holes in either log are skipped. If a log has no record after a hole, the logs are not considered different.
+    Offset ranges that either log has recorded as lost are skipped. If no record follows one, the logs count as equal.
     """
     own, others = _first_row(snapshot, since), _first_row(other, since)
     while own != others:
@@ -47,7 +47,7 @@ def first_records_differ(snapshot: Snapshot, since: int, other: Snapshot) -> boo
 
 def _first_row(snapshot: Snapshot, since: int) -> Row | None:
     """Return the identifying columns of the first log record at or after offset `since`, or None."""
-    # Unless the log has a hole here, the record is in this segment or the next.
+    # Unless data was lost here, the record is in this segment or the next.
     near = _one_row(snapshot, F.min_by, since, since + 2 * settings_now(snapshot).segment_bytes)
     return near or _one_row(snapshot, F.min_by, since)
 
@@ -64,9 +64,9 @@ def last_row(snapshot: Snapshot, before: int, after: int = 0) -> Row | None:
 
 
 def diverging_record(snapshot: Snapshot, point: int, other: Snapshot) -> Row | None:
-    """Return the last record before offset `point` if the other log lacks an identical one, otherwise None.
+    """Check that another log also has this log's last record before offset `point`. Return the record if it does not.
 
-    Records in the other log's holes are skipped. A record that has expired there does not count as different.
+    Offset ranges that the other log has recorded as lost are skipped. A record that has expired there counts as equal.
     """
     own = last_row(snapshot, point)
     while own is not None and (hole := hole_at(other, own.physical_offset)) is not None:

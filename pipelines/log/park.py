@@ -1,4 +1,4 @@
-"""Properties and due times of parked (delayed, timed and half) messages.
+"""Properties and due times of scheduled and uncommitted transactional messages, which are called "parked".
 
 A parked message waits in a system topic and keeps its target topic and queue in properties. Its due time is fixed at
 append time in `due_ms`. Section numbers refer to docs/rocketmq/delay-retry-transaction.md.
@@ -35,7 +35,7 @@ UNKNOWN_LEVEL_MS = 1_000
 
 
 def level_delay_ms(level: Column, levels_ms: Sequence[int]) -> Column:
-    """Return a level's delay in milliseconds. Levels above the highest configured one use its delay."""
+    """Look up the milliseconds of a RocketMQ delay level. Levels above the highest configured one use its delay."""
     if not levels_ms:
         return F.lit(UNKNOWN_LEVEL_MS).cast("long")
     delays = F.array(*[F.lit(delay).cast("long") for delay in levels_ms])
@@ -44,7 +44,7 @@ def level_delay_ms(level: Column, levels_ms: Sequence[int]) -> Column:
 
 
 def clamped_level(level: Column, levels_ms: Sequence[int]) -> Column:
-    """Cap a level at the highest configured one, as the broker does before storing it (1.2)."""
+    """Cap a delay level at the highest configured one, as a RocketMQ broker does before storing the message."""
     return F.least(level, F.lit(len(levels_ms)))
 
 
@@ -59,7 +59,7 @@ def level_pairs(level: Column, rest: Column | None, topic: Column) -> Column:
 def delayed_properties(
     properties: Column, level: Column, rest: Column | None, topic: Column, queue_id: Column
 ) -> Column:
-    """Return the properties of a delayed message, given its clamped level and its target topic and queue (1.2)."""
+    """Add a delay level and the target topic and queue to a message's properties, replacing any earlier schedule."""
     return F.concat(
         without(properties, *LEVEL_REPLACES),
         level_pairs(level, rest, topic),
@@ -68,7 +68,7 @@ def delayed_properties(
 
 
 def timer_out_ms(deliver_at_ms: Column, precision_ms: int) -> Column:
-    """Return the start of the last timer slot that begins strictly before the delivery time (2.2)."""
+    """Compute RocketMQ's TIMER_OUT_MS: the largest multiple of `precision_ms` strictly below the delivery time."""
     last = clamp_time(deliver_at_ms) - 1
     return last - F.pmod(last, F.lit(precision_ms))
 
@@ -76,7 +76,7 @@ def timer_out_ms(deliver_at_ms: Column, precision_ms: int) -> Column:
 def half_due_ms(born_timestamp: Column, immunity_seconds: Column, time_out_ms: int) -> Column:
     """Return when an unresolved transaction may first be checked with its producer.
 
-    The wait is the message's CHECK_IMMUNITY_TIME_IN_SECONDS if set, otherwise transactionTimeOut (5.7, 5.8).
+    The wait is the message's CHECK_IMMUNITY_TIME_IN_SECONDS if set, otherwise transactionTimeOut.
     """
     limit = F.coalesce(immunity_ms(immunity_seconds), F.lit(min(time_out_ms, FARTHEST_MS)).cast("long"))
     return clamp_time(born_timestamp) + limit
@@ -93,17 +93,17 @@ def immunity_seconds(properties: Column) -> Column:
 
 
 def is_parking_topic(topic: Column) -> Column:
-    """Match the system topics in which delayed, timed and half messages wait."""
+    """Match the system topics in which scheduled and uncommitted transactional messages wait."""
     return topic.isin(SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC)
 
 
 def real_place(properties: Column) -> tuple[Column, Column]:
-    """Return the topic and queue id that a delayed or half message is destined for. Each is null if not recorded."""
+    """Return the target topic and queue id of a scheduled or transactional message. Each is null if not recorded."""
     return property_value(properties, "REAL_TOPIC"), property_value(properties, "REAL_QID").try_cast("int")
 
 
 def parked_messages(log: DataFrame) -> DataFrame:
-    """Extract the delayed, timed and half messages from log rows, as rows of the due-time index `parked`."""
+    """Extract the scheduled and transactional messages from log rows, as rows of the due-time index `parked`."""
     properties = F.col("properties")
     topic = F.col("topic")
     kind = (
@@ -124,7 +124,7 @@ def parked_messages(log: DataFrame) -> DataFrame:
 
 
 def parked_rows(snapshot: Snapshot, condition: Column) -> DataFrame:
-    """Return the delayed, timed and half messages that match `condition`, including those not yet indexed by dispatch."""
+    """Return the scheduled and transactional messages that match `condition`, including those not yet indexed."""
     followed = covered(snapshot, PARKED)
     derived = followed_rows(snapshot, PARKED).where(condition)
     if followed >= snapshot.number(COMMITLOG):

@@ -40,10 +40,10 @@ class SplitStarts:
 
     Attributes:
         rows: Input row numbers, including invalid rows.
-        bytes: Cumulative record bytes since the start of the placement, excluding end-of-segment padding.
-        turns: Round-robin turns per topic.
+        bytes: Cumulative record bytes since the start of the append, excluding end-of-segment padding.
+        turns: Values of each topic's round-robin counter.
         queues: Queue offsets per (topic, queue id).
-        units: Queues and offsets per send unit if the split has message batches. Replaces `turns` and `queues`.
+        units: If the split has producer batches, the queue and offset of each. Replaces `turns` and `queues`.
     """
 
     rows: CounterRange
@@ -96,7 +96,7 @@ class Placement:
 
     @property
     def planned(self) -> PlannedContents:
-        """The row count and offsets against which the commit is verified."""
+        """The expected row count and offsets of the append, against which its Delta commit is verified."""
         return PlannedContents(self.rows, self.first_offset, self.last_offset, self.head.next_offset)
 
 
@@ -185,7 +185,7 @@ def _unit_sizes(
 ) -> np.ndarray:
     """Return the stored size of each message or producer batch, now that its queue is known.
 
-    Delayed and half messages store their target queue id as text, so their size depends on its digits.
+    Delayed and transactional messages store their target queue id as text, so their size depends on its digits.
     """
     if split.units is not None and chosen is not None:
         sizes = np.array([unit.size_bytes for unit in split.units], np.int64)
@@ -202,10 +202,10 @@ def rolls(sizes: np.ndarray, log_offset: int, segment_bytes: int) -> tuple[np.nd
     """Find where records of the given sizes roll over to a new segment when appended at `log_offset`.
 
     Returns:
-        The indexes of the first unit and of each unit that starts a segment, their offsets, and the new log end offset.
+        The indexes of the first record and of each one that starts a segment, their offsets, and the new log end offset.
 
     Raises:
-        StoreError: If a unit is larger than a segment.
+        StoreError: If a record is larger than a segment.
     """
     ends = np.cumsum(sizes)
     roll_units, roll_offsets = [], []
@@ -306,7 +306,7 @@ def is_placed(placement: Placement) -> Column:
 
 
 def input_row(splits: Sequence[CountedSplit]) -> Column:
-    """Number all input rows, including invalid ones. The input must be read with the splits that were counted."""
+    """Build a column that numbers all input rows, valid or not. Spark must use the same file splits as in `splits`."""
     first, taken = 0, {}
     for split in splits:
         taken[split.id] = SplitStarts(CounterRange(first, first + split.rows), CounterRange(0, 0))
@@ -320,8 +320,9 @@ def with_places(messages: DataFrame, placement: Placement) -> DataFrame:
 
     Adds `input_row`, `physical_offset`, `queue_id`, `queue_offset` and `chosen_queue_id`.
 
-    `chosen_queue_id` is the queue in the target topic. It differs from `queue_id` for parked messages, whose `size_bytes`
-    grows if REAL_QID has several digits. Invalid rows and rows of invalid batches get a null `physical_offset`.
+    `chosen_queue_id` is the queue in the target topic. It differs from `queue_id` for messages that first wait in a
+    system topic. These store it as text, so their `size_bytes` grows if it has several digits. Invalid rows and rows of
+    invalid batches get a null `physical_offset`.
 
     The counters run in the JVM during the write, and `messages` must be read with the splits that were counted. A counter
     that exceeds its range fails the write, because the input has changed. If none does and the total row count matches,
@@ -421,7 +422,7 @@ def _longs(numbers: Iterable[int]) -> np.ndarray:
 
 
 def _starts_and_ends(counted: Iterable[CounterRange]) -> tuple[np.ndarray, np.ndarray]:
-    """Convert ranges to the two arrays that `running_counter` expects."""
+    """Convert ranges to an array of their starts and an array of their ends."""
     both = np.array(list(counted), np.int64).reshape(-1, 2)
     return both[:, 0], both[:, 1]
 

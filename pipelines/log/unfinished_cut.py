@@ -10,7 +10,7 @@ from commitlake.schemas import COMMITLOG, CUT_ROWS, CUTS, QUEUE_BOUNDS
 
 
 def unfinished(snapshot: Snapshot) -> int | None:
-    """Return the offset of a pending truncation, or None."""
+    """Return the offset of a log truncation that was recorded but not yet applied, or None if there is none."""
     lost_end = max((row.to_offset for row in holes_of_log(snapshot)), default=0)
     # A truncation is recorded before it is applied, so pin `cuts` before the log.
     tables = CUTS, CUT_ROWS, QUEUE_BOUNDS, COMMITLOG
@@ -48,7 +48,7 @@ def _is_hole_truncation_pending(snapshot: Snapshot, number: int, offset: int, lo
     No rows remain in that range, so this is inferred from the recorded end offsets and lost ranges.
 
     Args:
-        lost_end: End offset of the log's last hole.
+        lost_end: End of the last offset range that is recorded as lost.
     """
     head = head_as_found(snapshot)
     is_before_bounds = head.bounds_append_seq < number and offset < head.next_offset

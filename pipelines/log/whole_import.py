@@ -20,8 +20,9 @@ def can_import(snapshot: Snapshot, end: int) -> bool:
 
 
 def expect_whole_import(snapshot: Snapshot, end: int) -> None:
-    """Raise BadInput if an import stopped at the log end offset `end` and can still be resumed.
+    """Raise BadInput if an import of broker files is incomplete and must be resumed before anything else is appended.
 
+    `end` is the log end offset.
     Earlier releases allowed appends after an incomplete import. Such a store cannot resume it and is not blocked.
     """
     needed = read_floors(snapshot).get(LOG_OF_FLOORS, 0)

@@ -38,7 +38,7 @@ class ModuleSource:
 
 
 def collect_sources(names: Iterable[str]) -> dict[str, ModuleSource]:
-    """Return the project modules among `names` and all that they import, without importing any.
+    """Collect the source of the named user modules and of the user modules they import, without executing any.
 
     Installed distributions are skipped: they may contain compiled code, so the workers need their own installation.
     """
@@ -106,7 +106,7 @@ def _imports(code: bytes, package: str) -> Iterator[str]:
 
 
 def import_source(name: str, text: str, label: str) -> ModuleType:
-    """Import source text from a store as a module that `collect_sources` can find. Tracebacks show `<label>`."""
+    """Import source text as a module that can be sent to Spark's workers. Tracebacks show `<label>` as its file."""
     loader = _MemoryLoader(name, f"<{label}>", text.encode())
     module = sys.modules[name] = module_from_spec(ModuleSpec(name, loader, origin=loader.path))
     loader.exec_module(module)
@@ -130,7 +130,7 @@ def install_sources(sources: Mapping[str, ModuleSource]) -> None:
 
 
 def forget_shipped_modules() -> list[ModuleType]:
-    """Unload and return the shipped modules, so that a forked process imports them again and opens its own connections."""
+    """Unload and return the user's modules, so that a forked worker imports them again and opens its own connections."""
     return [sys.modules.pop(name) for name in _FINDER.sources if name in sys.modules]
 
 

@@ -84,7 +84,7 @@ class ShippedCode:
 
 @contextmanager
 def pickled_by_value(module_name: str | None) -> Iterator[None]:
-    """Have cloudpickle serialize a module's functions and classes by value inside the block."""
+    """Temporarily register a module with cloudpickle, so that its functions and classes are serialized by value."""
     module = sys.modules.get(module_name or "")
     with _REGISTRY_LOCK:
         registers = (

@@ -37,7 +37,7 @@ def arrange(
     selects: bool,
     select: Selector | None,
 ) -> AcceptedInput:
-    """Write the input to `directory`, stably sorted by `arrival`, and return the staged input.
+    """Rewrite a put's input as Parquet in `directory`, stably sorted by its `arrival` column, and open the result.
 
     Args:
         rules: Validation rules for the staged rows.
@@ -71,7 +71,7 @@ def arrange(
 
 
 def _files_of(stored_bytes: int) -> int:
-    """Return the number of staged files for an input of this size.
+    """Return the number of temporary files to write when sorting an input of this size.
 
     >>> _files_of(0), _files_of(SMALL_FILE_BYTES + 1), _files_of(100 * FILE_BYTES)
     (1, 2, 100)

@@ -60,18 +60,18 @@ class CountedInput:
 
     @property
     def queue_nums(self) -> dict[str, int]:
-        """The queue count that was assumed for each topic."""
+        """The number of queues that each target topic had when the input was scanned."""
         return {topic: self.rules.queue_nums.of(topic) for topic in self.topics}
 
     def is_counted_for(self, topics: PutTopics) -> bool:
-        """Return whether every existing target topic still has the assumed queue count."""
+        """Return whether each target topic still has as many write queues as when the input was scanned."""
         return all(
             topic not in topics.existing or topics.existing[topic].write_queue_nums == queues
             for topic, queues in self.queue_nums.items()
         )
 
     def agrees_with(self, parts: Mapping[tuple[int, int], int]) -> bool:
-        """Return whether this validation accepts as many rows in each input range as an earlier run appended for it."""
+        """Return whether each range of input rows has as many valid rows now as an earlier run appended from it."""
         firsts = [0, *accumulate(split.rows for split in self.splits)]
         good = [0, *accumulate(split.good_rows for split in self.splits)]
         before = dict(zip(firsts, good, strict=True))
@@ -113,7 +113,7 @@ class CountedInput:
             yield first, part
 
     def with_sizes(self, splits: Sequence[CountedSplit]) -> list[CountedSplit]:
-        """Return the splits with their record sizes, counting them again if the sizes were not collected."""
+        """Return the file splits with each record's size, scanning them again if the first pass kept only totals."""
         if all(split.sizes is not None or split.units is not None for split in splits):
             return list(splits)
         wanted = {split.id for split in splits}
@@ -148,7 +148,7 @@ class CountedInput:
 
 
 def count_input(given: AcceptedInput, topics: PutTopics, split_batches: bool) -> CountedInput:
-    """Count an input. Rows for unwritable topics or nonexistent queues count as invalid."""
+    """Validate an input and count its rows and bytes. Rows for unwritable topics or nonexistent queues are invalid."""
     counted = count_for(given, topics, split_batches)
     violations = topics.violations(counted.topics)
     overrun = overrun_queues(counted, topics)
@@ -160,7 +160,7 @@ def count_input(given: AcceptedInput, topics: PutTopics, split_batches: bool) ->
 
 
 def count_for(given: AcceptedInput, topics: PutTopics, split_batches: bool) -> CountedInput:
-    """Count an input with the topics' current queue counts, without checking that the topics accept the rows."""
+    """Validate an input and count its rows per queue, without checking topic permissions or that the queues exist."""
     settings = given.rules.settings
     rules = CountRules(
         topics.queue_nums,

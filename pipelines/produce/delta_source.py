@@ -74,7 +74,7 @@ class DeltaSource:
         return None not in sizes_and_times(self._spark, sorted(removed))
 
     def in_commit_order(self, listing: InputListing) -> InputListing:
-        """Sort a full snapshot by the commit that added each file's oldest rows.
+        """Sort a Delta table's data files by the commit that first added their rows, even if they were compacted since.
 
         Files that predate the retained history come first, by modification time.
         """

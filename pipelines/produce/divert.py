@@ -67,8 +67,8 @@ def with_diversion(
 
     Args:
         rows: Typed input rows with `stored_properties`.
-        has_begun: Whether part of the batch is in the log. A cancellation is then parked even if it is late, because
-            consumers would otherwise receive it as an ordinary message.
+        has_begun: Whether an interrupted put is being resumed. A request to cancel a scheduled message then goes to the
+            timer topic even if it is late, because consumers would otherwise receive it as an ordinary message.
     """
     requested = _ScheduleRequest(source, settings, now_ms)
     levels = settings.delay_levels_ms
@@ -133,7 +133,7 @@ def with_diversion(
 
 
 def _with_window(rows: DataFrame, settings: Settings, now_ms: int) -> DataFrame:
-    """Replace a schedule that ends outside the message's delivery window with a timer for the next opening."""
+    """Postpone each message that would be due outside its daily `deliver_window` until the window next opens."""
     level, time, precision_ms = (
         F.col("requested_level"),
         F.col("requested_time"),
@@ -206,7 +206,7 @@ class _ScheduleRequest:
 
     @property
     def time(self) -> Column:
-        """The requested delivery time in epoch milliseconds, in RocketMQ's order of precedence (2.1)."""
+        """The requested delivery time in epoch milliseconds. As in RocketMQ, a delay overrides an absolute time."""
         now = F.lit(self._now_ms)
         times = [
             now + clamp_time(self._raw("TIMER_DELAY_SEC").try_cast("long")) * 1000,
@@ -221,7 +221,7 @@ class _ScheduleRequest:
 
     @property
     def may_be_timed(self) -> Column:
-        """Whether the message may be scheduled. RocketMQ ignores the delivery time of one its timer already fired (2.1)."""
+        """Whether the delivery time applies. RocketMQ ignores it if TIMER_OUT_MS shows an earlier scheduling."""
         return self._raw("TIMER_OUT_MS").isNull()
 
     @property
@@ -278,7 +278,10 @@ def _is_true(value: Column) -> Column:
 def diversion_violations(
     source: Input, settings: Settings, now_ms: int, has_begun: bool = False, is_whole: bool = False
 ) -> list[Column]:
-    """Return the checks of the scheduling and transaction columns. See `AcceptRules` for `has_begun` and `is_whole`."""
+    """Validate the scheduling and transaction columns. Each returned column holds an error text, or null if valid.
+
+    Checks that depend on the clock are relaxed if an earlier run stored some (`has_begun`) or all (`is_whole`) rows.
+    """
     has = source.columns.__contains__
     violations = _window_violations(source) if has("deliver_window") else []
     given = [name for name in ("delay_level", "deliver_through", "deliver_at_time") if has(name)]
@@ -380,7 +383,7 @@ def _cancels(source: Input) -> Column:
 
 
 def _timer_violations(source: Input, settings: Settings, now_ms: int, has_begun: bool) -> list[Column]:
-    """Validate messages that have a delivery time: numeric properties, timely cancellation and maximum delay (2.2)."""
+    """Validate messages that have a delivery time: numeric properties, timely cancellation and maximum delay."""
     violations = []
     if "properties_raw" in source.columns:
         for name in ("DELAY", *TIMER_REQUESTS):
@@ -458,7 +461,7 @@ def _due_time_violations(source: Input, now_ms: int) -> list[Column]:
 
 
 def _half_violations(source: Input) -> list[Column]:
-    """Check that a transactional message has a producer group and is not also scheduled (2.6, 5.1)."""
+    """Check that a transactional message has a producer group and is not also scheduled."""
     groups = []
     if "producer_group" in source.columns:
         groups.append(F.when(F.col("producer_group") != "", F.col("producer_group")))

@@ -1,4 +1,4 @@
-"""Incremental ingestion of a Delta table: put the rows appended since the last journaled version, in commit order."""
+"""Incremental ingestion of a Delta table: put the rows appended since the last ingested version, in commit order."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -26,7 +26,7 @@ class DeltaOptions:
 
 @dataclass(frozen=True)
 class _VersionRange:
-    """The files of one batch: those appended from version `first` on, or a full snapshot if `first` is None."""
+    """Delta data files to ingest together: those added since version `first`, or the whole table if it is None."""
 
     listing: InputListing
     first: int | None = None
@@ -36,7 +36,7 @@ class _VersionRange:
 def ingest_delta(
     context: JobContext, snapshot: Snapshot, listing: InputListing, options: PutOptions, delta: DeltaOptions
 ) -> Iterator[BatchCounts]:
-    """Resume interrupted batches of a Delta table, then put its new commits."""
+    """Ingest a Delta table: finish any interrupted put of it, then append the rows of its new commits to the log."""
     source, identity = DeltaSource(context.spark, listing), options.input.identity
     name = input_name(directory_at(context.spark, listing.path), identity)
     table = JournalInput(DELTA, name, fingerprint=source.table.update().table_id)

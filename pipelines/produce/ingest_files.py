@@ -1,4 +1,4 @@
-"""Incremental ingestion of files: put those that the journal does not know, and reject those that have changed."""
+"""Incremental ingestion of files: put new files, skip ingested ones, and reject those that changed after ingestion."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -87,7 +87,10 @@ def _entries(context: JobContext, files: Sequence[InputFile], identity: str) -> 
 def _touched_and_changed(
     context: JobContext, files: Mapping[str, InputFile], known: Mapping[str, JournalInput]
 ) -> tuple[list[JournalInput], list[str]]:
-    """Return updated entries for files that differ only in modification time, and the names of changed files."""
+    """Compare ingested files with their recorded size, modification time and checksum.
+
+    Returns updated records for the files that were only touched, and the names of those whose content changed.
+    """
     modified = [
         entry
         for name, entry in known.items()
@@ -110,11 +113,11 @@ def _files_to_resume(
     files: Mapping[str, InputFile],
     changed: Sequence[str],
 ) -> list[InputFile]:
-    """Return the files of an incomplete batch in their original order.
+    """Return the files of an interrupted put in their original order, so that it can resume.
 
     Raises:
-        JournalChangedError: After abandoning a batch whose files changed before it appended anything.
-        StoreError: If the batch can be neither resumed nor abandoned.
+        JournalChangedError: If files changed before anything was appended. The put is cancelled and must start over.
+        StoreError: If files are changed or missing and the put cannot be cancelled.
     """
     entries = sorted(journal.inputs_of(batch), key=lambda entry: entry.position or 0)
     unlisted = [entry.uri for entry in entries if entry.name not in files]

@@ -1,4 +1,4 @@
-"""Put batches whose inputs are recorded in the ingestion journal before the first append."""
+"""Record a put's inputs in the `ingestions` table (the journal) before appending them, so that a retry can resume."""
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
@@ -19,14 +19,14 @@ from commitlake.schemas.ingestions import INGESTIONS
 
 
 class JournalChangedError(Exception):
-    """The journal entries from which a put was planned are out of date, so it must be planned again."""
+    """The record of ingested inputs changed after a put read it, so the put must work out again which inputs are new."""
 
 
 class JournaledPut:
     """Puts inputs exactly once by recording them in the `ingestions` table before appending their messages.
 
     Attributes:
-        journal: That reading.
+        journal: The relevant rows of `ingestions` when this object was created.
         known: The current entry of each named input, including those written through this object.
     """
 
@@ -45,15 +45,15 @@ class JournaledPut:
         resumes: JournalBatch | None = None,
         batch_id: str | None = None,
     ) -> BatchCounts:
-        """Validate a batch, journal it and append it.
+        """Validate the listed files, record them in `ingestions`, and append their messages to the log.
 
         Args:
-            entries: Returns the inputs to journal: one per listed file, or one for all. A resumed batch needs none.
+            entries: Returns the inputs to record: one per listed file, or one for all. A resumed batch needs none.
             resumes: The batch under which some or all of the rows may already be appended.
             batch_id: A user-chosen id for a new batch.
 
         Raises:
-            JournalChangedError: If a concurrent put has claimed one of the inputs.
+            JournalChangedError: If a concurrent put recorded one of the inputs first.
         """
 
         def journal_batch(put: Put) -> None:
@@ -70,7 +70,7 @@ class JournaledPut:
         )
 
     def record(self, entries: Sequence[JournalInput], batch: JournalBatch | None = None) -> None:
-        """Journal inputs and a batch. Raise JournalChangedError if another put has journaled one of the named inputs."""
+        """Commit inputs and their batch to `ingestions`. Raises JournalChangedError if a concurrent put did so first."""
 
         def plan(snapshot: Snapshot) -> Plan:
             journal = self._refreshed(snapshot)

@@ -1,4 +1,4 @@
-"""Recognize files that were put before the store had an ingestion journal.
+"""Recognize files that were put by an earlier release, which did not record ingested files individually.
 
 Such a put left only a digest of its whole listing in the log. This module reconstructs plausible earlier listings and
 compares their digests: each file alone, each directory, and the input before its most recent files arrived.

@@ -44,9 +44,9 @@ class BatchProgress:
 
     Attributes:
         append_seq: The number of the log's last append.
-        bounds_version: The version of queue_bounds behind `head`. Retention raises the start offsets by committing only
-            to that table, so `append_seq` alone does not identify the head.
-        head: The log head as of both.
+        bounds_version: The version of `queue_bounds` from which `head` was read. Retention raises the start offsets by
+            committing only to that table, so `head` can change while `append_seq` does not.
+        head: The start and end offsets of the log and its queues.
         parts: Number of messages per appended range of input rows.
         same: The ranges whose content is known to match the input.
     """
@@ -63,7 +63,7 @@ class BatchProgress:
         return sum(self.parts.values())
 
     def covers(self, rows: int) -> bool:
-        """Return whether the appends cover an input of `rows` rows."""
+        """Return whether all `rows` rows of the input have been appended."""
         return sum(to - first for first, to in self.parts) == rows
 
     @property
@@ -86,7 +86,10 @@ class BatchProgress:
 def find(
     snapshot: Snapshot, batch_id: str, journaled: Mapping[InputRows, int] | None = None
 ) -> BatchProgress:
-    """Read a batch's progress from the log, and add the `journaled` appends, which retention may have deleted."""
+    """Find which input rows are already stored under a batch id.
+
+    `journaled` adds the row ranges recorded in `ingestions`, because retention may have deleted them from the log.
+    """
     head = read_head(snapshot)
     parts = {**appended(snapshot, batch_id), **(journaled or {})}
     return BatchProgress(snapshot.number(COMMITLOG), snapshot.version(QUEUE_BOUNDS), head, parts)
@@ -266,7 +269,7 @@ def _begins_the_log(snapshot: Snapshot, rows: DataFrame) -> bool:
 
 
 def appended(snapshot: Snapshot, batch_id: str) -> dict[InputRows, int]:
-    """Return the number of log rows per appended input range of a batch. Delta skips the files of other batches."""
+    """Count the messages stored under a batch id, per range of input rows. Delta skips the files of other batches."""
     # Collects one row per append.
     found = snapshot.read(COMMITLOG).where(is_put_by(batch_id)).groupBy("append_id").count().collect()
     parts = {}

@@ -50,7 +50,7 @@ def put_dataframe(
 
 
 def put_unjournaled(context: JobContext, rows: DataFrame, options: PutOptions, batch_id: str) -> BatchCounts:
-    """Stage and put a DataFrame without keeping it for a retry. The id can be repeated only with the same rows."""
+    """Put a DataFrame through temporary files that are deleted even on failure. A retry must supply the same rows."""
     directory = f"{context.store.path_of('_staging')}/{uuid.uuid4().hex}"
     try:
         _stage(rows, directory, options)

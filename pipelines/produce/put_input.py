@@ -58,10 +58,10 @@ class PutOptions:
 
 @dataclass
 class BatchCounts:
-    """The outcome of one batch, with the fields of PutResult. The offsets are None if nothing was appended.
+    """How many messages of one batch were appended, already stored or rejected. Offsets are None if none was appended.
 
     Attributes:
-        is_skipped: The counts come from the journal and describe inputs that were not read.
+        is_skipped: Whether an earlier put completed the batch, so that the counts come from `ingestions`.
     """
 
     batch_id: str
@@ -84,7 +84,7 @@ class InvalidRowsError(BadInput):
 
 
 def expect_accepts_puts(snapshot: Snapshot) -> None:
-    """Raise if the store is a slave, a mirror, read-only, or short of in-sync replicas."""
+    """Raise if the store is a replica, mirrors a live broker, is read-only, or has too few in-sync replicas."""
     expect_master(snapshot)
     expect_not_mirror(snapshot)
     expect_store_writable(snapshot.store.settings)
@@ -104,7 +104,7 @@ def put_input(
 
     Args:
         batch_id: Defaults to the digest of the files.
-        journaled: When resuming a journaled batch, its earlier appends. These are trusted to match the input.
+        journaled: When resuming, the row ranges already appended. They are not compared with the input again.
         before_append: Called after validation and before the first append.
     """
     store = context.store
@@ -191,7 +191,7 @@ def _revalidate_started_batch(
 def _put_counted(
     context: JobContext, put: Put, topics: PutTopics, progress: BatchProgress, options: PutOptions
 ) -> BatchCounts:
-    """Create missing topics and groups, and append the remaining rows between the send hook's two calls."""
+    """Create missing topics and groups, then append the rows not yet stored. Calls the user's hook before and after."""
     hook, counted = options.hook, put.counted
     # Repeating a completed batch must not recreate topics that were deleted since.
     targets = () if progress.covers(counted.rows) else counted.topics
@@ -223,7 +223,7 @@ def _put_counted(
 
 @contextmanager
 def _detecting_changed_input() -> Iterator[None]:
-    """Raise StoreError if a second read of the input fails because its rows differ from the counts."""
+    """Raise INPUT_CHANGED instead of Spark's error if the input changed between a put's counting and writing passes."""
     try:
         yield
     except Exception as failure:
@@ -269,7 +269,7 @@ def _append_remaining(
 
 
 def _recount(context: JobContext, put: Put) -> CountedInput:
-    """Count the input with the current queue counts. Raise StoreError if a topic no longer accepts its messages."""
+    """Scan the input again after a topic's queue count changed. Raises StoreError if a topic now rejects its rows."""
     context.info("a topic's queue count changed; counting the input again")
     snapshot = context.store.snapshot()
     topics = PutTopics(read_topics(snapshot), context.store.settings, read_groups(snapshot).keys())

@@ -38,7 +38,7 @@ def put_paths(
 
 
 def expect_no_delta_options(delta: DeltaOptions) -> None:
-    """Reject options that would have no effect on this input."""
+    """Raise BadInput if an option that applies only to incremental ingestion of a Delta table is set."""
     if delta != DeltaOptions():
         raise BadInput(
             "--starting-version and --skip-change-commits apply only to a Delta table that is put without --batch-id.",

@@ -17,7 +17,7 @@ from commitlake.pipelines.rocketmq.settings import Settings
 
 @dataclass(frozen=True)
 class PutTopics:
-    """The topics of one snapshot, and the settings that govern auto-creation.
+    """The existing topics that a put can write to, and the settings for creating missing ones automatically.
 
     Attributes:
         groups: Existing consumer groups, whose retry topics accept puts (docs/rocketmq/delay-retry-transaction.md 4.4).
@@ -37,7 +37,7 @@ class PutTopics:
 
     @property
     def queue_nums(self) -> QueueNums:
-        """Write queue count per topic, at least 1 so that counting works. `violations` rejects topics that have none."""
+        """The number of write queues per topic. Zero becomes 1 to avoid dividing by it; such topics are rejected later."""
         by_topic = {topic: max(config.write_queue_nums, 1) for topic, config in self.existing.items()}
         return QueueNums(by_topic, max(self.config("").write_queue_nums, 1))
 
@@ -92,7 +92,7 @@ class PutTopics:
         return violations
 
     def overrun(self, queues: Iterable[tuple[str, int]]) -> dict[str, int]:
-        """Return the queue count (the larger of read and write) of each topic that lacks one of the given queues."""
+        """Find the topics for which a given queue id is out of range, and return each one's number of queues."""
         overrun = {}
         for topic, queue_id in queues:
             config = self.config(topic)

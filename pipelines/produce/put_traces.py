@@ -30,7 +30,7 @@ def expect_trace_topic(snapshot: Snapshot) -> None:
 
 
 def trace_batch(context: JobContext, batch_id: str, appended: int, already: int) -> None:
-    """Trace the messages of a batch exactly once, even if the put is repeated. Warn if the traces are rejected.
+    """Write a RocketMQ trace record for each message of a put, exactly once. Rejected traces only cause a warning.
 
     Args:
         appended: Messages appended by this run.

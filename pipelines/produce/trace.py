@@ -22,7 +22,7 @@ RETURN_TYPES = ("SUCCESS", "TIME_OUT", "EXCEPTION", "RETURNNULL", "FAILED")
 
 
 def traces_of_sends(messages: DataFrame) -> DataFrame:
-    """Build one Pub trace (`topic`, `body`, `keys`) per row of the `messages` view."""
+    """Build a RocketMQ send trace (record type Pub) for each row of the `messages` view, as `topic`, `body`, `keys`."""
     named = F.col("properties")
     message_type = (
         F.when(named["DELAY"].isNotNull(), DELAY_MSG)
@@ -51,7 +51,7 @@ def traces_of_sends(messages: DataFrame) -> DataFrame:
 def traces_of_consumption(
     messages: DataFrame, group: str, call: str, now_ms: int, cost_time_ms: int
 ) -> DataFrame:
-    """Build one trace (`topic`, `body`, `keys`) with a SubBefore and a SubAfter record per consumed message.
+    """Build a RocketMQ trace message per consumed message, recording the start and the outcome of its listener call.
 
     Args:
         messages: Rows of the `messages` view plus `return_type`, which is one of RETURN_TYPES or null for SUCCESS.

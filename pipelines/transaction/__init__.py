@@ -1,4 +1,4 @@
-"""Transactional messages: half messages stay invisible until they are committed, rolled back or discarded."""
+"""Transactional messages. Until it is committed, such a message is a "half message" that consumers cannot see."""
 
 from commitlake.pipelines.transaction.state import TransactionState
 

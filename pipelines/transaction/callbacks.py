@@ -1,4 +1,4 @@
-"""Invoke checkers and local transactions on the executors, and report their failures."""
+"""Run the user's functions that decide whether transactions commit, on the executors, and report their failures."""
 
 import signal
 from collections.abc import Callable, Iterable, Iterator
@@ -25,7 +25,7 @@ class _CallTimeout(BaseException):
 def call_for_states(
     context: JobContext, halves: DataFrame, function: Checker, label: str, timeout_seconds: float = 0
 ) -> pa.Table:
-    """Call `function` for each half message, and return `physical_offset`, `state` and `error`.
+    """Ask a user's function for the state of each uncommitted message. Returns `physical_offset`, `state` and `error`.
 
     A call that raises, times out or returns the wrong type yields UNKNOWN and a warning.
 
@@ -61,7 +61,7 @@ def call_for_states(
 def _call(
     function: Checker, half: StoredMessage, timeout_seconds: float
 ) -> tuple[TransactionState, str | None]:
-    """Call the function with the message's target topic and queue restored. Return the state and any error."""
+    """Call the user's function with an uncommitted message, shown in its target topic. Return the state and any error."""
     try:
         topic = half.properties.get("REAL_TOPIC", half.topic)
         message = half.placed(topic, int(half.properties.get("REAL_QID", half.queue_id or 0)))

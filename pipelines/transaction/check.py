@@ -1,8 +1,8 @@
-"""Plan transaction checks: re-append timed-out half messages for a check, and discard exhausted ones.
+"""Select the timed-out transactions whose producers must be asked for the outcome, and discard those asked too often.
 
-This follows docs/rocketmq/delay-retry-transaction.md 5.7 with the corrections in 5.8: immunity delays the first check
-without using one up, and an end request settles the newest record of a half message. As in the broker, a message is
-re-appended with an incremented TRANSACTION_CHECK_TIMES before its producer is asked.
+As in RocketMQ, an uncommitted ("half") message is appended again with an incremented TRANSACTION_CHECK_TIMES before each
+such check. Unlike in RocketMQ, waiting for CHECK_IMMUNITY_TIME_IN_SECONDS uses up no checks, and a commit or rollback
+always applies to the message's newest record (docs/rocketmq/delay-retry-transaction.md 5.7, 5.8).
 
 A broker scans once per transactionCheckInterval (5.6). This job can run at any time, so it measures the interval from the
 store timestamp of each message's newest record.
@@ -42,12 +42,12 @@ def plan_check(
     limit: int = MAX_COPIES_PER_APPEND,
     groups: Sequence[str] | None = None,
 ) -> Plan:
-    """Plan to re-append the half messages that are due for a check, and to discard the exhausted ones.
+    """Plan the append that counts a status check for each timed-out transaction, or discards it if it has none left.
 
-    A message is due if its timeout has passed or it was born in the future, and it was stored before `now_ms`. It is
-    exhausted after transactionCheckMax checks, or after at least one if it is older than fileReservedTime. Both a further
-    check and a discard wait for transactionCheckInterval. The plan's result has `checked`, `discarded`, `groups` (the
-    affected producer groups), `too_large` and `more`.
+    A message is checked if it was stored before `now_ms`, and its timeout has passed or its producer timestamp is in the
+    future. It is discarded after transactionCheckMax checks, or after at least one if it is older than fileReservedTime.
+    Both a further check and a discard wait for transactionCheckInterval. The plan's result has `checked`, `discarded`,
+    `groups` (the affected producer groups), `too_large` and `more`.
 
     Args:
         last_append: Later appends are ignored, so that one step never checks a message twice.
@@ -151,7 +151,7 @@ def plan_check(
 
 
 def _born_in_the_future(snapshot: Snapshot, now_ms: int, seen_appends: int) -> DataFrame:
-    """Return new half messages whose producer timestamp is in the future. RocketMQ checks these immediately."""
+    """Return new uncommitted messages whose producer timestamp is in the future. RocketMQ checks these immediately."""
     is_future = (
         (F.col("topic") == HALF_TOPIC) & (F.col("born_timestamp") > now_ms) & (F.col("due_ms") >= now_ms)
     )
@@ -160,7 +160,7 @@ def _born_in_the_future(snapshot: Snapshot, now_ms: int, seen_appends: int) -> D
 
 
 def checked_copies(rows: DataFrame) -> DataFrame:
-    """Build the records that re-append half messages with a higher check count, or move them to the discard topic.
+    """Build the log rows that store uncommitted messages with a higher check count, or in the discard topic.
 
     See columns C and X in docs/rocketmq/delay-retry-transaction.md 0.5.
 

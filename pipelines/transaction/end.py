@@ -1,7 +1,7 @@
-"""Plan commits and rollbacks of half messages, exactly once each (docs/rocketmq/delay-retry-transaction.md 5.3 to 5.5).
+"""Plan commits and rollbacks of transactions, exactly once each (docs/rocketmq/delay-retry-transaction.md 5.3 to 5.5).
 
-A commit atomically appends the message and an op message; a rollback appends only the op message. A request may refer to
-any record of a half message and always settles the newest one.
+A commit atomically appends the message to its target topic and an end marker (RocketMQ's "op message"). A rollback appends
+only the marker. An uncommitted message can have several log records, and a request may name any of them.
 """
 
 from collections.abc import Mapping
@@ -45,7 +45,7 @@ def ends_of(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
     """Decide whether each commit or rollback request is applied, ignored as a duplicate, or refused.
 
     Args:
-        requests: The output of `with_rows`. A null `producer_group` or `asked_queue_offset` is not verified.
+        requests: Requests joined with their log rows. A null `producer_group` or `asked_queue_offset` is not verified.
 
     Returns:
         Rows with `source_offset` (null if the message is not in the log), `newest` (the offset of its newest record),

@@ -1,7 +1,7 @@
 """Look up half (uncommitted transactional) messages and whether they were committed, rolled back or discarded.
 
-Checks and retention re-append a half message. The records form a chain in which each settles the previous one. They share
-an `origin_offset`, and the newest record represents the transaction.
+Status checks and retention append a half message again, and each new record supersedes the previous one. The records share
+an `origin_offset`, and the newest one represents the transaction.
 """
 
 from pyspark.sql import Column, DataFrame
@@ -20,12 +20,12 @@ COMMIT, ROLLBACK, CHECK, ROLL, DISCARD = "commit", "rollback", "check", "roll", 
 
 
 def halves(snapshot: Snapshot, condition: Column) -> DataFrame:
-    """Return the half message records that match `condition`, including those not yet indexed by dispatch."""
+    """Return the records in the transaction system topic that match `condition`, including those not yet indexed."""
     return parked_rows(snapshot, (F.col("kind") == "half") & condition)
 
 
 def settling_claims(snapshot: Snapshot) -> DataFrame:
-    """Return the records that are no longer pending, with the action (such as commit or rollback) in `purpose`.
+    """Return the scheduled and transactional records that no longer wait, with the reason (such as commit) in `purpose`.
 
     `source_offset` is the record's offset, and `origin_offset` that of the message as first put.
     """
@@ -34,12 +34,12 @@ def settling_claims(snapshot: Snapshot) -> DataFrame:
 
 
 def settled_before_import(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
-    """Find the half messages that the broker committed or rolled back before its files were imported.
+    """Find the transactions that a RocketMQ broker committed or rolled back before its files were imported.
 
     Returns one (`source_offset`, `settled_as`) row per message.
 
-    A half message is settled if it is below the import watermark, a committed message refers to it, or an op message lists
-    it (docs/rocketmq/delay-retry-transaction.md 5.5). Every outcome other than a commit is reported as a rollback.
+    A transaction has ended if the broker's check offset has passed it, or a committed message or end marker refers to it
+    (docs/rocketmq/delay-retry-transaction.md 5.5). Every outcome other than a commit is reported as a rollback.
 
     Args:
         rows: Half messages with `source_offset`, `queue_offset` and `append_id`.

@@ -1,4 +1,4 @@
-"""Run the producer's local transaction for each half message of a put."""
+"""Run the producer's own ("local") transaction for each transactional message of a put, then commit or roll it back."""
 
 import inspect
 from collections.abc import Callable
@@ -47,7 +47,7 @@ def _accepts(function: Callable[..., Any], arguments: int) -> bool:
 
 
 def run_local_transactions(context: JobContext, batch_id: str, execute: Checker) -> dict[str, int]:
-    """Call `execute` for each unresolved half message of a batch and end the message with the returned state.
+    """Call the user's `execute` for each uncommitted message of a put, and commit or roll back as it decides.
 
     Returns:
         The counts `committed`, `rolled_back`, `refused` and `unknown`.
@@ -59,7 +59,7 @@ def run_local_transactions(context: JobContext, batch_id: str, execute: Checker)
 
 
 def roll_back_halves(context: JobContext, batch_id: str, from_offset: int | None) -> dict[str, int]:
-    """Roll back a batch's new half messages without running their local transactions.
+    """Roll back the transactional messages that a put just appended, without calling the user's transaction function.
 
     A RocketMQ producer does the same if the send status is not SEND_OK (docs/rocketmq/delay-retry-transaction.md 5.1).
 

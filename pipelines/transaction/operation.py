@@ -1,4 +1,4 @@
-"""The operations that end half messages and check unresolved ones."""
+"""The operations that commit or roll back transactional messages, and that resolve timed-out transactions."""
 
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -40,7 +40,7 @@ _DISCARDS_NAMED = 20
 
 @dataclass(frozen=True)
 class EndTransactionsResult(OperationResult):
-    """The outcome of applying end requests.
+    """The outcome of committing and rolling back transactional ("half") messages.
 
     Attributes:
         committed: Half messages appended to their target topics.
@@ -55,7 +55,7 @@ class EndTransactionsResult(OperationResult):
 
 @dataclass(frozen=True)
 class CheckTransactionsResult(OperationResult):
-    """The outcome of a transaction check.
+    """The outcome of asking producers about their timed-out transactional ("half") messages.
 
     Attributes:
         checked: Half messages whose state was looked up.
@@ -81,7 +81,7 @@ class CheckTransactionsResult(OperationResult):
 def end_transactions(
     context: JobContext, requests: RequestSource, *, input_options: InputOptions | None = None
 ) -> EndTransactionsResult:
-    """Commit or roll back half messages.
+    """Commit or roll back transactional ("half") messages. Consumers see only the committed ones.
 
     Idempotent: a repeated request has no effect and is not counted.
 
@@ -105,7 +105,7 @@ def spooled_requests(context: JobContext, source: RequestSource | None) -> Abstr
 
 
 def apply_end_requests(context: JobContext, requests: DataFrame) -> EndTransactionsResult:
-    """Apply validated end requests, which have the columns described in the `requests` module."""
+    """Execute validated commit and rollback requests, and log the reasons for any that are refused."""
     snapshot = context.store.snapshot()
     expect_master(snapshot)
     expect_not_mirror(snapshot)
@@ -122,7 +122,7 @@ def apply_end_requests(context: JobContext, requests: DataFrame) -> EndTransacti
 
 
 def end_by_states(context: JobContext, states: pa.Table, from_check: bool) -> EndTransactionsResult:
-    """End the half message at each `physical_offset` according to its `state`. UNKNOWN leaves it unresolved."""
+    """Commit or roll back the message at each `physical_offset` according to its `state`. UNKNOWN changes nothing."""
     requests = requests_by_states(context.spark, states, from_check)
     return EndTransactionsResult() if requests is None else apply_end_requests(context, requests)
 
@@ -136,7 +136,7 @@ def check_transactions(
     check_timeout_seconds: float = CHECK_TIMEOUT_SECONDS,
     input_options: InputOptions | None = None,
 ) -> CheckTransactionsResult:
-    """Resolve half messages whose transactions timed out, and discard those that ran out of checks.
+    """Look up the outcome of each timed-out transaction, and commit or roll back its message accordingly.
 
     A message is discarded, with a warning, after `transactionCheckMax` inconclusive checks, or after one if it is older
     than `fileReservedTime`. On a mirror this does nothing, because the broker checks its own transactions.
@@ -159,7 +159,7 @@ def check_transactions(
 
 
 def check_halves(context: JobContext, source: StateSource, checked_to: int) -> CheckTransactionsResult:
-    """Check the due half messages of the appends up to `checked_to`."""
+    """Resolve timed-out transactions through `source`, ignoring messages whose `append_seq` is above `checked_to`."""
     snapshot = context.store.snapshot()
     expect_master(snapshot)
     if is_mirror(snapshot):

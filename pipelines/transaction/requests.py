@@ -1,4 +1,4 @@
-"""Build end requests from files, or from the states that checkers and local transactions return.
+"""Build commit and rollback requests ("end requests") from files, or from the states that user functions return.
 
 A request has REQUEST_COLUMNS, with `queue_offset` renamed to `asked_queue_offset`, plus its position `request` and the
 boolean `from_check`.
@@ -33,7 +33,7 @@ OUTCOME_COLUMNS = {
 def read_end_requests(
     spark: SparkSession, source: RequestSource, options: InputOptions | None = None
 ) -> DataFrame:
-    """Read end requests. Raise BadInput for an invalid state or a missing producer group."""
+    """Read commit and rollback requests. Raise BadInput for an invalid state or a missing producer group."""
     requests = read_requests(spark, source, REQUEST_COLUMNS, options)
     requests = _validated(
         requests, source, F.when(F.col("producer_group").isNull(), "producer_group is missing")
@@ -126,7 +126,7 @@ def states_by_outcomes(checked: DataFrame, outcomes: DataFrame) -> DataFrame:
 
 
 def requests_by_states(spark: SparkSession, states: pa.Table, from_check: bool) -> DataFrame | None:
-    """Convert `physical_offset` and `state` pairs to end requests. Return None if every state is UNKNOWN."""
+    """Convert `physical_offset` and `state` pairs to commit and rollback requests. Return None if all are UNKNOWN."""
     known = states.filter(pa.compute.not_equal(states.column("state"), TransactionState.UNKNOWN.value))
     if not known.num_rows:
         return None
@@ -142,10 +142,10 @@ def requests_by_states(spark: SparkSession, states: pa.Table, from_check: bool) 
 
 
 def open_halves_of(snapshot: Snapshot, batch_id: str) -> DataFrame:
-    """Return the original log rows of a batch's unresolved half messages.
+    """Return the original log rows of a put's transactional messages whose transactions are still open.
 
-    Re-appending by a check or by retention settles a record but not its transaction, so this looks for a commit, rollback
-    or discard anywhere in each message's chain.
+    Status checks and retention append such a message again, so this looks for a commit, rollback or discard of any of
+    its records.
     """
     put = snapshot.read_in_tasks(COMMITLOG).where(is_put_by(batch_id) & (F.col("topic") == HALF_TOPIC))
     is_end = F.col("purpose").isin(COMMIT, ROLLBACK, DISCARD)

@@ -1,4 +1,4 @@
-"""The source of transaction states for a check (checkers or an outcomes file), and the producer groups it covers."""
+"""Look up the outcome of timed-out transactions, through the user's checker functions or in a file of outcomes."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -38,7 +38,7 @@ class StateSource:
     timeout_seconds: float
 
     def states_of(self, context: JobContext, halves: DataFrame) -> pa.Table:
-        """Return the `physical_offset`, `state` and `error` of half messages. Those without an outcome are omitted."""
+        """Look up uncommitted messages and return `physical_offset`, `state` and `error`. Unlisted ones are omitted."""
         if isinstance(self.lookup, DataFrame):
             return (
                 states_by_outcomes(halves, self.lookup)
@@ -48,7 +48,7 @@ class StateSource:
         return call_for_states(context, halves, self.lookup, "checker", self.timeout_seconds)
 
     def warn_if_unscoped(self, context: JobContext, checked_groups: set[str]) -> None:
-        """Name the affected producer groups if the user did not choose any."""
+        """Warn that the transactions of all producer groups are being checked, unless the user chose the groups."""
         # Outcomes identify their messages, so they only use up the checks of other groups and never end their messages.
         if self.groups is not None or (isinstance(self.lookup, DataFrame) and len(checked_groups) < 2):
             return
