@@ -13,7 +13,7 @@ from commitlake.pipelines.rocketmq.names import RETRY_PREFIX
 from commitlake.pipelines.rocketmq.record import WIRE_FIXED_BYTES
 
 
-class Unit(NamedTuple):
+class SendUnit(NamedTuple):
     """Consecutive input rows that must be stored together: a single message, or a producer's message batch.
 
     Attributes:
@@ -40,7 +40,7 @@ def units_of(
     max_message_bytes: int,
     split_batches: bool,
     max_unit_bytes: int,
-) -> tuple[list[Unit], list[BadRange]]:
+) -> tuple[list[SendUnit], list[BadRange]]:
     """Group a file's rows into single messages and producer batches, and validate each batch.
 
     Returns the groups in order, and (first row, end row, reason) for the rows of invalid batches.
@@ -58,7 +58,7 @@ def units_of(
     parked = _parked(rows)
     queue = [_queue(rows, row, topic[row], queues) for row in range(count)]
 
-    units: list[Unit] = []
+    units: list[SendUnit] = []
     bad: list[BadRange] = []
     row = 0
     while row < count:
@@ -67,10 +67,14 @@ def units_of(
             end += 1
         if batch[row] is None:
             if reason[row] is None:
-                units.append(Unit(row, 1, topic[row], queue[row], size[row], parked[row]))
+                units.append(SendUnit(row, 1, topic[row], queue[row], size[row], parked[row]))
         else:
             violation = _violation(topic[row:end], queue[row:end], reason[row:end], batch[row])
-            cuts = [row, end] if violation else _cuts(wire, size, row, end, max_message_bytes, max_unit_bytes)
+            cuts = (
+                [row, end]
+                if violation
+                else _split_points(wire, size, row, end, max_message_bytes, max_unit_bytes)
+            )
             if violation is None and len(cuts) > 2 and not split_batches:
                 total = sum(WIRE_FIXED_BYTES + wire[each] for each in range(row, end))
                 most = f"{total} bytes; at most {max_message_bytes} (maxMessageSize)"
@@ -83,7 +87,7 @@ def units_of(
                 bad.extend((each, each + 1, violation) for each in range(row, end) if reason[each] is None)
             else:
                 for first, last in pairwise(cuts):
-                    units.append(Unit(first, last - first, topic[row], queue[row], sum(size[first:last])))
+                    units.append(SendUnit(first, last - first, topic[row], queue[row], sum(size[first:last])))
         row = end
     return units, bad
 
@@ -121,7 +125,7 @@ def _violation(topics: list, queues: list, reasons: list, name: str) -> str | No
     return None
 
 
-def _cuts(
+def _split_points(
     wire: list[int], size: list[int], row: int, end: int, max_message_bytes: int, max_unit_bytes: int
 ) -> list[int]:
     """Return the row indexes at which to split a message batch so that each part fits the wire and storage size limits."""

@@ -27,7 +27,7 @@ MARK = "mark"
 
 # Maximum number of offset ranges in a predicate; any more are merged with their neighbours. Spark needs 2 s to plan a
 # predicate with 200 ranges and 0.2 s for one with 30.
-SPANS_NAMED = 32
+MAX_SPANS = 32
 # Offsets this close share a range, because they are likely to share a Parquet row group.
 NEAR_BYTES = 1024 * 1024
 
@@ -95,7 +95,7 @@ def spans_of(places: DataFrame, column: str = "source_offset") -> list[Span]:
     return joined_spans([(row["first"], row["last"]) for row in by_segment.collect()])
 
 
-def joined_spans(spans: Sequence[Span], named: int = SPANS_NAMED) -> list[Span]:
+def joined_spans(spans: Sequence[Span], named: int = MAX_SPANS) -> list[Span]:
     """Sort ranges and merge the closest ones until at most `named` remain.
 
     >>> joined_spans([(90, 99), (0, 4), (6, 9)], named=2)
@@ -123,7 +123,7 @@ def spans_of_offsets(offsets: np.ndarray) -> list[Span]:
         return []
     gaps = np.diff(ordered)
     far = np.flatnonzero(gaps > NEAR_BYTES)
-    cuts = np.sort(far[np.argsort(-gaps[far], kind="stable")[: SPANS_NAMED - 1]]) + 1
+    cuts = np.sort(far[np.argsort(-gaps[far], kind="stable")[: MAX_SPANS - 1]]) + 1
     firsts, lasts = ordered[np.r_[0, cuts]], ordered[np.r_[cuts - 1, len(ordered) - 1]]
     return list(zip(firsts.tolist(), lasts.tolist(), strict=True))
 

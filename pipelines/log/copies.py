@@ -19,7 +19,7 @@ from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.log.append import append_writes, head_after, log_rows
 from commitlake.pipelines.log.claims import Span, in_spans, spans_of_offsets
 from commitlake.pipelines.log.decisions import joined, with_decisions
-from commitlake.pipelines.log.place import rolls, running_offsets, taken_before
+from commitlake.pipelines.log.place import relative_queue_offsets, rolls, running_offsets
 from commitlake.pipelines.log.whole_import import expect_whole_import
 from commitlake.pipelines.rocketmq.flags import BORN_HOST_IPV6, STORE_HOST_IPV6
 from commitlake.pipelines.rocketmq.queue_slots import slots_taken
@@ -40,15 +40,15 @@ from commitlake.schemas import COMMITLOG
 # Maximum messages per re-append. The driver holds a few bytes for each, and a commit conflict replans all of them.
 MAX_COPIES_PER_APPEND = 1_000_000
 # Target file size when re-appended messages are shuffled.
-BYTES_OF_A_FILE = 128 * 1024 * 1024
+TARGET_FILE_BYTES = 128 * 1024 * 1024
 # The shuffle is skipped only if more than this fraction of the scanned bytes is re-appended.
-DENSE = 0.5
+MIN_SELECTED_FRACTION = 0.5
 
 # Maximum number of oversized messages to report individually per append.
-TOO_LARGE_NAMED = 20
+MAX_OVERSIZED_REPORTED = 20
 
 # Columns inherited from the source message unless overridden in `copies_of`.
-KEPT = (
+INHERITED_COLUMNS = (
     "flag",
     "sys_flag",
     "born_timestamp",
@@ -61,7 +61,7 @@ KEPT = (
 )
 
 # Columns with the assigned physical offset and queue offset.
-PLACE = ("copy_offset", "copy_queue_offset")
+NEW_OFFSET_COLUMNS = ("copy_offset", "copy_queue_offset")
 
 
 @dataclass(frozen=True)
@@ -90,7 +90,7 @@ def copies_of(chosen: DataFrame, columns: Mapping[str, Column]) -> DataFrame:
     Args:
         chosen: Log rows with `claim` (idempotency key), `purpose` (action) and `order` (sort key), plus an integer
             `rank` that orders the new rows if one message yields several.
-        columns: Overrides for any of KEPT, `due_ms`, `due_after_ms` (relative to the append),
+        columns: Overrides for any of INHERITED_COLUMNS, `due_ms`, `due_after_ms` (relative to the append),
             `prepared_transaction_offset`, `body` and `body_bytes`.
     """
     if "properties" in columns:
@@ -103,7 +103,7 @@ def copies_of(chosen: DataFrame, columns: Mapping[str, Column]) -> DataFrame:
     body_bytes = columns.get("body_bytes", kept_body_bytes())
     sys_flag = columns.get("sys_flag", F.col("sys_flag"))
     given = {
-        **{name: columns.get(name, F.col(name)).alias(name) for name in KEPT},
+        **{name: columns.get(name, F.col(name)).alias(name) for name in INHERITED_COLUMNS},
         "prepared_transaction_offset": columns.get("prepared_transaction_offset", F.lit(0)).cast("long"),
         "body": body,
         "due_ms": columns.get("due_ms", F.lit(None)).cast("long"),
@@ -117,7 +117,7 @@ def copies_of(chosen: DataFrame, columns: Mapping[str, Column]) -> DataFrame:
         "rank": F.col("rank") if "rank" in chosen.columns else F.lit(0),
         # Queue slots. Re-appending never changes the number of messages in a batch record.
         "places": slots_taken(),
-        **{name: F.col(name) for name in PLACE if name in chosen.columns},
+        **{name: F.col(name) for name in NEW_OFFSET_COLUMNS if name in chosen.columns},
     }
     return chosen.select(*[column.alias(name) for name, column in given.items()])
 
@@ -188,14 +188,14 @@ def plan_copies(
     if not projected.num_rows:
         return CopyPlan((), {}, head, passed_over, too_large)
     _expect_once(projected)
-    placed, after = places_of(projected, head, segment_bytes, max(now_ms, head.last_store_timestamp))
+    placed, after = assign_offsets(projected, head, segment_bytes, max(now_ms, head.last_store_timestamp))
     copies_bytes = int(pa.compute.sum(projected.column("size_bytes")).as_py())
     keys = ["source_offset", "rank"] if "rank" in chosen.column_names else ["source_offset"]
-    found = chosen.join(placed.select([*keys, *PLACE]), keys, join_type="inner")
+    found = chosen.join(placed.select([*keys, *NEW_OFFSET_COLUMNS]), keys, join_type="inner")
     placed_copies = copy(with_decisions(log, found))
     if not _can_skip_shuffle(placed, spans, copies_bytes):
         files = _files_of(copies_bytes, spark.sparkContext.defaultParallelism)
-        placed_copies = moved_into_order(placed_copies, head.next_offset, after.next_offset, files)
+        placed_copies = partition_by_offset(placed_copies, head.next_offset, after.next_offset, files)
     rows = log_rows_of(placed_copies, after, segment_bytes, append_id)
     offsets = placed.column("copy_offset")
     planned = PlannedContents(projected.num_rows, offsets[0].as_py(), offsets[-1].as_py(), after.next_offset)
@@ -217,8 +217,8 @@ def warn_of_oversized(context: JobContext, consequence: str, part: Mapping[str, 
 
 
 def _describe_oversized(snapshot: Snapshot, too_large: Sequence[tuple[int, int]]) -> list[str]:
-    """Describe the first TOO_LARGE_NAMED oversized messages, one per line, and count the rest."""
-    named = dict(too_large[:TOO_LARGE_NAMED])
+    """Describe the first MAX_OVERSIZED_REPORTED oversized messages, one per line, and count the rest."""
+    named = dict(too_large[:MAX_OVERSIZED_REPORTED])
     if not named:
         return []
     room = snapshot.store.settings.segment_bytes - BLANK_BYTES
@@ -251,7 +251,7 @@ def _expect_once(projected: pa.Table) -> None:
             )
 
 
-def places_of(
+def assign_offsets(
     projected: pa.Table, head: LogHead, segment_bytes: int, store_timestamp: int
 ) -> tuple[pa.Table, LogHead]:
     """Assign log and queue offsets to the messages being re-appended. Also return the new end offsets."""
@@ -267,7 +267,7 @@ def places_of(
     pairs, codes = np.unique(
         topics.indices.to_numpy().astype(np.int64) << 32 | queue_ids, return_inverse=True
     )
-    taken, before = taken_before(codes, ordered.column("places").to_numpy())
+    taken, before = relative_queue_offsets(codes, ordered.column("places").to_numpy())
     following = dict(head.next_queue_offsets)
     starts = np.zeros(len(pairs), np.int64)
     for code, pair in enumerate(pairs.tolist()):
@@ -294,21 +294,21 @@ def _can_skip_shuffle(placed: pa.Table, spans: Sequence[Span], copies_bytes: int
     The shuffle takes a third of a large append's time. Sparse sources still need it to avoid many small files.
     """
     read_bytes = sum(last - first for first, last in spans)
-    is_much = copies_bytes > BYTES_OF_A_FILE and copies_bytes > read_bytes * DENSE
+    is_much = copies_bytes > TARGET_FILE_BYTES and copies_bytes > read_bytes * MIN_SELECTED_FRACTION
     return is_much and bool(np.all(np.diff(placed.column("source_offset").to_numpy()) > 0))
 
 
 def _files_of(copies_bytes: int, cores: int) -> int:
     """Return the number of output files, rounded up to a multiple of `cores` if there is work for every core.
 
-    >>> _files_of(5 * BYTES_OF_A_FILE, 2), _files_of(5 * BYTES_OF_A_FILE, 100), _files_of(1, 2)
+    >>> _files_of(5 * TARGET_FILE_BYTES, 2), _files_of(5 * TARGET_FILE_BYTES, 100), _files_of(1, 2)
     (6, 5, 1)
     """
-    files = max(1, -(-copies_bytes // BYTES_OF_A_FILE))
+    files = max(1, -(-copies_bytes // TARGET_FILE_BYTES))
     return files if files < cores else -(-files // cores) * cores
 
 
-def moved_into_order(copies: DataFrame, first_offset: int, next_offset: int, files: int) -> DataFrame:
+def partition_by_offset(copies: DataFrame, first_offset: int, next_offset: int, files: int) -> DataFrame:
     """Range-partition rows by their new offset into `files` sorted partitions."""
     part = -(-(next_offset - first_offset) // files)
     file = F.floor((F.col("copy_offset") - first_offset) / part).cast("int")

@@ -16,7 +16,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from pyspark.sql import DataFrame
 
-from commitlake.pipelines.log.batches import Unit, units_of
+from commitlake.pipelines.log.batches import SendUnit, units_of
 from commitlake.pipelines.rocketmq.names import belongs_to_group
 from commitlake.pipelines.rocketmq.settings import LONG_MAX
 
@@ -26,7 +26,7 @@ Queue = tuple[str, int]
 # Sampling interval for `arrival`, in rows. Each sample takes 8 bytes on the driver.
 SAMPLE_INTERVAL_ROWS = 100
 # Sort key of an invalid row that has no `arrival`.
-ARRIVAL_OF_NONE = 0
+DEFAULT_ARRIVAL = 0
 # Invalid rows kept per split for error messages.
 BAD_ROWS_SHOWN = 20
 
@@ -71,7 +71,7 @@ class CountedSplit:
     arrival: tuple[int, int, bool] | None = None
     without_arrival: int = 0
     arrivals: list[np.ndarray] = field(default_factory=list)
-    units: list[Unit] | None = None
+    units: list[SendUnit] | None = None
 
     @property
     def topics(self) -> set[str]:
@@ -82,10 +82,10 @@ class QueueNums(NamedTuple):
     """The write queue count of each existing topic, and the default for auto-created topics."""
 
     by_topic: Mapping[str, int]
-    made_on_the_fly: int
+    auto_created: int
 
     def of(self, topic: str) -> int:
-        new = 1 if belongs_to_group(topic) else self.made_on_the_fly
+        new = 1 if belongs_to_group(topic) else self.auto_created
         return self.by_topic.get(topic, new)
 
 
@@ -220,7 +220,7 @@ def _count_arrival(
 
     Invalid rows may be unparsable, so they do not affect the order.
     """
-    given = column.fill_null(ARRIVAL_OF_NONE).to_numpy(zero_copy_only=False)
+    given = column.fill_null(DEFAULT_ARRIVAL).to_numpy(zero_copy_only=False)
     counted.arrivals.append(given[-first_row % SAMPLE_INTERVAL_ROWS :: SAMPLE_INTERVAL_ROWS].copy())
     if good is not None:
         column = column.filter(good)
@@ -261,7 +261,7 @@ def _count_queues(
             counted.turns[topics[code]] += rows
     own = ~turning if parked is None else ~turning & ~parked
     counted.rows_by_queue.update(rows_by_queue(codes[own], queue[own], topics))
-    return 0 if parked is None else np.where(parked, further_digits(queue), 0)
+    return 0 if parked is None else np.where(parked, extra_digits(queue), 0)
 
 
 def _count_parked(
@@ -309,7 +309,7 @@ def rows_by_queue(codes: np.ndarray, queue: np.ndarray, topics: list[str]) -> di
     }
 
 
-def further_digits(queue: np.ndarray) -> np.ndarray:
+def extra_digits(queue: np.ndarray) -> np.ndarray:
     """Return each queue id's number of decimal digits minus one, or 0 for an unknown queue (-1)."""
     return (np.floor(np.log10(np.maximum(queue, 1)) + 1e-9)).astype(np.int64)
 

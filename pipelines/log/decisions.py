@@ -10,7 +10,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.spark_internals.catalyst import number_at, search
 
 # Maximum number of distinct strings to embed in a query plan.
-TEXTS_OF_A_PLAN = 100
+MAX_INLINED_STRINGS = 100
 
 # Arrow types that can be looked up in a numeric array, with their Spark type names.
 _NUMBERS = {pa.bool_(): "boolean", pa.int32(): "int", pa.int64(): "bigint"}
@@ -43,7 +43,7 @@ def joined(log: DataFrame, decided: DataFrame) -> DataFrame:
 def _can_be_looked_up(values: pa.ChunkedArray) -> bool:
     """Return whether the values are non-null numbers or booleans, or low-cardinality strings."""
     if pa.types.is_string(values.type):
-        return bool(pc.count_distinct(values).as_py() <= TEXTS_OF_A_PLAN)
+        return bool(pc.count_distinct(values).as_py() <= MAX_INLINED_STRINGS)
     return values.type in _NUMBERS and values.null_count == 0
 
 

@@ -14,7 +14,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.log.append import head_after
-from commitlake.pipelines.log.count import CountedSplit, Queue, SplitId, further_digits
+from commitlake.pipelines.log.count import CountedSplit, Queue, SplitId, extra_digits
 from commitlake.pipelines.rocketmq.record import BLANK_BYTES
 from commitlake.pipelines.spark_internals.catalyst import (
     number_at,
@@ -50,10 +50,10 @@ class SplitStarts:
     bytes: CounterRange
     turns: Mapping[str, CounterRange] = field(default_factory=dict)
     queues: Mapping[Queue, CounterRange] = field(default_factory=dict)
-    units: "UnitPlaces | None" = None
+    units: "SendUnitOffsets | None" = None
 
 
-class UnitPlaces(NamedTuple):
+class SendUnitOffsets(NamedTuple):
     """Input rows, queues and first queue offsets, as arrays with one element per producer batch or single message.
 
     `chosen_queue_ids` are the target queues. `queue_ids` differ for messages that first wait in a system topic.
@@ -67,7 +67,7 @@ class UnitPlaces(NamedTuple):
 
 
 NO_TURNS = CounterRange(0, 0)
-NO_UNITS = UnitPlaces(*[np.zeros(0, np.int64)] * 5)
+NO_UNITS = SendUnitOffsets(*[np.zeros(0, np.int64)] * 5)
 
 
 @dataclass(frozen=True)
@@ -190,11 +190,11 @@ def _unit_sizes(
     if split.units is not None and chosen is not None:
         sizes = np.array([unit.size_bytes for unit in split.units], np.int64)
         parked = np.array([unit.parked is not None for unit in split.units], bool)
-        return sizes + np.where(parked, further_digits(chosen), 0)
+        return sizes + np.where(parked, extra_digits(chosen), 0)
     assert split.sizes is not None, "splits are placed from counts with sizes"
     sizes = split.sizes.astype(np.int64)
     for topic, (rows, taken) in split.wide.items():
-        sizes[rows] += further_digits((turns[topic] + taken) % queue_nums[topic])
+        sizes[rows] += extra_digits((turns[topic] + taken) % queue_nums[topic])
     return sizes
 
 
@@ -262,7 +262,7 @@ def _turn_queues(
 
 def _place_units(
     split: CountedSplit, first_row: int, chosen: np.ndarray, next_offsets: Counter[Queue]
-) -> UnitPlaces:
+) -> SendUnitOffsets:
     """Assign the first queue offset of each producer batch or single message in a split, advancing `next_offsets`."""
     units = split.units or []
     queue_ids, queue_offsets = [], []
@@ -272,7 +272,7 @@ def _place_units(
         queue_offsets.append(next_offsets[queue])
         next_offsets[queue] += unit.rows
     first_rows = np.array([first_row + unit.first_row for unit in units], np.int64)
-    return UnitPlaces(
+    return SendUnitOffsets(
         first_rows,
         first_rows + np.array([unit.rows for unit in units], np.int64),
         np.array(queue_ids, np.int64),
@@ -315,7 +315,7 @@ def input_row(splits: Sequence[CountedSplit]) -> Column:
     return running_counter(*starts.rows, starts.split, F.lit(1).cast("long"))
 
 
-def with_places(messages: DataFrame, placement: Placement) -> DataFrame:
+def with_offsets(messages: DataFrame, placement: Placement) -> DataFrame:
     """Give each input row its queue and offsets, from the ranges that the driver reserved for its file split.
 
     Adds `input_row`, `physical_offset`, `queue_id`, `queue_offset` and `chosen_queue_id`.
@@ -352,9 +352,9 @@ def with_places(messages: DataFrame, placement: Placement) -> DataFrame:
     queue_id = F.col("chosen_queue_id")
     if "parked_topic" in names:
         is_parked = F.col("parked_topic").isNotNull()
-        further_digits = F.when(is_parked, F.length(queue_id.cast("string")) - 1).otherwise(0)
+        extra_digits = F.when(is_parked, F.length(queue_id.cast("string")) - 1).otherwise(0)
         parked_pair = F.when(is_alone & is_parked, starts.pair(F.col("parked_topic"))).otherwise(pair)
-        rows = rows.withColumns({"size_bytes": F.col("size_bytes") + further_digits, "pair": parked_pair})
+        rows = rows.withColumns({"size_bytes": F.col("size_bytes") + extra_digits, "pair": parked_pair})
         queue_id = F.when(is_parked, F.col("parked_queue")).otherwise(queue_id)
     rows = rows.withColumn("queue_id", F.coalesce(number_at(units.queue_ids, unit), queue_id).cast("int"))
 
@@ -427,13 +427,13 @@ def _starts_and_ends(counted: Iterable[CounterRange]) -> tuple[np.ndarray, np.nd
     return both[:, 0], both[:, 1]
 
 
-def _units(placement: Placement) -> UnitPlaces:
+def _units(placement: Placement) -> SendUnitOffsets:
     """Merge the per-split queue assignments of producer batches into one set of arrays, in input order."""
     splits = [split.units for split in placement.splits.values() if split.units is not None]
-    return UnitPlaces(*map(np.concatenate, zip(NO_UNITS, *splits, strict=True)))
+    return SendUnitOffsets(*map(np.concatenate, zip(NO_UNITS, *splits, strict=True)))
 
 
-def _unit_of(row: Column, units: UnitPlaces) -> Column:
+def _unit_of(row: Column, units: SendUnitOffsets) -> Column:
     """Return the index of the producer batch or single message that an input row belongs to, or null."""
     if not len(units.first_rows):
         return F.lit(None).cast("int")
@@ -447,13 +447,13 @@ def last_not_above(ascending: np.ndarray, number: Column) -> Column:
     return F.when(found < 0, -found - 2).otherwise(found)
 
 
-def taken_before(codes: np.ndarray, places: np.ndarray) -> tuple[dict[int, int], np.ndarray]:
+def relative_queue_offsets(codes: np.ndarray, places: np.ndarray) -> tuple[dict[int, int], np.ndarray]:
     """Compute each row's relative offset within its queue, and the number of offsets that each queue needs.
 
     `codes` identifies each row's queue, and `places` is the number of offsets the row occupies. The totals are returned
     first.
 
-    >>> taken, before = taken_before(np.array([7, 8, 7, 7]), np.array([1, 1, 3, 1]))
+    >>> taken, before = relative_queue_offsets(np.array([7, 8, 7, 7]), np.array([1, 1, 3, 1]))
     >>> taken, before.tolist()
     ({7: 5, 8: 1}, [0, 0, 1, 4])
     """

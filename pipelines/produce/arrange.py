@@ -13,7 +13,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.inputs.message_values import with_typed_columns
 from commitlake.pipelines.inputs.messages import staged_input
-from commitlake.pipelines.log.count import ARRIVAL_OF_NONE, SAMPLE_INTERVAL_ROWS, CountedSplit
+from commitlake.pipelines.log.count import DEFAULT_ARRIVAL, SAMPLE_INTERVAL_ROWS, CountedSplit
 from commitlake.pipelines.log.place import input_row, last_not_above
 from commitlake.pipelines.produce.accepted_input import AcceptedInput
 from commitlake.pipelines.produce.counted_input import CountedInput
@@ -45,7 +45,7 @@ def arrange(
         select: The user's selector, or None for the random selector.
     """
     source, spark, by_arrival = counted.source, counted.given.session_with_splits(), counted.is_out_of_order
-    arrival = F.coalesce("arrival", F.lit(ARRIVAL_OF_NONE).cast("long"))
+    arrival = F.coalesce("arrival", F.lit(DEFAULT_ARRIVAL).cast("long"))
     rows = (
         source.read(spark)
         .transform(with_typed_columns, source)
@@ -57,7 +57,7 @@ def arrange(
     # A message batch consists of adjacent rows in one file, so a file boundary could split it.
     has_batches = any(split.units is not None for split in counted.splits)
     wanted = 1 if has_batches else _files_of(source.stored_bytes(spark))
-    borders = file_borders(counted.splits, by_arrival, wanted)
+    borders = file_boundaries(counted.splits, by_arrival, wanted)
     files = len(borders[0]) + 1
     ordered = repartition_by_id(rows, files, _file_of(*borders)).sortWithinPartitions("order", "position")
     helpers = ["file_hash", "block_start", "position", "order", "sharding_key"]
@@ -80,7 +80,7 @@ def _files_of(stored_bytes: int) -> int:
     return max(1, -(-stored_bytes // each))
 
 
-def file_borders(
+def file_boundaries(
     splits: Sequence[CountedSplit], by_arrival: bool, files: int
 ) -> tuple[np.ndarray, np.ndarray]:
     """Choose range-partition boundaries for sorting the input, as (`arrival` values, row numbers), from samples."""

@@ -10,7 +10,7 @@ from pyspark.sql import DataFrame
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.inputs.messages import Input, reporting_read_errors
 from commitlake.pipelines.log.count import CountedSplit, CountRules, counted_splits
-from commitlake.pipelines.log.place import Placement, is_placed, place, with_places
+from commitlake.pipelines.log.place import Placement, is_placed, place, with_offsets
 from commitlake.pipelines.produce.accepted_input import AcceptedInput
 from commitlake.pipelines.produce.put_topics import PutTopics
 from commitlake.pipelines.rocketmq.record import BLANK_BYTES
@@ -144,7 +144,7 @@ class CountedInput:
         counted = {split.id for split in self.splits if self.source.hashes[split.id[0]] in set(files)}
         if counted - set(placement.splits):
             messages = messages.where(is_placed(placement))
-        return with_places(messages, placement)
+        return with_offsets(messages, placement)
 
 
 def count_input(given: AcceptedInput, topics: PutTopics, split_batches: bool) -> CountedInput:

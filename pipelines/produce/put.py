@@ -83,7 +83,7 @@ class BatchProgress:
         return BatchProgress(head.append_seq, bounds_version, head, parts, parts.keys())
 
 
-def find(
+def read_batch_progress(
     snapshot: Snapshot, batch_id: str, journaled: Mapping[InputRows, int] | None = None
 ) -> BatchProgress:
     """Find which input rows are already stored under a batch id.
@@ -91,7 +91,7 @@ def find(
     `journaled` adds the row ranges recorded in `ingestions`, because retention may have deleted them from the log.
     """
     head = read_head(snapshot)
-    parts = {**appended(snapshot, batch_id), **(journaled or {})}
+    parts = {**appended_ranges(snapshot, batch_id), **(journaled or {})}
     return BatchProgress(snapshot.number(COMMITLOG), snapshot.version(QUEUE_BOUNDS), head, parts)
 
 
@@ -101,14 +101,14 @@ class Put:
 
     Attributes:
         listed: The counts of the original files. Differs from `counted` if the input was sorted or has a selector.
-        is_own_id: Whether the user chose the id, in which case existing appends must be compared with the input.
+        is_user_id: Whether the user chose the id, in which case existing appends must be compared with the input.
         journaled: Appends of the batch according to the ingestion journal.
     """
 
     counted: CountedInput
     listed: CountedInput
     batch_id: str
-    is_own_id: bool
+    is_user_id: bool
     journaled: Mapping[InputRows, int] | None = None
 
     def plan(
@@ -139,7 +139,7 @@ class Put:
             raise QueuesChangedError
         found = self.known(snapshot, found)
         head = found.head
-        first_row, splits = self._left(first_row, splits, found.parts)
+        first_row, splits = self._next_splits(first_row, splits, found.parts)
         if not any(split.good_rows for split in splits):
             return Plan((), {"next_offset": head.next_offset})
         expect_whole_import(snapshot, head.next_offset)
@@ -161,15 +161,15 @@ class Put:
         # Pin queue_bounds first, so that it cannot be newer than the log.
         bounds_version = snapshot.version(QUEUE_BOUNDS)
         if found.append_seq != snapshot.number(COMMITLOG):
-            found = replace(find(snapshot, self.batch_id, self.journaled), same=found.same)
+            found = replace(read_batch_progress(snapshot, self.batch_id, self.journaled), same=found.same)
         elif found.bounds_version != bounds_version:
             found = replace(found, head=read_head(snapshot), bounds_version=bounds_version)
-        if not self.is_own_id or found.is_compared:
+        if not self.is_user_id or found.is_compared:
             return found
         self._expect_same_content(snapshot, found.parts)
         return replace(found, same=found.parts.keys())
 
-    def _left(
+    def _next_splits(
         self, first_row: int, splits: Sequence[CountedSplit], done: Collection[InputRows]
     ) -> tuple[int, list[CountedSplit]]:
         """Return the first contiguous run of splits that are not yet appended, as (first input row, splits)."""
@@ -268,7 +268,7 @@ def _begins_the_log(snapshot: Snapshot, rows: DataFrame) -> bool:
     return first is not None and 0 < first == read_head(snapshot).min_offset
 
 
-def appended(snapshot: Snapshot, batch_id: str) -> dict[InputRows, int]:
+def appended_ranges(snapshot: Snapshot, batch_id: str) -> dict[InputRows, int]:
     """Count the messages stored under a batch id, per range of input rows. Delta skips the files of other batches."""
     # Collects one row per append.
     found = snapshot.read(COMMITLOG).where(is_put_by(batch_id)).groupBy("append_id").count().collect()

@@ -20,7 +20,13 @@ from commitlake.pipelines.metadata.topics import plan_make_topics, read_topics
 from commitlake.pipelines.produce.accepted_input import AcceptedInput
 from commitlake.pipelines.produce.arrange import arrange
 from commitlake.pipelines.produce.counted_input import CountedInput, count_for, count_input, overrun_queues
-from commitlake.pipelines.produce.put import BatchProgress, InputRows, Put, QueuesChangedError, find
+from commitlake.pipelines.produce.put import (
+    BatchProgress,
+    InputRows,
+    Put,
+    QueuesChangedError,
+    read_batch_progress,
+)
 from commitlake.pipelines.produce.put_topics import PutTopics
 from commitlake.pipelines.produce.quarantine import first_bad_rows, plan_quarantine
 from commitlake.pipelines.produce.selectors import Selector
@@ -113,7 +119,7 @@ def put_input(
     source = open_input(context.spark, listing, options.input)
     for warning in source.warnings:
         context.warn(warning)
-    is_own_id = batch_id is not None and journaled is None
+    is_user_id = batch_id is not None and journaled is None
     batch_id = batch_id or source.digest
     topics = PutTopics(read_topics(snapshot), store.settings, read_groups(snapshot).keys())
     rules = AcceptRules(
@@ -128,7 +134,7 @@ def put_input(
     )
     with ExitStack() as cleanup:
         with spark_thread_pool(context.spark) as thread, context.progress("counting", None, "rows"):
-            lookup = thread.submit(find, store.snapshot(), batch_id, journaled)
+            lookup = thread.submit(read_batch_progress, store.snapshot(), batch_id, journaled)
             counted = count_input(AcceptedInput(context.spark, source, rules), topics, options.split_batches)
             progress = lookup.result()
             if options.on_bad == "reject":
@@ -152,7 +158,7 @@ def put_input(
                 counted = count_input(arranged, topics, options.split_batches)
         counted = _revalidate_started_batch(counted, progress, topics, options)
         _reject_invalid_rows(counted, options, progress)
-        put = Put(counted, listed, batch_id, is_own_id, journaled)
+        put = Put(counted, listed, batch_id, is_user_id, journaled)
         with _detecting_changed_input():
             progress = put.known(store.snapshot(), progress)
             if counted.bad_rows:

@@ -24,7 +24,7 @@ _GIVEN = (
 )  # fmt: skip
 
 
-def given_columns(rows: DataFrame) -> list[Column]:
+def input_message_columns(rows: DataFrame) -> list[Column]:
     """Select the input columns needed to build the Message that selectors and send hooks receive."""
     return [
         given_body(rows.columns).alias("body"),
@@ -67,7 +67,7 @@ def with_selected_queues(
     answer = over_columns(
         choose,
         "queue_id int, problem string",
-        F.struct(*given_columns(rows)),
+        F.struct(*input_message_columns(rows)),
         argument,
         seed,
     )
@@ -92,7 +92,7 @@ def _choose(
     if select is None:
         return {"queue_id": zlib.crc32(f"{batch_id}:{seed}".encode()) % count, "problem": None}
     try:
-        queue_id = select(list(range(count)), given_message(row), argument)
+        queue_id = select(list(range(count)), input_message(row), argument)
     except BaseException as failure:
         reraise_interrupt(failure)
         return {
@@ -107,7 +107,7 @@ def _choose(
     return {"queue_id": queue_id, "problem": None}
 
 
-def given_message(row: Mapping[str, Any]) -> Message:
+def input_message(row: Mapping[str, Any]) -> Message:
     """Build the Message that user code receives for an input row. `properties_raw`, if set, supplies all properties."""
     given = {name: row[name] for name in _GIVEN if row.get(name) is not None}
     stored = given.pop("properties_raw", None)

@@ -14,7 +14,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.log.message import Message, message_columns, messages_of
-from commitlake.pipelines.produce.selectors import given_columns, given_message
+from commitlake.pipelines.produce.selectors import input_message, input_message_columns
 
 
 @dataclass(frozen=True)
@@ -38,10 +38,10 @@ def call_before_hook(rows: DataFrame, hook: Any) -> None:
 
     def contexts(batch: pa.RecordBatch) -> Iterator[SendMessageContext]:
         for row in batch.column("given").to_pylist(maps_as_pydicts="lossy"):
-            yield SendMessageContext(given_message(row), row.get("producer_group"))
+            yield SendMessageContext(input_message(row), row.get("producer_group"))
 
     _call_hook(
-        rows.select(F.struct(*given_columns(rows), *group).alias("given")),
+        rows.select(F.struct(*input_message_columns(rows), *group).alias("given")),
         contexts,
         hook,
         "send_message_before",

@@ -132,9 +132,10 @@ def ends_of(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
     settled = F.col("settled_as")
     # If several requests refer to one half message, the first valid one wins and the rest are compared with it.
     good = known.withColumn("wanted", wanted).withColumn(
-        "first_wanted", F.min_by(F.when(F.col("violation").isNull(), wanted), "request").over(_of_one_half())
+        "first_wanted",
+        F.min_by(F.when(F.col("violation").isNull(), wanted), "request").over(_per_transaction()),
     )
-    good = good.withColumn("is_first", F.col("request") == F.min("request").over(_of_one_half()))
+    good = good.withColumn("is_first", F.col("request") == F.min("request").over(_per_transaction()))
     ended = F.coalesce(settled, F.when(~F.col("is_first"), F.col("first_wanted")))
     outcome = (
         F.when(F.col("violation").isNotNull(), "refused")
@@ -156,7 +157,7 @@ def ends_of(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
     )
 
 
-def _of_one_half() -> WindowSpec:
+def _per_transaction() -> WindowSpec:
     return Window.partitionBy("origin", F.col("violation").isNull())
 
 

@@ -5,7 +5,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from commitlake.pipelines.log.batches import BadRange, Unit, units_of
+from commitlake.pipelines.log.batches import BadRange, SendUnit, units_of
 
 pytestmark = pytest.mark.quick
 
@@ -20,7 +20,7 @@ TYPES = {
 
 def units(
     *rows: dict[str, Any], on_wire: int = 1_000, in_log: int = 1_000, split: bool = False
-) -> tuple[list[Unit], list[BadRange]]:
+) -> tuple[list[SendUnit], list[BadRange]]:
     given = [ROW | row for row in rows]
     names = [name for name in TYPES if any(name in row for row in given)]
     table = pa.table({name: pa.array([row.get(name) for row in given], TYPES[name]) for name in names})
@@ -29,7 +29,7 @@ def units(
 
 def test_neighbours_of_one_name_are_one_unit() -> None:
     assert units({}, {}, {"batch": None}, {"batch": "c"}) == (
-        [Unit(0, 2, "T", None, 200), Unit(2, 1, "T", None, 100), Unit(3, 1, "T", None, 100)],
+        [SendUnit(0, 2, "T", None, 200), SendUnit(2, 1, "T", None, 100), SendUnit(3, 1, "T", None, 100)],
         [],
     )
 
@@ -41,7 +41,7 @@ def test_the_same_name_further_on_is_another_batch() -> None:
 def test_messages_without_a_batch_stay_apart_and_bad_ones_of_them_are_left_out() -> None:
     alone = {"batch": None}
     assert units(alone, {**alone, "reason": "bad"}, alone) == (
-        [Unit(0, 1, "T", None, 100), Unit(2, 1, "T", None, 100)],
+        [SendUnit(0, 1, "T", None, 100), SendUnit(2, 1, "T", None, 100)],
         [],
     )
 
@@ -57,7 +57,7 @@ def test_the_queue_of_a_unit_is_what_its_messages_say(more: dict[str, Any], queu
 
 def test_a_parked_message_keeps_where_it_is_parked() -> None:
     [unit] = units({"batch": None, "parked_topic": "W", "parked_queue": 2, "queue_id": 1})[0]
-    assert unit == Unit(0, 1, "T", 1, 100, ("W", 2))
+    assert unit == SendUnit(0, 1, "T", 1, 100, ("W", 2))
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_a_bad_message_of_a_batch_keeps_its_own_reason_and_the_others_get_one() 
 
 
 def test_a_batch_of_exactly_the_limit_is_put_whole() -> None:
-    assert units({}, {}, on_wire=100, in_log=200)[0] == [Unit(0, 2, "T", None, 200)]
+    assert units({}, {}, on_wire=100, in_log=200)[0] == [SendUnit(0, 2, "T", None, 200)]
 
 
 @pytest.mark.parametrize(
@@ -101,7 +101,7 @@ def test_a_byte_more_is_refused_or_cut(limits: dict[str, int], said: str) -> Non
     assert found == []
     assert [each for _, _, each in bad] == [f"batch 'b' {said}: make it smaller or pass --split-batches"] * 2
     assert units({}, {}, split=True, **limits) == (
-        [Unit(0, 1, "T", None, 100), Unit(1, 1, "T", None, 100)],
+        [SendUnit(0, 1, "T", None, 100), SendUnit(1, 1, "T", None, 100)],
         [],
     )
 

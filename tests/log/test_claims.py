@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.log.claims import NEAR_BYTES, SPANS_NAMED, claims_of, joined_spans, spans_of_offsets
+from commitlake.pipelines.log.claims import MAX_SPANS, NEAR_BYTES, claims_of, joined_spans, spans_of_offsets
 from tests.dispatch.log_rows import log_rows
 
 
@@ -31,7 +31,7 @@ def test_of_many_spans_the_nearest_are_joined_and_no_offset_is_left_out() -> Non
     far = NEAR_BYTES * 10
     offsets = np.array([n * far + (n % 7) for n in range(100)])
     spans = spans_of_offsets(offsets)
-    assert len(spans) == SPANS_NAMED
+    assert len(spans) == MAX_SPANS
     assert all(any(first <= offset <= last for first, last in spans) for offset in offsets.tolist())
 
 

@@ -10,7 +10,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.log import copies
-from commitlake.pipelines.log.copies import CopyPlan, copies_of, kept_body_bytes, places_of, plan_copies
+from commitlake.pipelines.log.copies import CopyPlan, assign_offsets, copies_of, kept_body_bytes, plan_copies
 from commitlake.pipelines.store.head import LogHead
 from tests.dispatch.log_rows import log_rows
 from tests.life import B, Life
@@ -31,7 +31,7 @@ COPY = {
 def placed(*rows: dict[str, Any], now: int = B, segment_bytes: int = 1_000) -> tuple[list[tuple], LogHead]:
     """(source, offset, queue offset) of each copy in the order of the log, and the head after them."""
     slim = pa.Table.from_pylist([COPY | row for row in rows])
-    table, after = places_of(slim, HEAD, segment_bytes, now)
+    table, after = assign_offsets(slim, HEAD, segment_bytes, now)
     names = ("source_offset", "copy_offset", "copy_queue_offset")
     return list(zip(*[table.column(name).to_pylist() for name in names], strict=True)), after
 
@@ -162,15 +162,15 @@ def test_what_is_gone_or_is_not_to_be_copied_gives_none_and_a_slow_clock_stores_
 def test_bodies_are_moved_only_where_the_order_changes_or_few_are_read_from_afar(
     life: Callable[..., Life], monkeypatch: pytest.MonkeyPatch, waits: list[int], is_moved: bool
 ) -> None:
-    monkeypatch.setattr(copies, "BYTES_OF_A_FILE", 200)
+    monkeypatch.setattr(copies, "TARGET_FILE_BYTES", 200)
     moved = []
 
     def move(rows: DataFrame, *given: int) -> DataFrame:
         moved.append(given)
-        return moved_into_order(rows, *given)
+        return partition_by_offset(rows, *given)
 
-    moved_into_order = copies.moved_into_order
-    monkeypatch.setattr(copies, "moved_into_order", move)
+    partition_by_offset = copies.partition_by_offset
+    monkeypatch.setattr(copies, "partition_by_offset", move)
     store = life()
     store.put(
         B,

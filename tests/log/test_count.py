@@ -7,14 +7,14 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from commitlake.pipelines.log.batches import Unit
+from commitlake.pipelines.log.batches import SendUnit
 from commitlake.pipelines.log.count import (
     BAD_ROWS_SHOWN,
     CountedSplit,
     CountRules,
     QueueNums,
     chosen_queues,
-    further_digits,
+    extra_digits,
     split_counter,
     split_runs,
     topic_codes,
@@ -121,7 +121,7 @@ def test_a_parked_row_is_longer_by_the_further_digits_of_the_queue_it_names() ->
     parked = {"topic": "many", "parked_topic": "W", "parked_queue": 0}
     [split] = counted(batch({**parked, "queue_id": 9}, {**parked, "queue_id": 10}, {"queue_id": 2}))
     assert list(split.sizes) == [100, 101, 100]
-    assert further_digits(pa.array([-1, 0, 9, 10, 99, 100, 999, 1000]).to_numpy()).tolist() == [
+    assert extra_digits(pa.array([-1, 0, 9, 10, 99, 100, 999, 1000]).to_numpy()).tolist() == [
         0, 0, 0, 1, 1, 2, 2, 3,
     ]  # fmt: skip
 
@@ -200,9 +200,9 @@ def test_units_of_an_input_with_batches_take_a_turn_each() -> None:
     rows = [{"wire_bytes": 50, "batch": name} for name in ("a", "a", None, "b", "b")]
     [split] = counted(batch(*rows[:1]), batch(*rows[1:]))  # a batch may lie in two of Arrow's
     assert split.units == [
-        Unit(0, 2, "few", None, 200),
-        Unit(2, 1, "few", None, 100),
-        Unit(3, 2, "few", None, 200),
+        SendUnit(0, 2, "few", None, 200),
+        SendUnit(2, 1, "few", None, 100),
+        SendUnit(3, 2, "few", None, 200),
     ]
     assert (split.turns, split.sizes) == (Counter({"few": 3}), None)
 

@@ -11,7 +11,7 @@ import pytest
 from pyspark.sql import DataFrame, SparkSession
 
 from commitlake.pipelines.log.count import CountedSplit, CountRules, QueueNums, split_counter
-from commitlake.pipelines.log.place import Placement, input_row, is_placed, place, with_places
+from commitlake.pipelines.log.place import Placement, input_row, is_placed, place, with_offsets
 from commitlake.pipelines.store.head import LogHead
 
 SEGMENT_BYTES = 1_000
@@ -143,7 +143,7 @@ def counted_here(slim: DataFrame, rules: CountRules) -> list[CountedSplit]:
 
 def placed_rows(messages: DataFrame, placement: Placement) -> list[tuple[Any, ...]]:
     names = ("input_row", "physical_offset", "chosen_queue_id", "queue_id", "queue_offset", "size_bytes")
-    found = with_places(messages, placement).where("reason IS NULL").select(*names)
+    found = with_offsets(messages, placement).where("reason IS NULL").select(*names)
     return sorted(tuple(row) for row in found.collect())
 
 

@@ -6,7 +6,7 @@ import pyarrow as pa
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.log.decisions import TEXTS_OF_A_PLAN, joined, with_decisions
+from commitlake.pipelines.log.decisions import MAX_INLINED_STRINGS, joined, with_decisions
 
 OFFSETS = [900, 100, 500]
 FIXED = {"source_offset": pa.array(OFFSETS, pa.int64())}
@@ -54,7 +54,7 @@ def test_one_without_an_offset_is_about_no_row(spark: SparkSession) -> None:
 
 
 def test_many_different_texts_are_joined(spark: SparkSession) -> None:
-    count = TEXTS_OF_A_PLAN + 1
+    count = MAX_INLINED_STRINGS + 1
     log = spark.range(count).withColumnRenamed("id", "physical_offset")
     decided = pa.table({"source_offset": pa.array(range(count)), "claim": [f"g{n}" for n in range(count)]})
     found = with_decisions(log, decided)

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.log.place import rolls, taken_before
+from commitlake.pipelines.log.place import relative_queue_offsets, rolls
 from tests.life import WHEEL, B, Life, raw
 from tests.model.log import Message, record_size
 
@@ -79,5 +79,5 @@ def test_each_row_takes_the_places_after_those_of_its_queue_before_it(rows: int)
     for code, taken in zip(codes.tolist(), places.tolist(), strict=True):
         expected.append(next_place.setdefault(code, 0))
         next_place[code] += taken
-    taken_together, before = taken_before(codes, places)
+    taken_together, before = relative_queue_offsets(codes, places)
     assert (taken_together, before.tolist()) == (next_place, expected)
