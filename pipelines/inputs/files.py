@@ -3,7 +3,7 @@
 import hashlib
 import os
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 from urllib.parse import unquote
@@ -20,6 +20,9 @@ from commitlake.pipelines.spark_internals.jvm import innermost_text
 from commitlake.pipelines.uris import expect_no_secret, literal_path
 
 InputPaths = str | os.PathLike[str] | Sequence[str | os.PathLike[str]]
+
+# The partition columns of a Delta data file, with their values as the Delta log writes them.
+PartitionValues = Mapping[str, str | None]
 
 _DELTA_LOG = "_delta_log"
 _WILDCARD = re.compile(r"[*?\[{]")
@@ -70,12 +73,14 @@ class InputListing:
         path: The paths as the user gave them, or the location of the Delta table.
         version: The Delta table version; None for plain files.
         is_subset: Whether `files` holds only some of the files that were listed.
+        partition_values: Per file URI. Set only if the Delta data files can be read as plain Parquet.
     """
 
     path: str
     files: tuple[InputFile, ...]
     version: int | None = None
     is_subset: bool = False
+    partition_values: Mapping[str, PartitionValues] | None = None
 
     def with_files(self, files: Iterable[InputFile]) -> "InputListing":
         """Restrict the listing to `files`, in the given order. Delta files must belong to `version`."""

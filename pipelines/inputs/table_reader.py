@@ -1,9 +1,12 @@
 """Read typed inputs: Parquet files, including the types that pandas writes and Spark lacks, and Delta tables."""
 
+import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial, reduce
+from urllib.parse import unquote
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 from pyspark.sql import Column, DataFrame, DataFrameReader, SparkSession
@@ -14,12 +17,14 @@ from pyspark.sql.types import BinaryType, DataType, LongType, NullType, NumericT
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.inputs.column_names import ColumnMapping, ColumnSpec, map_columns
 from commitlake.pipelines.inputs.detection import PARQUET_MAGIC
-from commitlake.pipelines.inputs.files import InputFile, InputListing
+from commitlake.pipelines.inputs.files import InputFile, InputListing, PartitionValues
 from commitlake.pipelines.inputs.options import InputOptions
 from commitlake.pipelines.inputs.scan import ALL_FILES, FileScan, column_named, read_range, split_columns
 from commitlake.pipelines.inputs.values import as_text, row_as_json
+from commitlake.pipelines.spark_internals.catalyst import search
 from commitlake.pipelines.spark_internals.jvm import innermost_text
 from commitlake.pipelines.spark_internals.sessions import cloned
+from commitlake.pipelines.uris import literal_path
 
 _UNITS_PER_SECOND = {"s": 1, "ms": 10**3, "us": 10**6, "ns": 10**9}
 # The footer's length and the magic number.
@@ -76,12 +81,37 @@ class DeltaReader:
         """Read the given data files into message or request columns, plus each row's file split and JSON form."""
         table = _delta_table(spark, self.listing)
         if self.listing.is_subset or len(files) < len(self.scan.files):
+            if self.listing.partition_values is not None:
+                return self._parquet_rows(spark, files, table.schema, self.listing.partition_values)
             wanted = set(files)
             hashes = [
                 file_hash for file_hash, index in self.scan.hashes.items() if self.scan.files[index] in wanted
             ]
             table = table.where(F.xxhash64("_metadata.file_path").isin(hashes))
         return mapped_rows(table, self.mapping, split_columns())
+
+    def _parquet_rows(
+        self,
+        spark: SparkSession,
+        files: Sequence[InputFile],
+        schema: StructType,
+        partition_values: Mapping[str, PartitionValues],
+    ) -> DataFrame:
+        """Read Delta data files as plain Parquet. Delta cannot skip files by path, so it would scan the whole table."""
+        hashes = sorted(self.scan.hashes)
+        by_file = [partition_values[self.scan.files[self.scan.hashes[each]].uri] for each in hashes]
+        file_index = search(np.array(hashes, np.int64), F.xxhash64("_metadata.file_path"))
+        partitions = {}
+        for name in {name for values in by_file for name in values}:
+            # The Delta protocol treats an empty partition value as null.
+            texts = json.dumps([values.get(name) or None for values in by_file])
+            partitions[name] = F.get(F.from_json(F.lit(texts), "array<string>"), file_index).cast(
+                schema[name].dataType
+            )
+        # recursiveFileLookup turns off partition inference: only the Delta log defines partition values.
+        reader = spark.read.options(**ALL_FILES, recursiveFileLookup=True).schema(schema)
+        rows = reader.parquet(*[literal_path(unquote(file.uri)) for file in files])
+        return mapped_rows(rows, self.mapping, split_columns(), partitions)
 
 
 def mapped_rows(

@@ -2,14 +2,14 @@
 
 import json
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cache
 from urllib.parse import unquote
 
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.inputs.files import InputFile, InputListing, list_input
+from commitlake.pipelines.inputs.files import InputFile, InputListing, PartitionValues, list_input
 from commitlake.pipelines.spark_internals.delta_log import DeltaTable
 from commitlake.pipelines.spark_internals.files import length_of, read_bytes, sizes_and_times
 
@@ -23,6 +23,7 @@ class SourceCommit:
         removed: Files that the commit removed.
         adds_rows: Whether the added files hold new data, unlike those of a compaction.
         changes_rows: Whether it updated, deleted, overwrote or restored rows.
+        partition_values: The partition values of each added file that has no deletion vector.
     """
 
     version: int
@@ -31,6 +32,7 @@ class SourceCommit:
     removed: frozenset[str] = frozenset()
     adds_rows: bool = False
     changes_rows: bool = False
+    partition_values: Mapping[str, PartitionValues] = field(default_factory=dict)
 
 
 class DeltaSource:
@@ -65,8 +67,19 @@ class DeltaSource:
         if listing is None:
             return None
         paths = [path for commit in commits for path in commit.added]
-        appended = listing.with_files(files_by_path(listing.files, paths).values())
-        return appended if len(appended.files) == len(paths) and self.is_readable(appended) else None
+        files = files_by_path(listing.files, paths)
+        appended = listing.with_files(files.values())
+        if len(files) < len(paths) or not self.is_readable(appended):
+            return None
+        values = {path: each for commit in commits for path, each in commit.partition_values.items()}
+        if len(values) < len(paths) or self._may_map_columns(commits[-1].version):
+            return appended
+        return replace(appended, partition_values={file.uri: values[path] for path, file in files.items()})
+
+    def _may_map_columns(self, version: int) -> bool:
+        """Return whether the column names in the data files can differ from the table's (Delta's column mapping)."""
+        snapshot = self.table.at_version(version)
+        return snapshot is None or snapshot.table_property("delta.columnMapping.mode") not in (None, "none")
 
     def is_readable(self, listing: InputListing) -> bool:
         """Return whether VACUUM has left all listed files in place."""
@@ -109,6 +122,7 @@ class DeltaSource:
             frozenset(_decoded(remove["path"]) for remove in removes),
             adds_rows,
             any(remove["dataChange"] for remove in removes) or (adds_rows and operation == "RESTORE"),
+            {_decoded(add["path"]): add["partitionValues"] for add in adds if not add.get("deletionVector")},
         )
 
 

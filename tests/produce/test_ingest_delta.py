@@ -117,3 +117,33 @@ def test_version_put_before_the_journal_is_not_repeated(life: Callable[..., Life
     DeltaTable(table).optimize.compact()
     assert put(store, table) == (1, 2)
     assert sorted(store.bodies()) == list("012")
+
+
+@pytest.mark.slow
+def test_ingested_data_files_are_not_read_again(life: Callable[..., Life], tmp_path: Path) -> None:
+    store, table = life(), tmp_path / "my table"
+
+    def commit(body: str, flag: int | None, tags: str) -> None:
+        rows = {"topic": ["T"], "flag": pa.array([flag], pa.int32()), "tags": [tags], "body": [body]}
+        write_deltalake(table, pa.table(rows), mode="append", partition_by=["flag", "tags"])
+
+    commit("a", 1, "old")
+    (old_file,) = table.rglob("part-*.parquet")
+    old_file.write_bytes(b"unreadable")
+    commit("b", 2, "né 5%")
+    commit("c", None, "007")
+    assert put(store, table, starting_version=1) == (2, 0)
+    messages = store.store.messages.orderBy("physical_offset").select("body_text", "flag", "tags")
+    assert messages.collect() == [("b", 2, "né 5%"), ("c", 0, "007")]
+
+
+@pytest.mark.slow
+def test_new_commits_of_a_table_with_column_mapping_are_put(
+    life: Callable[..., Life], tmp_path: Path
+) -> None:
+    store, table = life(), tmp_path / "table"
+    for body in "ab":
+        writer = store.store.spark.sql(f"SELECT 'T' AS topic, '{body}' AS body").write.format("delta")
+        writer.option("delta.columnMapping.mode", "name").mode("append").save(str(table))
+    assert put(store, table, starting_version=1) == (1, 0)
+    assert store.bodies() == ["b"]
