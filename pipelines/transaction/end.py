@@ -76,7 +76,6 @@ def ends_of(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
             F.col("topic") != HALF_TOPIC,
             F.format_string("it is in topic %s and is not a half message", "topic"),
         ),
-        F.when(is_late, F.lit("its check immunity has expired, so only check_transactions can end it")),
         F.when(
             F.col("producer_group").isNotNull() & ~F.col("producer_group").eqNullSafe(group),
             F.format_string(
@@ -102,6 +101,7 @@ def ends_of(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
             "violation",
             "origin",
             "due_ms",
+            is_late.alias("is_late"),
         )
     )
     # All records of a half message share its due time, so only that range of `parked` is read.
@@ -130,6 +130,12 @@ def ends_of(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
         )
     wanted = F.when(F.col("state") == "COMMIT", COMMIT).when(F.col("state") == "ROLLBACK", ROLLBACK)
     settled = F.col("settled_as")
+    # Only an open transaction can be ended too late. Repeating a request that was in time must stay a no-op.
+    too_late = F.when(
+        F.col("is_late") & settled.isNull(),
+        "its CHECK_IMMUNITY_TIME_IN_SECONDS has passed, so only check_transactions can commit or roll it back",
+    )
+    known = known.withColumn("violation", F.coalesce("violation", too_late))
     # If several requests refer to one half message, the first valid one wins and the rest are compared with it.
     good = known.withColumn("wanted", wanted).withColumn(
         "first_wanted",

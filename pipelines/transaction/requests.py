@@ -17,7 +17,15 @@ from commitlake.pipelines.rocketmq.properties import property_value
 from commitlake.pipelines.store.head import read_head
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.transaction.end import REQUEST_COLUMNS
-from commitlake.pipelines.transaction.halves import COMMIT, DISCARD, ROLLBACK, halves, settling_claims
+from commitlake.pipelines.transaction.halves import (
+    CHECK,
+    COMMIT,
+    DISCARD,
+    ROLL,
+    ROLLBACK,
+    halves,
+    settling_claims,
+)
 from commitlake.pipelines.transaction.state import TransactionState
 from commitlake.schemas import COMMITLOG
 
@@ -101,28 +109,40 @@ def _state_violation() -> Column:
     return F.when(~is_known, F.format_string(f"state is %s; expected one of {', '.join(STATES)}", given))
 
 
-def states_by_outcomes(checked: DataFrame, outcomes: DataFrame) -> DataFrame:
-    """Return the `physical_offset` and `state` of checked messages, from their first COMMIT or ROLLBACK outcome."""
-    properties = F.col("properties")
-    half = checked.select(
-        "physical_offset",
-        message_id().alias("id"),
-        property_value(properties, "UNIQ_KEY").alias("key"),
-        property_value(properties, "__transactionId__").alias("transaction"),
-        F.coalesce("origin_offset", "physical_offset").alias("origin"),
+def states_by_outcomes(snapshot: Snapshot, checked: DataFrame, outcomes: DataFrame) -> DataFrame:
+    """Return the `physical_offset` and `state` of checked messages, from their first COMMIT or ROLLBACK outcome.
+
+    Every check stores the message again under a new message id, so an outcome may use the id of any of its records.
+    """
+    earlier = (
+        settling_claims(snapshot)
+        .where(F.col("purpose").isin(CHECK, ROLL))
+        .groupBy("origin_offset")
+        .agg(F.collect_list("source_offset").alias("earlier_offsets"))
     )
-    origin_id = _with_offset(F.col("id"), F.col("origin"))
-    is_match = (
-        (F.col("unique_key") == F.col("key"))
-        | (F.col("transaction_id") == F.col("transaction"))
-        | (F.upper("message_id") == F.col("id"))
-        | (F.upper("message_id") == origin_id)
+    offsets = F.concat(F.array("physical_offset", "origin_offset"), F.coalesce("earlier_offsets", F.array()))
+    message_ids = _identifiers(
+        property_value(F.col("properties"), "UNIQ_KEY"),
+        property_value(F.col("properties"), "__transactionId__"),
+        F.transform(offsets, lambda offset: _with_offset(F.col("id"), offset)),
     )
+    outcome_ids = _identifiers(F.col("unique_key"), F.col("transaction_id"), F.array(F.upper("message_id")))
+    decided = outcomes.where(F.col("state") != "UNKNOWN").select("request", "state", outcome_ids)
     return (
-        half.join(F.broadcast(outcomes.where(F.col("state") != "UNKNOWN")), is_match)
+        checked.withColumn("id", message_id())
+        .join(earlier, "origin_offset", "left")
+        .select("physical_offset", message_ids)
+        .join(F.broadcast(decided), "identifier")
         .groupBy("physical_offset")
         .agg(F.min_by("state", "request").alias("state"))
     )
+
+
+def _identifiers(unique_key: Column, transaction_id: Column, message_ids: Column) -> Column:
+    """Explode a message's ids into one join key, `identifier`. Joining on an OR of them would compare all row pairs."""
+    keys = F.array(F.concat(F.lit("key:"), unique_key), F.concat(F.lit("transaction:"), transaction_id))
+    ids = F.transform(message_ids, lambda each: F.concat(F.lit("id:"), each))
+    return F.explode(F.concat(keys, ids)).alias("identifier")
 
 
 def requests_by_states(spark: SparkSession, states: pa.Table, from_check: bool) -> DataFrame | None:

@@ -41,7 +41,7 @@ class StateSource:
         """Look up uncommitted messages and return `physical_offset`, `state` and `error`. Unlisted ones are omitted."""
         if isinstance(self.lookup, DataFrame):
             return (
-                states_by_outcomes(halves, self.lookup)
+                states_by_outcomes(context.store.snapshot(), halves, self.lookup)
                 .withColumn("error", F.lit(None).cast("string"))
                 .toArrow()
             )

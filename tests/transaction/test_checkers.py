@@ -96,6 +96,26 @@ def test_half_messages_can_be_resolved_after_retention(life: Callable[..., Life]
 
 
 @pytest.mark.slow
+def test_outcomes_match_any_id_of_a_message(life: Callable[..., Life]) -> None:
+    store, keys = life(), ["first-id", "later-id", "key", "transaction"]
+    store.put(B, *map(half, [*keys, "unlisted"]))
+    assert check_transactions(context_of(store, B + 7_000), outcomes=store.input()).unknown == 5
+    records = store.by_key("first-id")[0], store.by_key("later-id")[1]
+    outcomes = store.input(
+        *[
+            {"message_id": message_id_of(row.store_host, row.physical_offset), "state": "COMMIT"}
+            for row in records
+        ],
+        {"unique_key": "key", "state": "COMMIT"},
+        {"transaction_id": "key", "state": "ROLLBACK"},
+        {"transaction_id": "transaction", "state": "COMMIT"},
+        {"message_id": "unlisted", "state": "COMMIT"},
+    )
+    result = check_transactions(context_of(store, B + 40_000), outcomes=outcomes)
+    assert (committed(store), result.unknown) == (keys, 1)
+
+
+@pytest.mark.slow
 def test_local_transaction_receives_its_argument(life: Callable[..., Life]) -> None:
     store = life()
     result = put_messages(

@@ -502,6 +502,8 @@ def test_an_end_is_refused_once_the_immunity_is_over(life: Callable[..., Life]) 
     ]
     assert store.job("end_transactions", B + 60_000, "--input", ends[0]).result["committed"] == 1
     assert store.job("end_transactions", B + 60_001, "--input", ends[1]).result["refused"] == 1
+    repeated = store.job("end_transactions", B + 60_001, "--input", ends[0]).result
+    assert (repeated["committed"], repeated["refused"]) == (0, 0)
 
 
 @pytest.mark.slow
