@@ -108,7 +108,12 @@ def kill_when(process: "subprocess.Popen[str]", happens: Path, count: int, with_
 
     with_jvm  the whole group; else Python alone, whose JVM may go on and commit
     """
-    _wait_until(process, lambda: _matching(happens) >= count)
+    kill_once(process, lambda: _matching(happens) >= count, with_jvm)
+
+
+def kill_once(process: "subprocess.Popen[str]", condition: Callable[[], bool], with_jvm: bool) -> None:
+    """Send SIGKILL as soon as the condition holds. Fails the test if the process exits first."""
+    _wait_until(process, condition)
     _kill(process, with_jvm)
 
 

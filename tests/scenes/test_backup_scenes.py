@@ -14,7 +14,7 @@ from commitlake.pipelines.store.store import Store
 from commitlake.schemas import COMMITLOG
 from tests.consume.listeners import Listeners
 from tests.life import B, Life
-from tests.scenes.processes import kill_when, start
+from tests.scenes.processes import kill_once, start
 
 WRITER = """
 from itertools import count
@@ -64,7 +64,7 @@ def test_backups_beside_busy_writers_are_stores(
                 time.sleep(0.2)
             if backups == 1:  # one that is killed while it copies, wherever it is by then
                 killed = start("backup", "--store", store.store.uri, "--to", to)
-                kill_when(killed, to / "_backup.json", 1, with_jvm=True)
+                kill_once(killed, lambda: '"copying"' in (to / "_backup.json").read_text(), with_jvm=True)
             appends = store.job("backup", B, "--to", to).result["append_seq"]
         assert all(writer.poll() is None for writer in writers)
     finally:

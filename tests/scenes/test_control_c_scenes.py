@@ -98,7 +98,7 @@ def test_control_c_in_a_commit_waits_for_it_and_keeps_the_lock(
     status, said = end(put.process)
     assert status == 1
     assert "Ctrl-C again" in said
-    assert "error: put_messages was interrupted" in said
+    assert '"error_code": "INTERRUPTED"' in said
     assert "Traceback" not in said
     assert put.put_again()["already"] == 4
     put.expect_each_once()
@@ -121,6 +121,6 @@ def test_a_second_control_c_ends_the_process_and_the_lock_is_the_jvms_to_its_end
     assert put.versions_while_another_holds_the_lock() == {before}
     status, said = end(put.process)
     assert status == 1
-    assert "error: put_messages was interrupted" in said
+    assert '"error_code": "INTERRUPTED"' in said
     assert put.put_again()["appended"] == 4
     put.expect_each_once()

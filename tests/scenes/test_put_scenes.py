@@ -77,7 +77,7 @@ def test_control_c_ends_a_put_with_one_sentence(new_store: Callable[..., Store],
     status, said = end(process)
     assert status == 1
     assert '"job": "put_messages", "status": "failed"' in said
-    assert "error: put_messages was interrupted; completed commits are kept and it is safe to retry" in said
+    assert '"error_code": "INTERRUPTED"' in said
     assert "Traceback" not in said
 
 
