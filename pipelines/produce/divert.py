@@ -472,7 +472,9 @@ def _half_violations(source: Input) -> list[Column]:
     return [
         F.when(
             F.col("is_half") & waits,
-            F.lit("a transactional message cannot be delayed or timed; its real topic would be lost"),
+            F.lit(
+                "a transactional message cannot be delayed or timed; remove its schedule or set transaction to false"
+            ),
         ),
         F.when(
             F.col("is_half") & group.isNull(),

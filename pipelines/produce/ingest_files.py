@@ -43,7 +43,7 @@ def ingest_files(
         raise BadInput(
             f"Files changed after they were put: {_describe([files[name].name for name in changed])}. Nothing was "
             "written. Restore or remove them and deliver new messages in new files. To put a changed file again in full, "
-            "rename it or pass a new --batch-id.",
+            "rename it.",
             code="INGESTED_FILE_CHANGED",
         )
     if touched:
