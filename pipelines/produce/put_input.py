@@ -8,6 +8,7 @@ from typing import Any
 
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.body_schemas.versions import SchemaHistory
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.inputs.files import InputListing
 from commitlake.pipelines.inputs.messages import open_input
@@ -55,6 +56,7 @@ class PutOptions:
     compression: Codec = Codec.zlib
     split_batches: bool = False
     hook: Any = None
+    body_schemas: Mapping[str, SchemaHistory] | None = None
 
     @property
     def selects(self) -> bool:
@@ -131,6 +133,7 @@ def put_input(
         needs_sharding_key=options.selector == "hash",
         multi_tag_topics=topics.multi_tag,
         new_are_multi_tag=topics.new_are_multi_tag,
+        body_schemas=options.body_schemas,
     )
     with ExitStack() as cleanup:
         with spark_thread_pool(context.spark) as thread, context.progress("counting", None, "rows"):
