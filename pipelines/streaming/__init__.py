@@ -1,0 +1,1 @@
+"""Topics as Structured Streaming sources."""
