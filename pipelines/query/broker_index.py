@@ -24,7 +24,7 @@ from commitlake.schemas import COMMITLOG, MESSAGE_INDEX
 
 MAX_TIMESTAMP = 2**63 - 1
 # maxMsgsNumBatch: the broker's upper limit on results.
-MOST_MESSAGES = 64
+MAX_BROKER_RESULTS = 64
 
 
 @dataclass(frozen=True)
@@ -47,7 +47,7 @@ class IndexFileRange:
     previous_end_timestamp: int
 
     def overlaps(self, begin: int, end: int) -> bool:
-        """Return whether a broker searches this file for the time window."""
+        """Return whether a RocketMQ broker would search this index file for messages stored from `begin` to `end`."""
         holds_begin = self.begin_timestamp <= begin <= self.end_timestamp
         holds_end = self.begin_timestamp <= end <= self.end_timestamp
         return holds_begin or holds_end or (begin < self.begin_timestamp and end > self.end_timestamp)
@@ -70,7 +70,7 @@ def broker_messages_by_key(
     key: str,
     begin: int = 0,
     end: int = MAX_TIMESTAMP,
-    limit: int = MOST_MESSAGES,
+    limit: int = MAX_BROKER_RESULTS,
 ) -> Answer:
     """Find the newest `limit` messages with the key's hash, sorted by physical offset.
 
@@ -78,9 +78,9 @@ def broker_messages_by_key(
     """
     expect_topic(snapshot, topic)
     entries = _entries(snapshot)
-    items_in_a_file = int(snapshot.store.settings["maxIndexNum"]) - 1  # item 0 of a file is never used
-    files, items = _files_and_items(snapshot, entries, key_hash(topic, key), items_in_a_file)
-    most = min(limit, MOST_MESSAGES)
+    items_per_file = int(snapshot.store.settings["maxIndexNum"]) - 1  # item 0 of a file is never used
+    files, items = _files_and_items(snapshot, entries, key_hash(topic, key), items_per_file)
+    most = min(limit, MAX_BROKER_RESULTS)
     found = query(files, items, begin, end, most)
     offsets = [(item.physical_offset,) for item in found]
     chosen = frame_of(snapshot.store.spark, offsets, "physical_offset long")
@@ -126,20 +126,20 @@ class IndexItemRange:
 
 
 def _files_and_items(
-    snapshot: Snapshot, entries: DataFrame, hash_of_key: int, items_in_a_file: int
+    snapshot: Snapshot, entries: DataFrame, hash_of_key: int, items_per_file: int
 ) -> tuple[list[IndexFileRange], list[IndexItem]]:
     """Reconstruct a broker's key index files, oldest first, and list the entries that match the key's hash."""
-    messages = _matches_and_boundaries(entries, hash_of_key, items_in_a_file)
-    return _files(messages, items_in_a_file), [
+    messages = _matches_and_boundaries(entries, hash_of_key, items_per_file)
+    return _files(messages, items_per_file), [
         item
         for message in messages
         if message.hits
-        for item in _items(snapshot, message, hash_of_key, items_in_a_file)
+        for item in _items(snapshot, message, hash_of_key, items_per_file)
     ]
 
 
 def _matches_and_boundaries(
-    entries: DataFrame, hash_of_key: int, items_in_a_file: int
+    entries: DataFrame, hash_of_key: int, items_per_file: int
 ) -> list[IndexItemRange]:
     """Collect the messages needed to simulate a key lookup: hash matches, and those that start or end an index file.
 
@@ -150,7 +150,7 @@ def _matches_and_boundaries(
     before, segments, numbered = 0, sorted(counts.collect()), []
     for segment in segments:
         following = before + segment["items"]
-        has_border = (following - 1) // items_in_a_file != (before - 1) // items_in_a_file or segment in (
+        has_border = (following - 1) // items_per_file != (before - 1) // items_per_file or segment in (
             segments[0],
             segments[-1],
         )
@@ -174,7 +174,7 @@ def _matches_and_boundaries(
         .withColumn("end_number", end_number)
         .withColumn("first_number", F.col("end_number") - F.col("items"))
     )
-    size = F.lit(items_in_a_file)
+    size = F.lit(items_per_file)
     begins_file = F.floor((F.col("end_number") - 2) / size) * size + 1 >= F.col("first_number")
     ends_file = F.floor((F.col("end_number") - 1) / size) * size >= F.col("first_number")
     is_last = F.col("end_number") == before + 1
@@ -185,20 +185,20 @@ def _matches_and_boundaries(
     )
 
 
-def _files(messages: Sequence[IndexItemRange], items_in_a_file: int) -> list[IndexFileRange]:
+def _files(messages: Sequence[IndexItemRange], items_per_file: int) -> list[IndexFileRange]:
     """Compute each key index file's time range from the messages that have its first and last entry."""
     times = {number: message.store_timestamp for message in messages for number in message.numbers()}
     last_number = max(times, default=0)
     files: list[IndexFileRange] = []
-    for first in range(1, last_number + 1, items_in_a_file):
-        last = min(first + items_in_a_file - 1, last_number)
+    for first in range(1, last_number + 1, items_per_file):
+        last = min(first + items_per_file - 1, last_number)
         previous_end = files[-1].end_timestamp if files else 0
         files.append(IndexFileRange(first, last + 1, times[first], times[last], previous_end))
     return files
 
 
 def _items(
-    snapshot: Snapshot, message: IndexItemRange, hash_of_key: int, items_in_a_file: int
+    snapshot: Snapshot, message: IndexItemRange, hash_of_key: int, items_per_file: int
 ) -> list[IndexItem]:
     """List those of a message's key index entries that match the searched hash.
 
@@ -206,7 +206,7 @@ def _items(
     broker's indexing order: UNIQ_KEY, then the words of KEYS.
     """
     numbers = list(message.numbers())
-    files = {(number - 1) // items_in_a_file for number in (numbers[0] - 1, *numbers)}
+    files = {(number - 1) // items_per_file for number in (numbers[0] - 1, *numbers)}
     if len(files) > 1:
         row = (
             messages_at_offset(snapshot, message.physical_offset)

@@ -10,9 +10,9 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.election.replicas import election
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.query.broker_index import MAX_TIMESTAMP, MOST_MESSAGES, broker_messages_by_key
+from commitlake.pipelines.query.broker_index import MAX_BROKER_RESULTS, MAX_TIMESTAMP, broker_messages_by_key
 from commitlake.pipelines.query.consumers import consumer_status
-from commitlake.pipelines.query.lineage import copies_of, with_brokers_copies
+from commitlake.pipelines.query.lineage import copies_of, with_imported_history
 from commitlake.pipelines.query.lookup import (
     message_at,
     message_by_id,
@@ -36,7 +36,7 @@ from commitlake.pipelines.views.read import read_view
 
 
 class QueryKind(StrEnum):
-    """What a query looks up."""
+    """The lookups and status reports that the `query` command offers."""
 
     by_id = "by-id"
     by_key = "by-key"
@@ -61,7 +61,7 @@ NOT_MESSAGES = (
 
 
 class BoundaryOption(StrEnum):
-    """Which message by-time selects: the first at or after the time, or the last at or before it."""
+    """Whether a lookup by time selects the first message at or after that time, or the last at or before it."""
 
     first_not_older = "lower"
     last_not_newer = "upper"
@@ -105,7 +105,7 @@ class QueryRequest:
 
     @property
     def row_limit(self) -> int | None:
-        """The most rows to return: `--limit` or, for a key lookup without it, `--max`."""
+        """The maximum number of result rows: `--limit` or, for a key lookup without it, `--max`."""
         return self.max if self.limit is None and self.kind == QueryKind.by_key else self.limit
 
     def answer(self, snapshot: Snapshot) -> Answer:
@@ -119,7 +119,7 @@ class QueryRequest:
         return [getattr(self, name) for name in names]
 
     def expect_alone(self, name: str, *others: str) -> None:
-        """Raise BadInput if one of `others`, which conflict with the option `name`, is set."""
+        """Raise BadInput if the option `name` is combined with any of the options `others`."""
         if conflicting := self._given(*others):
             raise BadInput(
                 f"query {self.kind} takes {_flag(name)} or {conflicting[0]}, not both",
@@ -151,7 +151,7 @@ def _by_key(snapshot: Snapshot, request: QueryRequest) -> Answer:
         return messages_by_key(snapshot, topic, key, request.begin, request.end)
     begin = 0 if request.begin is None else request.begin
     end = MAX_TIMESTAMP if request.end is None else request.end
-    most = _first(request.limit, request.max, MOST_MESSAGES)
+    most = _first_not_none(request.limit, request.max, MAX_BROKER_RESULTS)
     return broker_messages_by_key(snapshot, topic, key, begin, end, most)
 
 
@@ -195,7 +195,7 @@ def _pull(snapshot: Snapshot, request: QueryRequest) -> Answer:
     return pull(snapshot, topic, queue_id, offset, most)
 
 
-def _of_queues(snapshot: Snapshot, request: QueryRequest, view: str) -> tuple[DataFrame, bool]:
+def _read_queue_view(snapshot: Snapshot, request: QueryRequest, view: str) -> tuple[DataFrame, bool]:
     """Read `topic_status` or `consumer_progress`, and report whether it reflects every message in the log."""
     if request.as_of is None:
         return read_view(snapshot, view), is_up_to_date(snapshot)
@@ -203,7 +203,7 @@ def _of_queues(snapshot: Snapshot, request: QueryRequest, view: str) -> tuple[Da
     return read_view(past, view), was_up_to_date(past)
 
 
-def _of_topic(snapshot: Snapshot, request: QueryRequest, rows: DataFrame) -> DataFrame:
+def _filter_by_topic(snapshot: Snapshot, request: QueryRequest, rows: DataFrame) -> DataFrame:
     if request.topic is None:
         return rows
     expect_topic(snapshot, request.topic)
@@ -211,16 +211,16 @@ def _of_topic(snapshot: Snapshot, request: QueryRequest, rows: DataFrame) -> Dat
 
 
 def _topic_status(snapshot: Snapshot, request: QueryRequest) -> Answer:
-    rows, complete = _of_queues(snapshot, request, "topic_status")
-    rows = _of_topic(snapshot, request, rows).orderBy("topic", "queue_id")
+    rows, complete = _read_queue_view(snapshot, request, "topic_status")
+    rows = _filter_by_topic(snapshot, request, rows).orderBy("topic", "queue_id")
     if request.queue_id is not None:
         rows = rows.where(F.col("queue_id") == request.queue_id)
     return Answer(rows, complete)
 
 
 def _consumer_progress(snapshot: Snapshot, request: QueryRequest) -> Answer:
-    rows, complete = _of_queues(snapshot, request, "consumer_progress")
-    rows = _of_topic(snapshot, request, rows).orderBy("group", "topic", "queue_id")
+    rows, complete = _read_queue_view(snapshot, request, "consumer_progress")
+    rows = _filter_by_topic(snapshot, request, rows).orderBy("group", "topic", "queue_id")
     if request.group is not None:
         rows = rows.where(F.col("group") == request.group)
     return Answer(rows, complete)
@@ -228,7 +228,9 @@ def _consumer_progress(snapshot: Snapshot, request: QueryRequest) -> Answer:
 
 def _consumer_status(snapshot: Snapshot, request: QueryRequest) -> Answer:
     (group,) = request.need("group")
-    return Answer(_of_topic(snapshot, request, consumer_status(snapshot, group)), is_up_to_date(snapshot))
+    return Answer(
+        _filter_by_topic(snapshot, request, consumer_status(snapshot, group)), is_up_to_date(snapshot)
+    )
 
 
 def _trace(snapshot: Snapshot, request: QueryRequest) -> Answer:
@@ -238,11 +240,11 @@ def _trace(snapshot: Snapshot, request: QueryRequest) -> Answer:
     if is_message_id(key):
         by_id = message_by_id(snapshot, key).rows
         if not by_id.isEmpty():
-            return copies_of(snapshot, with_brokers_copies(snapshot, by_id))
+            return copies_of(snapshot, with_imported_history(snapshot, by_id))
     return copies_of(snapshot, rows_with_key(snapshot, key, request.topic))
 
 
-def _first(*given: int | None) -> int:
+def _first_not_none(*given: int | None) -> int:
     return next(value for value in given if value is not None)
 
 

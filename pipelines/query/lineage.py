@@ -14,7 +14,7 @@ from commitlake.schemas import COMMITLOG
 def copies_of(snapshot: Snapshot, messages: DataFrame) -> Answer:
     """Find the full history of the given messages in log order: originals, deliveries, retries and dead letters.
 
-    Imported rows have no lineage columns, so each is its own origin.
+    Rows imported from a RocketMQ broker do not point to their original; `with_imported_history` adds those.
     """
     origins = _origins(messages)
     rows = as_messages(snapshot.read(COMMITLOG))
@@ -22,16 +22,20 @@ def copies_of(snapshot: Snapshot, messages: DataFrame) -> Answer:
     return Answer(rows.where(is_origin | is_copy).orderBy("physical_offset"))
 
 
-def with_brokers_copies(snapshot: Snapshot, messages: DataFrame) -> DataFrame:
+def with_imported_history(snapshot: Snapshot, messages: DataFrame) -> DataFrame:
     """Add the retries and deliveries that a RocketMQ broker wrote for these messages, matching them by unique key."""
-    is_imported = F.col("append_id").startswith(IMPORT_PREFIX)
     first = messages_at_offsets(snapshot, _origins(messages)).where(
-        is_imported & F.col("unique_key").isNotNull()
+        F.col("append_id").startswith(IMPORT_PREFIX) & F.col("unique_key").isNotNull()
     )
     for row in first.select("unique_key").distinct().collect():
-        copies = rows_with_key(snapshot, row.unique_key, None)
-        messages = messages.unionByName(copies.where(is_imported & (F.col("unique_key") == row.unique_key)))
+        messages = messages.unionByName(imported_with_unique_key(snapshot, row.unique_key))
     return messages
+
+
+def imported_with_unique_key(snapshot: Snapshot, unique_key: str) -> DataFrame:
+    """Find the records that a RocketMQ broker wrote for one message. Only their unique key links them."""
+    is_imported = F.col("append_id").startswith(IMPORT_PREFIX)
+    return rows_with_key(snapshot, unique_key, None).where(is_imported & (F.col("unique_key") == unique_key))
 
 
 def _origins(messages: DataFrame) -> list[int]:

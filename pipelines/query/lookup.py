@@ -56,7 +56,7 @@ def message_by_id(snapshot: Snapshot, message_id: str) -> Answer:
 
 
 def messages_by_unique_key(snapshot: Snapshot, unique_key: str, topic: str | None = None) -> Answer:
-    """Find the messages with this UNIQ_KEY, newest first. Searches all topics by default."""
+    """Find the messages with this producer-generated id (UNIQ_KEY), newest first. Searches all topics by default."""
     if topic is not None:
         expect_topic(snapshot, topic)
     found = rows_with_key(snapshot, unique_key, topic).where(F.col("unique_key") == unique_key)
@@ -66,7 +66,7 @@ def messages_by_unique_key(snapshot: Snapshot, unique_key: str, topic: str | Non
 def messages_by_key(
     snapshot: Snapshot, topic: str, key: str, begin: int | None = None, end: int | None = None
 ) -> Answer:
-    """Find a topic's messages that have the key as UNIQ_KEY or as a word of KEYS, newest first.
+    """Find a topic's messages by one of their keys or by their producer-generated id, newest first.
 
     `begin` and `end` are inclusive store times in epoch milliseconds.
     """
@@ -125,7 +125,7 @@ def messages_at_offset(snapshot: Snapshot, physical_offset: int) -> DataFrame:
 
 
 def rows_with_key(snapshot: Snapshot, key: str, topic: str | None) -> DataFrame:
-    """Return the `messages` rows that have the key, whether indexed or not, unordered."""
+    """Find the messages with a key, in no particular order, including those that the key index does not cover yet."""
     followed = behind(snapshot, MESSAGE_INDEX)
     messages = as_messages(snapshot.read(COMMITLOG))
     # The index may still point into a truncated part of the log, so check the key on the message too.

@@ -24,7 +24,7 @@ UNKNOWN_TIME = -1
 
 @dataclass(frozen=True)
 class QueueFileRange:
-    """A consume queue file with the offsets [first_offset, end_offset)."""
+    """The queue offsets [first_offset, end_offset) that a RocketMQ broker would keep in one queue index file."""
 
     first_offset: int
     end_offset: int
@@ -38,7 +38,7 @@ def messages_from_time(
     boundary: Boundary = "lower",
     limit: int | None = None,
 ) -> Answer:
-    """Find the queue offset for a time, and up to `limit` + 1 messages from that offset."""
+    """Find the queue offset for a time, and read `limit` messages from there plus one that shows whether more exist."""
     queue = read_queue(snapshot, topic, queue_id)
     offset = offset_by_time(snapshot, queue, timestamp, boundary)
     end = queue.max_offset if limit is None else min(offset + limit + 1, queue.max_offset)
@@ -56,13 +56,13 @@ def offset_by_time(snapshot: Snapshot, queue: Queue, timestamp: int, boundary: B
         files = queue_files(queue, snapshot.store.settings.queue_file_bytes // CONSUME_QUEUE_UNIT_BYTES)
         chosen = choose_file(files, _times_at_ends(snapshot, queue, files), timestamp, boundary)
     if chosen is not None:
-        found = bisect(chosen, queue, _units(snapshot, queue, chosen), timestamp, boundary)
+        found = bisect(chosen, queue, _load_entries(snapshot, queue, chosen), timestamp, boundary)
     return min(max(found, queue.min_offset), queue.max_offset)
 
 
 @dataclass(frozen=True)
 class QueueFiles:
-    """The files of a consume queue. There is at least one, and all but the last are full.
+    """The fixed-size files into which a RocketMQ broker would split one queue's index. There is at least one.
 
     Attributes:
         starts: The first offset of each file.
@@ -77,7 +77,7 @@ class QueueFiles:
         return QueueFileRange(start, min(start + self.starts.step, self.end_offset))
 
 
-def queue_files(queue: Queue, units_in_a_file: int) -> QueueFiles:
+def queue_files(queue: Queue, entries_per_file: int) -> QueueFiles:
     """Compute how a broker would split a queue's offsets into fixed-size files. The queue must have had a message.
 
     >>> files = queue_files(Queue("t", 0, 5, 9, 0, True), 4)
@@ -87,7 +87,7 @@ def queue_files(queue: Queue, units_in_a_file: int) -> QueueFiles:
     # A broker keeps the last file even if all its messages have expired.
     first = min(queue.min_offset, queue.max_offset - 1)
     return QueueFiles(
-        range(first - first % units_in_a_file, queue.max_offset, units_in_a_file), queue.max_offset
+        range(first - first % entries_per_file, queue.max_offset, entries_per_file), queue.max_offset
     )
 
 
@@ -159,7 +159,7 @@ def bisect(
         elif units.time(middle) < 0:
             return 0
         elif units.time(middle) == timestamp:
-            return _end_of_run(units, middle, floor, ceiling, is_lower)
+            return _break_tie(units, middle, floor, ceiling, is_lower)
         elif units.time(middle) > timestamp:
             high, after = middle - 1, middle
         else:
@@ -167,7 +167,7 @@ def bisect(
     return after if is_lower else before
 
 
-def _end_of_run(units: QueueFileEntries, offset: int, floor: int, ceiling: int, is_lower: bool) -> int:
+def _break_tie(units: QueueFileEntries, offset: int, floor: int, ceiling: int, is_lower: bool) -> int:
     """Break a tie between adjacent messages with equal store times: the first for a lower bound, else the last."""
     step, end = (-1, floor) if is_lower else (1, ceiling)
     while offset != end and units.time(offset + step) == units.time(offset):
@@ -176,7 +176,7 @@ def _end_of_run(units: QueueFileEntries, offset: int, floor: int, ceiling: int, 
 
 
 def _times_at_ends(snapshot: Snapshot, queue: Queue, files: QueueFiles) -> dict[int, int]:
-    """Read the store times of each file's first and last entry, by queue offset."""
+    """Read the store times of the first and last message in each of a queue's index files, keyed by queue offset."""
     if len(files.starts) == 1:
         # Lower takes the last file anyway; upper takes it unless its first message is newer.
         ends = queue.entries(snapshot, files[0].first_offset, files[0].first_offset + 1)
@@ -191,7 +191,7 @@ def _times_at_ends(snapshot: Snapshot, queue: Queue, files: QueueFiles) -> dict[
     return {row.queue_offset: row.store_timestamp for row in ends.where(is_kept).collect()}
 
 
-def _units(snapshot: Snapshot, queue: Queue, file: QueueFileRange) -> QueueFileEntries:
+def _load_entries(snapshot: Snapshot, queue: Queue, file: QueueFileRange) -> QueueFileEntries:
     """Load the log offsets and store times of one consume queue file (300,000 entries by default) to the driver."""
     entry_count = file.end_offset - file.first_offset
     physical_offsets, times = [0] * entry_count, [UNKNOWN_TIME] * entry_count

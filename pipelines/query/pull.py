@@ -42,12 +42,12 @@ def pull(snapshot: Snapshot, topic: str, queue_id: int, offset: int, max_message
         status, next_offset = outside
         return _answer(nothing, queue, status, next_offset)
     end = min(offset + max_messages, queue.max_offset)
-    units = queue.entries(snapshot, offset, end)
-    counts, rows = _fetch(snapshot, units, queue.log_start)
+    entries = queue.entries(snapshot, offset, end)
+    counts, rows = _fetch(snapshot, entries, queue.log_start)
     rows = rows.orderBy("queue_offset")
     if counts.last is None:
-        units_in_a_file = snapshot.store.settings.queue_file_bytes // CONSUME_QUEUE_UNIT_BYTES
-        next_file = offset + units_in_a_file - offset % units_in_a_file
+        entries_per_file = snapshot.store.settings.queue_file_bytes // CONSUME_QUEUE_UNIT_BYTES
+        next_file = offset + entries_per_file - offset % entries_per_file
         # An inner batch spans several offsets but has one entry, so jumping to the next file could skip messages.
         following = queue.entries(snapshot, end).agg(F.min("queue_offset").alias("first")).first()
         assert following is not None
@@ -55,7 +55,7 @@ def pull(snapshot: Snapshot, topic: str, queue_id: int, offset: int, max_message
         lost = lost_in_queue(snapshot, topic, queue_id, offset, next_offset)
         return _answer(rows, queue, "OFFSET_FOUND_NULL", next_offset, lost)
     next_offset = counts.last + 1
-    # A gap is either a loss or an inner batch.
+    # Offsets without an entry were lost, or belong to a batch record that spans several offsets.
     has_gaps = counts.found < next_offset - offset
     lost = lost_in_queue(snapshot, topic, queue_id, offset, next_offset) if has_gaps else None
     return _answer(rows, queue, "FOUND" if counts.kept else "MESSAGE_WAS_REMOVING", next_offset, lost)
@@ -73,20 +73,20 @@ class _EntryCounts:
     kept: int
 
 
-def _fetch(snapshot: Snapshot, units: DataFrame, log_start: int) -> tuple[_EntryCounts, DataFrame]:
-    """Count the queue entries and look up the messages that they point to."""
-    few = few_rows(units)
+def _fetch(snapshot: Snapshot, entries: DataFrame, log_start: int) -> tuple[_EntryCounts, DataFrame]:
+    """Read the messages that the `consume_queue` rows in `entries` point to, and count how many have not expired."""
+    few = few_rows(entries)
     if few is not None:
         kept = [unit.physical_offset for unit in few if unit.physical_offset >= log_start]
         last = max((unit.queue_offset for unit in few), default=None)
         return _EntryCounts(last, len(few), len(kept)), messages_at_offsets(snapshot, kept)
     is_kept = F.col("physical_offset") >= log_start
-    (counts,) = units.agg(F.max("queue_offset"), F.count("*"), F.count_if(is_kept)).collect()
-    return _EntryCounts(*counts), messages_of(snapshot, units.where(is_kept))
+    (counts,) = entries.agg(F.max("queue_offset"), F.count("*"), F.count_if(is_kept)).collect()
+    return _EntryCounts(*counts), messages_of(snapshot, entries.where(is_kept))
 
 
 def status_outside(queue: Queue, offset: int) -> tuple[str, int] | None:
-    """Return a broker's status and next offset if the offset is out of bounds; otherwise None.
+    """Return RocketMQ's status and the offset to try next for a fetch outside the queue, or None if it is inside.
 
     >>> queue = Queue("t", 0, min_offset=10, max_offset=20, log_start=0, is_up_to_date=True)
     >>> [status_outside(queue, offset) for offset in (9, 10, 20, 21)]

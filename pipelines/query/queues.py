@@ -21,11 +21,11 @@ from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, Table
 
 @dataclass(frozen=True)
 class Queue:
-    """A queue with the readable offsets [min_offset, max_offset).
+    """One queue (partition) of a topic, in which consumers can read the offsets [min_offset, max_offset).
 
     Attributes:
         log_start: Log start offset in bytes. Entries that point below it refer to expired messages.
-        is_up_to_date: Whether the whole log is dispatched.
+        is_up_to_date: Whether every message in the log has been added to its queue.
     """
 
     topic: str
@@ -97,7 +97,7 @@ def is_up_to_date(snapshot: Snapshot) -> bool:
 
 
 def awaiting_dispatch(snapshot: Snapshot, topics: Collection[str] | None = None) -> int:
-    """Count the undispatched messages of these topics (default: all). Runs no Spark job if dispatch is up to date."""
+    """Count the messages of these topics (default: all) that are in the log but not yet visible to consumers."""
     followed = behind(snapshot, CONSUME_QUEUE)
     if followed is None:
         return 0
@@ -106,7 +106,7 @@ def awaiting_dispatch(snapshot: Snapshot, topics: Collection[str] | None = None)
 
 
 def dispatch_hint(messages: int, store_uri: str) -> str:
-    """Explain that undispatched messages are missing from the queues, and how to dispatch them."""
+    """Build the notice that consumers cannot read some stored messages until the `dispatch` job runs."""
     return (
         f"{plural(messages, 'message awaits', 'messages await')} dispatch and cannot be read from a queue yet; "
         f"run `commitlake dispatch --store {shlex.quote(store_uri)}`"

@@ -12,7 +12,7 @@ CellFormat = Literal["text", "count", "size", "moment", "seconds", "code", "line
 
 @dataclass(frozen=True)
 class Tile:
-    """A headline number. `query` names the query that produced it."""
+    """A headline number in the HTML report. `query` names the SQL query that produced it."""
 
     label: str
     value: str
@@ -39,7 +39,7 @@ class ReportColumn:
 
 @dataclass(frozen=True)
 class ReportTable:
-    """A sortable, filterable table. `note` reports truncation."""
+    """A sortable, filterable table in the HTML report. `note` tells the reader if rows were left out."""
 
     title: str
     columns: Sequence[ReportColumn]
@@ -72,7 +72,7 @@ def table(title: str, found: ReportRows, *columns: ReportColumn) -> ReportTable:
     """Build a table from a query's rows, with a note if they were truncated."""
     note = (
         f"Only the first {ROWS_SHOWN} rows are shown. Run the SQL without LIMIT for all."
-        if found.was_cut
+        if found.is_truncated
         else ""
     )
     return ReportTable(title, columns, found.rows, found.query.name, note)

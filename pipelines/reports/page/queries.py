@@ -42,7 +42,7 @@ class ReportRows:
         return self.rows[0]
 
     @property
-    def was_cut(self) -> bool:
+    def is_truncated(self) -> bool:
         """Whether the row limit may have truncated the result."""
         return len(self.rows) >= ROWS_SHOWN
 

@@ -15,7 +15,7 @@ from commitlake.pipelines.reports.page.charts import CONFIG
 from commitlake.pipelines.reports.page.overview import Overview
 
 # The chart bundle's only export.
-DRAW = "window.vegaEmbed = vegaEmbed;"
+CHART_EXPORT = "window.vegaEmbed = vegaEmbed;"
 
 
 def render(overview: Overview, version: str | None = None) -> str:
@@ -40,9 +40,11 @@ def prepare() -> None:
 def libraries() -> dict[str, str]:
     """Return the compressed JavaScript and CSS libraries by element id."""
     return {
-        "packed-charts": _packed(vl_convert.javascript_bundle(DRAW, vl_version=_vega_lite_version())),
-        "packed-tables": _packed(read_package_file("html/dt_bundle.js")),
-        "packed-table-style": _packed(read_package_file("html/dt_bundle.css")),
+        "packed-charts": _gzip_base64(
+            vl_convert.javascript_bundle(CHART_EXPORT, vl_version=_vega_lite_version())
+        ),
+        "packed-tables": _gzip_base64(read_package_file("html/dt_bundle.js")),
+        "packed-table-style": _gzip_base64(read_package_file("html/dt_bundle.css")),
     }
 
 
@@ -51,7 +53,7 @@ def _vega_lite_version() -> str:
     return ".".join(altair.SCHEMA_VERSION.lstrip("v").split(".")[:2])
 
 
-def _packed(text: str) -> str:
+def _gzip_base64(text: str) -> str:
     return base64.b64encode(gzip.compress(text.encode(), mtime=0)).decode()
 
 

@@ -92,7 +92,7 @@ def retention(found: Mapping[str, ReportRows], now_ms: int) -> Section:
         return Section("retention", "Retention", lead, queries)
     hours = settings["fileReservedTime"]
     rows = [{**row, "expires_ms": row["last_ms"] + hours * HOUR_MS} for row in segments.rows]
-    if not segments.was_cut:
+    if not segments.is_truncated:
         rows[-1]["expires_ms"] = None  # the active segment is never deleted
     old = [row for row in rows if row["expires_ms"] is not None and row["expires_ms"] <= now_ms]
     following = next((row["expires_ms"] for row in rows if row not in old), None)

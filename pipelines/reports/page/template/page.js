@@ -1,13 +1,13 @@
 "use strict";
 
 // Libraries are embedded gzip-compressed and loaded as modules.
-async function unpacked(id) {
+async function decompress(id) {
   const bytes = Uint8Array.from(atob(document.getElementById(id).textContent), (letter) => letter.charCodeAt(0));
   return new Response(new Blob([bytes]).stream().pipeThrough(new DecompressionStream("gzip"))).text();
 }
 
-async function loaded(id) {
-  const url = URL.createObjectURL(new Blob([await unpacked(id)], { type: "text/javascript" }));
+async function importEmbedded(id) {
+  const url = URL.createObjectURL(new Blob([await decompress(id)], { type: "text/javascript" }));
   try {
     return await import(url);
   } finally {
@@ -18,7 +18,7 @@ async function loaded(id) {
 async function drawCharts() {
   const figures = document.querySelectorAll("figure");
   if (figures.length === 0) return;
-  await loaded("packed-charts");
+  await importEmbedded("packed-charts");
   const config = JSON.parse(document.getElementById("chart-config").textContent);
   // Use Vega's expression interpreter, because the content security policy forbids eval.
   const options = { config, renderer: "svg", actions: false, ast: true };
@@ -30,9 +30,9 @@ async function sortAndFilterTables() {
   const tables = document.querySelectorAll("table.display");
   if (tables.length === 0) return;
   const style = document.createElement("style");
-  style.textContent = await unpacked("packed-table-style");
+  style.textContent = await decompress("packed-table-style");
   document.head.prepend(style); // first, so that the report's styles override it
-  const { ITable } = await loaded("packed-tables");
+  const { ITable } = await importEmbedded("packed-tables");
   const isLive = "version" in document.body.dataset;
   for (const table of tables) {
     const rows = Number(table.dataset.rows);
@@ -53,14 +53,14 @@ async function sortAndFilterTables() {
   }
 }
 
-function followDarkness() {
+function syncColorScheme() {
   const dark = matchMedia("(prefers-color-scheme: dark)");
   const show = () => document.documentElement.classList.toggle("dark", dark.matches);
   dark.addEventListener("change", show);
   show();
 }
 
-function showTheQueryOfTheAddress() {
+function revealLinkedQuery() {
   const query = location.hash && document.getElementById(decodeURIComponent(location.hash.slice(1)));
   const folded = query && query.closest("details");
   if (!folded) return;
@@ -68,7 +68,7 @@ function showTheQueryOfTheAddress() {
   query.scrollIntoView();
 }
 
-function copyOnDemand() {
+function enableCopyButtons() {
   document.addEventListener("click", async (event) => {
     const button = event.target.closest("button.copy");
     if (!button) return;
@@ -85,7 +85,7 @@ function copyOnDemand() {
   });
 }
 
-function followTheServer() {
+function pollForNewVersion() {
   const shown = document.body.dataset.version;
   if (shown === undefined) return;
   const state = document.getElementById("live");
@@ -102,12 +102,12 @@ function followTheServer() {
   }, 2000);
 }
 
-followDarkness();
-copyOnDemand();
-followTheServer();
-addEventListener("hashchange", showTheQueryOfTheAddress);
+syncColorScheme();
+enableCopyButtons();
+pollForNewVersion();
+addEventListener("hashchange", revealLinkedQuery);
 Promise.allSettled([drawCharts(), sortAndFilterTables()]).then((results) => {
   for (const failed of results.filter((result) => result.status === "rejected")) console.error(failed.reason);
   document.body.classList.add("ready");
-  showTheQueryOfTheAddress();
+  revealLinkedQuery();
 });
