@@ -7,7 +7,6 @@ from typing import Annotated, Any
 import typer
 
 from commitlake.jobs.launch.job import job, main
-from commitlake.jobs.launch.live_page import LivePage
 from commitlake.jobs.launch.options import ReplicaOption
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import BadInput
@@ -22,7 +21,10 @@ def report(
         Path | None, typer.Option(metavar="FILE", help="The HTML file to write. It works offline.")
     ] = None,
     watch: Annotated[
-        bool, typer.Option("--watch", help="Serve the report on localhost and refresh it until Ctrl-C.")
+        bool,
+        typer.Option(
+            "--watch", help="Serve a refreshing report and message search on localhost until Ctrl-C."
+        ),
     ] = False,
     port: Annotated[
         int, typer.Option(min=0, max=65_535, help="The port for --watch. 0 picks a free one.")
@@ -39,10 +41,14 @@ def report(
 
 
 def _watch(run: Run, out: Path | None, replica: str | None, port: int, every: float) -> dict[str, Any]:
-    """Serve the report until Ctrl-C. If a refresh fails, the previous version stays up."""
+    """Serve the report and message search until Ctrl-C. If a refresh fails, the previous report stays up."""
+    # Only --watch needs Flask.
+    from commitlake.jobs.launch.live_page import LivePage
+    from commitlake.pipelines.search.routes import search_routes
+
     counts = {"out": None if out is None else str(out), "bytes": 0, "pages": 0}
     try:
-        with LivePage(port) as live:
+        with LivePage(port, search_routes(run, replica)) as live:
             while True:
                 started = time.monotonic()
                 try:

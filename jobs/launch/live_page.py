@@ -1,82 +1,87 @@
-"""Loopback HTTP server for the live report."""
+"""The loopback HTTP server of `report --watch`."""
 
+import os
+import socket
 import threading
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from types import TracebackType
 from typing import Self
+
+from flask import Blueprint, Flask, Response, request
+from werkzeug.serving import WSGIRequestHandler, make_server
 
 from commitlake.pipelines.errors import BadInput
 
 LOOPBACK = "127.0.0.1"
 # Requests for other host names are rejected to prevent DNS rebinding.
-OWN_NAMES = (LOOPBACK, "localhost")
+ALLOWED_HOSTS = (LOOPBACK, "localhost")
 
 
 class LivePage:
     """Serves the report at `/` and its version at `/version`, which the page polls to know when to reload."""
 
-    def __init__(self, port: int) -> None:
-        """Bind the port. Raises BadInput if it is in use."""
+    def __init__(self, port: int, routes: Blueprint | None = None) -> None:
+        """Bind the port, or raise BadInput. Additional `routes` become available with the first report."""
         self.shown = 0
-        self._page = b""
+        self._page = ""
+        # Bind here, because Werkzeug exits the process if it cannot.
         try:
-            self._server = ThreadingHTTPServer((LOOPBACK, port), _handler_of(self))
+            listener = socket.create_server((LOOPBACK, port))
         except OSError as failure:
             raise BadInput(
-                f"cannot listen on {LOOPBACK}:{port} ({failure.strerror}); choose another --port, "
+                f"cannot listen on {LOOPBACK}:{port} ({os.strerror(failure.errno or 0)}); choose another --port, "
                 "or omit it to use a free one",
                 code="PORT_UNAVAILABLE",
             ) from failure
-        self._server.daemon_threads = True
-        self._thread = threading.Thread(target=self._server.serve_forever, daemon=True)
-
-    @property
-    def address(self) -> str:
-        return f"http://{LOOPBACK}:{self._server.server_port}/"
+        with listener:  # the server duplicates the socket
+            self.address = f"http://{LOOPBACK}:{listener.getsockname()[1]}/"
+            self._server = make_server(
+                LOOPBACK,
+                port,
+                self._app(routes),
+                threaded=True,
+                request_handler=_QuietHandler,
+                fd=listener.fileno(),
+            )
 
     @property
     def next_version(self) -> str:
         return str(self.shown + 1)
 
     def show(self, page: str) -> None:
-        """Replace the served page."""
-        self._page = page.encode()
+        """Replace the served report."""
+        self._page = page
         self.shown += 1
 
-    def answer(self, path: str) -> tuple[str, bytes] | None:
-        """Return the content type and body for a path, or None if the path is unknown."""
-        if path == "/version":
-            return "text/plain", str(self.shown).encode()
-        return ("text/html; charset=utf-8", self._page) if path == "/" else None
-
     def __enter__(self) -> Self:
-        self._thread.start()
+        threading.Thread(target=self._server.serve_forever, daemon=True).start()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._server.shutdown()
         self._server.server_close()
 
+    def _app(self, routes: Blueprint | None) -> Flask:
+        app = Flask(__name__, static_folder=None)
+        app.add_url_rule("/", "report", lambda: self._page)
+        app.add_url_rule("/version", "version", lambda: Response(str(self.shown), content_type="text/plain"))
+        if routes is not None:
+            app.register_blueprint(routes)
 
-def _handler_of(live: LivePage) -> type[BaseHTTPRequestHandler]:
-    class Handler(BaseHTTPRequestHandler):
-        def do_GET(self) -> None:
-            host = self.headers.get("Host", "").rpartition(":")[0]
-            found = live.answer(self.path.partition("?")[0]) if host in OWN_NAMES else None
-            if found is None:
-                self.send_error(404)
-                return
-            kind, content = found
-            self.send_response(200)
-            self.send_header("Content-Type", kind)
-            self.send_header("Content-Length", str(len(content)))
-            self.send_header("Cache-Control", "no-store")
-            self.end_headers()
-            self.wfile.write(content)
+        @app.before_request
+        def admit() -> Response | None:
+            if request.headers.get("Host", "").partition(":")[0] not in ALLOWED_HOSTS:
+                return Response("Not found", 404, mimetype="text/plain")
+            if request.blueprint is not None and not self.shown:  # the main thread is still starting Spark
+                return Response("commitlake is starting.", 503, {"Refresh": "2"}, mimetype="text/plain")
+            return None
 
-        def log_message(self, format: str, *arguments: object) -> None:
-            """Suppress the access log, which polling would flood."""
+        @app.after_request
+        def forbid_caching(response: Response) -> Response:
+            response.cache_control.no_store = True
+            return response
 
-    return Handler
+        return app
+
+
+class _QuietHandler(WSGIRequestHandler):
+    def log_request(self, code: int | str = "-", size: int | str = "-") -> None:
+        """Suppress the access log, which polling would flood."""

@@ -1,0 +1,1 @@
+"""Read-only message search in the browser, served by `report --watch`."""
