@@ -47,6 +47,7 @@ from commitlake.pipelines.reports.operation import report
 from commitlake.pipelines.retry.operation import send_back
 from commitlake.pipelines.retry.redrive_operation import redrive
 from commitlake.pipelines.store import store as tables
+from commitlake.pipelines.streaming.topic import stream_topic
 from commitlake.pipelines.transaction.operation import check_transactions, end_transactions
 
 
@@ -125,6 +126,38 @@ class Store(tables.Store):
     backup = OperationMethod(backup)
     replicate = OperationMethod(replicate)
     promote = OperationMethod(promote)
+
+    def stream(
+        self,
+        topic: str,
+        *,
+        filter: str | None = None,
+        filter_type: str = "TAG",
+        from_offset: int | None = None,
+        max_files_per_trigger: int | None = None,
+    ) -> DataFrame:
+        """Return a streaming DataFrame of a topic, with the columns of the `messages` view.
+
+        With a checkpoint, no message is repeated or skipped across restarts and compaction. The query fails if retention
+        or a log truncation deletes a message that it has not processed.
+
+        Args:
+            filter: Tags such as `a || b`, or a SQL92 expression over the message properties.
+            filter_type: `TAG` or `SQL92`.
+            from_offset: Skip messages below this physical offset. Default: start at the oldest retained message.
+            max_files_per_trigger: The most log files per micro-batch. With a limit, micro-batches may be out of log order.
+
+        Raises:
+            BadInput: If the topic does not exist or the filter is invalid.
+        """
+        return stream_topic(
+            self,
+            topic,
+            filter=filter,
+            filter_type=filter_type,
+            from_offset=from_offset,
+            max_files_per_trigger=max_files_per_trigger,
+        )
 
     def __getattr__(self, name: str) -> DataFrame:
         try:
