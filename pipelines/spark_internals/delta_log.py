@@ -229,6 +229,10 @@ class DeltaSnapshot:
         return str(self._snapshot.metadata().id())
 
     @property
+    def is_partitioned(self) -> bool:
+        return bool(self._snapshot.metadata().partitionColumns().nonEmpty())
+
+    @property
     def identity(self) -> tuple[str, int, int]:
         """Uniquely identifies this version, even if the directory is deleted and recreated."""
         return (self.table_id, self.version, self.last_commit_written_ms) if self.exists else ("", -1, 0)

@@ -336,6 +336,13 @@ def _(ground: Ground) -> None:
     assert len(ground.snapshot.table_id) == 36
 
 
+@check("delta_log.DeltaSnapshot.is_partitioned", "Metadata.partitionColumns")
+def _(ground: Ground) -> None:
+    partitioned = Ground(ground.spark, f"{ground.path}-is-partitioned")
+    partitioned.spread(ground.spark.range(2))
+    assert (ground.snapshot.is_partitioned, partitioned.snapshot.is_partitioned) == (False, True)
+
+
 @check("delta_log.DeltaSnapshot.identity", "LogSegment.lastCommitFileModificationTimestamp")
 def _(ground: Ground) -> None:
     assert ground.snapshot.identity[1:] == (0, ground.snapshot.last_commit_written_ms)
