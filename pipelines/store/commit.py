@@ -187,6 +187,7 @@ def save(store: Store, write: Write, newest: DeltaSnapshot | None, token: str) -
     if (
         newest
         and number
+        and write.repartition_by is None
         and write.partitions is not None
         and write.replace_where is not None
         and newest.replace_rows(rows, token, number, write.partitions, write.replace_where)
@@ -196,7 +197,10 @@ def save(store: Store, write: Write, newest: DeltaSnapshot | None, token: str) -
     writer = rows.write.format("delta").mode(mode).option("userMetadata", token)
     if number is not None:
         writer = writer.option("txnAppId", number[0]).option("txnVersion", number[1])
-    if is_whole:
+    if write.repartition_by is not None:
+        writer = writer.partitionBy(list(write.repartition_by))
+        writer = writer.options(overwriteSchema="true", partitionOverwriteMode="static")
+    elif is_whole:
         # Add the columns introduced after the table was created.
         writer = writer.option("mergeSchema", "true")
     elif write.replace_where is not None:

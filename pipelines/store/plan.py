@@ -41,6 +41,7 @@ class Write:
         planned: The expected contents, if known.
         partitions: If whole partitions are replaced, their values by column; empty for the whole table.
         all_groups_after: If `key` is set, the transaction version of the last write that covered all consumer groups.
+        repartition_by: If a replacement of the whole table changes its partitioning, the new partition columns.
     """
 
     table: Table
@@ -53,6 +54,7 @@ class Write:
     planned: PlannedContents | None = None
     partitions: Mapping[str, Sequence[str]] | None = None
     all_groups_after: int | None = None
+    repartition_by: tuple[str, ...] | None = None
 
     @property
     def number(self) -> int | None:

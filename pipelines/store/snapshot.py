@@ -81,6 +81,11 @@ class Snapshot:
         """Return a table property such as `delta.appendOnly`, or None if it is not set."""
         return self._pin(table).table_property(name)
 
+    def groups_share_file(self, table: Table) -> bool:
+        """Return whether a table that is normally partitioned by consumer group is unpartitioned, as in a mirror."""
+        pinned = self._pin(table)
+        return table.numbered_by == "group" and pinned.exists and not pinned.is_partitioned
+
     def table_id(self, table: Table) -> str:
         """Return the Delta table id, which changes if the table is recreated."""
         return self._pin(table).table_id
@@ -130,7 +135,7 @@ class Snapshot:
 
     def _small_rows(self, table: Table, where: Mapping[str, str]) -> DataFrame | None:
         files = self._small(table, where)
-        return None if files is None else self._read_files(table, files)
+        return None if files is None or self.groups_share_file(table) else self._read_files(table, files)
 
     def _all_rows(self, table: Table, where: Mapping[str, str]) -> DataFrame:
         rows = _with_all_columns(table, self._pin(table).read(self.store.spark))
@@ -151,7 +156,8 @@ class Snapshot:
         files = self._small(table, where)
         if files is not None:
             try:
-                return tuple(row for file in files for row in self._rows_of(table, file))
+                rows = (row for file in files for row in self._rows_of(table, file))
+                return tuple(row for row in rows if all(row[name] == where[name] for name in where))
             except (pa.ArrowException, OSError):
                 pass  # fall back to Spark, which reports damaged files in the usual way
         return tuple(self.read(table, **where).collect())
@@ -170,7 +176,11 @@ class Snapshot:
         listed = self.listed_files(table)
         if listed is None:
             return None
-        files = [file for file in listed if all(file.partition[name] == where[name] for name in where)]
+        files = [
+            file
+            for file in listed
+            if all(file.partition.get(name, value) == value for name, value in where.items())
+        ]
         is_small = len(files) <= MAX_DIRECT_FILES and sum(file.size for file in files) <= MAX_DIRECT_BYTES
         return files if is_small else None
 
@@ -301,6 +311,10 @@ class Snapshot:
             f"{quoted_name(column)} IN ({', '.join(map(text_literal, values))})"
             for column, values in partitions.items()
         )
+        if self.groups_share_file(table):
+            # Every write replaces the same file, so all writers must compete for one transaction version.
+            others = self.read(table).where(f"NOT ({where})")
+            return self.replace(table, others.unionByName(rows).coalesce(1), key=ALL_GROUPS)
         number, version = self.number(table, key), self.version(table)
         return Write(
             table,
