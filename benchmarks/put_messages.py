@@ -4,7 +4,8 @@
 
 The 300-byte messages are spread over 20 topics × 8 queues, then skewed with 90 % in one queue. The DataFrame reads the same
 Parquet files. The baseline appends to an identically partitioned Delta table at Parquet's default zstd level (3) and at the
-level in spark-conf (1). All variants alternate in one warm session.
+level in spark-conf (1). All variants alternate in one warm session. The Parquet put has a batch id, so it omits the file
+checksums and the journal commit of incremental ingestion.
 --small instead times a put of ten messages to logs of 50 and 1,000 appends.
 """
 
@@ -162,6 +163,8 @@ def main() -> None:
     arguments.add_argument("--warm-ups", type=int, default=WARM_UPS, help="at least 1")
     arguments.add_argument("--small", action="store_true", help="only the small appends: half an hour")
     options = arguments.parse_args()
+    if options.warm_ups < 1 and not options.small:
+        arguments.error("--warm-ups must be at least 1, because the first one supplies the baseline's rows")
     spark = session("benchmark")
     with tempfile.TemporaryDirectory(prefix="commitlake-bench-") as directory:
         if options.small:
@@ -172,8 +175,8 @@ def main() -> None:
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024
     print(f"peak memory of the Python driver: {peak:,.0f} MiB")
     print(
-        "bottleneck: Parquet encoding and zstd on all cores, as in the baseline. A put adds a counting pass and a second "
-        "commit; a DataFrame is also staged."
+        "bottleneck: Parquet encoding and zstd on all cores, as in the baseline. A put adds a counting pass; "
+        "a DataFrame is also staged and journaled."
     )
 
 
