@@ -25,6 +25,7 @@ InputPaths = str | os.PathLike[str] | Sequence[str | os.PathLike[str]]
 PartitionValues = Mapping[str, str | None]
 
 _DELTA_LOG = "_delta_log"
+_SINK_LOG = "_spark_metadata"
 _WILDCARD = re.compile(r"[*?\[{]")
 # Characters that a URI does not escape.
 _URI_SAFE = re.compile(r"[\w./:=@+,;-]*", re.ASCII)
@@ -103,6 +104,7 @@ def list_input(
     """List files, directories and globs, or one Delta table (at its latest version by default).
 
     Paths keep their order, and the files under each are sorted by name. A file that matches twice is listed once.
+    Files that a Structured Streaming file sink has not committed are omitted.
 
     Raises:
         BadInput: If a path does not exist, or a Delta table would be read as plain files.
@@ -119,11 +121,52 @@ def list_input(
             f"There is no Delta table at {', '.join(names)}; expected one directory that contains _delta_log.",
             code="INPUT_FORMAT_MISMATCH",
         )
+    files = _distinct_files(spark, names)
+    if committed := _committed_by_sink(spark, files):
+        # List again, because a file may still have been growing when it was listed, and been committed since.
+        files = [file for file in _distinct_files(spark, names) if not _is_uncommitted(file, committed)]
+    return InputListing(", ".join(names), tuple(files))
+
+
+def _distinct_files(spark: SparkSession, paths: Sequence[str]) -> list[InputFile]:
     files: dict[str, InputFile] = {}
-    for name in names:
-        for file in files_at(spark, name):
+    for path in paths:
+        for file in files_at(spark, path):
             files.setdefault(file.path, file)
-    return InputListing(", ".join(names), tuple(files.values()))
+    return list(files.values())
+
+
+def _committed_by_sink(spark: SparkSession, files: Sequence[InputFile]) -> dict[str, set[str]]:
+    """Find the Structured Streaming file sinks that hold any of the files, and return each one's committed file names.
+
+    The names contain a UUID. Unlike the full paths in a sink's log, they stay valid if its directory is moved.
+    """
+    committed = {}
+    for directory in {directory for file in files for directory in _possible_sinks(file)}:
+        log, system = hadoop_path(spark, directory + _SINK_LOG)
+        if system.exists(log):
+            uris = spark.read.text(directory, recursiveFileLookup=True).inputFiles()
+            committed[directory] = {uri.rpartition("/")[2] for uri in uris}
+    return committed
+
+
+def _possible_sinks(file: InputFile) -> set[str]:
+    """Return the directories that could be the output path of a Spark query that wrote this file."""
+    name = file.name.rpartition("/")[2]
+    if not name.startswith("part-"):
+        return set()
+    location = file.location
+    return {_without_partitions(location.removesuffix(name)), location.removesuffix(file.name)}
+
+
+def _is_uncommitted(file: InputFile, committed: Mapping[str, set[str]]) -> bool:
+    name = file.name.rpartition("/")[2]
+    return any(name not in committed[sink] for sink in _possible_sinks(file) if sink in committed)
+
+
+def _without_partitions(directory: str) -> str:
+    """Remove the trailing `NAME=VALUE` directories from a path."""
+    return re.sub(r"(?<=/)(?:[^/=]*+=[^/]*+/?)++\Z", "", directory)
 
 
 def input_digest(format: str, version: int | None, files: Sequence[InputFile], identity: str = "") -> str:
@@ -179,7 +222,7 @@ def _is_table(spark: SparkSession, path: str) -> bool:
 
 def _expect_no_table(spark: SparkSession, directory: str) -> None:
     """Raise BadInput if a directory is a Delta table or one of its partitions."""
-    table = re.sub(r"(?<=/)(?:[^/=]*+=[^/]*+/?)++\Z", "", directory)
+    table = _without_partitions(directory)
     if any(_has_delta_log(spark, each) for each in {directory, table}):
         raise _delta_as_files(table)
 

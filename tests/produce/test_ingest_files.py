@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.inputs.files import InputFile, files_at, input_digest
+from commitlake.pipelines.inputs.files import InputFile, files_at, input_digest, list_input
 from commitlake.pipelines.log.ingestions import JournalBatch, input_name, name_range
 from commitlake.pipelines.produce.fingerprints import fingerprints, scanned_checksums
 from commitlake.pipelines.produce.legacy_batches import legacy_file_batches
@@ -56,6 +56,37 @@ def test_touched_file_is_skipped_and_changed_file_is_rejected(
         assert put_error(store, landing) == "INGESTED_FILE_CHANGED"
     assert put(store, landing, batch_id="corrected") == (1, 0)
     assert store.bodies() == ["a", "longer"]
+
+
+@pytest.mark.slow
+def test_only_committed_files_of_a_streaming_sink_are_put(
+    life: Callable[..., Life], landing: Path, tmp_path: Path
+) -> None:
+    store, sink = life(), tmp_path / "sinks" / "my sink"
+    spark = store.store.spark
+
+    def stream(name: str) -> None:
+        arrive(landing, name)
+        writer = spark.readStream.json(str(landing), "topic string, body string").writeStream.trigger(
+            availableNow=True
+        )
+        writer.start(
+            str(sink), "parquet", partitionBy="topic", checkpointLocation=str(tmp_path / "checkpoint")
+        ).awaitTermination()
+
+    stream("a")
+    (written,) = sink.rglob("part-*")
+    shutil.copy(written, written.with_name("part-00000-failed-attempt.parquet"))
+    written.with_name("part-00001-in-progress.parquet").write_bytes(b"PAR1")
+    moved = shutil.copytree(sink, tmp_path / "day=1")
+    for path in (sink.parent, written.parent, sink / "*" / "*.parquet", moved):
+        assert [Path(file.name).name for file in list_input(spark, path).files] == [written.name]
+    (moved / "_spark_metadata" / "0").unlink()
+    assert list_input(spark, moved).files == ()
+    assert put(store, sink) == (1, 0)
+    stream("b")
+    assert put(store, sink) == (1, 1)
+    assert store.bodies() == ["a", "b"]
 
 
 @pytest.mark.slow
