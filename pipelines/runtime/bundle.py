@@ -5,6 +5,7 @@ import os
 import re
 import sys
 import tarfile
+import tomllib
 import zipfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -17,7 +18,7 @@ from packaging.utils import canonicalize_name
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.runtime.log_store_jar import BUNDLED_JAR, log_store_jar
 from commitlake.pipelines.runtime.profiles import parse_profile, resolve_paths
-from commitlake.pipelines.runtime.resources import PACKAGE, PROFILES
+from commitlake.pipelines.runtime.resources import HOME, IS_CHECKOUT, PACKAGE, PROFILES
 
 CODE, PACKAGES = "commitlake.zip", "commitlake-packages.tar.gz"
 CLUSTER_MANAGERS = ("standalone", "yarn", "kubernetes")
@@ -59,7 +60,7 @@ def required_packages(with_reports: bool, search_path: list[str]) -> dict[str, D
     """Return commitlake's transitive dependencies by name, except PySpark, which the cluster provides."""
     omitted = {"pyspark"} if with_reports else {"pyspark", *REPORT_PACKAGES}
     packages: dict[str, Distribution] = {}
-    pending = list(requires("commitlake") or [])
+    pending = _direct_requirements()
     while pending:
         requirement = Requirement(pending.pop())
         name = canonicalize_name(requirement.name)
@@ -75,6 +76,13 @@ def required_packages(with_reports: bool, search_path: list[str]) -> dict[str, D
         packages[name] = package
         pending += package.requires or []
     return dict(sorted(packages.items()))
+
+
+def _direct_requirements() -> list[str]:
+    if IS_CHECKOUT:  # An editable install's metadata lacks the dependencies added since it was installed.
+        project = tomllib.loads((HOME / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+        return list(project["dependencies"])
+    return list(requires("commitlake") or [])
 
 
 def write_code(path: Path) -> None:

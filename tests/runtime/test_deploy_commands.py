@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import sys
+from importlib.metadata import distribution
 from pathlib import Path
 
 import pyspark
@@ -11,7 +12,7 @@ import pytest
 
 from commitlake.jobs.launch.cli import JOBS
 from commitlake.pipelines.runtime import dag_files
-from commitlake.pipelines.runtime.bundle import required_packages, write_profile
+from commitlake.pipelines.runtime.bundle import required_packages, write_code, write_profile
 from commitlake.pipelines.runtime.profiles import parse_profile
 from commitlake.pipelines.runtime.sample import prepare_demo_directory
 from tests.conftest import PROJECT, run_job
@@ -61,9 +62,22 @@ def test_cluster_mode_does_not_name_this_interpreter(tmp_path: Path) -> None:
 
 def test_bundle_has_the_drivers_dependencies() -> None:
     names = required_packages(False, sys.path).keys()
-    assert names >= {"typer", "packaging", "rich", "pygments", "pyarrow", "delta-spark"}
+    assert names >= {"typer", "packaging", "rich", "pygments", "pyarrow", "delta-spark", "prometheus-client"}
     assert names.isdisjoint({"pyspark", "py4j", "great-expectations"})
     assert "great-expectations" in required_packages(True, sys.path)
+
+
+def test_jobs_import_with_only_the_bundled_packages(tmp_path: Path) -> None:
+    for package in (*required_packages(False, sys.path).values(), *map(distribution, ("pyspark", "py4j"))):
+        for name in {file.parts[0] for file in package.files}:
+            if not (tmp_path / name).exists():
+                (tmp_path / name).symlink_to(package.locate_file(name))
+    write_code(tmp_path / "code.zip")
+    jobs = {path.stem for path in (PROJECT / "jobs").glob("*.py") if '"__main__"' in path.read_text()}
+    imports = "\n".join(f"import commitlake.jobs.{job}" for job in sorted(jobs - {"validate", "report"}))
+    env = {"PYTHONPATH": f"{tmp_path}:{tmp_path}/code.zip"}
+    imported = subprocess.run([sys.executable, "-S", "-c", imports], env=env, capture_output=True, text=True)
+    assert imported.returncode == 0, imported.stderr
 
 
 def test_dag_upgrade_replaces_unedited_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
