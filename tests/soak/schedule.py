@@ -63,14 +63,22 @@ def _steps(options: SoakOptions) -> Iterator[Step]:
             Step(cycle, action, maintain_ms)
             for action in ("observe", "replicate", "maintain", "measure_heap")
         )
-        if _ends_a_month(options, cycle):
+        if cycle == options.cycles - 1:
+            yield Step(cycle, "vacuum", later_ms)
+        elif options.day_of(cycle) // 30 < options.day_of(cycle + 1) // 30:
             yield from (Step(cycle, action, later_ms) for action in ("vacuum", "validate", "report"))
         yield from (Step(cycle, "consume", later_ms, group) for group in other_groups(options, cycle))
         yield Step(cycle, "observe", later_ms)
-    # Every remaining timer and retry is due now. The put finds no new file.
-    for action in ("put", "run_cycle", "replicate", "observe_replica", "observe"):
-        yield Step(options.cycles, action, options.end_ms)
+    yield from _closing_steps(options)
 
 
-def _ends_a_month(options: SoakOptions, cycle: int) -> bool:
-    return cycle == options.cycles - 1 or options.day_of(cycle) // 30 < options.day_of(cycle + 1) // 30
+def _closing_steps(options: SoakOptions) -> Iterator[Step]:
+    """Deliver every remaining timer and retry, so that each message's fate can be checked.
+
+    Retention comes first. It deletes a segment only after the slave has the timers that the previous run moved out of it,
+    so a run of two cycles would otherwise delete nothing.
+    """
+    actions = ("replicate", "maintain", "put", "run_cycle", "consume", "replicate", "validate", "report")
+    for stage, action in enumerate((*actions, "observe_replica", "observe")):
+        group = other_groups(options, options.cycles)[0] if action == "consume" else None
+        yield Step(options.cycles, action, options.end_ms + stage * STAGE_MS, group)

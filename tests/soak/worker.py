@@ -44,6 +44,11 @@ class Simulation:
             # A killed JVM leaves its temporary files behind.
             "spark.local.dir": str(journal.directory / "spark"),
             "spark.sql.warehouse.dir": str(journal.directory / "warehouse"),
+            # Spark's history of 1,000 queries takes several cycles to fill, which would look like a leak.
+            "spark.sql.ui.retainedExecutions": "10",
+            "spark.ui.retainedJobs": "10",
+            "spark.ui.retainedStages": "10",
+            "spark.sql.ui.explainMode": "simple",
             "spark.databricks.delta.retentionDurationCheck.enabled": "false",
         }
         self.spark = session("commitlake soak", **settings | self.options.conf)
@@ -124,6 +129,8 @@ class Simulation:
         """
         for table in TABLES:
             log, files = hadoop_path(self.spark, f"{self.store}/{table.name}/_delta_log")
+            if not files.exists(log):
+                continue  # an optional table
             paths = {status.getPath().getName(): status.getPath() for status in files.listStatus(log)}
             versioned = sorted(name for name in paths if name[:20].isdigit())
             if checkpoints := [name[:20] for name in versioned if ".checkpoint." in name]:

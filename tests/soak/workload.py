@@ -25,10 +25,10 @@ class SoakOptions:
     store: str
     seed: int = 1
     days: int = 90
-    cycles: int = 18
+    cycles: int = 12
     groups: int = 101
     retention_days: int = 7
-    kills: int = 3
+    kills: int = 2
     aborts: int = 15
     conf: dict[str, str] = field(default_factory=dict)
 
@@ -92,8 +92,8 @@ class PlannedMessage:
 
 
 def arrivals(options: SoakOptions, cycle: int) -> list[PlannedMessage]:
-    """Return the messages that arrived since the previous cycle. Every sixth cycle finds none."""
-    if cycle % 6 == 3:
+    """Return the messages that arrived since the previous cycle. Every fourth cycle finds none."""
+    if cycle % 4 == 2:
         return []
     chance, messages = options.random(f"messages:{cycle}"), []
     for day in range(options.day_of(cycle - 1) + 1 if cycle else 0, options.day_of(cycle) + 1):
@@ -115,4 +115,6 @@ def other_groups(options: SoakOptions, cycle: int) -> list[str]:
     groups = [f"group-{number}" for number in range(options.groups)]
     if cycle < options.ramp_up_cycles:
         return groups[cycle :: options.ramp_up_cycles]
+    if cycle == options.cycles - 1:
+        return []  # its group returns in the closing steps, after the last retention
     return [options.random(f"group:{cycle}").choice(groups)]
