@@ -142,7 +142,7 @@ def ids_of_commits(store: Store, table: Table) -> list[str]:
 
 
 @pytest.mark.slow
-def test_whoever_records_a_groups_offsets_numbers_the_commit_by_the_group(
+def test_imports_version_all_groups_and_consumers_their_own(
     life: Callable[..., Life], listeners: Listeners
 ) -> None:
     store = life()
@@ -151,7 +151,7 @@ def test_whoever_records_a_groups_offsets_numbers_the_commit_by_the_group(
     consume(store, B, listeners.name("accept"), consumed=3)
     store.job("reset_offsets", B, "--group", "g", "--topic", "T", "--to-offset", 0)
     found = ids_of_commits(store.store, CONSUMER_OFFSETS)
-    assert (found[0], set(found[1:])) == ("consumer_offsets:h", {"consumer_offsets:g"})
+    assert (found[0], set(found[1:])) == ("consumer_offsets:*", {"consumer_offsets:g"})
 
 
 @pytest.mark.parametrize("is_old", [False, True])
