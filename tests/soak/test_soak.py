@@ -87,7 +87,7 @@ def check_short_soak(store: str, directory: Path, conf: dict[str, str]) -> None:
     # Two groups then exceed what Delta's checksum file lists, as more than 100 do by default.
     conf = conf | {"spark.databricks.delta.setTransactionsInCrc.maxAllowed": "1"}
     options = SoakOptions(
-        store, seed=2, days=14, cycles=2, groups=1, retention_days=4, kills=1, aborts=3, conf=conf
+        store, seed=76, days=14, cycles=2, groups=1, retention_days=4, kills=1, aborts=3, conf=conf
     )
     journal = Journal.create(directory, options)
     simulate(journal)
