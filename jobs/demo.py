@@ -24,6 +24,13 @@ TOUR = (
      "WHERE topic NOT LIKE 'rmq%' GROUP BY ALL ORDER BY messages DESC LIMIT 8\""),
     ("Write a self-contained HTML report.",
      "report --store {dir}/store --out {dir}/report.html"),
+    ("Infer a schema from a topic's JSON bodies.",
+     "topics --store {dir}/store infer-schema OrderTopic --out {dir}/orders.ddl"),
+    ("Record it, which gives the topic a typed view.",
+     "topics --store {dir}/store body-schema OrderTopic --schema {dir}/orders.ddl"),
+    ("Query the bodies' fields as columns.",
+     'sql --store {dir}/store "SELECT o.order, amount, reason, message.tags, message.store_time '
+     'FROM topic_OrderTopic o WHERE o.order > 9000 ORDER BY message.physical_offset"'),
 )  # fmt: skip
 
 NEXT_STEPS = """

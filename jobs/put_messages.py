@@ -27,6 +27,12 @@ def put_messages(
     input_: Annotated[list[str], INPUT_PATHS],
     batch_id: BatchId = None,
     on_bad: OnBad = "reject",
+    check_body: Annotated[
+        bool,
+        typer.Option(
+            "--check-body", help="Treat a row as invalid if its body does not fit its topic's schema."
+        ),
+    ] = False,
     dispatch: Annotated[
         bool, typer.Option("--dispatch", help="Dispatch afterwards, so that consumers see the messages.")
     ] = False,
@@ -90,6 +96,7 @@ def put_messages(
         input_,
         batch_id=batch_id,
         on_bad=on_bad,
+        check_body=check_body,
         dispatch=dispatch,
         starting_version=starting_version,
         skip_change_commits=skip_change_commits,

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from enum import StrEnum
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -10,10 +11,15 @@ from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.listings import list_groups, list_topics
 from commitlake.jobs.launch.output import Output
 from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.body_schemas import operation as schemas
+from commitlake.pipelines.body_schemas.versions import BodyFormat
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.metadata import operation
 from commitlake.pipelines.metadata.ignored import describe_ignored
+from commitlake.pipelines.query.out_file import expect_out_file
+from commitlake.pipelines.spark_internals.files import read_bytes
 from commitlake.pipelines.store.result import OperationResult
+from commitlake.pipelines.uris import local_path
 
 
 class TopicsAction(StrEnum):
@@ -25,6 +31,9 @@ class TopicsAction(StrEnum):
     update_group = "update-group"
     delete_group = "delete-group"
     list_groups = "list-groups"
+    body_schema = "body-schema"
+    infer_schema = "infer-schema"
+    delete_body_schema = "delete-body-schema"
 
 
 @job
@@ -79,9 +88,27 @@ def topics(
         int | None,
         typer.Option(min=0, help="Replica to read instead when the group lags far behind. Default: 1."),
     ] = None,
+    schema: Annotated[
+        str | None,
+        typer.Option(
+            metavar="FILE",
+            help="Schema for body-schema. JSON: Spark DDL or JSON Schema. Avro: an .avsc file. Protobuf: a descriptor set.",
+        ),
+    ] = None,
+    format: Annotated[BodyFormat | None, typer.Option(help="Encoding of the bodies. Default: json.")] = None,
+    message: Annotated[
+        str | None, typer.Option(metavar="TYPE", help="Protobuf message type, if the schema has several.")
+    ] = None,
+    sample: Annotated[
+        int | None,
+        typer.Option(metavar="N", help="Number of recent messages that infer-schema reads. Default: 1,000."),
+    ] = None,
+    out: Annotated[
+        str | None, typer.Option(metavar="FILE", help="Write the inferred schema to this local file.")
+    ] = None,
     output: Annotated[Output, typer.Option(help="Output format of list and list-groups.")] = Output.table,
 ) -> OperationResult:
-    """Create, update, delete and list topics and consumer groups."""
+    """Manage topics, consumer groups and the schemas of message bodies."""
     topic_options = _given(
         queues=queues,
         read_queues=read_queues,
@@ -105,6 +132,10 @@ def topics(
     )
     _expect_applicable(topic_options, action, TopicsAction.create, TopicsAction.update)
     _expect_applicable(group_options, action, TopicsAction.create_group, TopicsAction.update_group)
+    _expect_applicable(
+        _given(schema=schema, format=format, message=message), action, TopicsAction.body_schema
+    )
+    _expect_applicable(_given(sample=sample, out=out), action, TopicsAction.infer_schema)
     if action in (TopicsAction.list, TopicsAction.list_groups):
         if name:
             raise BadInput(f"{action} takes no name, found {name}", code="CONFLICTING_OPTIONS")
@@ -119,12 +150,41 @@ def topics(
             return operation.update_topic(run, name, **topic_options)
         case TopicsAction.delete:
             return operation.delete_topic(run, name)
+        case TopicsAction.body_schema:
+            return schemas.set_body_schema(
+                run, name, _read_schema(run, schema), **_given(format=format, message=message)
+            )
+        case TopicsAction.infer_schema:
+            return _infer_schema(run, name, sample, out)
+        case TopicsAction.delete_body_schema:
+            return schemas.delete_body_schema(run, name)
         case TopicsAction.create_group:
             return operation.create_group(run, name, **group_options)
         case TopicsAction.update_group:
             return operation.update_group(run, name, **group_options)
         case _:
             return operation.delete_group(run, name)
+
+
+def _read_schema(run: Run, file: str | None) -> bytes:
+    if file is None:
+        raise BadInput(
+            "body-schema needs --schema FILE. To see recorded schemas, query the table body_schemas",
+            code="MISSING_OPTION",
+        )
+    path = local_path(file)
+    try:
+        return read_bytes(run.spark, file) if path is None else Path(path).read_bytes()
+    except OSError as failure:
+        raise BadInput(f"cannot read the --schema file: {failure}", code="PATH_NOT_FOUND") from failure
+
+
+def _infer_schema(run: Run, topic: str, sample: int | None, out: str | None) -> schemas.InferSchemaResult:
+    file = None if out is None else expect_out_file(out)
+    result = schemas.infer_schema(run, topic, **_given(sample=sample))
+    if file is not None:
+        file.write_text(f"{result.schema}\n", encoding="utf-8")
+    return result
 
 
 def _list_topics(run: Run, output: Output) -> operation.ListTopicsResult:
@@ -150,8 +210,10 @@ def _given(**options: Any) -> dict[str, Any]:
 def _expect_applicable(options: Mapping[str, Any], action: TopicsAction, *accepting: TopicsAction) -> None:
     if options and action not in accepting:
         flags = ", ".join(f"--{option.replace('_', '-')}" for option in options)
+        verb = "do" if len(accepting) > 1 else "does"
         raise BadInput(
-            f"{action} does not accept {flags}; only {' and '.join(accepting)} do", code="CONFLICTING_OPTIONS"
+            f"{action} does not accept {flags}; only {' and '.join(accepting)} {verb}",
+            code="CONFLICTING_OPTIONS",
         )
 
 

@@ -8,6 +8,10 @@ from pyspark.sql import SparkSession
 
 from commitlake.pipelines.admin.cluster import ClusterSpec, open_stores
 from commitlake.pipelines.admin.create import make_tables
+from commitlake.pipelines.body_schemas.decoding import typed_view_sql
+from commitlake.pipelines.body_schemas.jars import enable_format
+from commitlake.pipelines.body_schemas.names import VIEW_PREFIX
+from commitlake.pipelines.body_schemas.topic_views import COMMENT_PREFIX, TopicViews
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.result import OperationResult
@@ -23,7 +27,7 @@ class RegisterResult(OperationResult):
 
     Attributes:
         tables: Store tables available in the database.
-        views: Store views available in the database.
+        views: Store views available in the database, including typed topic views.
     """
 
     tables: int
@@ -36,7 +40,7 @@ def register(
     """Add the tables and views to the session's catalog, for spark-sql, notebooks and BI tools.
 
     Idempotent: tables are external and are kept, views are replaced. Registered views are plain SQL, so their
-    `body_text` is NULL for compressed messages.
+    `body_text` is NULL for compressed messages. Run it again after changing a body schema.
 
     Args:
         database: The database to register them in. It is created if necessary.
@@ -49,14 +53,16 @@ def register(
         raise BadInput(
             f"--database is {database!r}; expected letters, digits and underscores", code="INVALID_OPTION"
         )
+    stores = open_stores(context, cluster)
     if cluster is None:
         _register_store(context.store, database)
     else:
-        _register_cluster(context.spark, open_stores(context, cluster), database)
+        _register_cluster(context.spark, stores, database)
+    topic_views = _register_topic_views(context.spark, TopicViews(stores), database)
     context.info(
         "registered views have no body_text for compressed messages; read those with `commitlake sql` or the Python API"
     )
-    return RegisterResult(tables=len(TABLES), views=len(VIEWS))
+    return RegisterResult(tables=len(TABLES), views=len(VIEWS) + topic_views)
 
 
 def broker_databases(database: str, brokers: Iterable[str]) -> dict[str, str]:
@@ -87,7 +93,7 @@ def _register_cluster(spark: SparkSession, stores: dict[str, Store], database: s
                 f"SELECT {', '.join(selected)}, {text_literal(broker)} AS {BROKER_NAME} "
                 f"FROM {_in(databases[broker], name)}"
             )
-        _create_view(spark, database, name, " UNION ALL ".join(branches))
+        _create_view(spark, database, name, " UNION ALL ".join(branches), RELATIONS[name].comment)
 
 
 def _register_store(store: Store, database: str) -> None:
@@ -97,7 +103,24 @@ def _register_store(store: Store, database: str) -> None:
         _register_table(store, database, table)
     names = {name: _in(database, name) for name in RELATIONS}
     for view in VIEWS.values():
-        _create_view(store.spark, database, view.name, view.over(names))
+        _create_view(store.spark, database, view.name, view.over(names), view.comment)
+
+
+def _register_topic_views(spark: SparkSession, views: TopicViews, database: str) -> int:
+    """Create a typed view per body schema, drop those of deleted schemas, and return the number created."""
+    comments, messages = views.comments(), _in(database, "messages")
+    for row in spark.sql(f"SHOW VIEWS IN {quoted_name(database)} LIKE '{VIEW_PREFIX}*'").collect():
+        if not row.isTemporary and row.viewName not in {*comments, *VIEWS}:
+            stale = _in(database, row.viewName)
+            # The comment distinguishes these views from a user's own.
+            if (spark.catalog.getTable(stale).description or "").startswith(COMMENT_PREFIX):
+                spark.sql(f"DROP VIEW {stale}")
+    columns = spark.table(messages).columns
+    for name, comment in comments.items():
+        history = views.history(str(views.topic_of(name)))
+        enable_format(spark, history[-1].format)
+        _create_view(spark, database, name, typed_view_sql(history, messages, columns), comment)
+    return len(comments)
 
 
 def _create_database(spark: SparkSession, database: str, *, for_cluster: bool) -> None:
@@ -110,8 +133,8 @@ def _create_database(spark: SparkSession, database: str, *, for_cluster: bool) -
         )
 
 
-def _create_view(spark: SparkSession, database: str, name: str, query: str) -> None:
-    comment = RELATIONS[name].comment.replace("'", r"\'")
+def _create_view(spark: SparkSession, database: str, name: str, query: str, comment: str) -> None:
+    comment = comment.replace("'", r"\'")
     spark.sql(f"CREATE OR REPLACE VIEW {_in(database, name)} COMMENT '{comment}' AS {query}")
 
 

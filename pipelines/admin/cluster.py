@@ -8,6 +8,7 @@ from pathlib import Path
 
 from pyspark.sql import DataFrame, SparkSession
 
+from commitlake.pipelines.body_schemas.topic_views import TopicViews
 from commitlake.pipelines.errors import BadInput, StoreError, describe_failure
 from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.store import Store
@@ -37,12 +38,26 @@ class StoreCluster:
         if name not in RELATIONS:
             raise AttributeError(f"a cluster has no table or view {name!r}")
         frames = {}
-        for broker, uri in self.uris.items():
-            with _naming_broker(broker, uri):
-                store = Store(self.spark, uri)
-                _ = store.store_settings.schema  # Spark Connect resolves a path only on demand
+        for broker, store in self._stores().items():
+            with _naming_broker(broker, store.uri):
                 frames[broker] = getattr(store, name)
         return union_by_broker(frames)
+
+    def topic(self, name: str) -> DataFrame:
+        """Return a topic's messages from all brokers, as the body's fields, `message`, `body_error` and `broker_name`.
+
+        Raises:
+            BadInput: If no broker has a body schema for the topic, or the brokers' schemas differ.
+        """
+        return TopicViews(self._stores()).read_topic(name)
+
+    def _stores(self) -> dict[str, Store]:
+        stores = {}
+        for broker, uri in self.uris.items():
+            with _naming_broker(broker, uri):
+                stores[broker] = Store(self.spark, uri)
+                _ = stores[broker].store_settings.schema  # Spark Connect resolves a path only on demand
+        return stores
 
 
 def open_stores(context: JobContext, cluster: ClusterSpec | None) -> dict[str, Store]:

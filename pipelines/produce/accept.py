@@ -9,6 +9,8 @@ from functools import reduce
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.body_schemas.decoding import with_body_error
+from commitlake.pipelines.body_schemas.names import BODY_ERROR
 from commitlake.pipelines.inputs.message_values import with_typed_columns
 from commitlake.pipelines.inputs.messages import Input
 from commitlake.pipelines.produce.divert import may_divert, with_diversion
@@ -26,6 +28,7 @@ from commitlake.pipelines.rocketmq.record import (
     size_bytes,
     with_host_bits,
 )
+from commitlake.pipelines.views.bodies import decompressed_body
 
 TRANSACTION_ID = "__transactionId__"
 
@@ -81,7 +84,22 @@ def accepted(rows: DataFrame, source: Input, rules: AcceptRules) -> DataFrame:
             "wire_bytes": (body_bytes + properties_bytes).cast("int"),
         }
     )
-    return messages.withColumn("reason", F.coalesce(*violations_of(source, rules, properties_bytes)))
+    messages = messages.withColumn("reason", F.coalesce(*violations_of(source, rules, properties_bytes)))
+    return _with_schema_violations(messages, source.columns, rules)
+
+
+def _with_schema_violations(messages: DataFrame, columns: Collection[str], rules: AcceptRules) -> DataFrame:
+    """Set `reason` for otherwise valid rows whose body does not fit their topic's schema, if the put checks bodies."""
+    if not rules.body_schemas or rules.is_whole:
+        return messages
+    payload = F.col("plain_body")
+    if "sys_flag" in columns:  # the producer may have compressed the body already
+        payload = decompressed_body(payload, rules.settings["maxUnpackedBytes"])
+    checked = with_body_error(messages.withColumn("payload", payload), rules.body_schemas, rules.now_ms)
+    violation = F.concat(F.lit("body does not fit the schema of topic "), "topic", F.lit(": "), BODY_ERROR)
+    if "cancel_unique_key" in columns:  # a request to cancel a timed message never reaches its topic
+        violation = F.when(F.coalesce("cancel_unique_key", F.lit("")) == "", violation)
+    return checked.withColumn("reason", F.coalesce("reason", violation)).drop("payload", BODY_ERROR)
 
 
 def _multi_tag_bit(rules: AcceptRules) -> Column:

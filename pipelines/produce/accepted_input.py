@@ -48,7 +48,7 @@ class AcceptedInput:
     @cached_property
     def _reader(self) -> SparkSession:
         reader = self.session_with_splits()
-        if self.rules.compress_over is None:
+        if self.rules.compress_over is None and not self.rules.body_schemas:
             # Only small columns reach Python, so batches stay small. Measuring each row would cost a tenth of the put.
             reader.conf.set(BYTES_OF_A_BATCH, NO_LIMIT)
         for name in UNIQUE_COLUMNS:

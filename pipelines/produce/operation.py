@@ -8,6 +8,7 @@ from typing import Any
 
 from pyspark.sql import DataFrame
 
+from commitlake.pipelines.body_schemas.versions import SchemaHistory, read_histories
 from commitlake.pipelines.dispatch import operation as dispatching
 from commitlake.pipelines.dispatch.operation import DispatchResult
 from commitlake.pipelines.errors import BadInput
@@ -73,6 +74,7 @@ def put_messages(
     *,
     batch_id: str | None = None,
     on_bad: str = "reject",
+    check_body: bool = False,
     dispatch: bool = False,
     topic: str | None = None,
     columns: Mapping[str, str] | None = None,
@@ -108,6 +110,7 @@ def put_messages(
         batch_id: Idempotency key. A DataFrame is not read if its id is already complete. Paths are put as a whole
             instead of incrementally, and reusing their id for other content is an error.
         on_bad: "reject" writes nothing if any row is invalid. "quarantine" stores such rows in `rejected_messages`.
+        check_body: Treat a row as invalid if its body does not fit its topic's schema. Topics without one are not checked.
         dispatch: Dispatch afterwards, so that consumers see the messages.
         topic: Topic for every message. Overrides a `topic` column.
         columns: Maps message columns to input columns, such as `{"keys": "order_id"}`.
@@ -164,11 +167,26 @@ def put_messages(
     expect_accepts_puts(context.store.snapshot())
     if not force_clock:
         _expect_clock_near_log(context)
+    if check_body:
+        options = replace(options, body_schemas=_schemas_to_check(context, topic))
     if trace:
         expect_trace_topic(context.store.snapshot())
     batches = _put(context, messages, options, batch_id, DeltaOptions(starting_version, skip_change_commits))
     result = _finish(context, batches, wait_for_replicas_ms, execute, trace)
     return replace(result, dispatch=dispatching.dispatch(context)) if dispatch else result
+
+
+def _schemas_to_check(context: JobContext, topic: str | None) -> dict[str, SchemaHistory]:
+    """Return the body schemas that can apply to a put. Raises BadInput if there is none to check against."""
+    recorded = read_histories(context.store.snapshot())
+    schemas = {name: history for name, history in recorded.items() if topic in (None, name)}
+    if not schemas:
+        raise BadInput(
+            f"--check-body needs a body schema, but {f'topic {topic}' if topic else 'this store'} has none. "
+            "Record one with `commitlake topics body-schema`.",
+            code="BODY_SCHEMA_NOT_FOUND",
+        )
+    return schemas
 
 
 def _put(

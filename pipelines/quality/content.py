@@ -7,13 +7,15 @@ from pyspark.errors import AnalysisException
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.body_schemas.decoding import typed_rows
+from commitlake.pipelines.body_schemas.versions import read_histories
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.plugins.loading import describe_exception, load_driver_function
 from commitlake.pipelines.quality.expectations import Validator
 from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck, check, record, violation
 from commitlake.pipelines.store.plan import Plan
 from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.views.read import read_view
+from commitlake.pipelines.views.read import ViewReader
 from commitlake.pipelines.views.text import base64_text
 from commitlake.schemas import REJECTED_MESSAGES
 
@@ -23,8 +25,11 @@ BACKOFF_LEVEL, DEAD_LETTER_LEVEL = 0, -1
 
 
 def messages_of(snapshot: Snapshot, topic: str) -> DataFrame:
-    """Return a topic's rows of the `messages` view."""
-    return read_view(snapshot, "messages").where(F.col("topic") == topic)
+    """Return a topic's rows of the `messages` view, plus the columns of its typed view if it has a body schema."""
+    reader, history = ViewReader(snapshot), read_histories(snapshot).get(topic)
+    if history is None:
+        return reader.decompressed("messages").where(F.col("topic") == topic)
+    return typed_rows(reader.with_payload("messages"), history, keep=reader.frame("messages").columns)
 
 
 def load_expectations(source: Callable[[], Any] | str) -> tuple[str, Any]:

@@ -123,7 +123,8 @@ def validate(
         cut_damaged: Discard the rows of missing or corrupt data files.
         dry_run: List what `cut_damaged` would discard, without writing.
         expectations: A function or `MODULE:NAME` to run instead of the built-in suites. It returns a mapping from
-            description to boolean Column over the `messages` view, or a Great Expectations `ExpectationSuite`.
+            description to boolean Column, or a Great Expectations `ExpectationSuite`. Both can use the columns of
+            `messages` and of the topic's typed view.
         topic: Topic to check with `expectations`.
         failed_to: Destination of messages that fail `expectations`: `quarantine`, `retry` or `dead-letter`.
         group: Consumer group that receives those retries or dead letters.

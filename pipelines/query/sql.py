@@ -8,13 +8,15 @@ from fnmatch import fnmatchcase
 from pyspark.sql import DataFrame, SparkSession
 
 from commitlake.pipelines.admin.cluster import ClusterSpec
+from commitlake.pipelines.body_schemas.topic_views import TopicViews
 from commitlake.pipelines.query.sources import resolve_as_of, stores_to_read
 from commitlake.pipelines.spark_internals.arrow import frame_of
 from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.result import PYTHON_ONLY, OperationResult
 from commitlake.pipelines.store.store import Store
-from commitlake.pipelines.views.read import RELATIONS, VIEWS
+from commitlake.pipelines.views.read import VIEWS
 from commitlake.pipelines.views.read_only_sql import QuerySession
+from commitlake.schemas import TABLES
 
 # These are answered here, because Spark would answer them from the session's catalog instead of the store.
 _SHOW = re.compile(r"""(?i)SHOW\s+(?P<kind>TABLES|VIEWS)(?:\s+(?:LIKE\s+)?['"](?P<pattern>[^'"]*)['"])?""")
@@ -59,10 +61,14 @@ def sql(
     as_of_ms = resolve_as_of(context, next(iter(stores.values())), as_of)
     if as_of_ms is not None:
         stores = {broker: Store(context.spark, store.uri, as_of_ms) for broker, store in stores.items()}
-    session = QuerySession(context.spark, {broker: store.snapshot() for broker, store in stores.items()})
+    snapshots = {broker: store.snapshot() for broker, store in stores.items()}
+    topic_views = TopicViews(snapshots)
+    session = QuerySession(context.spark, snapshots, topic_views.read_view)
     bare = _LEADING_COMMENTS.sub("", statement).rstrip("; \t\r\n")
     if show := _SHOW.fullmatch(bare):
-        return SqlResult(_list_relations(context.spark, show["kind"].lower(), show["pattern"] or "*"))
+        return SqlResult(
+            _list_relations(context.spark, topic_views, show["kind"].lower(), show["pattern"] or "*")
+        )
     if relation := _DESCRIBE_RELATION.fullmatch(bare):
         return SqlResult(_describe(session.rows(f"TABLE {relation[1]}")))
     if query := _DESCRIBE_QUERY.fullmatch(bare):
@@ -70,13 +76,13 @@ def sql(
     return SqlResult(session.rows(statement))
 
 
-def _list_relations(spark: SparkSession, kind: str, pattern: str) -> DataFrame:
+def _list_relations(spark: SparkSession, topic_views: TopicViews, kind: str, pattern: str) -> DataFrame:
     globs = pattern.lower().replace("%", "*").split("|")
-    rows = [
-        (name, "view" if name in VIEWS else "table", RELATIONS[name].comment)
-        for name in sorted(VIEWS if kind == "views" else RELATIONS)
-        if any(fnmatchcase(name, glob) for glob in globs)
-    ]
+    views = {view.name: view.comment for view in VIEWS.values()} | topic_views.comments()
+    relations = [(name, "view", comment) for name, comment in views.items()]
+    if kind == "tables":
+        relations += [(table.name, "table", table.comment) for table in TABLES]
+    rows = [row for row in sorted(relations) if any(fnmatchcase(row[0], glob) for glob in globs)]
     return frame_of(spark, rows, "tableName string, kind string, comment string")
 
 

@@ -1,4 +1,4 @@
-"""Fill `body_text` for compressed messages. Spark SQL cannot decompress, so this needs a Python UDF."""
+"""Decompress message bodies. Spark SQL has no function for it, so this needs a Python UDF."""
 
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol, runtime_checkable
@@ -12,8 +12,11 @@ from commitlake.schemas import COMMITLOG, Table
 # Arrow's gzip codec also reads zlib, which is RocketMQ's default.
 _CODECS, _DEFAULT_CODEC = {LZ4: "lz4", ZSTD: "zstd"}, "gzip"
 _CHUNK_BYTES = 64 * 1024
-# A small input batch can expand to gigabytes, so output batches end after this many characters.
-_BATCH_CHARACTERS = 16 * 1024**2
+# A small input batch can expand to gigabytes, so output batches end after this many bytes.
+_BATCH_BYTES = 16 * 1024**2
+# Parquet cannot evaluate a bit mask. This wider condition lets it skip row groups by their statistics and dictionaries,
+# including those whose messages only have transaction, multi-tag or IPv6 bits.
+_MAY_BE_COMPRESSED = f"sys_flag < 0 OR sys_flag >= 64 OR sys_flag IN {tuple(range(COMPRESSED, 64, 2))}"
 
 
 @runtime_checkable
@@ -46,12 +49,12 @@ def may_be_compressed(snapshot: LogMetadata) -> bool:
     return snapshot.cached(
         "has compressed messages",
         (COMMITLOG,),
-        lambda: not snapshot.read(COMMITLOG).where(is_compressed()).isEmpty(),
+        lambda: not only_compressed(snapshot.read(COMMITLOG)).isEmpty(),
     )
 
 
 def without_decompression(messages: DataFrame) -> DataFrame:
-    """Make reading the `body_text` of a compressed message fail instead of silently returning NULL.
+    """Add `payload` to messages that are all uncompressed. Reading it or `body_text` fails for a compressed one.
 
     A DataFrame over a live table also sees messages that are appended after it was planned.
     """
@@ -59,49 +62,69 @@ def without_decompression(messages: DataFrame) -> DataFrame:
         "the store received its first compressed message after this DataFrame was created; "
         "get the view from the store again to read its body_text"
     )
-    return messages.withColumn("body_text", F.when(is_compressed(), error).otherwise(F.col("body_text")))
+    guard = F.when(is_compressed(), error)
+    return messages.withColumns(
+        {"body_text": guard.otherwise(F.col("body_text")), "payload": guard.otherwise(F.col("body"))}
+    )
 
 
 def is_compressed() -> Column:
     """Return whether a log row's body is compressed."""
-    # The comparison is redundant, but unlike the mask it lets Parquet skip row groups of plain messages.
-    return (F.col("sys_flag") != 0) & (F.col("sys_flag").bitwiseAND(COMPRESSED) != 0)
+    return F.expr(f"sys_flag & {COMPRESSED} != 0")
+
+
+def only_compressed(rows: DataFrame) -> DataFrame:
+    """Keep the log rows with a compressed body, without reading files and row groups that have none."""
+    return rows.where(F.expr(_MAY_BE_COMPRESSED) & is_compressed())
 
 
 def with_decompressed_text(messages: DataFrame, max_bytes: int) -> DataFrame:
     """Set `body_text` of compressed `messages` rows, preserving partitions and order.
 
-    It stays NULL if the body is corrupt, is not UTF-8 or expands beyond `max_bytes`. Only compressed bodies are sent to
-    Python, and Spark drops the UDF from queries that do not read `body_text`.
+    It stays NULL if the body is corrupt, is not UTF-8 or expands beyond `max_bytes`.
+    """
+    return with_payload(messages, max_bytes).drop("payload")
+
+
+def with_payload(messages: DataFrame, max_bytes: int) -> DataFrame:
+    """Add each message's uncompressed body as `payload`, and set `body_text` from it."""
+    rows = messages.withColumn("payload", decompressed_body(F.col("body"), max_bytes))
+    return rows.withColumn("body_text", F.try_validate_utf8(F.col("payload").cast("string")))
+
+
+def decompressed_body(body: Column, max_bytes: int) -> Column:
+    """Decompress `body` if the row's `sys_flag` says so. NULL if it is corrupt or expands beyond `max_bytes`.
+
+    Only compressed bodies are sent to Python, and Spark drops the UDF from queries that do not read its result.
     """
     import pandas as pd  # slow to import, and most commands never get here
 
-    decode = text_decoder()
+    decompress = decompressor(max_bytes)
 
-    def decompress(batches: Iterator[tuple[pd.Series, pd.Series]]) -> Iterator[pd.Series]:
+    def decompress_batches(batches: Iterator[tuple[pd.Series, pd.Series]]) -> Iterator[pd.Series]:
         for bodies, flags in batches:
-            texts: list[str | None] = []
-            characters = 0
-            for body, flag in zip(bodies.tolist(), flags.tolist(), strict=True):
-                if characters > _BATCH_CHARACTERS:
-                    yield pd.Series(texts, dtype=object)
-                    texts, characters = [], 0
-                texts.append(None if body is None else decode(body, flag, max_bytes))
-                characters += len(texts[-1] or "")
-            yield pd.Series(texts, dtype=object)
+            contents: list[bytes | None] = []
+            size_bytes = 0
+            for stored, flag in zip(bodies.tolist(), flags.tolist(), strict=True):
+                if size_bytes > _BATCH_BYTES:
+                    yield pd.Series(contents, dtype=object)
+                    contents, size_bytes = [], 0
+                contents.append(None if stored is None else decompress(stored, int(flag)))
+                size_bytes += len(contents[-1] or b"")
+            yield pd.Series(contents, dtype=object)
 
     pandas_udf: Any = F.pandas_udf  # the stubs lack this signature
-    text = pandas_udf(decompress, "string")(F.when(is_compressed(), F.col("body")), "sys_flag")
-    return messages.withColumn("body_text", F.coalesce("body_text", text))
+    content = pandas_udf(decompress_batches, "binary")(F.when(is_compressed(), body), "sys_flag")
+    return F.when(is_compressed(), content).otherwise(body)
 
 
-def text_decoder() -> Callable[[bytes, int, int], str | None]:
-    """Build the function that workers use to decompress one message body to text. It returns None on failure.
+def decompressor(max_bytes: int) -> Callable[[bytes, int], bytes | None]:
+    """Build a function of (body, sys_flag) that returns the decompressed body, or None if it is corrupt or too large.
 
     A nested function is pickled by value, so executors and Spark Connect servers do not need commitlake installed.
     """
 
-    def decode(body: bytes, sys_flag: int, max_bytes: int) -> str | None:
+    def decompress(body: bytes, sys_flag: int) -> bytes | None:
         import pyarrow as pa
 
         content = bytearray()
@@ -112,8 +135,21 @@ def text_decoder() -> Callable[[bytes, int, int], str | None]:
                 content += chunk
                 if len(content) > max_bytes:
                     return None
-            return content.decode()
         except (OSError, ValueError):
+            return None
+        return bytes(content)
+
+    return decompress
+
+
+def text_decoder() -> Callable[[bytes, int, int], str | None]:
+    """Build a function of (body, sys_flag, max_bytes) that decompresses one body to text, or returns None on failure."""
+
+    def decode(body: bytes, sys_flag: int, max_bytes: int) -> str | None:
+        content = decompressor(max_bytes)(body, sys_flag)
+        try:
+            return None if content is None else content.decode()
+        except UnicodeDecodeError:
             return None
 
     return decode

@@ -13,7 +13,9 @@ from commitlake.pipelines.views.bodies import (
     LogMetadata,
     is_compressed,
     may_be_compressed,
+    only_compressed,
     with_decompressed_text,
+    with_payload,
     without_decompression,
 )
 from commitlake.pipelines.views.groups import CONSUMER_PROGRESS
@@ -78,17 +80,21 @@ class ViewReader:
     def decompressed(self, name: str) -> DataFrame:
         """Return a table or view by name, with `body_text` also filled in for compressed messages."""
         if name == MESSAGE_TRACES.name:
-            messages = self._with_text(self.frame(MESSAGES.name))
+            messages = with_decompressed_text(self.frame(MESSAGES.name), self._max_body_bytes)
             return messages.sparkSession.sql(MESSAGE_TRACES.text, messages=messages)
         rows = self.frame(name)
-        if "body_text" not in rows.columns:
-            return rows
+        return self.with_payload(name).drop("payload") if "body_text" in rows.columns else rows
+
+    def with_payload(self, name: str) -> DataFrame:
+        """Return a view of messages with each uncompressed body as bytes in `payload`, and as text in `body_text`."""
+        rows = self.frame(name)
         if self._metadata is not None and not may_be_compressed(self._metadata):
             return without_decompression(rows)
         if name == MESSAGES.name:
             # A Python UDF buffers every row that passes through it, so uncompressed messages get their own branch.
-            return rows.where(~is_compressed()).union(self._with_text(rows.where(is_compressed())))
-        return self._with_text(rows)
+            plain = rows.where(~is_compressed()).withColumn("payload", F.col("body"))
+            return plain.union(with_payload(only_compressed(rows), self._max_body_bytes))
+        return with_payload(rows, self._max_body_bytes)
 
     @cached_property
     def _metadata(self) -> LogMetadata | None:
@@ -98,14 +104,15 @@ class ViewReader:
         snapshot = self.source.snapshot() if isinstance(self.source, _HasSnapshots) else self.source
         return snapshot if isinstance(snapshot, LogMetadata) else None
 
-    def _with_text(self, rows: DataFrame) -> DataFrame:
+    @cached_property
+    def _max_body_bytes(self) -> int:
         stored = (
             self._metadata.rows(STORE_SETTINGS)
             if self._metadata
             else self.frame(STORE_SETTINGS.name).collect()
         )
         settings = Settings.of({row.name: row.value for row in stored})
-        return with_decompressed_text(rows, settings["maxUnpackedBytes"])
+        return int(settings["maxUnpackedBytes"])
 
     def _view_frame(self, view: View) -> DataFrame:
         inputs: dict[str, Any] = {name: self.frame(name) for name in view.reads}

@@ -1,7 +1,7 @@
 """Run users' SQL over a store's tables and views, and reject anything that is not read-only."""
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
 from pyspark.errors import (
@@ -51,29 +51,48 @@ class QuerySession:
 
     Args:
         tables: A snapshot, or one snapshot per broker name.
+        topic_view: Returns the typed topic view with a given lowercase name, or None if there is none.
     """
 
-    def __init__(self, spark: SparkSession, tables: TableSource | Mapping[str, TableSource]) -> None:
+    def __init__(
+        self,
+        spark: SparkSession,
+        tables: TableSource | Mapping[str, TableSource],
+        topic_view: Callable[[str], DataFrame | None] = lambda _: None,
+    ) -> None:
         self._spark = cloned(spark)
         for setting in ("spark.sql.runSQLOnFiles", "spark.sql.variable.substitute"):
             self._spark.conf.set(setting, "false")
         sources = tables if isinstance(tables, Mapping) else {STANDALONE: tables}
         self._readers = {broker: ViewReader(source) for broker, source in sources.items()}
+        self._topic_view = topic_view
         self._registered: dict[str, bool] = {}  # by name: whether it decompresses
 
     def rows(self, statement: str) -> DataFrame:
-        """Plan one query. Raises BadInput if it is invalid or not read-only."""
-        for name in expect_query(self._spark, statement):
-            decompress = name in VIEWS and may_read_body_text(statement)
-            if self._registered.get(name) != decompress:
-                read = ViewReader.decompressed if decompress else ViewReader.frame
-                frame = union_by_broker(
-                    {broker: read(reader, name) for broker, reader in self._readers.items()}
+        """Plan one query. Raises BadInput if it is invalid, is not read-only or reads anything outside the store."""
+        for name in sorted(expect_query(self._spark, statement)):
+            decompress = name.lower() in VIEWS and may_read_body_text(statement)
+            if self._registered.get(name.lower()) != decompress:
+                moved(self._relation(name, decompress), self._spark).createOrReplaceTempView(
+                    f"`{name.lower()}`"
                 )
-                moved(frame, self._spark).createOrReplaceTempView(name)
-                self._registered[name] = decompress
+                self._registered[name.lower()] = decompress
         with sql_errors():
             return self._spark.sql(statement)
+
+    def _relation(self, name: str, decompress: bool) -> DataFrame:
+        if name.lower() in RELATIONS:
+            read = ViewReader.decompressed if decompress else ViewReader.frame
+            return union_by_broker(
+                {broker: read(reader, name.lower()) for broker, reader in self._readers.items()}
+            )
+        if (rows := self._topic_view(name.lower())) is None:
+            raise BadInput(
+                f"there is no table or view {name} in a store; expected one of {', '.join(sorted(RELATIONS))}, or the "
+                "view of a topic that has a body schema (SHOW VIEWS lists those)",
+                code="SQL_UNKNOWN_TABLE",
+            )
+        return rows
 
 
 def may_read_body_text(statement: str) -> bool:
@@ -87,11 +106,7 @@ def may_read_body_text(statement: str) -> bool:
 
 
 def expect_query(spark: SparkSession, statement: str) -> set[str]:
-    """Return the tables and views that a query reads.
-
-    Raises:
-        BadInput: If the statement has side effects or reads anything outside the store.
-    """
+    """Return the tables and views that a query reads. Raises BadInput if the statement has side effects."""
     with sql_errors():
         try:
             reads = reads_of_query(spark, statement)
@@ -101,13 +116,7 @@ def expect_query(spark: SparkSession, statement: str) -> set[str]:
                 f"this is {more}",
                 code="SQL_NOT_READ_ONLY",
             ) from more
-    for name in sorted(reads.relations):
-        if name.lower() not in RELATIONS:
-            raise BadInput(
-                f"there is no table or view {name} in a store; expected one of {', '.join(sorted(RELATIONS))}",
-                code="SQL_UNKNOWN_TABLE",
-            )
-    return {name.lower() for name in reads.relations}
+    return set(reads.relations)
 
 
 def expect_predicate(spark: SparkSession, option: str, predicate: str) -> None:
@@ -133,7 +142,7 @@ def sql_errors() -> Iterator[None]:
     try:
         yield
     except QUERY_ERRORS as failure:
-        raise fault(failure) from failure
+        raise as_bad_input(failure) from failure
     except Exception as failure:
         if is_too_deep(failure):
             raise BadInput(
@@ -142,11 +151,11 @@ def sql_errors() -> Iterator[None]:
         # With prefetching, Spark wraps the error in the failure of an awaited future.
         error = next((each for each in spark_errors(failure) if isinstance(each, QUERY_ERRORS)), None)
         if error is not None:
-            raise fault(error) from failure
+            raise as_bad_input(error) from failure
         raise
 
 
-def fault(failure: PySparkException) -> BadInput:
+def as_bad_input(failure: PySparkException) -> BadInput:
     """Reduce a Spark error to one line, without the query plan, SQL excerpt or stack trace."""
     # Spark separates the plan from the message by a semicolon and a line break.
     message = re.split(r";\n|\n\s*\n|\n==|\nJVM stacktrace", str(failure).strip(), maxsplit=1)[0]

@@ -19,18 +19,18 @@ TEXT = "订单 " * 30_000
 @pytest.mark.parametrize("codec", CODECS)
 def test_decompression_is_bounded(codec):
     body, size = CODECS[codec](TEXT.encode()), len(TEXT.encode())
-    assert bodies.text_decoder()(body, COMPRESSED | codec, size) == TEXT
-    assert bodies.text_decoder()(body, COMPRESSED | codec, size - 1) is None
+    assert bodies.decompressor(size)(body, COMPRESSED | codec) == TEXT.encode()
+    assert bodies.decompressor(size - 1)(body, COMPRESSED | codec) is None
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_corrupt_or_binary_body_has_no_text(codec):
-    for body in (CODECS[codec](TEXT.encode())[:-3], b"not compressed", CODECS[codec](b"\xff")):
-        assert bodies.text_decoder()(body, COMPRESSED | codec, 10**6) is None
+def test_corrupt_body_has_no_content(codec):
+    for body in (CODECS[codec](TEXT.encode())[:-3], b"not compressed"):
+        assert bodies.decompressor(10**6)(body, COMPRESSED | codec) is None
 
 
 def test_decoder_is_pickled_by_value():
-    decode = bodies.text_decoder()
+    decode = bodies.decompressor(1)
     assert cloudpickle.loads(cloudpickle.dumps(decode)).__globals__ is not decode.__globals__
 
 
@@ -51,10 +51,14 @@ def test_statements_that_need_decompression(statement, expected):
 
 @pytest.mark.slow
 def test_every_reader_decompresses(commitlake, life, monkeypatch):
-    monkeypatch.setattr(bodies, "_BATCH_CHARACTERS", 10)  # several output batches per input batch
+    monkeypatch.setattr(bodies, "_BATCH_BYTES", 10)  # several output batches per input batch
     scenario = life(maxUnpackedBytes=str(len(TEXT.encode())))
     stored = [(COMPRESSED | codec, compress(TEXT.encode())) for codec, compress in CODECS.items()]
-    stored += [(0, b"plain"), (COMPRESSED, zlib.compress(TEXT.encode() + b"!"))]
+    stored += [
+        (0, b"plain"),
+        (COMPRESSED, zlib.compress(TEXT.encode() + b"!")),
+        (COMPRESSED, zlib.compress(b"\xff")),
+    ]
     scenario.append(
         *(
             {
@@ -67,7 +71,7 @@ def test_every_reader_decompresses(commitlake, life, monkeypatch):
             for offset, (flag, body) in enumerate(stored)
         )
     )
-    expected = dict(enumerate([TEXT] * 4 + ["plain", None]))
+    expected = dict(enumerate([TEXT] * 4 + ["plain", None, None]))
     for view in (scenario.store.messages, scenario.store.dead_letters):
         assert dict(view.select("queue_offset", "body_text").collect()) == expected
     for command in (("sql", "SELECT * FROM messages"), ("query", "by-key", "k", "--topic", "%DLQ%g")):

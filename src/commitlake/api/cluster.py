@@ -14,8 +14,8 @@ from commitlake.pipelines.query.sql import sql
 class Cluster(StoreCluster):
     """The stores of several brokers, read as one.
 
-    Every table and view is a DataFrame attribute with an additional `broker_name` column. The methods `sql`, `query`,
-    `register` and `metrics` take the same arguments as those of `Store`. An unreachable store raises an error.
+    Every table and view is a DataFrame attribute with an additional `broker_name` column. The methods `topic`, `sql`,
+    `query`, `register` and `metrics` take the same arguments as those of `Store`. An unreachable store raises an error.
 
     Args:
         spark: A session with Delta Lake.

@@ -15,6 +15,8 @@ from commitlake.pipelines.admin.backup import backup
 from commitlake.pipelines.admin.catalog import register
 from commitlake.pipelines.admin.change_settings import change_settings, show_settings
 from commitlake.pipelines.admin.create import create_store
+from commitlake.pipelines.body_schemas.operation import delete_body_schema, infer_schema, set_body_schema
+from commitlake.pipelines.body_schemas.topic_views import TopicViews
 from commitlake.pipelines.consume.operation import consume
 from commitlake.pipelines.consume.reset import reset_offsets
 from commitlake.pipelines.consume.subscribe import subscribe
@@ -49,6 +51,7 @@ from commitlake.pipelines.retry.redrive_operation import redrive
 from commitlake.pipelines.store import store as tables
 from commitlake.pipelines.streaming.topic import stream_topic
 from commitlake.pipelines.transaction.operation import check_transactions, end_transactions
+from commitlake.pipelines.views.read import STANDALONE
 
 
 class Store(tables.Store):
@@ -89,6 +92,18 @@ class Store(tables.Store):
         store._create(settings=settings, broker_conf=broker_conf)
         return store
 
+    def topic(self, name: str) -> DataFrame:
+        """Return a topic's messages with the body's fields as columns, followed by `message` and `body_error`.
+
+        `message` is a struct of the columns of `messages`. If a body does not fit the topic's schema, its fields are
+        NULL and `body_error` says why.
+
+        Raises:
+            BadInput: If the topic has no body schema. Record one with `set_body_schema`.
+        """
+        self.open(self.spark, self.uri)  # raises STORE_NOT_FOUND
+        return TopicViews({STANDALONE: self}).read_topic(name)
+
     _create = OperationMethod(create_store)
     put_messages = OperationMethod(put_messages)
     send = OperationMethod(send)
@@ -111,6 +126,9 @@ class Store(tables.Store):
     update_topic = OperationMethod(update_topic, job="topics")
     delete_topic = OperationMethod(delete_topic, job="topics")
     list_topics = OperationMethod(list_topics, job="topics")
+    set_body_schema = OperationMethod(set_body_schema, job="topics")
+    infer_schema = OperationMethod(infer_schema, job="topics")
+    delete_body_schema = OperationMethod(delete_body_schema, job="topics")
     create_group = OperationMethod(create_group, job="topics")
     update_group = OperationMethod(update_group, job="topics")
     delete_group = OperationMethod(delete_group, job="topics")

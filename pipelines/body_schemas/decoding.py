@@ -1,0 +1,91 @@
+"""Decode bodies with their topic's schema. The decoders are SQL text, so that catalog views can use them too."""
+
+from collections.abc import Collection, Mapping, Sequence
+
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.body_schemas.avro_bodies import avro_fields_sql
+from commitlake.pipelines.body_schemas.jars import enable_format
+from commitlake.pipelines.body_schemas.json_bodies import decode_json_sql
+from commitlake.pipelines.body_schemas.names import BODY_ERROR, MESSAGE, column_names
+from commitlake.pipelines.body_schemas.protobuf_bodies import protobuf_fields_sql
+from commitlake.pipelines.body_schemas.versions import BodyFormat, SchemaHistory
+from commitlake.pipelines.rocketmq.flags import COMPRESSED
+from commitlake.pipelines.store.sql_text import quoted_name, text_literal
+from commitlake.pipelines.views.read import BROKER_NAME
+
+_UNREADABLE = "the compressed body is corrupt or expands beyond maxUnpackedBytes"
+_COMPRESSED_IN_CATALOG = "a registered view cannot decompress this body; use commitlake sql or the Python API"
+
+
+def decode_sql(history: SchemaHistory, body: str, stored_ms: str = "store_timestamp") -> str:
+    """Return SQL that decodes a body into a struct of `fields` and `error`, exactly one of which is NULL.
+
+    Args:
+        body: SQL for the uncompressed bytes.
+        stored_ms: SQL for the message's store time, which determines the schema version that was current.
+    """
+    latest = history[-1]
+    if latest.format == BodyFormat.json:
+        return decode_json_sql(latest.fields, body)
+    fields_sql = avro_fields_sql if latest.format == BodyFormat.avro else protobuf_fields_sql
+    error = (
+        f"IF(parsed IS NULL, 'the body does not match the {BodyFormat(latest.format).title()} schema', NULL)"
+    )
+    parsed = fields_sql(history, body, stored_ms)
+    return f"transform(array({parsed}), parsed -> named_struct('fields', parsed, 'error', {error}))[0]"
+
+
+def typed_rows(messages: DataFrame, history: SchemaHistory, *, keep: Collection[str] = ()) -> DataFrame:
+    """Select a topic's rows of the `messages` view, as the body's fields, `message` and `body_error`.
+
+    Args:
+        messages: The view, plus each uncompressed body as `payload`.
+        keep: Columns of `messages` to keep at the top level as well.
+    """
+    spark, latest = messages.sparkSession, history[-1]
+    enable_format(spark, latest.format)
+    nested = [name for name in messages.columns if name != "payload"]
+    return (
+        messages.where(F.col("topic") == latest.topic)
+        .withColumn("decoded", F.expr(decode_sql(history, "payload")))
+        .selectExpr(*_select_list(history, nested, "payload", _UNREADABLE, keep))
+    )
+
+
+def typed_view_sql(history: SchemaHistory, messages: str, columns: Sequence[str]) -> str:
+    """Return the query of a typed catalog view over the registered view `messages`, which has these `columns`."""
+    payload = f"IF(sys_flag & {COMPRESSED} = 0, body, NULL)"
+    keep = [BROKER_NAME] if BROKER_NAME in columns else []
+    nested = [name for name in columns if name not in keep]
+    return (
+        f"SELECT {', '.join(_select_list(history, nested, payload, _COMPRESSED_IN_CATALOG, keep))} "
+        f"FROM (SELECT *, {decode_sql(history, payload)} AS decoded FROM {messages} "
+        f"WHERE topic = {text_literal(history[-1].topic)}) AS of_topic"
+    )
+
+
+def with_body_error(rows: DataFrame, histories: Mapping[str, SchemaHistory], now_ms: int) -> DataFrame:
+    """Add `body_error` to new messages with a `topic` and an uncompressed `payload`. Topics without a schema get NULL."""
+    for format in {history[-1].format for history in histories.values()}:
+        enable_format(rows.sparkSession, format)
+    branches = " ".join(
+        f"WHEN {text_literal(topic)} "
+        f"THEN IF(payload IS NULL, '{_UNREADABLE}', {decode_sql(history, 'payload', str(now_ms))}.error)"
+        for topic, history in histories.items()
+    )
+    return rows.withColumn(BODY_ERROR, F.expr(f"CASE topic {branches} END"))
+
+
+def _select_list(
+    history: SchemaHistory, nested: Sequence[str], payload: str, if_unreadable: str, keep: Collection[str]
+) -> list[str]:
+    """List the columns of a typed view. `if_unreadable` is the error for rows whose `payload` expression is NULL."""
+    names = column_names(history[-1].fields.names, keep)
+    return [
+        *(f"decoded.fields.{quoted_name(field)} AS {quoted_name(name)}" for field, name in names.items()),
+        f"struct({', '.join(nested)}) AS {MESSAGE}",
+        f"IF({payload} IS NULL, '{if_unreadable}', decoded.error) AS {BODY_ERROR}",
+        *keep,
+    ]
