@@ -3,7 +3,7 @@
     .venv/bin/python benchmarks/bodies.py [--messages 1000000] [--rounds 5]
 
 Bodies are 300 bytes. The baseline is the plain SQL view, which cannot decompress. Variants take turns, and times include
-planning. The search is repeated after one compressed message is appended.
+planning. The search is repeated after one compressed message is appended, with and without its topic.
 """
 
 import argparse
@@ -72,9 +72,14 @@ def main() -> None:
         row = log_rows(
             store.spark, options.messages, options.messages + 1, 1, False, store.settings.segment_bytes
         )
-        row = row.withColumns({"sys_flag": F.lit(COMPRESSED), "body": F.lit(zlib.compress(b"abcd"))})
+        row = row.withColumns(
+            {"topic": F.lit("zipped"), "sys_flag": F.lit(COMPRESSED), "body": F.lit(zlib.compress(b"abcd"))}
+        )
         commit(store, lambda snapshot: Plan((snapshot.append(COMMITLOG, row),)))
         compare(store, "body search in a mixed log", SEARCH, options.rounds)
+        compare(
+            store, "body search in its uncompressed topics", f"{SEARCH} AND topic < 'zipped'", options.rounds
+        )
 
 
 if __name__ == "__main__":
