@@ -10,7 +10,7 @@ from commitlake.pipelines.broker_files.directory import FileEntry
 from commitlake.pipelines.broker_files.export_note import STAGING_DIRECTORY
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.export.directory import ExportDirectory, expect_outside_store, locked
-from commitlake.pipelines.retry.redrive import DROPPED
+from commitlake.pipelines.retry.redrive import REMOVED_PROPERTIES
 from commitlake.pipelines.rocketmq.flags import TRANSACTION_BITS
 from commitlake.pipelines.rocketmq.names import SEND_FORBIDDEN
 from commitlake.pipelines.rocketmq.properties import without
@@ -138,7 +138,7 @@ def as_input(rows: DataFrame, format: str) -> DataFrame:
     return rows.select(
         "topic",
         body.alias("body" if format == "parquet" else "body_base64"),
-        without(F.col("properties"), *DROPPED).alias("properties_raw"),
+        without(F.col("properties"), *REMOVED_PROPERTIES).alias("properties_raw"),
         "queue_id",
         "flag",
         F.col("sys_flag").bitwiseAND(~TRANSACTION_BITS).alias("sys_flag"),
