@@ -10,7 +10,6 @@ from commitlake import BadInput, Store
 from commitlake.pipelines.admin.cut import plan_record_cut, take_out
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.streaming.topic import stream_topic
 from commitlake.schemas import COMMITLOG
 from tests.life import B, raw
 
@@ -45,13 +44,13 @@ def test_restarts_and_compaction_neither_repeat_nor_skip(life, tmp_path):
         {"topic": "A", "body": "other topic", "tags": "a"},
         {"topic": "T", "body": "delayed", "tags": "b", "delay_ms": 5_000},
     )
-    assert stream_topic(store, "T").dtypes == store.messages.dtypes
-    assert drain(stream_topic(store, "T", filter="a || b"), checkpoint) == ["first"]
+    assert store.stream("T").dtypes == store.messages.dtypes
+    assert drain(store.stream("T", filter="a || b"), checkpoint) == ["first"]
     scenario.append({"body": zlib.compress(b"compressed"), "sys_flag": 1, "properties": raw(TAGS="a")})
     assert scenario.job("maintain", B).result["files_compacted"] >= 2
     scenario.deliver(B + 10_000)
-    assert drain(stream_topic(store, "T", filter="a || b"), checkpoint) == ["compressed", "delayed"]
-    assert drain(stream_topic(store, "T", filter="a || b"), checkpoint) == []
+    assert drain(store.stream("T", filter="a || b"), checkpoint) == ["compressed", "delayed"]
+    assert drain(store.stream("T", filter="a || b"), checkpoint) == []
 
     # Delete the commits before a Delta checkpoint, as Delta's log cleanup does. One of them is unread.
     scenario.append({"properties": raw(TAGS="a")})
@@ -62,8 +61,8 @@ def test_restarts_and_compaction_neither_repeat_nor_skip(life, tmp_path):
         if int(file.name[:20]) < newest.version:
             file.unlink()
     with pytest.raises(StreamingQueryException, match=r"DELTA_(MISSING_FILES|LOG_FILE_NOT_FOUND)"):
-        drain(stream_topic(store, "T", filter="a || b"), checkpoint)
-    assert drain(stream_topic(store, "T", filter="amount > 8", filter_type="SQL92"), tmp_path / "new") == [
+        drain(store.stream("T", filter="a || b"), checkpoint)
+    assert drain(store.stream("T", filter="amount > 8", filter_type="SQL92"), tmp_path / "new") == [
         "other tag"
     ]
 
@@ -75,16 +74,16 @@ def test_retention_fails_only_a_stream_that_lags(life, tmp_path, caplog):
     for body in ("one", "two", "three"):  # one segment and file each
         scenario.put(B, {"topic": "T", "body": body.ljust(3_000)})
     scenario.job("run_cycle", B)
-    assert drain(stream_topic(store, "T"), tmp_path / "current") == ["one", "two", "three"]
+    assert drain(store.stream("T"), tmp_path / "current") == ["one", "two", "three"]
 
     def expire():
         assert store.maintain(retention_hours=1, force=True, now_ms=B + DAY_MS).segments_expired == 2
 
     with pytest.raises(StreamingQueryException, match=r"STREAM_DATA_EXPIRED.* 4096 "):
-        drain(stream_topic(store, "T", max_files_per_trigger=1), tmp_path / "lagging", after_batch=expire)
+        drain(store.stream("T", max_files_per_trigger=1), tmp_path / "lagging", after_batch=expire)
     scenario.put(B + DAY_MS, {"topic": "T", "body": "four"})
-    assert drain(stream_topic(store, "T"), tmp_path / "current") == ["four"]
-    assert drain(stream_topic(store, "T", from_offset=1), tmp_path / "new") == ["three", "four"]
+    assert drain(store.stream("T"), tmp_path / "current") == ["four"]
+    assert drain(store.stream("T", from_offset=1), tmp_path / "new") == ["three", "four"]
     assert [record.args for record in caplog.records if "streaming" in record.name] == [(1, 8192)]
 
 
@@ -93,23 +92,23 @@ def test_truncation_fails_only_a_stream_that_lags(life, tmp_path):
     scenario = life()
     store = opened(scenario)
     scenario.append({"body": b"read"})
-    assert drain(stream_topic(store, "T"), tmp_path / "lagging") == ["read"]
+    assert drain(store.stream("T"), tmp_path / "lagging") == ["read"]
     *_, removed = scenario.append({"body": b"kept"}, {"body": b"kept too"}, {"body": b"removed"})
-    assert len(drain(stream_topic(store, "T"), tmp_path / "current")) == 4
+    assert len(drain(store.stream("T"), tmp_path / "current")) == 4
 
     tail = f"physical_offset >= {removed.physical_offset}"
     commit(store, lambda at: plan_record_cut(at, at.read(COMMITLOG).where(tail), removed.physical_offset))
     take_out(store, lambda at: Plan((at.replace(COMMITLOG, at.read(COMMITLOG).limit(0), tail),)))
     assert scenario.append({"body": b"new"})[0].physical_offset == removed.physical_offset
 
-    assert drain(stream_topic(store, "T"), tmp_path / "current") == ["new"]
+    assert drain(store.stream("T"), tmp_path / "current") == ["new"]
     # The check also runs if the query reads no column of the messages.
-    counts = stream_topic(store, "T").selectExpr("1 AS one").writeStream.format("noop")
+    counts = store.stream("T").selectExpr("1 AS one").writeStream.format("noop")
     with pytest.raises(StreamingQueryException, match="STREAM_DATA_TRUNCATED"):
         counts.trigger(availableNow=True).start(
             checkpointLocation=str(tmp_path / "lagging")
         ).awaitTermination()
-    assert drain(stream_topic(store, "T", from_offset=1), tmp_path / "new") == ["kept", "kept too", "new"]
+    assert drain(store.stream("T", from_offset=1), tmp_path / "new") == ["kept", "kept too", "new"]
 
 
 @pytest.mark.parametrize(
@@ -126,7 +125,7 @@ def test_truncation_fails_only_a_stream_that_lags(life, tmp_path):
 def test_invalid_arguments_are_rejected(spark, store_template, arguments, code):
     store = Store(spark, store_template())
     with pytest.raises(BadInput) as rejected:
-        stream_topic(store, "T", **arguments)
+        store.stream("T", **arguments)
     assert rejected.value.code == code
 
 
@@ -135,7 +134,7 @@ def test_session_that_ignores_missing_files_is_rejected(spark, store_template):
     spark.conf.set("spark.sql.files.ignoreMissingFiles", "true")
     try:
         with pytest.raises(BadInput) as rejected:
-            stream_topic(store, "T")
+            store.stream("T")
     finally:
         spark.conf.unset("spark.sql.files.ignoreMissingFiles")
     assert rejected.value.code == "STREAM_SETTING_UNSAFE"
