@@ -110,12 +110,12 @@ def is_held(store: Store, lock: QueueLock, now_ms: int) -> bool:
 
 
 def renew(store: Store, holder: str, until_ms: int) -> None:
-    """Extend all locks of a run. The new marker file is created before the older ones are deleted."""
+    """Extend all locks of a run by writing a marker file. The previous marker stays, so a concurrent listing finds one."""
     path = f"{store.path_of(RENEWALS)}/{holder}"
     target, files = hadoop_path(store.spark, f"{path}/{until_ms}")
-    before = [name for name in _names(store, path) if name != str(until_ms)]
+    before = sorted(int(name) for name in _names(store, path) if name.isdigit() and int(name) != until_ms)
     files.create(target, True).close()
-    for name in before:
+    for name in before[:-1]:
         store.remove(f"{path}/{name}")
 
 

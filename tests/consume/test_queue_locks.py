@@ -5,7 +5,7 @@ import os
 import subprocess
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -248,10 +248,11 @@ class Two:
 
 
 @pytest.fixture
-def two(life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Two:
+def two(life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Two]:
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.delitem(__import__("sys").modules, "listener_of_two", raising=False)
-    return Two(life(), tmp_path)
+    yield Two(life(), tmp_path)
+    (tmp_path / "hold").unlink(missing_ok=True)  # or a failed test's listener would keep its task slot
 
 
 @pytest.mark.slow
