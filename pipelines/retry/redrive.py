@@ -28,7 +28,6 @@ REMOVED_PROPERTIES = (
     "DELAY", LEVEL_LIST, "REAL_TOPIC", "REAL_QID", "TRAN_MSG", "TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS",
     "TIMER_DELAY_LEVEL", "TIMER_OUT_MS", "TIMER_ENQUEUE_MS", "TIMER_DEQUEUE_MS", "TIMER_ROLL_TIMES", "TIMER_DEL_UNIQKEY",
 )  # fmt: skip
-DROPPED = REMOVED_PROPERTIES
 
 
 def default_redrive_id(where: str, to_topic: str | None, group_only: bool) -> str:
