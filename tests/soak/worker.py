@@ -22,7 +22,7 @@ from commitlake.schemas import TABLES
 from tests.soak.crashes import crashing, kill_worker
 from tests.soak.journal import DIRECTORY_VARIABLE, Journal
 from tests.soak.schedule import Step, plan_steps
-from tests.soak.workload import TIME_ZONE, TOPIC, arrivals
+from tests.soak.workload import MAIN_GROUP, TIME_ZONE, TOPIC, arrivals
 
 LOG_COLUMNS = (
     "physical_offset", "topic", "queue_id", "queue_offset", "store_timestamp", "source_offset", "reconsume_times",
@@ -99,7 +99,9 @@ class Simulation:
 
     def consume(self, step: Step) -> Result:
         listener = ("--listener=tests.soak.user_code:listen", "--max-reconsume-times=1")
-        return self._command(step, "consume", f"--group={step.group}", f"--topic={TOPIC}", *listener)
+        # A client with assigned queues takes no locks, which saves two commits for each of the many other groups.
+        client = () if step.group == MAIN_GROUP else ("--clients=only", "--client-id=only")
+        return self._command(step, "consume", f"--group={step.group}", f"--topic={TOPIC}", *listener, *client)
 
     def replicate(self, step: Step) -> Result:
         return self._command(step, "replicate", f"--master={self.store}", store=self.replica)
