@@ -145,6 +145,30 @@ def report_bytes_read(store: Store, total: int) -> None:
         )
 
 
+def compare(unsorted: Store, store: Store, plain: str, total: int, rounds: int) -> None:
+    """Print each workload's median time on both layouts, then the bytes that the sum reads."""
+    before, after = (workloads(each, total) for each in (unsorted, store))
+    for name in before:
+        variants = {"sorted": after[name], "before_maintain": before[name]}
+        if name == SUM:
+            variants["partitioned_by_topic"] = lambda: sum_amounts(
+                store.spark.read.format("delta").load(plain), total
+            )
+        times = [[seconds_of(work) for work in variants.values()] for _ in range(WARM_UPS + rounds)]
+        medians = dict(
+            zip(variants, map(statistics.median, zip(*times[WARM_UPS:], strict=True)), strict=True)
+        )
+        print(
+            f"{name}: " + ", ".join(f"{label} {value:.2f} s" for label, value in medians.items()),
+            flush=True,
+        )
+        keep(name, medians.pop("sorted"), "s", **medians)
+    report_time_and_memory(SUM, after[SUM])
+    for label, each in (("Before", unsorted), ("After", store)):
+        print(f"{label} maintain:")
+        report_bytes_read(each, total)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--messages", type=int, default=5_000_000)
@@ -163,29 +187,7 @@ def main() -> None:
         # Keep both layouts, so that they can take turns in an equally warm JVM.
         store = Store(spark, shutil.copytree(unsorted.uri, f"{directory}/sorted"))
         report_time_and_memory(f"maintain of {total:,} messages", store.maintain)
-
-        before, after = (workloads(each, total) for each in (unsorted, store))
-        for name in before:
-            variants = {"sorted": after[name], "before_maintain": before[name]}
-            if name == SUM:
-                variants["partitioned_by_topic"] = lambda: sum_amounts(
-                    spark.read.format("delta").load(plain), total
-                )
-            rounds = [
-                [seconds_of(work) for work in variants.values()] for _ in range(WARM_UPS + options.rounds)
-            ]
-            medians = dict(
-                zip(variants, map(statistics.median, zip(*rounds[WARM_UPS:], strict=True)), strict=True)
-            )
-            print(
-                f"{name}: " + ", ".join(f"{label} {value:.2f} s" for label, value in medians.items()),
-                flush=True,
-            )
-            keep(name, medians.pop("sorted"), "s", **medians)
-        report_time_and_memory(SUM, after[SUM])
-        for label, each in (("Before", unsorted), ("After", store)):
-            print(f"{label} maintain:")
-            report_bytes_read(each, total)
+        compare(unsorted, store, plain, total, options.rounds)
 
 
 if __name__ == "__main__":

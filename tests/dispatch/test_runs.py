@@ -119,4 +119,4 @@ def test_maintain_merges_and_says_how_many_files(commitlake: Callable[..., JobRu
     assert (done["segments_expired"], done["rolled"]) == (0, 0)
     assert len(runs_of(store.snapshot(), CONSUME_QUEUE)) == 1
     assert sorted(store.consume_queue.collect()) == before
-    assert commitlake("maintain", "--store", store.uri).result["files_compacted"] <= 2
+    assert commitlake("maintain", "--store", store.uri).result["files_compacted"] == 0

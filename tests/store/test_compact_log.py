@@ -76,7 +76,8 @@ def test_readers_skip_other_topics(life: Callable[..., Life], monkeypatch: pytes
     store, before = one.store, one.rows()
     assert one.job("maintain", B).result["files_compacted"] > 0
     (path,) = data_files(store)
-    assert (compact(store), data_files(store), one.rows()) == (0, [path], before)
+    assert one.job("maintain", B).result["files_compacted"] == 0
+    assert (data_files(store), one.rows()) == ([path], before)
 
     (fragment,) = DeltaTable(store.path(COMMITLOG)).to_pyarrow_dataset().get_fragments()
     needed = {group.id for group in fragment.subset(pc.field("topic") == "t42").row_groups}
@@ -139,6 +140,18 @@ def test_export_and_replica_are_unchanged(
     run = commitlake("replicate", "--store", replica.uri, "--master", store.uri, "--replica-id", "r")
     assert run.exit_status == 0, run.stderr
     assert sorted(replica.commitlog.drop("append_seq").collect()) == before
+
+
+def test_large_append_has_bounded_row_groups(
+    life: Callable[..., Life], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("commitlake.pipelines.store.commit.ROW_GROUP_BYTES", 25_000)
+    one = life()
+    one.put(B, *[{"topic": "T", "body": "x" * 10_000}] * 10)
+    files = [pq.read_metadata(path) for path in data_files(one.store)]
+    assert (
+        max(file.row_group(number).num_rows for file in files for number in range(file.num_row_groups)) == 2
+    )
 
 
 def truncate(store: Store) -> None:
