@@ -20,7 +20,7 @@ from commitlake.pipelines.quality.caches import plan_bounds
 from commitlake.pipelines.quality.expectations import VIOLATIONS_KEPT, Finding
 from commitlake.pipelines.quality.invariant import Invariant
 from commitlake.pipelines.spark_internals.arrow import frame_of
-from commitlake.pipelines.spark_internals.delta_files import TableFiles, forget_logs, take_out
+from commitlake.pipelines.spark_internals.delta_files import DataFile, TableFiles, forget_logs, take_out
 from commitlake.pipelines.spark_internals.delta_log import DeltaSnapshot
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.context import JobContext
@@ -28,7 +28,7 @@ from commitlake.pipelines.store.epochs import LOG_BEGINS
 from commitlake.pipelines.store.holes import holes_of_log, lost_ends
 from commitlake.pipelines.store.lock import under_lock
 from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.snapshot import Snapshot, app_id
+from commitlake.pipelines.store.snapshot import ALL_GROUPS, Snapshot, app_id
 from commitlake.pipelines.store.sql_text import quoted_name, text_literal
 from commitlake.pipelines.store.store import Store
 from commitlake.schemas import (
@@ -335,10 +335,10 @@ def _discard_damaged(store: Store, damaged: DamagedTable, is_dry_run: bool) -> s
         return f"{table.name}: {', '.join(names)} {will} removed; the table's other rows are kept"
     before = _last_intact_version(store, damaged)
     if before is None and table.numbered_by == "group":
-        groups = sorted({str(file.partition["group"]) for file in damaged.data})
+        groups = sorted({_group_of(file) for file in damaged.data})
         if not is_dry_run:
             for group in groups:
-                own = [file.name for file in damaged.data if file.partition["group"] == group]
+                own = [file.name for file in damaged.data if _group_of(file) == group]
                 _take_out(store, table, own, app_id(table, group))
         return (
             f"{table.name}: {', '.join(names)} {will} removed; the rows of {', '.join(groups)} in it are lost"
@@ -356,6 +356,11 @@ def _discard_damaged(store: Store, damaged: DamagedTable, is_dry_run: bool) -> s
         f"{table.name}: the version of {moment(before.last_commit_written_ms)} UTC {restored} because of damage to "
         f"{', '.join(names)}; later changes are lost"
     )
+
+
+def _group_of(file: DataFile) -> str:
+    """Return the consumer group whose rows a file holds, or ALL_GROUPS for a mirror's unpartitioned offsets."""
+    return file.partition.get("group") or ALL_GROUPS
 
 
 def _take_out(store: Store, table: Table, names: Sequence[str], application: str | None) -> None:
@@ -378,10 +383,13 @@ def _restore(store: Store, damaged: DamagedTable, before: DeltaSnapshot) -> None
         commit(store, lambda snapshot: Plan((snapshot.replace(table, rows),)))
         return
     for file in damaged.data:  # a few at most, one per partition
-        matches = " AND ".join(
-            f"{quoted_name(name)} = {text_literal(str(value))}" for name, value in file.partition.items()
+        matches = (
+            " AND ".join(
+                f"{quoted_name(name)} = {text_literal(str(value))}" for name, value in file.partition.items()
+            )
+            or "true"
         )
-        key = str(file.partition["group"]) if table.numbered_by == "group" else ""
+        key = _group_of(file) if table.numbered_by == "group" else ""
         write = partial(_replaced, table=table, rows=rows.where(matches), where=matches, key=key)
         commit(store, write)
 
