@@ -126,6 +126,7 @@ def test_many_rows_are_the_same_rows_in_files_of_differences(
     assert encodings(store) == set()
 
     monkeypatch.setattr(layout, "LARGE_WRITE_ROWS", 5)
+    configured = {name: store.spark.conf.get(name, None) for name in LARGE_WRITE_SETTINGS}
     commit(store, partial(plan_dispatch, rebuild=True))
     assert encodings(store) == {DIFFERENCES}
     assert rows_of(store) == few
@@ -147,7 +148,7 @@ def test_many_rows_are_the_same_rows_in_files_of_differences(
             )
     assert encodings(store) == {DIFFERENCES}
     assert rows_of(store) == many
-    assert all(store.spark.conf.get(name, None) is None for name in LARGE_WRITE_SETTINGS)
+    assert {name: store.spark.conf.get(name, None) for name in LARGE_WRITE_SETTINGS} == configured
 
 
 def rows_of(store: Store) -> dict[str, list[tuple[Any, ...]]]:
