@@ -45,6 +45,10 @@ class Mirror:
         }
         (self.broker / "config").mkdir()
         (self.broker / "config" / "consumerOffset.json").write_text(json.dumps({"offsetTable": table}))
+        groups = {f"g{group}": {"retryMaxTimes": 16} for group in range(len(self.offsets))}
+        (self.broker / "config" / "subscriptionGroup.json").write_text(
+            json.dumps({"subscriptionGroupTable": groups})
+        )
         started = time.perf_counter()
         import_store(self.run, str(self.broker), follow=True)
         return time.perf_counter() - started

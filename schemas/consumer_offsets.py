@@ -19,6 +19,6 @@ CONSUMER_OFFSETS = Table(
         ),
     ),
     key=("group", "topic", "queue_id", "client_id"),
-    partition_by=("group", "topic"),
+    partition_by=("group", "topic"),  # except in a mirror; see broker_files/group_offsets.py
     numbered_by="group",
 )

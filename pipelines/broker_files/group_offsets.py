@@ -1,16 +1,24 @@
-"""Update the consumer offsets of any number of groups in one commit."""
+"""Update the consumer offsets of any number of groups in one commit.
+
+`consumer_offsets` is normally partitioned by group and topic, so that groups commit independently. A mirror updates every
+active group in every round, which would write a file for each. Its table is therefore a single file until `promote`.
+"""
 
 from collections.abc import Collection, Mapping
+from dataclasses import replace
+
+from pyspark.sql import DataFrame
 
 from commitlake.pipelines.broker_files.broker_config import QueueOfGroup
 from commitlake.pipelines.spark_internals.arrow import frame_of
-from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.store.plan import Plan, Write
+from commitlake.pipelines.store.role import is_mirror
 from commitlake.pipelines.store.snapshot import ALL_GROUPS, Snapshot
 from commitlake.schemas import CONSUMER_OFFSETS
 
 # Maps (group, topic, queue_id, client_id) to (next_offset, generation, committed_timestamp).
 OffsetRows = dict[tuple[str, str, int, str], tuple[int, int, int]]
-# The table has a file per group and topic, so large updates are spread over several tasks.
+# A partitioned table has a file per group and topic, so large updates are spread over several tasks.
 GROUPS_PER_TASK = 50
 
 
@@ -38,6 +46,13 @@ def plan_restart_offsets(
     return _plan_update(snapshot, before, after)
 
 
+def plan_partition_offsets(snapshot: Snapshot) -> Plan:
+    """Plan to split a mirror's single file of consumer offsets by group and topic. Empty if it is already split."""
+    if not snapshot.groups_share_file(CONSUMER_OFFSETS):
+        return Plan()
+    return Plan((_replace_all(snapshot, _read(snapshot), single_file=False),))
+
+
 def _read(snapshot: Snapshot) -> OffsetRows:
     # One row per group and queue, as in the broker's own file.
     return {
@@ -54,11 +69,29 @@ def _plan_update(snapshot: Snapshot, before: OffsetRows, after: OffsetRows) -> P
     changed = [key for key in before.keys() | after.keys() if before.get(key) != after.get(key)]
     if not changed:
         return Plan()
+    if is_mirror(snapshot) or snapshot.groups_share_file(CONSUMER_OFFSETS):
+        return Plan((_replace_all(snapshot, after, single_file=is_mirror(snapshot)),))
     groups, topics = {key[0] for key in changed}, {key[1] for key in changed}
-    rows = [(*key, *values) for key, values in sorted(after.items()) if key[0] in groups and key[1] in topics]
-    spark = snapshot.store.spark
-    frame = frame_of(spark, rows, CONSUMER_OFFSETS.columns)
-    tasks = min(len(groups) // GROUPS_PER_TASK, spark.sparkContext.defaultParallelism)
-    frame = frame.repartition(tasks, "group") if tasks > 1 else frame.coalesce(1)
+    affected = {key: values for key, values in after.items() if key[0] in groups and key[1] in topics}
+    frame = _frame(snapshot, affected, single_file=False)
     partitions = {"group": sorted(groups), "topic": sorted(topics)}
     return Plan((snapshot.replace_partitions(CONSUMER_OFFSETS, frame, partitions, key=ALL_GROUPS),))
+
+
+def _replace_all(snapshot: Snapshot, offsets: OffsetRows, *, single_file: bool) -> Write:
+    """Return a write that replaces all consumer offsets, and changes the table's partitioning if necessary."""
+    write = snapshot.replace(
+        CONSUMER_OFFSETS, _frame(snapshot, offsets, single_file=single_file), key=ALL_GROUPS
+    )
+    if single_file == snapshot.groups_share_file(CONSUMER_OFFSETS):
+        return write
+    return replace(write, repartition_by=() if single_file else CONSUMER_OFFSETS.partition_by)
+
+
+def _frame(snapshot: Snapshot, offsets: OffsetRows, *, single_file: bool) -> DataFrame:
+    spark = snapshot.store.spark
+    frame = frame_of(
+        spark, [(*key, *values) for key, values in sorted(offsets.items())], CONSUMER_OFFSETS.columns
+    )
+    tasks = min(len({key[0] for key in offsets}) // GROUPS_PER_TASK, spark.sparkContext.defaultParallelism)
+    return frame.coalesce(1) if single_file or tasks <= 1 else frame.repartition(tasks, "group")

@@ -169,6 +169,8 @@ def _last_written(directory: BrokerDirectory, path: str, files: list[FileEntry])
                 valid = from_unit + (int(bad[0]) if len(bad) else len(found))
                 if len(bad):
                     break
+        if not valid and index:  # the broker has created this file but not yet written to it
+            return index - 1, files[index - 1].size_bytes // UNIT_BYTES
         if valid < units:
             return index, valid
     return len(files) - 1, units

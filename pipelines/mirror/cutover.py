@@ -1,5 +1,6 @@
 """Cut over from a broker to its mirror."""
 
+from commitlake.pipelines.broker_files.group_offsets import plan_partition_offsets
 from commitlake.pipelines.broker_files.recovery import ABORT
 from commitlake.pipelines.dispatch.operation import dispatch
 from commitlake.pipelines.errors import BadInput
@@ -33,5 +34,6 @@ def cut_over(context: JobContext) -> int:
     log_end = read_head(snapshot).next_offset
     expect_whole_import(snapshot, log_end)
     dispatch(context)
+    context.commit(plan_partition_offsets)
     context.commit(lambda snapshot: plan_mirror_of(snapshot, PROMOTED))
     return log_end

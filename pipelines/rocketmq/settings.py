@@ -304,8 +304,8 @@ class Settings:
         return [
             f"{what}: {', '.join(names)}"
             for what, names in (
-                ("kept, but without effect here", self.without_effect),
-                ("kept, and read by import_store alone", self.import_only),
+                ("stored but ignored", self.without_effect),
+                ("used only by import_store", self.import_only),
             )
             if names
         ]

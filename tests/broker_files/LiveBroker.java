@@ -15,7 +15,7 @@ import org.apache.rocketmq.store.ha.DefaultHAService;
 
 /**
  * Runs a broker on loopback, without a name server, in the directory args[0]. Writes numbered messages, every tenth with a
- * one-second delay, until a line arrives on stdin.
+ * one-second delay, and advances the group "reader", until a line arrives on stdin.
  */
 public class LiveBroker {
     static final String LOOPBACK = "127.0.0.1";
@@ -30,11 +30,15 @@ public class LiveBroker {
         int sent = 0;
         while (System.in.available() == 0) {
             put(broker, sent++);
+            if (sent % 50 == 0) {
+                commitOffset(broker);
+            }
             if (sent == 100) {
                 System.out.println("WRITING");
             }
-            Thread.sleep(5);
+            Thread.sleep(10);
         }
+        System.out.println("COMMITTED " + commitOffset(broker));
         broker.shutdown();
         System.out.println("SENT " + sent);
         System.exit(0);
@@ -70,6 +74,13 @@ public class LiveBroker {
         });
         broker.start();
         return broker;
+    }
+
+    static long commitOffset(BrokerController broker) throws Exception {
+        long offset = broker.getMessageStore().getMaxOffsetInQueue("Live", 1);
+        broker.getConsumerOffsetManager().commitOffset(LOOPBACK, "reader", "Live", 1, offset);
+        broker.getConsumerOffsetManager().persist();
+        return offset;
     }
 
     static void put(BrokerController broker, int number) {

@@ -432,8 +432,8 @@ def test_a_broker_goes_on_by_the_settings_it_was_first_imported_with(
     first = run("--broker-conf", tmp_path / "broker.conf")
     assert first.result["messages"] == 10, first.stderr
     assert "the imported store is a master" in first.stderr
-    assert "kept, but without effect here: flushDiskType\n" in first.stderr
-    assert "kept, and read by import_store alone: checkCRCOnRecover\n" in first.stderr
+    assert "stored but ignored: flushDiskType\n" in first.stderr
+    assert "used only by import_store: checkCRCOnRecover\n" in first.stderr
     assert "topics.json: stored but ignored: message.type (orders), order (orders)" in first.stderr
     write_broker(broker, small_log(11))
     spoil(small_log(11)[9])

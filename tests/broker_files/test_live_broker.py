@@ -28,6 +28,7 @@ def broker(tmp_path: Path) -> Iterator[subprocess.Popen[str]]:
     java = [
         "java",
         "-Xmx512m",
+        "-XX:TieredStopAtLevel=1",
         f"-Duser.home={tmp_path}",
         f"-Djdk.net.hosts.file={hosts}",
         "-cp",
@@ -54,8 +55,12 @@ def test_cutover_from_a_writing_broker_keeps_each_message_once(
         assert run.result["messages"] > 0
         assert run.result["lag_bytes"] > 0
         assert succeed("deliver", store).result["delivered"] == 0
-    sent = int(broker.communicate("stop\n", timeout=120)[0].rpartition("SENT ")[2].split()[0])
-    succeed("promote", store)
+    output = broker.communicate("stop\n", timeout=120)[0]
+    sent, committed = (int(output.rpartition(label)[2].split()[0]) for label in ("SENT ", "COMMITTED "))
+    assert succeed("promote", store, "--quiet").stderr == ""
+    assert [row.next_offset for row in store.consumer_offsets.where("`group` = 'reader'").collect()] == [
+        committed
+    ]
     succeed("deliver", store, "--now", int(time.time() * 1000) + 2_000)
     live = store.messages.where("topic = 'Live'").select("body_text", "unique_key").collect()
     assert sorted((int(body), key) for body, key in live) == [

@@ -2,20 +2,23 @@
 
 import json
 import shutil
+import struct
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from deltalake import DeltaTable
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.broker_files.broker_log import BrokerLog
 from commitlake.pipelines.broker_files.deleted_topics import find_deleted_topics
 from commitlake.pipelines.broker_files.directory import BrokerDirectory
-from commitlake.pipelines.broker_files.group_offsets import plan_advance_offsets
-from commitlake.pipelines.broker_files.queue_bounds import QueueBounds
+from commitlake.pipelines.broker_files.group_offsets import plan_advance_offsets, plan_partition_offsets
+from commitlake.pipelines.broker_files.queue_bounds import QueueBounds, read_queue_bounds
 from commitlake.pipelines.consume.offsets import OffsetAdvance, plan_commit
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.health.store import tables
 from commitlake.pipelines.mirror import operation
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.head import read_head
@@ -35,6 +38,8 @@ from tests.broker_files.test_import_store import (
 from tests.broker_files.test_real_brokers import consumed, succeed
 from tests.conftest import write_jsonl
 from tests.model.records import place, write_commitlog, write_queue
+
+Planner = Callable[[Snapshot], Plan]
 
 
 @pytest.fixture
@@ -189,19 +194,86 @@ def test_many_groups_take_one_commit(store: Store, tmp_path: Path) -> None:
     }
 
 
-@pytest.mark.parametrize("winner", [0, 1])
-def test_import_and_consumer_keep_each_others_offsets(store: Store, winner: int) -> None:
-    planners: list[Callable[[Snapshot], Plan]] = [
-        lambda snapshot: plan_advance_offsets(snapshot, {("g", "T", 0): 1, ("g", "T", 1): 7}, STORED),
-        lambda snapshot: plan_commit(snapshot, "g", "", [OffsetAdvance(("T", 0), 5)], STORED),
-    ]
+def test_empty_last_queue_file_hides_no_messages(spark: SparkSession, tmp_path: Path) -> None:
+    queue = tmp_path / "consumequeue" / "T" / "0"
+    queue.mkdir(parents=True)
+    (queue / f"{0:020d}").write_bytes(struct.pack(">qiqqiq", 0, 100, 0, 100, 100, 0))
+    (queue / f"{40:020d}").write_bytes(bytes(40))
+    found = read_queue_bounds(spark, BrokerDirectory(str(tmp_path)), [("T", 0)], 0, None)
+    assert found == [QueueBounds("T", 0, 0, 2, last_end=200, created_at=0)]
+
+
+def offsets_of(store: Store) -> dict[str, int]:
+    rows = store.consumer_offsets.where("topic = 'orders' AND queue_id = 0").collect()
+    assert len(rows) == len({row.group for row in rows})
+    return {row.group: row.next_offset for row in rows}
+
+
+@pytest.mark.slow
+def test_mirror_keeps_offsets_in_one_file_until_promoted(store: Store, tmp_path: Path) -> None:
+    def definition() -> tuple[object, ...]:
+        table = DeltaTable(store.path(CONSUMER_OFFSETS))
+        metadata = table.metadata()
+        return metadata.partition_columns, metadata.configuration, metadata.description, table.schema()
+
+    broker, original = write_broker(tmp_path / "broker", small_log(10)), definition()
+    write_config(broker, {"orders@a": {0: 1}, "orders@b": {0: 1}})
+    succeed("import_store", store, "--from", broker)
+    write_config(broker, {"orders@a": {0: 2, 1: 5}, "orders@c": {0: 3}})
+    succeed("import_store", store, "--from", broker, "--follow")
+    assert consumed(store, "a", "orders") == 3
+    assert tables(store).verdict == "ok"
+    mirrored = store.snapshot()
+    assert (mirrored.file_count(CONSUMER_OFFSETS), definition()) == (1, ([], *original[1:]))
+    succeed("promote", store)
+    assert (offsets_of(store), definition()) == ({"a": 5, "b": 1, "c": 3}, original)
+    assert [row.next_offset for row in mirrored.read(CONSUMER_OFFSETS, group="c").collect()] == [3]
+
+
+@pytest.mark.slow
+def test_mirror_offsets_survive_races_and_a_lost_file(store: Store, tmp_path: Path) -> None:
+    def advance(group: str, offset: int) -> Planner:
+        return lambda snapshot: plan_commit(
+            snapshot, group, "", [OffsetAdvance(("orders", 0), offset)], STORED
+        )
+
+    def mirror(offset: int) -> Planner:
+        offsets = {(group, "orders", 0): offset for group in "abc"}
+        return lambda snapshot: plan_advance_offsets(snapshot, offsets, STORED)
+
+    broker = write_broker(tmp_path / "broker", small_log(20))
+    write_config(broker, {})
+    succeed("import_store", store, "--from", broker, "--follow")
+    race(store, loser=advance("a", 5), winner=mirror(1))
+    race(store, loser=advance("a", 6), winner=advance("b", 7))
+    race(store, loser=mirror(2), winner=advance("a", 8))
+    commit(store, mirror(3))
+    (file,) = store.snapshot().all_files(CONSUMER_OFFSETS)
+    Path(store.path(CONSUMER_OFFSETS).removeprefix("file:"), file.name).unlink()
+    succeed("validate", store, "--cut-damaged")
+    assert offsets_of(store) == {"a": 8, "b": 7, "c": 2}
+    race(store, loser=advance("c", 9), winner=plan_partition_offsets)
+    assert offsets_of(store) == {"a": 8, "b": 7, "c": 9}
+
+
+def race(store: Store, *, loser: Planner, winner: Planner) -> None:
+    """Commit `winner` between the planning and the write of `loser`, which must then plan again."""
 
     def overtaken(snapshot: Snapshot) -> Plan:
-        plan = planners[1 - winner](snapshot)
-        commit(store, planners[winner])
+        plan = loser(snapshot)
+        commit(store, winner)
         return plan
 
     assert commit(store, overtaken).lost_races == 1
+
+
+@pytest.mark.parametrize("winner", [0, 1])
+def test_import_and_consumer_keep_each_others_offsets(store: Store, winner: int) -> None:
+    planners: list[Planner] = [
+        lambda snapshot: plan_advance_offsets(snapshot, {("g", "T", 0): 1, ("g", "T", 1): 7}, STORED),
+        lambda snapshot: plan_commit(snapshot, "g", "", [OffsetAdvance(("T", 0), 5)], STORED),
+    ]
+    race(store, loser=planners[1 - winner], winner=planners[winner])
     assert sorted((row.queue_id, row.next_offset) for row in store.consumer_offsets.collect()) == [
         (0, 5),
         (1, 7),
