@@ -8,6 +8,7 @@ import urllib.request
 import pytest
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
+from commitlake import Store
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.metrics.server import serve_metrics
@@ -29,6 +30,7 @@ def samples(text):
 @pytest.mark.slow
 def test_cluster_metrics_match_each_store(commitlake, life, real_broker, tmp_path):
     broker, local = real_broker("4.9.7-plain"), life()
+    Store(local.store.spark, local.store.uri).create_topic("T")  # `life` does not record its CLI runs
     local.put(
         B,
         {"topic": "T"},
@@ -59,7 +61,7 @@ def test_cluster_metrics_match_each_store(commitlake, life, real_broker, tmp_pat
         ("dead_letters", "b", "billing"): broker.store.commitlog.where("topic = '%DLQ%billing'").count(),
     }
     assert {key: found[key] for key in expected} == expected
-    assert 0 < time.time() - found["job_last_success_timestamp_seconds", "a", "create_store"] < 86_400
+    assert 0 < time.time() - found["job_last_success_timestamp_seconds", "a", "topics"] < 86_400
 
 
 @pytest.mark.slow

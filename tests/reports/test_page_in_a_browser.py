@@ -152,6 +152,8 @@ def test_a_live_page_loads_itself_again_and_ends_with_control_c(browser, store):
         # Not by a function: the page forbids code from outside.
         shown.wait_for_selector(f"body.ready:not([data-version='{first}'])", timeout=180_000)
         assert said == []
+        searched = shown.request.get(f"{address}search?key=none", timeout=120_000)
+        assert (searched.status, 'id="results"' in searched.text()) == (200, True)
         watching.send_signal(signal.SIGINT)
         out, _ = watching.communicate(timeout=60)
         shown.wait_for_selector("#live.stopped", timeout=30_000)
