@@ -73,14 +73,12 @@ class KnownIndex:
 
     def holds(self, to: ExportDirectory, settings: Settings) -> bool:
         """Return whether the files exist and match the settings maxIndexNum and maxHashSlotNum."""
-        return self._is_in(to) and self.is_of(
-            int(settings["maxIndexNum"]) - 1, int(settings["maxHashSlotNum"])
-        )
-
-    def _is_in(self, to: ExportDirectory) -> bool:
-        return {name for name, _ in self.files.values()} <= {
-            entry.name for entry in to.found.entries("index")
+        size, slots = int(settings["maxIndexNum"]) - 1, int(settings["maxHashSlotNum"])
+        # Only its length shows the capacity of a file that is not full yet.
+        usable = {
+            entry.name for entry in to.found.entries("index") if entry.size_bytes == _file_bytes(size, slots)
         }
+        return {name for name, _ in self.files.values()} <= usable and self.is_of(size, slots)
 
     def before(self, segment: int) -> list[tuple[int, int]]:
         """Return the number of key index entries of each log segment before `segment`, in order."""
@@ -156,9 +154,15 @@ class IndexFiles:
             self.slots,
             self.ends.get(file - 1),
         )
-        size = HEADER.itemsize + SLOT_BYTES * self.slots + ITEM.itemsize * (self.size + 1)
-        self.to.write(index_path(self.names[file]), [header, slots, items], size)
+        self.to.write(
+            index_path(self.names[file]), [header, slots, items], _file_bytes(self.size, self.slots)
+        )
         return len(found)
+
+
+def _file_bytes(items: int, slots: int) -> int:
+    """Return the length of a key index file with room for `items` entries and `slots` hash slots."""
+    return HEADER.itemsize + SLOT_BYTES * slots + ITEM.itemsize * (items + 1)
 
 
 def index_path(name: str) -> str:

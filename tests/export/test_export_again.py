@@ -14,6 +14,7 @@ from commitlake.pipelines.export import index
 from commitlake.pipelines.export.directory import ExportDirectory
 from commitlake.pipelines.export.export import Export, ExportManifest
 from commitlake.pipelines.export.index import KnownIndex
+from commitlake.pipelines.rocketmq.settings import Settings
 from commitlake.pipelines.spark_internals.delta_files import forget_logs
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.head import read_head
@@ -317,6 +318,13 @@ def test_an_export_whose_last_segment_a_broker_has_let_expire_is_refused(
     assert sorted(path.name for path in log.iterdir()) == [f"{segment:020d}" for segment in (4096, 8192)]
 
 
+def test_partly_filled_index_is_outdated_by_a_new_capacity(tmp_path: Path) -> None:
+    to, known = ExportDirectory(str(tmp_path)), index.KnownIndex({0: ("first", 3)}, slots=5)
+    to.write("index/first", [], 40 + 4 * 5 + 20 * 8)
+    assert known.holds(to, Settings.of({"maxIndexNum": "8", "maxHashSlotNum": "5"}))
+    assert not known.holds(to, Settings.of({"maxIndexNum": "12", "maxHashSlotNum": "5"}))
+
+
 @pytest.mark.slow
 def test_an_export_again_reads_only_keys_of_index_files_that_it_writes(
     commitlake: Callable[..., JobRun],
@@ -341,9 +349,8 @@ def test_an_export_again_reads_only_keys_of_index_files_that_it_writes(
             {"topic": "T", "body": "b" * 400, "keys": keys, "unique_key": f"{number}{row}"}
             for row in range(3)
         ]
-        commitlake(
-            "put_messages", *at, "--input", write_jsonl(tmp_path / "m.jsonl", rows), "--now", B + number
-        )
+        source = write_jsonl(tmp_path / f"{number}.jsonl", rows)
+        assert commitlake("put_messages", *at, "--input", source, "--now", B + number).exit_status == 0
         assert commitlake("export_store", *at, "--to", tmp_path / "again").exit_status == 0
         assert commitlake("export_store", *at, "--to", tmp_path / f"fresh-{number}").exit_status == 0
         again, fresh = (
