@@ -55,6 +55,7 @@ NO_END = np.full(1, 2**62, np.int64)
 TESTED_SEPARATELY = {
     "delta_file_lists",
     "delta_log_stores",
+    "delta_rewrite",
     "hadoop_s3",
     "fast_paths",
     "partitioning",
