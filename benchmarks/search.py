@@ -20,7 +20,8 @@ from commitlake import Store
 from commitlake.jobs.launch.live_page import LivePage
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.session import session
-from commitlake.pipelines.reports.operation import report
+from commitlake.pipelines.reports.operation import render_report, report
+from commitlake.pipelines.search.activity import ActiveSearches
 from commitlake.pipelines.search.routes import search_routes
 from commitlake.pipelines.store.threads import spark_thread_pool
 
@@ -68,12 +69,14 @@ def main() -> None:
         ((dead_letter_offset,),) = store.commitlog.agg({"physical_offset": "max"}).collect()
         rounds = [paths(7_919 * n % options.messages, dead_letter_offset) for n in range(options.rounds)]
         run = Run("report", store.uri, None, quiet=True)
-        with LivePage(0, search_routes(run)) as live, spark_thread_pool(spark) as background:
+        searches = ActiveSearches()
+        with LivePage(0, search_routes(run, searches)) as live, spark_thread_pool(spark) as background:
             live.show(report(run).html)
             print(f"{options.messages:,} messages, {options.rounds} rounds, no warm-up requests")
             for name in rounds[0]:
                 record(name, [response_seconds(live.address + each[name]) for each in rounds])
-            refresh, seconds = background.submit(report, run), []
+            refresh = background.submit(render_report, run, None, None, None, searches.wait_until_idle)
+            seconds = []
             for path in itertools.cycle(rounds[0].values()):
                 seconds.append(response_seconds(live.address + path))
                 if refresh.done():

@@ -12,6 +12,7 @@ from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.execution.failures import first_line
 from commitlake.pipelines.reports import operation
+from commitlake.pipelines.search.activity import ActiveSearches
 
 
 @job
@@ -47,12 +48,14 @@ def _watch(run: Run, out: Path | None, replica: str | None, port: int, every: fl
     from commitlake.pipelines.search.routes import search_routes
 
     counts = {"out": None if out is None else str(out), "bytes": 0, "pages": 0}
+    searches = ActiveSearches()
     try:
-        with LivePage(port, search_routes(run, replica)) as live:
+        with LivePage(port, search_routes(run, searches, replica)) as live:
             while True:
                 started = time.monotonic()
+                pause = searches.wait_until_idle if live.shown else None
                 try:
-                    page = operation.render_report(run, out, replica, live.next_version)
+                    page = operation.render_report(run, out, replica, live.next_version, pause)
                 except Exception as failure:
                     if live.shown == 0 or run.is_interruption(failure):
                         raise

@@ -1,5 +1,6 @@
 """The report operation: render a store's state as one self-contained HTML file."""
 
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -39,9 +40,16 @@ def report(context: JobContext, out: str | Path | None = None, *, replica: str |
 
 
 def render_report(
-    context: JobContext, out: str | Path | None, replica: str | None, version: str | None
+    context: JobContext,
+    out: str | Path | None,
+    replica: str | None,
+    version: str | None,
+    pause: Callable[[], object] | None = None,
 ) -> ReportResult:
-    """Render the report. With a `version`, the page reloads itself when its server has a different one."""
+    """Render the report. With a `version`, the page reloads itself when its server has a different one.
+
+    `pause` is called before each query, and may block to give other work priority.
+    """
     file = None if out is None else expect_out_file(out)
     with ThreadPoolExecutor(1) as pool:
         pool.submit(_load_libraries)  # takes two seconds, which overlap with Spark's start
@@ -49,7 +57,7 @@ def render_report(
     from commitlake.pipelines.reports.page.overview import overview
     from commitlake.pipelines.reports.page.render import render
 
-    html = render(overview(store.snapshot(), context.now_ms), version)
+    html = render(overview(store.snapshot(), context.now_ms, pause), version)
     if file is not None:
         write_text(file, html)
     return ReportResult(None if out is None else str(out), len(html.encode()), html)

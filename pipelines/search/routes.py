@@ -10,6 +10,7 @@ from commitlake.pipelines.election.replicas import replica_to_query
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.execution.failures import classify
 from commitlake.pipelines.metadata.topics import read_topics
+from commitlake.pipelines.search.activity import ActiveSearches
 from commitlake.pipelines.search.details import message_details
 from commitlake.pipelines.search.request import SearchRequest, parse_offset
 from commitlake.pipelines.search.results import PREVIEW_CHARS, find_messages
@@ -25,7 +26,7 @@ CONTENT_POLICY = (
 )
 
 
-def search_routes(context: JobContext, replica: str | None = None) -> Blueprint:
+def search_routes(context: JobContext, searches: ActiveSearches, replica: str | None = None) -> Blueprint:
     """Build the search routes for a store or one of its replicas. Every request reads a new snapshot."""
     routes, templates = Blueprint("search", __name__), _templates()
 
@@ -38,6 +39,7 @@ def search_routes(context: JobContext, replica: str | None = None) -> Blueprint:
         return Response(html, status, {"Content-Security-Policy": CONTENT_POLICY}, mimetype="text/html")
 
     @routes.get("/search")
+    @searches.running()
     def search() -> Response:
         snapshot = new_snapshot()
         topics = sorted(read_topics(snapshot))
@@ -58,6 +60,7 @@ def search_routes(context: JobContext, replica: str | None = None) -> Blueprint:
         return page("search.html", topics=topics, wanted=wanted, results=results, older=older)
 
     @routes.get("/message")
+    @searches.running()
     def message() -> Response:
         offset = parse_offset("offset", request.args.get("offset", ""))
         return page("message.html", details=message_details(new_snapshot(), offset))

@@ -9,6 +9,7 @@ from playwright.sync_api import Page, sync_playwright
 from commitlake import Store
 from commitlake.jobs.launch.live_page import LivePage
 from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.search.activity import ActiveSearches
 from commitlake.pipelines.search.results import PAGE_SIZE
 from commitlake.pipelines.search.routes import search_routes
 from scripts.picture_report import chromium
@@ -48,7 +49,9 @@ def address(spark, store_template, tmp_path_factory) -> Iterator[str]:
     life.job("redrive", B + 60_000, "--where", "topic = '%DLQ%shipping'")
     imported = {"append_id": "import:0", "properties": raw(UNIQ_KEY="imported", REAL_TOPIC="%RETRY%g")}
     life.append(*({"topic": topic, **imported} for topic in ("T", SCHEDULE, "%RETRY%g", "%DLQ%g")))
-    with LivePage(0, search_routes(Run("report", store.uri, B + 70_000, quiet=True))) as live:
+    with LivePage(
+        0, search_routes(Run("report", store.uri, B + 70_000, quiet=True), ActiveSearches())
+    ) as live:
         live.show(page_of(EMPTY, live.next_version))
         yield live.address
 

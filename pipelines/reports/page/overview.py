@@ -1,6 +1,6 @@
 """Assemble the report: run its queries, order its sections and collect their warnings."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from commitlake.pipelines.reports.page import failures, log, readers, replicas, upkeep, waiting
@@ -37,9 +37,9 @@ class Overview:
         return [ReportWarning(text, section.anchor) for section in self.sections for text in section.warnings]
 
 
-def overview(snapshot: Snapshot, now_ms: int) -> Overview:
-    """Compute the report's content from one snapshot."""
-    found = run_queries(snapshot, [log.LOG])
+def overview(snapshot: Snapshot, now_ms: int, pause: Callable[[], object] | None = None) -> Overview:
+    """Compute the report's content from one snapshot, calling `pause` before each query if it is given."""
+    found = run_queries(snapshot, [log.LOG], pause)
     queries = [
         log.HEAD, log.UNDISPATCHED, log.GROUPS, log.throughput(found["log"]),
         readers.TOPICS, readers.LAG,
@@ -52,7 +52,7 @@ def overview(snapshot: Snapshot, now_ms: int) -> Overview:
         queries += [upkeep.NEWEST_VALIDATION, upkeep.VALIDATION_HISTORY]
     if not (snapshot.is_empty(REPLICAS) and snapshot.is_empty(EPOCHS)):
         queries += [replicas.REPLICAS, replicas.EPOCHS]
-    found |= run_queries(snapshot, queries)
+    found |= run_queries(snapshot, queries, pause)
     return Overview(snapshot.store.uri, now_ms, sections(found, now_ms))
 
 

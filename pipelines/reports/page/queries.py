@@ -1,6 +1,7 @@
 """Run the report's queries the way `commitlake sql` does, so that readers can reproduce every number."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import Future, wait
 from dataclasses import dataclass, replace
 from inspect import cleandoc
 from typing import Any
@@ -64,13 +65,23 @@ def report_query(name: str, sql: str) -> ReportQuery:
     return ReportQuery(name, cleandoc(sql))
 
 
-def run_queries(snapshot: Snapshot, queries: Iterable[ReportQuery]) -> dict[str, ReportRows]:
-    """Run the queries on one snapshot and return their rows by query name."""
+def run_queries(
+    snapshot: Snapshot, queries: Iterable[ReportQuery], pause: Callable[[], object] | None = None
+) -> dict[str, ReportRows]:
+    """Run the queries on one snapshot and return their rows by query name.
+
+    With `pause`, they run one at a time and it is called before each, so that other work can take priority.
+    """
     session = QuerySession(snapshot.store.spark, snapshot)
 
     def rows_of(frame: DataFrame) -> list[dict[str, Any]]:
         return [row.asDict(recursive=True) for row in frame.collect()]  # aggregates, bounded by the query
 
     with spark_thread_pool(snapshot.store.spark, CONCURRENT_QUERIES) as threads:
-        running = {query: threads.submit(rows_of, session.rows(query.sql)) for query in queries}
+        running: dict[ReportQuery, Future[list[dict[str, Any]]]] = {}
+        for query in queries:
+            if pause is not None:
+                wait(running.values())
+                pause()
+            running[query] = threads.submit(rows_of, session.rows(query.sql))
         return {query.name: ReportRows(query, rows.result()) for query, rows in running.items()}
