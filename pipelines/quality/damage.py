@@ -209,6 +209,8 @@ def _repair_log(context: JobContext, store: Store, damaged: DamagedTable) -> Non
             )
             continue
         files.set_aside(each.name, aside)
+        # On a local disk, a leftover Hadoop checksum of the lost file would make the new file's rename fail.
+        store.remove(f"{files.path}/_delta_log/.{each.name}.crc")
         files.write_commit(each.version, actions)
         context.info(f"{name}: {each.name} was reconstructed from the table's other files")
         context.wrote = True

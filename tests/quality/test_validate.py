@@ -91,7 +91,7 @@ SAID = {
     "settles": "was never parked",
     "rolls": "were free in the previous one",
     "goes_on": "queue far:0 should continue at offset 1, but",
-    "fits": "of its segment; at least 8 stay free",
+    "fits": "of its segment; at least 8 must stay free",
     "in_segment": "belongs in segment",
 }
 
