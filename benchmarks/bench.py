@@ -44,6 +44,8 @@ SIZES: Mapping[str, str] = {
     "deliver": "--messages 1000000",
     "bytes_kept": "--messages 1000000",
     "lookups": "--messages 1000000",
+    "search": "--messages 1000000",
+    "topic_queries": "--messages 5000000",
     "import_store": "--megabytes 463 --rounds 3 --warm-ups 3",
     "export_store": "--megabytes 463 --rounds 3 --warm-ups 3",
     "replicate": "--messages 2000000 --rounds 3",

@@ -27,6 +27,8 @@ SMALL = {
     "dispatch": "--messages 2000 --rounds 1 --dispatches 2",
     "export_store": "--megabytes 1 --segment-megabytes 1 --rounds 1",
     "lookups": "--messages 2000 --rounds 1",
+    "search": "--messages 2000 --rounds 1",
+    "topic_queries": "--messages 2000 --rounds 1",
     "import_store": "--megabytes 1 --segment-megabytes 1 --rounds 1",
     "put_messages": "--messages 2000 --rounds 1 --warm-ups 1",
     "replicate": "--messages 2000 --rounds 1",
