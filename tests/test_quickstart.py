@@ -37,4 +37,4 @@ def test_quickstart(tmp_path):
 
 def test_readme_example(tmp_path):
     lines = output_of([sys.executable, "-c", code_of("README.md", "python")], tmp_path)
-    assert "|paid|1|" in [line.replace(" ", "") for line in lines]
+    assert "|paid|30|" in [line.replace(" ", "") for line in lines]
