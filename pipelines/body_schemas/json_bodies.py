@@ -35,20 +35,16 @@ def parse_json_schema(text: str) -> tuple[t.DataType, bool]:
 
 def decode_json_sql(fields: t.StructType, body: str) -> str:
     """Return SQL that decodes the binary expression `body` into a struct of `fields` and `error`, one of them NULL."""
+    required = list(_required_fields(fields, "parsed", ""))
     missing = "".join(
         f" WHEN {is_missing} THEN {text_literal(f'the required field {path} is missing')}"
-        for path, is_missing in _required_fields(fields, "parsed", "")
+        for path, is_missing in required
     )
     error = (
         f"CASE WHEN parsed IS NULL THEN {_NOT_AN_OBJECT} "
         f"WHEN parsed.{CORRUPT_RECORD} IS NOT NULL THEN {_mismatch_sql(fields)}{missing} END"
     )
-    is_bad = " OR ".join(
-        [
-            f"parsed.{CORRUPT_RECORD} IS NOT NULL",
-            *(test for _, test in _required_fields(fields, "parsed", "")),
-        ]
-    )
+    is_bad = " OR ".join([f"parsed.{CORRUPT_RECORD} IS NOT NULL", *(test for _, test in required)])
     parsed = _from_json(f"try_validate_utf8(CAST({body} AS STRING))", fields)
     # The lambda binds the parsed value. Spark would otherwise repeat from_json for each reference in a filter.
     return f"transform(array({parsed}), parsed -> named_struct('fields', IF({is_bad}, NULL, parsed), 'error', {error}))[0]"

@@ -16,7 +16,7 @@ from commitlake.pipelines.rocketmq.properties import property_value
 from commitlake.pipelines.search.timeline import TimelineEvent, timeline
 from commitlake.pipelines.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.views.bodies import text_decoder
+from commitlake.pipelines.views.bodies import decompressor
 from commitlake.schemas import COMMITLOG, FAILURES
 
 MAX_EVENTS = 500
@@ -73,9 +73,10 @@ def message_details(snapshot: Snapshot, physical_offset: int) -> MessageDetails:
 def display_body(body: bytes, sys_flag: int, max_unpacked_bytes: int) -> BodyDisplay:
     """Show a body as text if it is UTF-8 after any decompression, and otherwise show its stored bytes in hex."""
     if sys_flag & COMPRESSED:
-        text, caption = text_decoder()(body, sys_flag, max_unpacked_bytes), f"{size(len(body))} compressed"
+        content, caption = decompressor(max_unpacked_bytes)(body, sys_flag), f"{size(len(body))} compressed"
     else:
-        text, caption = _utf8(body), size(len(body))
+        content, caption = body, size(len(body))
+    text = None if content is None else _utf8(content)
     # Browsers drop NUL characters, which would make binary data look like shorter text.
     if text is None or "\0" in text:
         shown = f"first {MAX_HEX_BYTES:,} stored bytes" if len(body) > MAX_HEX_BYTES else "stored bytes"

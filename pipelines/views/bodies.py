@@ -140,16 +140,3 @@ def decompressor(max_bytes: int) -> Callable[[bytes, int], bytes | None]:
         return bytes(content)
 
     return decompress
-
-
-def text_decoder() -> Callable[[bytes, int, int], str | None]:
-    """Build a function of (body, sys_flag, max_bytes) that decompresses one body to text, or returns None on failure."""
-
-    def decode(body: bytes, sys_flag: int, max_bytes: int) -> str | None:
-        content = decompressor(max_bytes)(body, sys_flag)
-        try:
-            return None if content is None else content.decode()
-        except UnicodeDecodeError:
-            return None
-
-    return decode
