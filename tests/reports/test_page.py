@@ -110,7 +110,8 @@ def test_nothing_is_loaded_from_anywhere(version):
         for name in ("src", "href", "srcset", "data", "action", "poster")
         if attributes.get(name) and not (tag == "a" and attributes[name].startswith("#"))
     ]
-    assert loading == [("link", "data:,")]
+    search_link = [] if version is None else [("a", "/search")]
+    assert loading == [("link", "data:,"), *search_link]
     styles = "".join(re.findall(r"<style>(.*?)</style>", page, re.DOTALL))
     assert styles
     assert "url(" not in styles
