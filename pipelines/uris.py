@@ -38,12 +38,12 @@ def local_path(uri: str) -> str | None:
     return re.sub(r"\A//[^/]*", "", rest)
 
 
-def without_user(uri: str) -> str:
+def redact_uri(uri: str) -> str:
     """Redact a password or access key in a URI, for display.
 
-    >>> without_user("s3a://KEY:SECRET@bucket/a"), without_user("abfss://box@account/a"), without_user("a:b@c")
+    >>> redact_uri("s3a://KEY:SECRET@bucket/a"), redact_uri("abfss://box@account/a"), redact_uri("a:b@c")
     ('s3a://***@bucket/a', 'abfss://box@account/a', 'a:b@c')
-    >>> without_user("s3a://KEY:SEC/RET@bucket/a"), without_user("s3a://bucket/a:b@c")
+    >>> redact_uri("s3a://KEY:SEC/RET@bucket/a"), redact_uri("s3a://bucket/a:b@c")
     ('s3a://***@bucket/a', 's3a://bucket/a:b@c')
     """
     found = _CREDENTIALS.match(uri)
@@ -54,17 +54,17 @@ def expect_no_secret(uri: str) -> str:
     """Return the URI unchanged, or raise BadInput if it contains a password or access key."""
     if _CREDENTIALS.match(uri):
         raise BadInput(
-            f"{without_user(uri)} contains a password or a key, which would be recorded in tables and logs. Remove it "
+            f"{redact_uri(uri)} contains a password or a key, which would be recorded in tables and logs. Remove it "
             "from the URI, and use Spark's spark.hadoop.fs.* settings or a credentials provider",
             code="CREDENTIALS_IN_URI",
         )
     return uri
 
 
-def one_spelling(uri: str) -> tuple[str, str, str]:
+def normalize_uri(uri: str) -> tuple[str, str, str]:
     """Normalize a remote URI to (scheme, authority, path), so that equivalent spellings compare equal.
 
-    >>> one_spelling("s3a://Box/a/./b/") == one_spelling("S3://box/a//b"), one_spelling("hdfs://N:8020/a")[1]
+    >>> normalize_uri("s3a://Box/a/./b/") == normalize_uri("S3://box/a//b"), normalize_uri("hdfs://N:8020/a")[1]
     (True, 'n')
     """
     scheme, _, rest = uri.partition("://")

@@ -4,7 +4,7 @@ import pytest
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.store.lock import is_same_directory
-from commitlake.pipelines.uris import expect_no_secret, without_user
+from commitlake.pipelines.uris import expect_no_secret, redact_uri
 
 pytestmark = pytest.mark.quick
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.quick
     ],
 )  # fmt: skip
 def test_a_uri_without_a_secret_is_taken_as_it_is(uri: str) -> None:
-    assert expect_no_secret(uri) == uri == without_user(uri)
+    assert expect_no_secret(uri) == uri == redact_uri(uri)
 
 
 @pytest.mark.parametrize(
@@ -30,7 +30,7 @@ def test_a_uri_without_a_secret_is_taken_as_it_is(uri: str) -> None:
     ],
 )
 def test_one_with_a_secret_is_refused_and_not_shown(uri: str, shown: str) -> None:
-    assert without_user(uri) == shown
+    assert redact_uri(uri) == shown
     with pytest.raises(BadInput) as refused:
         expect_no_secret(uri)
     assert str(refused.value).startswith(shown)

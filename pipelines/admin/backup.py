@@ -38,7 +38,7 @@ from commitlake.schemas import (
 )
 
 # Tables that refer to commit log rows. Pinning them before the log ensures that the backup has those rows.
-SPEAK_OF_THE_LOG = (PROGRESS, *DERIVED, CONSUMER_OFFSETS, IN_FLIGHT, QUEUE_BOUNDS)
+REFER_TO_LOG = (PROGRESS, *DERIVED, CONSUMER_OFFSETS, IN_FLIGHT, QUEUE_BOUNDS)
 # Copying is I/O-bound, so this does not depend on the number of cores.
 COPY_THREADS = 8
 
@@ -275,7 +275,7 @@ class Backup:
 def _pinned(store: Store) -> Snapshot:
     """Choose the version of every table to back up, in an order that leaves no reference to missing rows."""
     snapshot = store.snapshot()
-    in_order = (*SPEAK_OF_THE_LOG, COMMITLOG, *TABLES)  # pinning a table again has no effect
+    in_order = (*REFER_TO_LOG, COMMITLOG, *TABLES)  # pinning a table again has no effect
     under_lock(store.spark, store.uri, lambda: [snapshot.version(table) for table in in_order])
     return snapshot
 

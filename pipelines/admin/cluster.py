@@ -12,7 +12,7 @@ from commitlake.pipelines.body_schemas.topic_views import TopicViews
 from commitlake.pipelines.errors import BadInput, StoreError, describe_failure
 from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.store import Store
-from commitlake.pipelines.uris import expect_no_secret, local_path, one_spelling
+from commitlake.pipelines.uris import expect_no_secret, local_path, normalize_uri
 from commitlake.pipelines.views.read import RELATIONS, STANDALONE, union_by_broker
 
 # The path of a TOML file with a `[brokers]` table, or that table: store URIs by broker name.
@@ -90,7 +90,7 @@ def broker_uris(cluster: ClusterSpec) -> dict[str, str]:
             raise _invalid(f"broker {broker!r} has no name or no store URI (quote names that contain a dot)")
         path = local_path(expect_no_secret(str(uri)))
         uris[broker] = uri if path is None else str(directory / path)
-        location = one_spelling(uri) if path is None else (directory / path).resolve()
+        location = normalize_uri(uri) if path is None else (directory / path).resolve()
         if owners.setdefault(location, broker) != broker:
             raise _invalid(f"brokers {owners[location]} and {broker} have the same store")
     return uris

@@ -125,7 +125,7 @@ def make_store(store: Store, settings: Mapping[str, str] | None = None) -> Store
             "another path, or create the store elsewhere and move its directory",
             code="INVALID_PATH",
         )
-    make_again(store, TABLES)
+    recreate_tables(store, TABLES)
     commit(store, partial(_plan_settings, given=checked.given))  # `given` has passwords redacted
     return store
 
@@ -164,12 +164,12 @@ def make_table(store: Store, table: Table) -> None:
         _make_tables(store, [each for each in TABLES if each.generation <= table.generation])
 
 
-def make_again(store: Store, tables: Sequence[Table]) -> None:
+def recreate_tables(store: Store, tables: Sequence[Table]) -> None:
     """Create the given tables if they are missing, even if they were deleted and their rows are lost."""
     with_creation_lock(store, lambda: create_missing(store, tables))
 
 
-def lost_of(missing: Sequence[Table], recorded: int) -> list[Table]:
+def deleted_tables(missing: Sequence[Table], recorded: int) -> list[Table]:
     """Return the missing tables that must have been deleted, as opposed to introduced by a later release.
 
     Tables are introduced in numbered generations. A table once existed if the store has recorded that generation or has a
@@ -180,9 +180,9 @@ def lost_of(missing: Sequence[Table], recorded: int) -> list[Table]:
         recorded: The result of `recorded_generation`.
 
     >>> from commitlake.schemas import CLAIMS, FLOORS, HOLES
-    >>> [table.name for table in lost_of([FLOORS, CLAIMS, HOLES], recorded=0)], lost_of([HOLES], recorded=0)
+    >>> [table.name for table in deleted_tables([FLOORS, CLAIMS, HOLES], recorded=0)], deleted_tables([HOLES], recorded=0)
     (['floors'], [])
-    >>> [table.name for table in lost_of([HOLES], recorded=HOLES.generation)]
+    >>> [table.name for table in deleted_tables([HOLES], recorded=HOLES.generation)]
     ['holes']
     """
     present = [table for table in TABLES if table not in missing and not table.optional]
@@ -204,7 +204,7 @@ def recorded_generation(store: Store) -> int:
 def _make_tables(store: Store, tables: Sequence[Table]) -> None:
     def create() -> None:
         missing = missing_tables(store, TABLES)
-        lost = ", ".join(table.name for table in lost_of(missing, recorded_generation(store)))
+        lost = ", ".join(table.name for table in deleted_tables(missing, recorded_generation(store)))
         if lost:
             raise StoreError(
                 f"the store at {store.uri} has lost its table {lost}, which cannot be rebuilt automatically. Run "

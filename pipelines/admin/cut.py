@@ -14,7 +14,7 @@ from commitlake.pipelines.spark_internals.arrow import frame_of
 from commitlake.pipelines.store.commit import CommitResult, commit
 from commitlake.pipelines.store.lock import under_lock
 from commitlake.pipelines.store.plan import Plan, PlannedContents
-from commitlake.pipelines.store.planned import Damage, damage_of
+from commitlake.pipelines.store.planned import AppendMismatch, damage_of
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.store.sql_text import delta_table
 from commitlake.pipelines.store.store import Store
@@ -25,12 +25,12 @@ APPEND_ONLY = "delta.appendOnly"
 T = TypeVar("T")
 
 
-def cut_damaged_append(store: Store) -> Damage | None:
+def cut_damaged_append(store: Store) -> AppendMismatch | None:
     """Undo the log's last append if its rows differ from what its writer intended. Return the mismatch, if any."""
     damage = damage_of(store.snapshot())
     if damage is None:
         return None
-    commit(store, plan_set_aside)
+    commit(store, plan_save_cut_rows)
     take_out(store, plan_cut)
     return damage
 
@@ -53,7 +53,7 @@ def with_deletes_allowed(store: Store, delete: Callable[[], T]) -> T:
     return under_lock(store.spark, store.uri, opened)
 
 
-def plan_set_aside(snapshot: Snapshot) -> Plan:
+def plan_save_cut_rows(snapshot: Snapshot) -> Plan:
     """Compute the writes that save the rows of a faulty last append in `cut_rows` before they are deleted. Idempotent."""
     damage = damage_of(snapshot)
     if damage is None:

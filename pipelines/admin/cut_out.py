@@ -13,7 +13,7 @@ from functools import cached_property
 from pyspark.sql import DataFrame, Window
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.admin.cut import plan_set_aside, with_deletes_allowed
+from commitlake.pipelines.admin.cut import plan_save_cut_rows, with_deletes_allowed
 from commitlake.pipelines.admin.damaged import DamagedTable
 from commitlake.pipelines.errors import CommitConflictError
 from commitlake.pipelines.rocketmq.queue_slots import has_queue_slot, next_in_queue
@@ -24,7 +24,7 @@ from commitlake.pipelines.store.floors import in_deleted_queue
 from commitlake.pipelines.store.head import LogHead, Queue, bounds_of, bounds_write
 from commitlake.pipelines.store.holes import in_ranges, joined
 from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.planned import Damage, damage_of, expect_no_rows_lost, plan_of
+from commitlake.pipelines.store.planned import AppendMismatch, damage_of, expect_no_rows_lost, plan_of
 from commitlake.pipelines.store.progress import covered, followed_by, followed_rows, plan_invalidate_progress
 from commitlake.pipelines.store.snapshot import Snapshot, app_id
 from commitlake.pipelines.store.store import Store
@@ -287,7 +287,7 @@ def cut_out(store: Store, damaged: DamagedTable, queues_are_whole: bool, now_ms:
     commit(store, lambda snapshot: plan_invalidate_progress(snapshot, DERIVED))
 
 
-def cut_out_last_append(store: Store, damaged: DamagedTable) -> Damage | None:
+def cut_out_last_append(store: Store, damaged: DamagedTable) -> AppendMismatch | None:
     """Undo a faulty last append by removing its data files, for a log too damaged for a normal delete.
 
     This must precede other commits, since only the last append is verified.
@@ -304,7 +304,7 @@ def cut_out_last_append(store: Store, damaged: DamagedTable) -> Damage | None:
     own = [file for file in files if file.greatest("append_seq") in (None, damage.append_seq)]
     if any(file.name in lost or file.least("append_seq") != damage.append_seq for file in own):
         return None
-    commit(store, plan_set_aside)
+    commit(store, plan_save_cut_rows)
     # Keep the other derived tables valid, because they still describe the lost rows.
     followed = [table for table in DERIVED if covered(snapshot, table) >= damage.append_seq]
     if followed:

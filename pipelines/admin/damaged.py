@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from commitlake.pipelines.admin.create import lost_of, recorded_generation
+from commitlake.pipelines.admin.create import deleted_tables, recorded_generation
 from commitlake.pipelines.spark_internals.delta_files import DataFile, LogDamage, TableFiles
 from commitlake.pipelines.store.store import Store
 from commitlake.pipelines.store.threads import spark_thread_pool
@@ -14,7 +14,7 @@ NEEDED = (COMMITLOG, STORE_SETTINGS)
 # `--repair` rebuilds these tables from the log or from their previous version.
 REBUILT = (*DERIVED, PROGRESS, QUEUE_BOUNDS)
 # Quarantine directory for damaged files.
-SET_ASIDE = "_damaged"
+QUARANTINE_DIRECTORY = "_damaged"
 
 
 @dataclass(frozen=True)
@@ -108,7 +108,7 @@ def damaged_tables(store: Store) -> list[DamagedTable]:
     # The recorded generation is unreadable until the Delta log of store_settings is repaired.
     is_readable = all(each.table != STORE_SETTINGS for each in found if each.is_gone or each.log)
     recorded = recorded_generation(store) if is_readable else 0
-    lost = lost_of([each.table for each in found if each.is_gone], recorded)
+    lost = deleted_tables([each.table for each in found if each.is_gone], recorded)
     return [each for each in found if not each.is_gone or each.table in lost or _is_needed(store, each.table)]
 
 

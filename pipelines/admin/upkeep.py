@@ -34,7 +34,7 @@ def small_files(store: Store, table: Table) -> int:
     return int(found[0] or 0) if found is not None else 0
 
 
-def pack(store: Store, table: Table, dry_run: bool = False) -> int:
+def compact_table(store: Store, table: Table, dry_run: bool = False) -> int:
     """Compact small files with OPTIMIZE, and return how many were (in a dry run: would be) merged."""
     packed = small_files(store, table)
     if dry_run or not packed:

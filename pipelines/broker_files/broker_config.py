@@ -141,7 +141,7 @@ class BrokerConfig:
             violation for violation in (*refused_topics.values(), *refused_groups.values()) if violation
         ]
 
-    def expect_few_queues(self, settings: Settings) -> None:
+    def expect_queue_counts_allowed(self, settings: Settings) -> None:
         """Raise BadInput if a topic or a group's retry topic has more than maxTopicQueueNums queues."""
         queues = {
             f"topic {one.topic} (topics.json)": max(one.read_queue_nums, one.write_queue_nums)

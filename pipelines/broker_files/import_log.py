@@ -25,7 +25,7 @@ from commitlake.pipelines.log.whole_import import can_import
 from commitlake.pipelines.metadata.topics import first_topics
 from commitlake.pipelines.rocketmq.settings import Settings
 from commitlake.pipelines.store.commit import CommitResult
-from commitlake.pipelines.store.floors import IMPORT_PREFIX, LOG_OF_FLOORS
+from commitlake.pipelines.store.floors import IMPORT_PREFIX, LOG_END_WATERMARK
 from commitlake.pipelines.store.head import LogHead, bounds_write, read_head
 from commitlake.pipelines.store.plan import Plan, Write
 from commitlake.pipelines.store.role import settings_now
@@ -108,7 +108,7 @@ def plan_broker_state(snapshot: Snapshot, broker: BrokerStore) -> Plan:
     topics = config.topics
     if topics is None and snapshot.number(TOPICS) < 0:
         topics = {one.topic: one for one in first_topics(snapshot.store.settings)}
-    floors = {**broker.floors, "dispatch": broker.log.queues_end, LOG_OF_FLOORS: broker.log.end.offset}
+    floors = {**broker.floors, "dispatch": broker.log.queues_end, LOG_END_WATERMARK: broker.log.end.offset}
     writes = (
         *_merged(snapshot, TOPICS, [asdict(one) for one in (topics or {}).values()]),
         *_merged(snapshot, SUBSCRIPTION_GROUPS, [asdict(one) for one in (config.groups or {}).values()]),

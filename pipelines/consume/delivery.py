@@ -21,7 +21,7 @@ from commitlake.pipelines.consume.subscriptions import Selection
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.log.message import message_columns
 from commitlake.pipelines.plugins.loading import UserFunction, load_driver_function, load_function, load_hook
-from commitlake.pipelines.spark_internals.arrow import unweighed
+from commitlake.pipelines.spark_internals.arrow import row_limited_batches
 from commitlake.pipelines.spark_internals.partitioning import repartition_by_id
 from commitlake.pipelines.store.context import JobContext
 
@@ -128,7 +128,7 @@ class ListenerDelivery:
             },
             is_isolated=is_isolated,
         )
-        with unweighed(context.spark, batch.largest_size + ARROW_OVERHEAD_BYTES):
+        with row_limited_batches(context.spark, batch.largest_size + ARROW_OVERHEAD_BYTES):
             # One row per task, with 12 bytes per delivered message and the details of each failure.
             results = [
                 pickle.loads(row.result)

@@ -11,8 +11,7 @@ from commitlake.pipelines.consume.subscriptions import Selection
 from commitlake.pipelines.election.replicas import expect_follows
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.query.queues import Queue as Bounds
-from commitlake.pipelines.query.queues import read_queues
+from commitlake.pipelines.query.queues import QueueState, read_queues
 from commitlake.pipelines.store.floors import read_floors
 from commitlake.pipelines.store.head import read_head
 from commitlake.pipelines.store.holes import lost_in_queue
@@ -100,7 +99,7 @@ class ClientQueues:
                 yield lost
 
     def _replica_ends(
-        self, source: Snapshot, starts: Mapping[Queue, int], bounds: Mapping[Queue, Bounds]
+        self, source: Snapshot, starts: Mapping[Queue, int], bounds: Mapping[Queue, QueueState]
     ) -> dict[Queue, int]:
         """Return the queue end offsets common to master and slave. Raises BadInput if the slave's log starts too late."""
         ends = {}

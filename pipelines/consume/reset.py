@@ -11,8 +11,7 @@ from commitlake.pipelines.consume.offsets import Queue, clients_of, plan_reset, 
 from commitlake.pipelines.consume.options import conflict, expect_number
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.query.offset_by_time import offset_by_time
-from commitlake.pipelines.query.queues import Queue as Bounds
-from commitlake.pipelines.query.queues import expect_topic, read_queues
+from commitlake.pipelines.query.queues import QueueState, expect_topic, read_queues
 from commitlake.pipelines.rocketmq.names import group_name_violation
 from commitlake.pipelines.store.context import JobContext, resolve_time
 from commitlake.pipelines.store.result import OperationResult
@@ -110,7 +109,7 @@ def _queues(snapshot: Snapshot, topic: str, queue_id: int | None) -> list[Queue]
     return queues if queue_id is None else [(topic, queue_id)]
 
 
-def _target(snapshot: Snapshot, queue: Bounds, timestamp_ms: int | None, offset: int | None) -> int:
+def _target(snapshot: Snapshot, queue: QueueState, timestamp_ms: int | None, offset: int | None) -> int:
     """Resolve a queue's new offset. Like a broker, accept one past the end (docs/rocketmq/consume-filter-ha.md 3.3)."""
     if offset is None:
         if timestamp_ms is None or timestamp_ms < 0:

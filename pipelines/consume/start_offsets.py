@@ -14,7 +14,7 @@ from commitlake.pipelines.consume.offsets import Offset, Queue, claimed_generati
 from commitlake.pipelines.consume.options import From, StartOptions
 from commitlake.pipelines.consume.subscriptions import Selection
 from commitlake.pipelines.query.offset_by_time import offset_by_time
-from commitlake.pipelines.query.queues import Queue as Bounds
+from commitlake.pipelines.query.queues import QueueState
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import CLAIMS, COMMITLOG, PROGRESS
 
@@ -23,7 +23,7 @@ def start_offset(
     snapshot: Snapshot,
     start: StartOptions,
     selection: Selection,
-    bounds: Bounds,
+    bounds: QueueState,
     committed: Mapping[Queue, Offset],
 ) -> int:
     """Return where to start a queue whose committed offset is missing or ignored. It may be below `min_offset`."""

@@ -31,7 +31,7 @@ from commitlake.pipelines.log.park import (
     level_delay_ms,
     parked_messages,
     parked_rows,
-    real_place,
+    target_queue,
 )
 from commitlake.pipelines.rocketmq.names import HALF_TOPIC, REVIVE_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.rocketmq.properties import LONGEST, NAME_END, property_value, without
@@ -110,7 +110,7 @@ def plan_deliver(
     if chunk.num_rows > SEPARATE_CLAIM_LOOKUP_ROWS and _only_claims_settle(snapshot, chunk, is_whole):
         chosen = unclaimed_of_many(snapshot, chosen, SETTLE)
     else:
-        left = with_rules(snapshot, chunk, is_whole).select(
+        left = with_settled_flag(snapshot, chunk, is_whole).select(
             "source_offset", F.col("due_ms").alias("order"), "is_settled"
         )
     settings = snapshot.store.settings
@@ -151,7 +151,7 @@ def plan_deliver(
 def due_messages(snapshot: Snapshot, now_ms: int, since: ClockProgress) -> DataFrame:
     """Return the scheduled messages that became due, or arrived already due, since the last delivery job.
 
-    Some may have been delivered since, so the caller must check. The columns are those of `to_settle`.
+    Some may have been delivered since, so the caller must check. The columns are those of `delivery_columns`.
     """
     waits = F.col("kind").isin(*WAITING_KINDS)
     is_new = (F.col("due_ms") > since.clock_ms) | (F.col("append_seq") > since.append_seq)
@@ -161,7 +161,7 @@ def due_messages(snapshot: Snapshot, now_ms: int, since: ClockProgress) -> DataF
         due = due.unionByName(_due_by_log_time(snapshot, now_ms, log_ms))
     if since.append_seq < snapshot.number(COMMITLOG) and read_floors(snapshot):
         due = due.unionByName(_too_far(snapshot, log_ms, since))
-    return due.select(*to_settle())
+    return due.select(*delivery_columns())
 
 
 def log_time_ms(snapshot: Snapshot, now_ms: int) -> int:
@@ -218,14 +218,14 @@ def _only_claims_settle(snapshot: Snapshot, chunk: pa.Table, is_whole: bool) -> 
     return is_whole or _cancels_in_time_of(snapshot, chunk).isEmpty()
 
 
-def with_rules(snapshot: Snapshot, chunk: pa.Table, is_whole: bool) -> DataFrame:
+def with_settled_flag(snapshot: Snapshot, chunk: pa.Table, is_whole: bool) -> DataFrame:
     """Drop the messages that this store has already delivered, and flag with `is_settled` others that need no delivery.
 
     These are cancelled timers, the cancellations themselves, messages without a valid target topic, and messages that a
     broker delivered before the import.
 
     Args:
-        chunk: Rows with the columns of `to_settle`.
+        chunk: Rows with the columns of `delivery_columns`.
         is_whole: Whether `chunk` has every timer message with its due times. If not, cancellations are looked up too.
     """
     spans = spans_of_offsets(chunk.column("source_offset").to_numpy())
@@ -262,7 +262,7 @@ def _cancels_in_time_of(snapshot: Snapshot, chunk: pa.Table) -> DataFrame:
     times = chunk.column("due_ms")
     is_near = F.col("due_ms").between(times[0].as_py(), times[-1].as_py())
     is_cancel = (F.col("kind") == "timer") & F.col("cancels").isNotNull()
-    return parked_rows(snapshot, is_near & is_cancel).select(*to_settle())
+    return parked_rows(snapshot, is_near & is_cancel).select(*delivery_columns())
 
 
 def _has_level_lists(snapshot: Snapshot, parked: pa.Table) -> bool:
@@ -291,7 +291,7 @@ def delivered_copies(
         levels_ms: The delay of each level, or None if no row has a level list.
     """
     properties = F.col("properties")
-    topic, queue_id = real_place(properties)
+    topic, queue_id = target_queue(properties)
     returning = rows.withColumns({"real_topic": topic, "real_queue_id": queue_id, "claim": F.lit(SETTLE)})
     has_target = F.col("real_topic").isNotNull() & F.col("real_queue_id").isNotNull()
     is_deliverable = ~F.col("is_settled") & has_target
@@ -363,11 +363,11 @@ def next_due_ms(snapshot: Snapshot, now_ms: int) -> int | None:
     after = (now_ms, 2**63 - 1)
     while True:
         waiting = parked_rows(snapshot, F.col("due_ms") >= after[0]).where(F.col("kind").isin(*WAITING_KINDS))
-        following = waiting.select(*to_settle()).where(_follows(*after))
+        following = waiting.select(*delivery_columns()).where(_follows(*after))
         page = following.orderBy("due_ms", "source_offset").limit(NEXT_DUE_PAGE).toArrow()
         if not page.num_rows:
             return None
-        left = with_rules(snapshot, page, page.num_rows < NEXT_DUE_PAGE).where(~F.col("is_settled"))
+        left = with_settled_flag(snapshot, page, page.num_rows < NEXT_DUE_PAGE).where(~F.col("is_settled"))
         found = left.agg(F.min("due_ms").alias("due_ms")).toArrow()
         due_ms: int | None = found.column("due_ms")[0].as_py()
         if due_ms is not None:
@@ -382,7 +382,7 @@ def _follows(due_ms: int, physical_offset: int) -> Column:
     return (due > due_ms) | ((due == due_ms) & (offset > physical_offset))
 
 
-def to_settle() -> list[Column]:
+def delivery_columns() -> list[Column]:
     """Return the few columns needed to decide whether a scheduled message still has to be delivered.
 
     The columns are `source_offset`, `claim`, `due_ms`, `kind` and `has_no_target` (no valid target topic). Timers also have

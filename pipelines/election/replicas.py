@@ -19,7 +19,7 @@ from commitlake.pipelines.store.replicas import MASTERS_ID, Replica, has_followe
 from commitlake.pipelines.store.role import follows, is_slave, master_of, settings_now
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.store.store import Store
-from commitlake.pipelines.views.answer import Answer
+from commitlake.pipelines.views.answer import LookupResult
 
 MASTER, AUTO = "master", "auto"
 
@@ -244,7 +244,7 @@ class Candidate:
         return (-(self.epoch or 0), -(self.max_offset or 0), self.priority or 0, self.replica_id)
 
 
-def election(snapshot: Snapshot) -> Answer:
+def election(snapshot: Snapshot) -> LookupResult:
     """Rank the replicas in the order in which they would be elected master.
 
     A reachable master keeps its role. Otherwise an in-sync slave wins. If there is none, `enableElectUncleanMaster`
@@ -277,7 +277,7 @@ def election(snapshot: Snapshot) -> Answer:
         "elected": elected.replica_id if elected else None,
         "elected_uri": elected.uri if elected else None,
     }
-    return Answer(frame_of(snapshot.store.spark, rows, ELECTION), result=result)
+    return LookupResult(frame_of(snapshot.store.spark, rows, ELECTION), result=result)
 
 
 def _candidates(snapshot: Snapshot) -> Iterator[Candidate]:

@@ -2,12 +2,12 @@
 
 from typing import Any
 
-from commitlake.pipelines.uris import without_user
+from commitlake.pipelines.uris import redact_uri
 
 
 def result_line(
     job_name: str, status: str, store: str | None, seconds: float, counts: dict[str, Any]
 ) -> dict[str, Any]:
     """Build the result of a run, with credentials removed from the store URI."""
-    store = None if store is None else without_user(store)
+    store = None if store is None else redact_uri(store)
     return {"job": job_name, "status": status, "store": store, "seconds": round(seconds, 3), **counts}

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from commitlake.pipelines.admin.compact_log import compact_log
-from commitlake.pipelines.admin.upkeep import checkpoint, pack, small_files, vacuum
+from commitlake.pipelines.admin.upkeep import checkpoint, compact_table, small_files, vacuum
 from commitlake.pipelines.dispatch.runs import mergeable, plan_merge, runs_of
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.expiry.expire import expire, would_expire
@@ -90,14 +90,14 @@ def maintain(
             if table in DERIVED:
                 compacted += _compact_derived(context, table, dry_run)
             elif table not in (COMMITLOG, JOB_RUNS):
-                compacted += pack(store, table, dry_run)
+                compacted += compact_table(store, table, dry_run)
             freed += vacuum(store, table, dry_run, context.now_ms)
             if not dry_run:
                 checkpoint(store, table)
             advance(1)
     # A run that changes anything adds a file to job_runs. That file alone must not give the next run work to do.
     if JOB_RUNS in tables and (compacted or freed or expired.segments or small_files(store, JOB_RUNS) > 2):
-        compacted += pack(store, JOB_RUNS, dry_run)
+        compacted += compact_table(store, JOB_RUNS, dry_run)
     context.wrote = context.wrote or (compacted + freed > 0 and not dry_run)
     return MaintainResult(expired.segments, expired.rolled, compacted, freed, expired.losses or None)
 

@@ -14,10 +14,10 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.delay.deliver import (
     FOLLOWER,
     WAITING_KINDS,
+    delivery_columns,
     is_too_far,
     log_time_ms,
-    to_settle,
-    with_rules,
+    with_settled_flag,
 )
 from commitlake.pipelines.delay.imported import roll_times
 from commitlake.pipelines.log.claims import SETTLE, Span, in_spans, spans_of, spans_of_offsets, unclaimed
@@ -57,7 +57,9 @@ def _next_waiting(snapshot: Snapshot, log_start: int, limit: int) -> pa.Table:
     """Return the next batch of undelivered scheduled messages below offset `log_start`, earliest due time first."""
     waits = F.col("kind").isin(*WAITING_KINDS)
     waiting = (
-        parked_rows(snapshot, _expires(snapshot, log_start)).where(waits).select(*to_settle(), "append_seq")
+        parked_rows(snapshot, _expires(snapshot, log_start))
+        .where(waits)
+        .select(*delivery_columns(), "append_seq")
     )
     candidates = unclaimed(snapshot, waiting, [(0, log_start - 1)])
     due, offset = F.col("due_ms"), F.col("source_offset")
@@ -69,7 +71,7 @@ def _next_waiting(snapshot: Snapshot, log_start: int, limit: int) -> pa.Table:
         if not batch.num_rows:
             return batch
         # The batch holds only some rows of its timer slots, so cancellations must be looked up outside it too.
-        left = with_rules(snapshot, batch, is_whole=False)
+        left = with_settled_flag(snapshot, batch, is_whole=False)
         pending = left.where(~F.col("is_settled")).select("source_offset", F.col("due_ms").alias("order"))
         needed = pending.unionByName(_cancels_needed(snapshot, left, log_start))
         spans = spans_of_offsets(batch.column("source_offset").to_numpy())
@@ -91,7 +93,7 @@ def _cancels_needed(snapshot: Snapshot, rows: DataFrame, log_start: int) -> Data
     is_to_come = (F.col("due_ms") > seen.clock_ms) | (F.col("append_seq") > seen.append_seq)
     staying = (
         parked_rows(snapshot, (F.col("kind") == "timer") & (F.col("segment") >= log_start))
-        .select(*to_settle())
+        .select(*delivery_columns())
         .where(F.col("named").isNotNull())
         .select("due_ms", F.col("named").alias("cancels"), F.lit(True).alias("is_named"))
         .distinct()

@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from functools import cached_property
 from typing import Any
 
-from commitlake.pipelines.admin.backup import SPEAK_OF_THE_LOG
+from commitlake.pipelines.admin.backup import REFER_TO_LOG
 from commitlake.pipelines.broker_files.export_note import NOTE, SETTINGS_FILE, STAGING_DIRECTORY, parsed_note
 from commitlake.pipelines.broker_files.queue_files import CONSUME_QUEUE as QUEUES
 from commitlake.pipelines.errors import BadInput, StoreError
@@ -51,7 +51,7 @@ class ExportManifest:
         end_offset: The export's log end offset.
         index: The exported index files.
         under_way_to: The target end offset of an unfinished run; 0 once it completes.
-        last_record: The identifying columns (`log.one_row.SAME`) of the last record, also during an unfinished run.
+        last_record: The `RECORD_IDENTITY` columns of the last record, also during an unfinished run.
         queue_file_bytes: The size of each queue file.
         timer: The timer's read time and the earliest overdue slot, in epoch milliseconds.
         subscriptions: Tag subscriptions as (group, topic, expression).
@@ -131,7 +131,7 @@ class Export:
     def __init__(self, store: Store, to: str, now_ms: int) -> None:
         self.to = ExportDirectory.of(store.spark, to)
         self._snapshot = store.snapshot()
-        for table in SPEAK_OF_THE_LOG:  # pin these first, so that they are never newer than the log
+        for table in REFER_TO_LOG:  # pin these first, so that they are never newer than the log
             self._snapshot.version(table)
         self._now_ms = now_ms
         self.head = read_head(self._snapshot)

@@ -23,7 +23,7 @@ from pyspark.sql.types import (
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.inputs.column_names import MESSAGE_COLUMNS
 from commitlake.pipelines.inputs.json_text import protect_decimals, restore_decimals
-from commitlake.pipelines.inputs.messages import Input
+from commitlake.pipelines.inputs.messages import MessageInput
 from commitlake.pipelines.inputs.values import (
     NESTED_TYPES,
     ConvertedValue,
@@ -45,7 +45,7 @@ _NUMBERS = {
 _TIMES = ("born_timestamp", "deliver_at_ms", "arrival")
 
 
-def with_typed_columns(rows: DataFrame, source: Input) -> DataFrame:
+def with_typed_columns(rows: DataFrame, source: MessageInput) -> DataFrame:
     """Cast the message columns to their stored types, and add `shard` (the sharding key's hash) and `value_problem`.
 
     A value that cannot be converted becomes null, and `value_problem` describes the row's first one.

@@ -39,7 +39,7 @@ _PLAIN_TEXT = (".jsonl", ".json", ".ndjson", ".csv", ".tsv", ".txt", "stdin")
 
 
 @dataclass(frozen=True)
-class Input:
+class MessageInput:
     """The files that one put reads its messages from, with their detected format and columns.
 
     Attributes:
@@ -156,7 +156,9 @@ class Input:
         return lines.select(*SPLIT_COLUMNS, has_text(F.col("value")).alias("is_row"))
 
 
-def open_input(spark: SparkSession, listing: InputListing, options: InputOptions | None = None) -> Input:
+def open_input(
+    spark: SparkSession, listing: InputListing, options: InputOptions | None = None
+) -> MessageInput:
     """Detect the format and columns of the listed files.
 
     Raises:
@@ -178,7 +180,7 @@ def open_input(spark: SparkSession, listing: InputListing, options: InputOptions
                 f"The input has no column {' or '.join(names)}. Pass {option} or --column {names[0]}=SOURCE.",
                 code="INPUT_MISSING_COLUMN",
             )
-    return Input(
+    return MessageInput(
         listing.path,
         format_,
         listing.files,
@@ -190,14 +192,14 @@ def open_input(spark: SparkSession, listing: InputListing, options: InputOptions
     )
 
 
-def reporting_read_errors(source: Input) -> AbstractContextManager[None]:
+def reporting_read_errors(source: MessageInput) -> AbstractContextManager[None]:
     """Return a context for reading `source`, in which a malformed text file raises BadInput instead of a Spark error."""
     return translating_read_errors() if source.has_problems else nullcontext()
 
 
-def staged_input(spark: SparkSession, directory: str, source: Input) -> Input:
+def staged_input(spark: SparkSession, directory: str, source: MessageInput) -> MessageInput:
     """Open the temporary Parquet files in `directory` to which a put has rewritten its input `source`."""
     files = files_at(spark, directory)
-    return Input(
+    return MessageInput(
         directory, "parquet", files, source.columns, uri_hashes(spark, files), staged_from=source.format
     )

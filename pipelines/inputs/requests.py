@@ -118,7 +118,7 @@ def _refuse_listed(problems: list[str], path: str) -> None:
         )
 
 
-def with_rows(snapshot: Snapshot, requests: DataFrame) -> DataFrame:
+def with_log_rows(snapshot: Snapshot, requests: DataFrame) -> DataFrame:
     """Look up in the commit log the message that each request identifies by offset or message id.
 
     Adds `asked_offset`, and the row's offset (`source_offset`) and other columns except the body, null if there is no row.

@@ -13,7 +13,7 @@ from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
 # Columns that distinguish two records at the same offset.
-SAME = (
+RECORD_IDENTITY = (
     "physical_offset",
     "size_bytes",
     "topic",
@@ -92,5 +92,5 @@ def _one_row(
     """Return the first (`min_by`) or last (`max_by`) record in [since, before)."""
     offset = F.col("physical_offset")
     rows = snapshot.read(COMMITLOG).where((offset >= since) & (offset < before))
-    found = rows.agg(chosen(F.struct(*SAME), offset).alias("row")).first()
+    found = rows.agg(chosen(F.struct(*RECORD_IDENTITY), offset).alias("row")).first()
     return None if found is None else found.row

@@ -97,7 +97,7 @@ def is_parking_topic(topic: Column) -> Column:
     return topic.isin(SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC)
 
 
-def real_place(properties: Column) -> tuple[Column, Column]:
+def target_queue(properties: Column) -> tuple[Column, Column]:
     """Return the target topic and queue id of a scheduled or transactional message. Each is null if not recorded."""
     return property_value(properties, "REAL_TOPIC"), property_value(properties, "REAL_QID").try_cast("int")
 

@@ -17,9 +17,9 @@ from commitlake.pipelines.log.append import head_after
 from commitlake.pipelines.log.count import CountedSplit, Queue, SplitId, extra_digits
 from commitlake.pipelines.rocketmq.record import BLANK_BYTES
 from commitlake.pipelines.spark_internals.catalyst import (
+    counter_overflow,
     number_at,
     number_of,
-    off_counter,
     running_counter,
     search,
 )
@@ -297,7 +297,7 @@ _FEWER_BYTES = "a split's rows take fewer bytes than were counted"
 
 def describe_count_mismatch(failure: BaseException) -> str | None:
     """If a write failed because the input changed after it was counted, describe the difference; otherwise return None."""
-    return _FEWER_BYTES if _FEWER_BYTES in str(failure) else off_counter(failure)
+    return _FEWER_BYTES if _FEWER_BYTES in str(failure) else counter_overflow(failure)
 
 
 def is_placed(placement: Placement) -> Column:

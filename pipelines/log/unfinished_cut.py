@@ -2,14 +2,14 @@
 
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.log.one_row import SAME
+from commitlake.pipelines.log.one_row import RECORD_IDENTITY
 from commitlake.pipelines.store.head import head_as_found
 from commitlake.pipelines.store.holes import holes_of_log
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, CUT_ROWS, CUTS, QUEUE_BOUNDS
 
 
-def unfinished(snapshot: Snapshot) -> int | None:
+def pending_truncation(snapshot: Snapshot) -> int | None:
     """Return the offset of a log truncation that was recorded but not yet applied, or None if there is none."""
     lost_end = max((row.to_offset for row in holes_of_log(snapshot)), default=0)
     # A truncation is recorded before it is applied, so pin `cuts` before the log.
@@ -36,7 +36,7 @@ def _unfinished(snapshot: Snapshot, lost_end: int) -> int | None:
             if is_without_rows and _is_hole_truncation_pending(snapshot, number, offset, lost_end)
             else None
         )
-    is_same = [copies[name].eqNullSafe(before[name]) for name in (*SAME, "append_seq")]
+    is_same = [copies[name].eqNullSafe(before[name]) for name in (*RECORD_IDENTITY, "append_seq")]
     if number == last:
         return offset if before.join(copies, is_same, "left_anti").isEmpty() else None
     return None if copies.join(before, is_same, "left_semi").isEmpty() else offset

@@ -4,7 +4,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.log.one_row import last_row
-from commitlake.pipelines.store.floors import IMPORT_PREFIX, LOG_OF_FLOORS, read_floors
+from commitlake.pipelines.store.floors import IMPORT_PREFIX, LOG_END_WATERMARK, read_floors
 from commitlake.pipelines.store.holes import lost_at
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
@@ -25,7 +25,7 @@ def expect_whole_import(snapshot: Snapshot, end: int) -> None:
     `end` is the log end offset.
     Earlier releases allowed appends after an incomplete import. Such a store cannot resume it and is not blocked.
     """
-    needed = read_floors(snapshot).get(LOG_OF_FLOORS, 0)
+    needed = read_floors(snapshot).get(LOG_END_WATERMARK, 0)
     if needed > end and can_import(snapshot, end):
         raise BadInput(
             f"{_describe_import(end, needed)}, so consumer groups would skip messages appended now. Run `commitlake "
@@ -37,7 +37,7 @@ def expect_whole_import(snapshot: Snapshot, end: int) -> None:
 
 def expect_exportable(snapshot: Snapshot, end: int) -> None:
     """Raise StoreError if an import is incomplete, that is, the log ends at `end` before the broker's log did."""
-    needed = read_floors(snapshot).get(LOG_OF_FLOORS, 0)
+    needed = read_floors(snapshot).get(LOG_END_WATERMARK, 0)
     if needed <= end:
         return
     if can_import(snapshot, end):

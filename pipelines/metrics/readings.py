@@ -10,7 +10,7 @@ from pyspark.sql import Row
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.dispatch.entries import has_queue_entry
-from commitlake.pipelines.query.queues import behind
+from commitlake.pipelines.query.queues import coverage_if_behind
 from commitlake.pipelines.store.head import head_as_found
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.views.read import VIEWS, ViewReader
@@ -74,7 +74,7 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
 
 
 def _undispatched(snapshot: Snapshot) -> Backlog:
-    dispatched = behind(snapshot, CONSUME_QUEUE)
+    dispatched = coverage_if_behind(snapshot, CONSUME_QUEUE)
     if dispatched is None:
         return Backlog()
     pending = snapshot.read_after(COMMITLOG, dispatched).where(has_queue_entry())

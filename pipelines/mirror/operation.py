@@ -126,7 +126,7 @@ class BrokerImport:
             may_be_live=self._follow or (store is not None and is_mirror(store.snapshot())),
         )
         self._report_log(log)
-        config.expect_few_queues(store.settings if store else settings)
+        config.expect_queue_counts_allowed(store.settings if store else settings)
         if store is None:
             self._create_store(settings)
         elif self._broker_conf is not None:

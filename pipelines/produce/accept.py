@@ -12,7 +12,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.body_schemas.decoding import with_body_error
 from commitlake.pipelines.body_schemas.names import BODY_ERROR
 from commitlake.pipelines.inputs.message_values import with_typed_columns
-from commitlake.pipelines.inputs.messages import Input
+from commitlake.pipelines.inputs.messages import MessageInput
 from commitlake.pipelines.produce.divert import may_divert, with_diversion
 from commitlake.pipelines.produce.violations import AcceptRules, violations_of
 from commitlake.pipelines.rocketmq.compression import SYS_FLAG_BITS, compressed
@@ -33,7 +33,7 @@ from commitlake.pipelines.views.bodies import decompressed_body
 TRANSACTION_ID = "__transactionId__"
 
 
-def accepted(rows: DataFrame, source: Input, rules: AcceptRules) -> DataFrame:
+def accepted(rows: DataFrame, source: MessageInput, rules: AcceptRules) -> DataFrame:
     """Validate input rows, and compute the body, properties and size with which each message will be stored.
 
     Adds `stored_body`, `stored_properties` (without a generated UNIQ_KEY), `makes_key` (whether one will be generated),
@@ -128,7 +128,7 @@ def given_body(columns: Collection[str]) -> Column:
     return F.coalesce(*texts)
 
 
-def _given_key(source: Input) -> Column | None:
+def _given_key(source: MessageInput) -> Column | None:
     keys = []
     if "unique_key" in source.columns:
         keys.append(F.when(F.col("unique_key") != "", F.col("unique_key")))
@@ -137,7 +137,7 @@ def _given_key(source: Input) -> Column | None:
     return F.coalesce(*keys) if keys else None
 
 
-def _makes_key(source: Input) -> Column:
+def _makes_key(source: MessageInput) -> Column:
     """Test whether the put generates the unique key, which it does if the row has neither a key nor `properties_raw`."""
     given = _given_key(source)
     makes = F.lit(True) if given is None else given.isNull()
@@ -146,7 +146,7 @@ def _makes_key(source: Input) -> Column:
     return makes
 
 
-def _transaction_key(source: Input) -> Column:
+def _transaction_key(source: MessageInput) -> Column:
     """Return the producer's own unique key, which is also a transactional message's transaction id; null if none."""
     keys = []
     given = _given_key(source)
@@ -169,7 +169,7 @@ def _diverting_bytes() -> Column:
     return F.octet_length("diverting_pairs") + transaction + queue
 
 
-def final_properties(source: Input, unique_key: Column) -> Column:
+def final_properties(source: MessageInput, unique_key: Column) -> Column:
     """Build the properties string that the log stores.
 
     Requires the columns of `accepted`, and `chosen_queue_id`, the queue in the message's real topic.
@@ -192,7 +192,7 @@ def final_properties(source: Input, unique_key: Column) -> Column:
     return F.concat(stored, "diverting_pairs", queue, transaction)
 
 
-def _stored_properties(source: Input) -> Column:
+def _stored_properties(source: MessageInput) -> Column:
     parts = [
         _own_properties() if text is None else property_pair(name, text)
         for name, text in _given_properties(source).items()
@@ -203,7 +203,7 @@ def _stored_properties(source: Input) -> Column:
     return F.coalesce(F.col("properties_raw"), built)
 
 
-def _stored_properties_bytes(source: Input) -> Column:
+def _stored_properties_bytes(source: MessageInput) -> Column:
     """Return the size of a message's serialized properties, if possible without the cost of building the string."""
     if may_divert(source):
         return F.octet_length("stored_properties")
@@ -214,7 +214,7 @@ def _stored_properties_bytes(source: Input) -> Column:
     return reduce(Column.__add__, lengths, F.lit(0))
 
 
-def _given_properties(source: Input) -> dict[str, Column | None]:
+def _given_properties(source: MessageInput) -> dict[str, Column | None]:
     """Return the properties that come from input columns, in stored order. None stands for the `properties` map."""
     given: dict[str, Column | None] = {}
     if "tags" in source.columns:

@@ -7,12 +7,12 @@ from functools import cached_property
 from pyspark.sql import DataFrame, SparkSession
 
 from commitlake.pipelines.inputs.message_values import with_typed_columns
-from commitlake.pipelines.inputs.messages import Input
+from commitlake.pipelines.inputs.messages import MessageInput
 from commitlake.pipelines.inputs.scan import ALL_FILES
 from commitlake.pipelines.produce.accept import accepted
 from commitlake.pipelines.produce.divert import may_divert
 from commitlake.pipelines.produce.violations import AcceptRules
-from commitlake.pipelines.spark_internals.arrow import BYTES_OF_A_BATCH, NO_LIMIT
+from commitlake.pipelines.spark_internals.arrow import MAX_BYTES_PER_BATCH, NO_LIMIT
 from commitlake.pipelines.spark_internals.sessions import cloned
 
 # These columns are nearly unique, so Parquet would build a dictionary per file only to discard it.
@@ -41,7 +41,7 @@ class AcceptedInput:
     """
 
     spark: SparkSession
-    source: Input
+    source: MessageInput
     rules: AcceptRules
     whole_files: bool = False
 
@@ -50,7 +50,7 @@ class AcceptedInput:
         reader = self.session_with_splits()
         if self.rules.compress_over is None and not self.rules.body_schemas:
             # Only small columns reach Python, so batches stay small. Measuring each row would cost a tenth of the put.
-            reader.conf.set(BYTES_OF_A_BATCH, NO_LIMIT)
+            reader.conf.set(MAX_BYTES_PER_BATCH, NO_LIMIT)
         for name in UNIQUE_COLUMNS:
             reader.conf.set(f"parquet.enable.dictionary#{name}", "false")
         return reader

@@ -8,7 +8,7 @@ from itertools import accumulate, pairwise
 from pyspark.sql import DataFrame
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.inputs.messages import Input, reporting_read_errors
+from commitlake.pipelines.inputs.messages import MessageInput, reporting_read_errors
 from commitlake.pipelines.log.count import CountedSplit, CountRules, counted_splits
 from commitlake.pipelines.log.place import Placement, is_placed, place, with_offsets
 from commitlake.pipelines.produce.accepted_input import AcceptedInput
@@ -39,7 +39,7 @@ class CountedInput:
     rules: CountRules
 
     @property
-    def source(self) -> Input:
+    def source(self) -> MessageInput:
         return self.given.source
 
     @property

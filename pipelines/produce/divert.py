@@ -17,7 +17,7 @@ from commitlake.pipelines.delay.level_lists import (
     rest_of,
     seconds_until,
 )
-from commitlake.pipelines.inputs.messages import Input
+from commitlake.pipelines.inputs.messages import MessageInput
 from commitlake.pipelines.log.park import (
     LEVEL_LIST,
     LEVEL_REPLACES,
@@ -51,13 +51,13 @@ _TIMER_REPLACES = ("REAL_TOPIC", "REAL_QID", "TIMER_OUT_MS")
 PARKING_PROPERTIES = ("DELAY", LEVEL_LIST, "TIMER_OUT_MS", "REAL_TOPIC", "REAL_QID", "__transactionId__")
 
 
-def may_divert(source: Input) -> bool:
+def may_divert(source: MessageInput) -> bool:
     """Return whether the input has a column that can make a message delayed, timed or transactional."""
     return "properties_raw" in source.columns or any(name in source.columns for name in DIVERTING_COLUMNS)
 
 
 def with_diversion(
-    rows: DataFrame, source: Input, settings: Settings, now_ms: int, has_begun: bool = False
+    rows: DataFrame, source: MessageInput, settings: Settings, now_ms: int, has_begun: bool = False
 ) -> DataFrame:
     """Choose the system topic in which each scheduled or transactional message waits, and compute its due time.
 
@@ -170,7 +170,7 @@ def _closed(properties: Column) -> Column:
 class _ScheduleRequest:
     """Column expressions for the schedule that each row requests, built from only the columns that the input has."""
 
-    def __init__(self, source: Input, settings: Settings, now_ms: int) -> None:
+    def __init__(self, source: MessageInput, settings: Settings, now_ms: int) -> None:
         self._has = source.columns.__contains__
         self._settings = settings
         self._now_ms = now_ms
@@ -276,7 +276,7 @@ def _is_true(value: Column) -> Column:
 
 
 def diversion_violations(
-    source: Input, settings: Settings, now_ms: int, has_begun: bool = False, is_whole: bool = False
+    source: MessageInput, settings: Settings, now_ms: int, has_begun: bool = False, is_whole: bool = False
 ) -> list[Column]:
     """Validate the scheduling and transaction columns. Each returned column holds an error text, or null if valid.
 
@@ -330,7 +330,7 @@ def diversion_violations(
     return violations
 
 
-def _window_violations(source: Input) -> list[Column]:
+def _window_violations(source: MessageInput) -> list[Column]:
     window = F.col("deliver_window")
     malformed = F.format_string(
         'deliver_window is "%s"; expected two different times of day, such as 09:00-18:00', window
@@ -370,7 +370,7 @@ def _time_of_day_violations(settings: Settings, is_whole: bool) -> list[Column]:
     ]
 
 
-def _cancels(source: Input) -> Column:
+def _cancels(source: MessageInput) -> Column:
     """Test whether a row cancels a timed message."""
     cancels = []
     if "cancel_unique_key" in source.columns:
@@ -382,7 +382,7 @@ def _cancels(source: Input) -> Column:
     return reduce(Column.__or__, cancels, F.lit(False))
 
 
-def _timer_violations(source: Input, settings: Settings, now_ms: int, has_begun: bool) -> list[Column]:
+def _timer_violations(source: MessageInput, settings: Settings, now_ms: int, has_begun: bool) -> list[Column]:
     """Validate messages that have a delivery time: numeric properties, timely cancellation and maximum delay."""
     violations = []
     if "properties_raw" in source.columns:
@@ -426,7 +426,7 @@ def time_range_violation(name: str) -> Column:
     )
 
 
-def _due_time_violations(source: Input, now_ms: int) -> list[Column]:
+def _due_time_violations(source: MessageInput, now_ms: int) -> list[Column]:
     """Check that due times fall in the years 1970 to 9999. RocketMQ would store a later message and never deliver it."""
     violations = []
     if "deliver_at_ms" in source.columns:
@@ -460,7 +460,7 @@ def _due_time_violations(source: Input, now_ms: int) -> list[Column]:
     return violations
 
 
-def _half_violations(source: Input) -> list[Column]:
+def _half_violations(source: MessageInput) -> list[Column]:
     """Check that a transactional message has a producer group and is not also scheduled."""
     groups = []
     if "producer_group" in source.columns:

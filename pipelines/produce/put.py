@@ -14,7 +14,7 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.log.append import append_writes, log_rows
 from commitlake.pipelines.log.append_ids import is_put_by
 from commitlake.pipelines.log.count import CountedSplit
-from commitlake.pipelines.log.park import is_parking_topic, real_place
+from commitlake.pipelines.log.park import is_parking_topic, target_queue
 from commitlake.pipelines.log.place import Placement
 from commitlake.pipelines.log.whole_import import expect_whole_import
 from commitlake.pipelines.metadata.topics import read_topics
@@ -253,7 +253,7 @@ class Put:
         topic, size = F.col("topic"), F.col("size_bytes")
         own = F.regexp_replace("properties", "UNIQ_KEY\x01[0-9A-F]{32}\x02\\z", "")
         if may_divert(self.counted.source):
-            real_topic, _ = real_place(F.col("properties"))
+            real_topic, _ = target_queue(F.col("properties"))
             topic, size = F.when(is_parking_topic(topic), real_topic).otherwise(topic), F.lit(0)
             own = without(F.col("properties"), *PARKING_PROPERTIES)
         row_hash = F.xxhash64(topic, size, "body_crc", "flag", own)

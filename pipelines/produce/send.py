@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.log.park import real_place
+from commitlake.pipelines.log.park import target_queue
 from commitlake.pipelines.produce.operation import put_messages
 from commitlake.pipelines.produce.put_input import InvalidRowsError
 from commitlake.pipelines.rocketmq.message_ids import message_id
@@ -118,7 +118,7 @@ def send(
     )
     (stored,) = record.select(
         message_id().alias("message_id"),
-        F.coalesce(real_place(F.col("properties"))[1], "queue_id").alias("queue_id"),
+        F.coalesce(target_queue(F.col("properties"))[1], "queue_id").alias("queue_id"),
         F.when(F.col("due_ms").isNull(), F.col("queue_offset")).alias("queue_offset"),
         "physical_offset",
         "due_ms",

@@ -11,7 +11,7 @@ from pyspark.sql import Column
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.body_schemas.versions import SchemaHistory
-from commitlake.pipelines.inputs.messages import Input
+from commitlake.pipelines.inputs.messages import MessageInput
 from commitlake.pipelines.produce.divert import diversion_violations, may_divert, time_range_violation
 from commitlake.pipelines.rocketmq.compression import Codec
 from commitlake.pipelines.rocketmq.flags import COMPRESSION_BITS, INNER_BATCH, TRANSACTION_BITS, ZLIB
@@ -110,7 +110,7 @@ class AcceptRules:
     body_schemas: Mapping[str, SchemaHistory] | None = None
 
 
-def violations_of(source: Input, rules: AcceptRules, properties_bytes: Column) -> list[Column]:
+def violations_of(source: MessageInput, rules: AcceptRules, properties_bytes: Column) -> list[Column]:
     """Return one error-message column per validation rule that applies to the input, in reporting order."""
     has = source.columns.__contains__
     violations = [F.col("problem")] if source.has_problems else []
@@ -171,7 +171,7 @@ def violations_of(source: Input, rules: AcceptRules, properties_bytes: Column) -
     return violations
 
 
-def _seconds_violations(source: Input) -> list[Column]:
+def _seconds_violations(source: MessageInput) -> list[Column]:
     """Reject epoch seconds. Read as milliseconds they fall in 1970, so a scheduled message would be due at once."""
     times: dict[str, Column] = {
         name: F.col(name) for name in ("born_timestamp", "deliver_at_ms") if name in source.columns
@@ -191,7 +191,7 @@ def _seconds_violations(source: Input) -> list[Column]:
     ]
 
 
-def _size_violations(source: Input, settings: Settings) -> list[Column]:
+def _size_violations(source: MessageInput, settings: Settings) -> list[Column]:
     size, fits = F.col("size_bytes"), settings.segment_bytes - BLANK_BYTES
     limits = [(settings.max_record_bytes, "maxMessageSize plus 65,536", F.lit(True))]
     limits.append((fits, "mappedFileSizeCommitLog minus 8", F.lit(True)))
@@ -258,7 +258,7 @@ def _is_valid_name(topic: str) -> bool:
     )
 
 
-def _body_violations(source: Input, rules: AcceptRules) -> list[Column]:
+def _body_violations(source: MessageInput, rules: AcceptRules) -> list[Column]:
     has = source.columns.__contains__
     violations = []
     if has("body_base64"):
@@ -283,7 +283,7 @@ def _body_violations(source: Input, rules: AcceptRules) -> list[Column]:
     return violations
 
 
-def _property_violations(source: Input) -> list[Column]:
+def _property_violations(source: MessageInput) -> list[Column]:
     has = source.columns.__contains__
     violations = []
     if has("properties"):
@@ -342,7 +342,7 @@ def _property_violations(source: Input) -> list[Column]:
     return violations
 
 
-def _text_violations(source: Input) -> list[Column]:
+def _text_violations(source: MessageInput) -> list[Column]:
     """Check that strings stored as properties are valid UTF-8, which Parquet and Delta readers do not verify."""
     names = ("tags", "keys", "unique_key", "properties_raw", "cancel_unique_key", "producer_group")
     violations = [

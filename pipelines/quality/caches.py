@@ -5,7 +5,7 @@ from dataclasses import replace
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.log.unfinished_cut import unfinished
+from commitlake.pipelines.log.unfinished_cut import pending_truncation
 from commitlake.pipelines.quality.invariant import Invariant, InvariantCheck, check, violation
 from commitlake.pipelines.quality.scope import Scope
 from commitlake.pipelines.rocketmq.settings import Settings
@@ -17,8 +17,8 @@ from commitlake.pipelines.store.head import (
     bounds_of,
     bounds_write,
     expect_nothing_expired_since_bounds,
-    half_cut,
     head_as_found,
+    pending_truncation_message,
 )
 from commitlake.pipelines.store.holes import holes_of_log, lost_ends
 from commitlake.pipelines.store.plan import Plan
@@ -146,11 +146,11 @@ def plan_bounds(snapshot: Snapshot, settings: Settings) -> Plan:
         StoreError: If a slave has an unfinished truncation, which depends on the current bounds.
     """
     snapshot.version(QUEUE_BOUNDS)  # pinned first, because a truncation writes `cuts` before the bounds
-    offset = unfinished(snapshot) if is_slave(snapshot) else None
+    offset = pending_truncation(snapshot) if is_slave(snapshot) else None
     if offset is not None:
         raise StoreError(
-            f"{half_cut(offset)}. queue_bounds was not recomputed; rerun the interrupted `commitlake replicate` or "
-            "`promote` first",
+            f"{pending_truncation_message(offset)}. queue_bounds was not recomputed; rerun the interrupted "
+            "`commitlake replicate` or `promote` first",
             code="TRUNCATION_INCOMPLETE",
         )
     # Recomputing from an incomplete log would lower the end offsets and erase the evidence of the loss.

@@ -11,9 +11,15 @@ from typing import Any
 from pyspark.sql import DataFrame, Window
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.admin.create import make_again, make_tables
+from commitlake.pipelines.admin.create import make_tables, recreate_tables
 from commitlake.pipelines.admin.cut_out import LostFiles, cut_out, cut_out_last_append
-from commitlake.pipelines.admin.damaged import NEEDED, REBUILT, SET_ASIDE, DamagedTable, damaged_tables
+from commitlake.pipelines.admin.damaged import (
+    NEEDED,
+    QUARANTINE_DIRECTORY,
+    REBUILT,
+    DamagedTable,
+    damaged_tables,
+)
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.formatting import moment
 from commitlake.pipelines.quality.caches import plan_bounds
@@ -98,7 +104,7 @@ def repair_files(
         return
     if bounds is not None and _log_of(damaged) is not None and _last_intact_version(store, bounds) is None:
         # Rebuilding the bounds needs a readable log, so it has to wait for --cut-damaged.
-        make_again(store, [table for table in TABLES if table != QUEUE_BOUNDS])
+        recreate_tables(store, [table for table in TABLES if table != QUEUE_BOUNDS])
     else:
         if bounds is not None:
             _repair_bounds(context, bounds, all(each.table != CONSUMER_OFFSETS for each in damaged))
@@ -188,7 +194,7 @@ def _repair_log(context: JobContext, store: Store, damaged: DamagedTable) -> Non
     """Reconstruct damaged Delta commit files and quarantine damaged checkpoints. Reports any that cannot be fixed."""
     name = damaged.name
     files = TableFiles(store.spark, store.path(damaged.table))
-    aside = store.path_of(f"{SET_ASIDE}/{name}")
+    aside = store.path_of(f"{QUARANTINE_DIRECTORY}/{name}")
     for each in damaged.log:
         if each.version is None:
             if not files.can_do_without_checkpoint():
@@ -218,9 +224,9 @@ def _repair_log(context: JobContext, store: Store, damaged: DamagedTable) -> Non
 
 def _quarantine_table(context: JobContext, store: Store, damaged: DamagedTable) -> None:
     """Quarantine a derived table with an unreadable Delta log, so that it can be recreated."""
-    store.move(damaged.name, f"{SET_ASIDE}/{damaged.name}")
+    store.move(damaged.name, f"{QUARANTINE_DIRECTORY}/{damaged.name}")
     context.info(
-        f"{damaged.name}: its Delta log cannot be read; the table was moved to {SET_ASIDE} and will be rebuilt"
+        f"{damaged.name}: its Delta log cannot be read; the table was moved to {QUARANTINE_DIRECTORY} and will be rebuilt"
     )
     context.wrote = True
 
@@ -242,7 +248,7 @@ def _repair_bounds(context: JobContext, damaged: DamagedTable, offsets_are_whole
     else:
         rows = frame_of(store.spark, [], QUEUE_BOUNDS.columns)
     _expect_no_expiry_since(store.snapshot(), rows)
-    make_again(store, [QUEUE_BOUNDS])  # in case the table was deleted
+    recreate_tables(store, [QUEUE_BOUNDS])  # in case the table was deleted
     context.commit(
         lambda snapshot: Plan((snapshot.replace(QUEUE_BOUNDS, _with_lost_ends(snapshot, rows).coalesce(1)),))
     )
@@ -260,7 +266,7 @@ def _begin_bounds(context: JobContext, lost: LostFiles) -> None:
     """
     _expect_not_after(lost.head.min_offset, LOG_BEGINS)
     rows = _bounds_from_consumer_offsets(lost.snapshot, lost.left)
-    make_again(context.store, [QUEUE_BOUNDS])
+    recreate_tables(context.store, [QUEUE_BOUNDS])
     context.commit(
         lambda snapshot: Plan((snapshot.replace(QUEUE_BOUNDS, _with_lost_ends(snapshot, rows).coalesce(1)),))
     )
@@ -328,7 +334,7 @@ def _discard_damaged(store: Store, damaged: DamagedTable, is_dry_run: bool) -> s
     will = "will be" if is_dry_run else "were" if len(names) > 1 else "was"
     if damaged.is_gone:
         if not is_dry_run:
-            make_again(store, [table])
+            recreate_tables(store, [table])
         return f"{table.name}: the table {will} recreated empty, and its contents are lost: {table.comment}"
     if table.numbered_by == "nothing" or table in INDEPENDENT_ROW_TABLES:
         if not is_dry_run:

@@ -15,11 +15,11 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.dispatch.entries import message_index_entries
 from commitlake.pipelines.query.lookup import key_hash, messages_at_offset, messages_of
-from commitlake.pipelines.query.queues import behind, expect_topic
+from commitlake.pipelines.query.queues import coverage_if_behind, expect_topic
 from commitlake.pipelines.spark_internals.arrow import frame_of
 from commitlake.pipelines.store.progress import followed_rows
 from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.views.answer import Answer
+from commitlake.pipelines.views.answer import LookupResult
 from commitlake.schemas import COMMITLOG, MESSAGE_INDEX
 
 MAX_TIMESTAMP = 2**63 - 1
@@ -71,7 +71,7 @@ def broker_messages_by_key(
     begin: int = 0,
     end: int = MAX_TIMESTAMP,
     limit: int = MAX_BROKER_RESULTS,
-) -> Answer:
+) -> LookupResult:
     """Find the newest `limit` messages with the key's hash, sorted by physical offset.
 
     As on a broker, hash collisions are included, and a message that has the key twice is returned twice.
@@ -87,7 +87,7 @@ def broker_messages_by_key(
     segment = F.col("physical_offset") - F.col("physical_offset") % snapshot.store.settings.segment_bytes
     rows = messages_of(snapshot, chosen.withColumn("segment", segment)).orderBy("physical_offset")
     everything = query(files, items, begin, end, len(items))
-    return Answer(rows, complete=len(found) == len(everything))
+    return LookupResult(rows, complete=len(found) == len(everything))
 
 
 def query(
@@ -230,7 +230,7 @@ def _entries(snapshot: Snapshot) -> DataFrame:
     """Return the key index entries of the whole log, computing them for messages that are not indexed yet."""
     columns = ("segment", "physical_offset", "key_hash", "store_timestamp")
     entries = followed_rows(snapshot, MESSAGE_INDEX).select(*columns)
-    followed = behind(snapshot, MESSAGE_INDEX)
+    followed = coverage_if_behind(snapshot, MESSAGE_INDEX)
     if followed is None:
         return entries
     waiting = snapshot.read(COMMITLOG).where(F.col("append_seq") > followed)

@@ -31,7 +31,7 @@ from commitlake.pipelines.rocketmq.message_ids import is_message_id
 from commitlake.pipelines.store.holes import lost_at, lost_in_queue
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.store.store import Store
-from commitlake.pipelines.views.answer import Answer
+from commitlake.pipelines.views.answer import LookupResult
 from commitlake.pipelines.views.read import read_view
 
 
@@ -108,7 +108,7 @@ class QueryRequest:
         """The maximum number of result rows: `--limit` or, for a key lookup without it, `--max`."""
         return self.max if self.limit is None and self.kind == QueryKind.by_key else self.limit
 
-    def answer(self, snapshot: Snapshot) -> Answer:
+    def answer(self, snapshot: Snapshot) -> LookupResult:
         """Answer the query from a snapshot. Raises BadInput if a required option is missing."""
         return _HANDLERS[self.kind][0](snapshot, self)
 
@@ -135,13 +135,15 @@ def _flag(name: str) -> str:
     return f"--{name.replace('_', '-')}"
 
 
-def _by_id(snapshot: Snapshot, request: QueryRequest) -> Answer:
+def _by_id(snapshot: Snapshot, request: QueryRequest) -> LookupResult:
     (message_id,) = request.need("key")
     answer = message_by_id(snapshot, message_id)
-    return answer if request.topic is None else Answer(answer.rows.where(F.col("topic") == request.topic))
+    return (
+        answer if request.topic is None else LookupResult(answer.rows.where(F.col("topic") == request.topic))
+    )
 
 
-def _by_key(snapshot: Snapshot, request: QueryRequest) -> Answer:
+def _by_key(snapshot: Snapshot, request: QueryRequest) -> LookupResult:
     if request.keys_from is not None:
         (topic,) = request.need("topic")
         request.expect_alone("keys_from", "key", "as_broker", "max")
@@ -155,7 +157,7 @@ def _by_key(snapshot: Snapshot, request: QueryRequest) -> Answer:
     return broker_messages_by_key(snapshot, topic, key, begin, end, most)
 
 
-def _by_unique_key(snapshot: Snapshot, request: QueryRequest) -> Answer:
+def _by_unique_key(snapshot: Snapshot, request: QueryRequest) -> LookupResult:
     if request.keys_from is not None:
         request.expect_alone("keys_from", "key")
         return messages_by_unique_keys(snapshot, _keys(snapshot, request), request.topic)
@@ -167,27 +169,27 @@ def _keys(snapshot: Snapshot, request: QueryRequest) -> DataFrame:
     return read_keys(snapshot.store.spark, *request.need("keys_from"))
 
 
-def _by_offset(snapshot: Snapshot, request: QueryRequest) -> Answer:
+def _by_offset(snapshot: Snapshot, request: QueryRequest) -> LookupResult:
     (offset,) = request.need("offset")
     if request.topic is None and request.queue_id is None:
-        return _with_remark(Answer(messages_at_offset(snapshot, offset)), lost_at(snapshot, offset))
+        return _with_remark(LookupResult(messages_at_offset(snapshot, offset)), lost_at(snapshot, offset))
     topic, queue_id = request.need("topic", "queue_id")
     answer = message_at(snapshot, topic, queue_id, offset)
     return _with_remark(answer, lost_in_queue(snapshot, topic, queue_id, offset, offset + 1))
 
 
-def _with_remark(answer: Answer, lost: str | None) -> Answer:
+def _with_remark(answer: LookupResult, lost: str | None) -> LookupResult:
     """Attach `lost`, the recorded reason why the requested message is missing, to the result as `remark`."""
     return answer if lost is None else replace(answer, result={**answer.result, "remark": lost})
 
 
-def _by_time(snapshot: Snapshot, request: QueryRequest) -> Answer:
+def _by_time(snapshot: Snapshot, request: QueryRequest) -> LookupResult:
     topic, queue_id, timestamp = request.need("topic", "queue_id", "timestamp")
     boundary: Boundary = "upper" if request.boundary == BoundaryOption.last_not_newer else "lower"
     return messages_from_time(snapshot, topic, queue_id, timestamp, boundary, request.limit)
 
 
-def _pull(snapshot: Snapshot, request: QueryRequest) -> Answer:
+def _pull(snapshot: Snapshot, request: QueryRequest) -> LookupResult:
     topic, queue_id, offset = request.need("topic", "queue_id", "offset")
     # Use the smaller limit, so that `next_offset` never skips a message that was not returned.
     given = [most for most in (request.max, request.limit) if most is not None]
@@ -210,30 +212,30 @@ def _filter_by_topic(snapshot: Snapshot, request: QueryRequest, rows: DataFrame)
     return rows.where(F.col("topic") == request.topic)
 
 
-def _topic_status(snapshot: Snapshot, request: QueryRequest) -> Answer:
+def _topic_status(snapshot: Snapshot, request: QueryRequest) -> LookupResult:
     rows, complete = _read_queue_view(snapshot, request, "topic_status")
     rows = _filter_by_topic(snapshot, request, rows).orderBy("topic", "queue_id")
     if request.queue_id is not None:
         rows = rows.where(F.col("queue_id") == request.queue_id)
-    return Answer(rows, complete)
+    return LookupResult(rows, complete)
 
 
-def _consumer_progress(snapshot: Snapshot, request: QueryRequest) -> Answer:
+def _consumer_progress(snapshot: Snapshot, request: QueryRequest) -> LookupResult:
     rows, complete = _read_queue_view(snapshot, request, "consumer_progress")
     rows = _filter_by_topic(snapshot, request, rows).orderBy("group", "topic", "queue_id")
     if request.group is not None:
         rows = rows.where(F.col("group") == request.group)
-    return Answer(rows, complete)
+    return LookupResult(rows, complete)
 
 
-def _consumer_status(snapshot: Snapshot, request: QueryRequest) -> Answer:
+def _consumer_status(snapshot: Snapshot, request: QueryRequest) -> LookupResult:
     (group,) = request.need("group")
-    return Answer(
+    return LookupResult(
         _filter_by_topic(snapshot, request, consumer_status(snapshot, group)), is_up_to_date(snapshot)
     )
 
 
-def _trace(snapshot: Snapshot, request: QueryRequest) -> Answer:
+def _trace(snapshot: Snapshot, request: QueryRequest) -> LookupResult:
     (key,) = request.need("key")
     if request.topic is not None:
         expect_topic(snapshot, request.topic)
@@ -249,7 +251,7 @@ def _first_not_none(*given: int | None) -> int:
 
 
 # Per kind: its handler, and the options it accepts in addition to --limit.
-_HANDLERS: dict[QueryKind, tuple[Callable[[Snapshot, QueryRequest], Answer], tuple[str, ...]]] = {
+_HANDLERS: dict[QueryKind, tuple[Callable[[Snapshot, QueryRequest], LookupResult], tuple[str, ...]]] = {
     QueryKind.by_id: (_by_id, ("key", "topic")),
     QueryKind.by_key: (_by_key, ("topic", "key", "keys_from", "begin", "end", "max", "as_broker")),
     QueryKind.by_unique_key: (_by_unique_key, ("key", "keys_from", "topic")),

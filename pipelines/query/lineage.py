@@ -6,12 +6,12 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.query.lookup import messages_at_offsets, rows_with_key
 from commitlake.pipelines.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.views.answer import Answer
+from commitlake.pipelines.views.answer import LookupResult
 from commitlake.pipelines.views.read import as_messages
 from commitlake.schemas import COMMITLOG
 
 
-def copies_of(snapshot: Snapshot, messages: DataFrame) -> Answer:
+def copies_of(snapshot: Snapshot, messages: DataFrame) -> LookupResult:
     """Find the full history of the given messages in log order: originals, deliveries, retries and dead letters.
 
     Rows imported from a RocketMQ broker do not point to their original; `with_imported_history` adds those.
@@ -19,7 +19,7 @@ def copies_of(snapshot: Snapshot, messages: DataFrame) -> Answer:
     origins = _origins(messages)
     rows = as_messages(snapshot.read(COMMITLOG))
     is_origin, is_copy = F.col("physical_offset").isin(origins), F.col("origin_offset").isin(origins)
-    return Answer(rows.where(is_origin | is_copy).orderBy("physical_offset"))
+    return LookupResult(rows.where(is_origin | is_copy).orderBy("physical_offset"))
 
 
 def with_imported_history(snapshot: Snapshot, messages: DataFrame) -> DataFrame:

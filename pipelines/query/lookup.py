@@ -14,14 +14,14 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.dispatch.entries import is_indexed
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.query.queues import behind, expect_topic, read_queue
+from commitlake.pipelines.query.queues import coverage_if_behind, expect_topic, read_queue
 from commitlake.pipelines.rocketmq.hashing import java_hash_of
 from commitlake.pipelines.rocketmq.message_ids import is_message_id, offset_of_id
 from commitlake.pipelines.spark_internals.files import existing_path
 from commitlake.pipelines.store.progress import followed_rows
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.pipelines.uris import expect_no_secret, literal_path
-from commitlake.pipelines.views.answer import Answer
+from commitlake.pipelines.views.answer import LookupResult
 from commitlake.pipelines.views.read import as_messages
 from commitlake.schemas import COMMITLOG, MESSAGE_INDEX
 
@@ -33,7 +33,7 @@ MAX_IN_VALUES = 10
 _GRPC_ID = re.compile(r"[0-9A-F]{34}")
 
 
-def message_by_id(snapshot: Snapshot, message_id: str) -> Answer:
+def message_by_id(snapshot: Snapshot, message_id: str) -> LookupResult:
     """Find a message by the id that the store assigned or, failing that, by the id that its producer generated.
 
     The two look alike, and consumers see the unique key as the id if there is one (docs/rocketmq/store.md 2).
@@ -52,27 +52,27 @@ def message_by_id(snapshot: Snapshot, message_id: str) -> Answer:
     found = messages_at_offset(snapshot, offset_of_id(text)).where(F.col("message_id") == text)
     if found.isEmpty():
         return messages_by_unique_key(snapshot, message_id.strip())
-    return Answer(found)
+    return LookupResult(found)
 
 
-def messages_by_unique_key(snapshot: Snapshot, unique_key: str, topic: str | None = None) -> Answer:
+def messages_by_unique_key(snapshot: Snapshot, unique_key: str, topic: str | None = None) -> LookupResult:
     """Find the messages with this producer-generated id (UNIQ_KEY), newest first. Searches all topics by default."""
     if topic is not None:
         expect_topic(snapshot, topic)
     found = rows_with_key(snapshot, unique_key, topic).where(F.col("unique_key") == unique_key)
-    return Answer(found.orderBy(F.desc("physical_offset")))
+    return LookupResult(found.orderBy(F.desc("physical_offset")))
 
 
 def messages_by_key(
     snapshot: Snapshot, topic: str, key: str, begin: int | None = None, end: int | None = None
-) -> Answer:
+) -> LookupResult:
     """Find a topic's messages by one of their keys or by their producer-generated id, newest first.
 
     `begin` and `end` are inclusive store times in epoch milliseconds.
     """
     expect_topic(snapshot, topic)
     found = _between(rows_with_key(snapshot, key, topic), begin, end)
-    return Answer(found.orderBy(F.desc("physical_offset")))
+    return LookupResult(found.orderBy(F.desc("physical_offset")))
 
 
 def read_keys(spark: SparkSession, path: str) -> DataFrame:
@@ -88,20 +88,20 @@ def read_keys(spark: SparkSession, path: str) -> DataFrame:
 
 def messages_by_keys(
     snapshot: Snapshot, topic: str, keys: DataFrame, begin: int | None = None, end: int | None = None
-) -> Answer:
+) -> LookupResult:
     """Run `messages_by_key` for many keys. Adds the column `key` and sorts by it, then newest first."""
     expect_topic(snapshot, topic)
     words = F.array_distinct(F.concat(F.array("unique_key"), "keys"))
     found = _between(rows_with_keys(snapshot, keys, topic, words), begin, end)
-    return Answer(found.orderBy("key", F.desc("physical_offset")))
+    return LookupResult(found.orderBy("key", F.desc("physical_offset")))
 
 
-def messages_by_unique_keys(snapshot: Snapshot, keys: DataFrame, topic: str | None = None) -> Answer:
+def messages_by_unique_keys(snapshot: Snapshot, keys: DataFrame, topic: str | None = None) -> LookupResult:
     """Run `messages_by_unique_key` for many keys. Adds the column `key` and sorts by it, then newest first."""
     if topic is not None:
         expect_topic(snapshot, topic)
     found = rows_with_keys(snapshot, keys, topic, F.array("unique_key"))
-    return Answer(found.orderBy("key", F.desc("physical_offset")))
+    return LookupResult(found.orderBy("key", F.desc("physical_offset")))
 
 
 def _between(found: DataFrame, begin: int | None, end: int | None) -> DataFrame:
@@ -112,11 +112,11 @@ def _between(found: DataFrame, begin: int | None, end: int | None) -> DataFrame:
     return found
 
 
-def message_at(snapshot: Snapshot, topic: str, queue_id: int, queue_offset: int) -> Answer:
+def message_at(snapshot: Snapshot, topic: str, queue_id: int, queue_offset: int) -> LookupResult:
     """Find the message at a queue offset."""
     queue = read_queue(snapshot, topic, queue_id)
     entry = queue.entries(snapshot, queue_offset, queue_offset + 1)
-    return Answer(messages_of(snapshot, entry), complete=queue.is_up_to_date)
+    return LookupResult(messages_of(snapshot, entry), complete=queue.is_up_to_date)
 
 
 def messages_at_offset(snapshot: Snapshot, physical_offset: int) -> DataFrame:
@@ -126,7 +126,7 @@ def messages_at_offset(snapshot: Snapshot, physical_offset: int) -> DataFrame:
 
 def rows_with_key(snapshot: Snapshot, key: str, topic: str | None) -> DataFrame:
     """Find the messages with a key, in no particular order, including those that the key index does not cover yet."""
-    followed = behind(snapshot, MESSAGE_INDEX)
+    followed = coverage_if_behind(snapshot, MESSAGE_INDEX)
     messages = as_messages(snapshot.read(COMMITLOG))
     # The index may still point into a truncated part of the log, so check the key on the message too.
     has_key = (F.col("unique_key") == key) | F.array_contains("keys", key)
@@ -148,7 +148,7 @@ def rows_with_keys(snapshot: Snapshot, keys: DataFrame, topic: str | None, words
         keys: Distinct values in the column `key`.
         words: An array of the keys that a `messages` row matches.
     """
-    followed = behind(snapshot, MESSAGE_INDEX)
+    followed = coverage_if_behind(snapshot, MESSAGE_INDEX)
     entries = followed_rows(snapshot, MESSAGE_INDEX).join(keys, "key")
     messages = as_messages(snapshot.read(COMMITLOG))
     if topic is not None:

@@ -12,10 +12,10 @@ from typing import Literal
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.query.lookup import messages_of
-from commitlake.pipelines.query.queues import Queue, read_queue
+from commitlake.pipelines.query.queues import QueueState, read_queue
 from commitlake.pipelines.rocketmq.settings import CONSUME_QUEUE_UNIT_BYTES
 from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.views.answer import Answer
+from commitlake.pipelines.views.answer import LookupResult
 
 Boundary = Literal["lower", "upper"]
 
@@ -37,16 +37,16 @@ def messages_from_time(
     timestamp: int,
     boundary: Boundary = "lower",
     limit: int | None = None,
-) -> Answer:
+) -> LookupResult:
     """Find the queue offset for a time, and read `limit` messages from there plus one that shows whether more exist."""
     queue = read_queue(snapshot, topic, queue_id)
     offset = offset_by_time(snapshot, queue, timestamp, boundary)
     end = queue.max_offset if limit is None else min(offset + limit + 1, queue.max_offset)
     rows = messages_of(snapshot, queue.entries(snapshot, offset, end)).orderBy("queue_offset")
-    return Answer(rows, queue.is_up_to_date, {"offset": offset})
+    return LookupResult(rows, queue.is_up_to_date, {"offset": offset})
 
 
-def offset_by_time(snapshot: Snapshot, queue: Queue, timestamp: int, boundary: Boundary) -> int:
+def offset_by_time(snapshot: Snapshot, queue: QueueState, timestamp: int, boundary: Boundary) -> int:
     """Return the offset of the first message at or after the time (lower), or the last at or before it (upper).
 
     The result is clamped to the queue's bounds.
@@ -77,7 +77,7 @@ class QueueFiles:
         return QueueFileRange(start, min(start + self.starts.step, self.end_offset))
 
 
-def queue_files(queue: Queue, entries_per_file: int) -> QueueFiles:
+def queue_files(queue: QueueState, entries_per_file: int) -> QueueFiles:
     """Compute how a broker would split a queue's offsets into fixed-size files. The queue must have had a message.
 
     >>> files = queue_files(Queue("t", 0, 5, 9, 0, True), 4)
@@ -136,7 +136,7 @@ class QueueFileEntries:
 
 
 def bisect(
-    file: QueueFileRange, queue: Queue, units: QueueFileEntries, timestamp: int, boundary: Boundary
+    file: QueueFileRange, queue: QueueState, units: QueueFileEntries, timestamp: int, boundary: Boundary
 ) -> int:
     """Find the queue offset for a timestamp by binary search within one consume queue file.
 
@@ -175,7 +175,7 @@ def _break_tie(units: QueueFileEntries, offset: int, floor: int, ceiling: int, i
     return offset
 
 
-def _times_at_ends(snapshot: Snapshot, queue: Queue, files: QueueFiles) -> dict[int, int]:
+def _times_at_ends(snapshot: Snapshot, queue: QueueState, files: QueueFiles) -> dict[int, int]:
     """Read the store times of the first and last message in each of a queue's index files, keyed by queue offset."""
     if len(files.starts) == 1:
         # Lower takes the last file anyway; upper takes it unless its first message is newer.
@@ -191,7 +191,7 @@ def _times_at_ends(snapshot: Snapshot, queue: Queue, files: QueueFiles) -> dict[
     return {row.queue_offset: row.store_timestamp for row in ends.where(is_kept).collect()}
 
 
-def _load_entries(snapshot: Snapshot, queue: Queue, file: QueueFileRange) -> QueueFileEntries:
+def _load_entries(snapshot: Snapshot, queue: QueueState, file: QueueFileRange) -> QueueFileEntries:
     """Load the log offsets and store times of one consume queue file (300,000 entries by default) to the driver."""
     entry_count = file.end_offset - file.first_offset
     physical_offsets, times = [0] * entry_count, [UNKNOWN_TIME] * entry_count

@@ -19,7 +19,7 @@ from commitlake.pipelines.query.sources import resolve_as_of, stores_to_read
 from commitlake.pipelines.store.context import JobContext, resolve_time
 from commitlake.pipelines.store.result import OMIT_IF_NONE, PYTHON_ONLY, OperationResult
 from commitlake.pipelines.store.store import Store
-from commitlake.pipelines.views.answer import Answer, cut
+from commitlake.pipelines.views.answer import LookupResult, cut
 from commitlake.pipelines.views.read import BROKER_NAME, STANDALONE, union_by_broker
 
 Choice = TypeVar("Choice", bound=StrEnum)
@@ -153,7 +153,7 @@ def query(
     )
 
 
-def _answers(stores: Mapping[str, Store], request: QueryRequest) -> dict[str, Answer]:
+def _answers(stores: Mapping[str, Store], request: QueryRequest) -> dict[str, LookupResult]:
     """Query every store. A topic or queue needs to exist on only one of them."""
     answers, absent = {}, {}
     for broker, store in stores.items():
@@ -169,7 +169,7 @@ def _answers(stores: Mapping[str, Store], request: QueryRequest) -> dict[str, An
 
 
 def _merge(
-    stores: Mapping[str, Store], answers: Mapping[str, Answer], request: QueryRequest
+    stores: Mapping[str, Store], answers: Mapping[str, LookupResult], request: QueryRequest
 ) -> tuple[DataFrame, int, bool]:
     """Combine the brokers' query results. Returns the rows, their number and whether the limit truncated them."""
     frames, found, limit = {}, 0, request.row_limit

@@ -9,11 +9,11 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.metadata.permissions import reading_violation
 from commitlake.pipelines.query.lookup import few_rows, messages_at_offsets, messages_of
-from commitlake.pipelines.query.queues import Queue, expect_topic, read_queue
+from commitlake.pipelines.query.queues import QueueState, expect_topic, read_queue
 from commitlake.pipelines.rocketmq.settings import CONSUME_QUEUE_UNIT_BYTES
 from commitlake.pipelines.store.holes import lost_in_queue
 from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.views.answer import Answer
+from commitlake.pipelines.views.answer import LookupResult
 from commitlake.pipelines.views.read import as_messages
 from commitlake.schemas import COMMITLOG
 
@@ -22,7 +22,7 @@ DEFAULT_MESSAGES = 32
 NO_PERMISSION, NO_PERMISSION_CODE = "NO_PERMISSION", 16
 
 
-def pull(snapshot: Snapshot, topic: str, queue_id: int, offset: int, max_messages: int) -> Answer:
+def pull(snapshot: Snapshot, topic: str, queue_id: int, offset: int, max_messages: int) -> LookupResult:
     """Fetch up to `max_messages` messages from `offset`, with a broker's `pull_status` and `next_offset`.
 
     Unlike a broker, this does not stop at a queue file boundary or a byte limit. An unreadable topic gives the status
@@ -35,7 +35,7 @@ def pull(snapshot: Snapshot, topic: str, queue_id: int, offset: int, max_message
     forbidden = reading_violation(snapshot, topic)
     if forbidden is not None:
         details = {"response_code": NO_PERMISSION_CODE, "remark": forbidden}
-        return Answer(nothing, result={"pull_status": NO_PERMISSION, "next_offset": offset, **details})
+        return LookupResult(nothing, result={"pull_status": NO_PERMISSION, "next_offset": offset, **details})
     queue = read_queue(snapshot, topic, queue_id)
     outside = status_outside(queue, offset)
     if outside is not None:
@@ -85,7 +85,7 @@ def _fetch(snapshot: Snapshot, entries: DataFrame, log_start: int) -> tuple[_Ent
     return _EntryCounts(*counts), messages_of(snapshot, entries.where(is_kept))
 
 
-def status_outside(queue: Queue, offset: int) -> tuple[str, int] | None:
+def status_outside(queue: QueueState, offset: int) -> tuple[str, int] | None:
     """Return RocketMQ's status and the offset to try next for a fetch outside the queue, or None if it is inside.
 
     >>> queue = Queue("t", 0, min_offset=10, max_offset=20, log_start=0, is_up_to_date=True)
@@ -104,9 +104,9 @@ def status_outside(queue: Queue, offset: int) -> tuple[str, int] | None:
 
 
 def _answer(
-    rows: DataFrame, queue: Queue, status: str, next_offset: int, remark: str | None = None
-) -> Answer:
+    rows: DataFrame, queue: QueueState, status: str, next_offset: int, remark: str | None = None
+) -> LookupResult:
     details: dict[str, Any] = {"pull_status": status, "next_offset": next_offset}
     if remark is not None:
         details["remark"] = remark
-    return Answer(rows, complete=queue.is_up_to_date, result=details)
+    return LookupResult(rows, complete=queue.is_up_to_date, result=details)

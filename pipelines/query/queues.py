@@ -20,7 +20,7 @@ from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, Table
 
 
 @dataclass(frozen=True)
-class Queue:
+class QueueState:
     """One queue (partition) of a topic, in which consumers can read the offsets [min_offset, max_offset).
 
     Attributes:
@@ -47,13 +47,13 @@ class Queue:
         return entries.select("segment", "physical_offset", "queue_offset", "store_timestamp")
 
 
-def read_queue(snapshot: Snapshot, topic: str, queue_id: int) -> Queue:
+def read_queue(snapshot: Snapshot, topic: str, queue_id: int) -> QueueState:
     """Read one queue's start and end offsets. Raises BadInput if the topic or queue does not exist."""
     _expect_queue(snapshot, head_as_found(snapshot), topic, queue_id)
     return read_queues(snapshot, [(topic, queue_id)])[topic, queue_id]
 
 
-def read_queues(snapshot: Snapshot, queues: Collection[tuple[str, int]]) -> dict[tuple[str, int], Queue]:
+def read_queues(snapshot: Snapshot, queues: Collection[tuple[str, int]]) -> dict[tuple[str, int], QueueState]:
     """Read the start and end offsets of several queues. A queue that never had a message is empty.
 
     Raises:
@@ -61,7 +61,7 @@ def read_queues(snapshot: Snapshot, queues: Collection[tuple[str, int]]) -> dict
     """
     expect_intact(snapshot, CONSUME_QUEUE)
     head = head_as_found(snapshot)
-    followed = behind(snapshot, CONSUME_QUEUE)
+    followed = coverage_if_behind(snapshot, CONSUME_QUEUE)
     ends = {queue: head.next_of(*queue) for queue in queues}
     if followed is not None:
         # A queue is readable up to its first undispatched message.
@@ -76,13 +76,13 @@ def read_queues(snapshot: Snapshot, queues: Collection[tuple[str, int]]) -> dict
     for topic, queue_id in queues:
         end = ends[topic, queue_id]
         start = max(head.min_queue_offsets.get((topic, queue_id), 0), 0)
-        found[topic, queue_id] = Queue(
+        found[topic, queue_id] = QueueState(
             topic, queue_id, min(start, end), end, head.min_offset, followed is None
         )
     return found
 
 
-def behind(snapshot: Snapshot, derived: Table) -> int | None:
+def coverage_if_behind(snapshot: Snapshot, derived: Table) -> int | None:
     """Check whether an index table lags the commit log.
 
     Returns the `append_seq` of the last log commit that it includes, or None if it is up to date.
@@ -93,12 +93,12 @@ def behind(snapshot: Snapshot, derived: Table) -> int | None:
 
 def is_up_to_date(snapshot: Snapshot) -> bool:
     """Return whether the consume queues include every message in the commit log."""
-    return behind(snapshot, CONSUME_QUEUE) is None
+    return coverage_if_behind(snapshot, CONSUME_QUEUE) is None
 
 
 def awaiting_dispatch(snapshot: Snapshot, topics: Collection[str] | None = None) -> int:
     """Count the messages of these topics (default: all) that are in the log but not yet visible to consumers."""
-    followed = behind(snapshot, CONSUME_QUEUE)
+    followed = coverage_if_behind(snapshot, CONSUME_QUEUE)
     if followed is None:
         return 0
     pending = snapshot.read_after(COMMITLOG, followed).where(has_queue_entry())

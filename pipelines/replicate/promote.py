@@ -28,7 +28,7 @@ from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.epochs import (
     FIRST_EPOCH,
-    MOST_CHOSEN,
+    MAX_USER_EPOCH,
     Epoch,
     Epochs,
     read_epochs,
@@ -116,9 +116,9 @@ def promote_slave(context: JobContext, epoch: int | None, old: Store | None) -> 
 
 
 def _expect_room_after(epoch: int | None) -> None:
-    if epoch is not None and epoch > MOST_CHOSEN:
+    if epoch is not None and epoch > MAX_USER_EPOCH:
         raise BadInput(
-            f"--epoch is {epoch}; expected at most {MOST_CHOSEN}, to leave room for later promotions. Use a smaller "
+            f"--epoch is {epoch}; expected at most {MAX_USER_EPOCH}, to leave room for later promotions. Use a smaller "
             "number or omit the option",
             code="INVALID_EPOCH",
         )

@@ -21,7 +21,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.admin.cut import plan_record_cut, take_out
 from commitlake.pipelines.consume.offsets import keyed_write
 from commitlake.pipelines.log.one_row import diverging_record, last_row
-from commitlake.pipelines.log.unfinished_cut import unfinished
+from commitlake.pipelines.log.unfinished_cut import pending_truncation
 from commitlake.pipelines.metadata.groups import read_groups
 from commitlake.pipelines.replicate.master import Master
 from commitlake.pipelines.rocketmq.queue_slots import has_queue_slot
@@ -62,7 +62,7 @@ def truncate(
     """
 
     def record(snapshot: Snapshot) -> Plan:
-        if unfinished(snapshot) is not None:
+        if pending_truncation(snapshot) is not None:
             return Plan(result={"is_other": True})
         plan = _plan_record(snapshot, point(snapshot))
         marks = _not_reported(snapshot) if plan.writes else ()
@@ -83,7 +83,7 @@ def finish_truncation(store: Store, master: Master | None = None) -> int | None:
         master: Supplies the queue end offsets at the truncation point; None if the master is unavailable.
     """
     made = None
-    while (offset := unfinished(store.snapshot())) is not None:
+    while (offset := pending_truncation(store.snapshot())) is not None:
         _truncate_at(store, offset, master)
         made = offset if made is None else min(made, offset)
     return made
@@ -121,7 +121,8 @@ def _truncate_at(store: Store, offset: int, master: Master | None) -> None:
     for group in _groups(store.snapshot()):
         commit(store, lambda snapshot, group=group: _plan_offsets(snapshot, group))  # type: ignore[misc]
     commit(
-        store, lambda snapshot: Plan(acks_up_to(snapshot, offset) if unfinished(snapshot) == offset else ())
+        store,
+        lambda snapshot: Plan(acks_up_to(snapshot, offset) if pending_truncation(snapshot) == offset else ()),
     )
     commit(store, lambda snapshot: _plan_epochs(snapshot, offset))
     commit(store, lambda snapshot: _plan_holes(snapshot, offset))
@@ -148,7 +149,11 @@ def _recorded(snapshot: Snapshot, offset: int) -> Plan:
 
 def _plan_record_again(snapshot: Snapshot, offset: int) -> Plan:
     """Plan reserving a new transaction version for a pending log truncation, if another commit has used its own."""
-    return Plan() if _is_next(snapshot) or unfinished(snapshot) != offset else _recorded(snapshot, offset)
+    return (
+        Plan()
+        if _is_next(snapshot) or pending_truncation(snapshot) != offset
+        else _recorded(snapshot, offset)
+    )
 
 
 def _is_next(snapshot: Snapshot) -> bool:
@@ -163,7 +168,7 @@ def _rows_from(snapshot: Snapshot, offset: int) -> DataFrame:
 def _plan_bounds(snapshot: Snapshot, offset: int, master: Master | None = None) -> Plan:
     """Plan rewinding the log's and each queue's end offset to the values they had when the log ended at `offset`."""
     cut_seq = snapshot.number(COMMITLOG) + 1
-    if not _is_next(snapshot) or unfinished(snapshot) != offset:
+    if not _is_next(snapshot) or pending_truncation(snapshot) != offset:
         return Plan()
     head = head_as_found(snapshot)
     if head.bounds_append_seq >= cut_seq:
@@ -252,7 +257,7 @@ def _plan_offsets(snapshot: Snapshot, group: str) -> Plan:
 def _plan_epochs(snapshot: Snapshot, offset: int) -> Plan:
     """Plan removing the epochs that have no records left after the truncation."""
     epochs = epochs_before(read_epochs(snapshot), offset)
-    if unfinished(snapshot) != offset:
+    if pending_truncation(snapshot) != offset:
         return Plan()
     if list(epochs) == list(read_epochs(snapshot)):
         return Plan()
@@ -266,7 +271,7 @@ def _is_bounded(snapshot: Snapshot) -> bool:
 
 def _plan_holes(snapshot: Snapshot, offset: int) -> Plan:
     """Plan forgetting the lost log ranges (`holes`) from `offset` on, because new records will take those offsets."""
-    if not _is_bounded(snapshot) or unfinished(snapshot) != offset:
+    if not _is_bounded(snapshot) or pending_truncation(snapshot) != offset:
         return Plan()
     kept = holes_before(snapshot, offset)
     return Plan() if kept is None else Plan((snapshot.replace(HOLES, kept),))
@@ -274,13 +279,13 @@ def _plan_holes(snapshot: Snapshot, offset: int) -> Plan:
 
 def _plan_failures(snapshot: Snapshot, offset: int) -> Plan:
     """Plan deleting the consumer errors recorded for truncated messages, whose offsets new messages will reuse."""
-    if snapshot.is_empty(FAILURES) or unfinished(snapshot) != offset:
+    if snapshot.is_empty(FAILURES) or pending_truncation(snapshot) != offset:
         return Plan()
     return Plan((snapshot.replace(FAILURES, snapshot.read(FAILURES).limit(0), f"source_offset >= {offset}"),))
 
 
 def _plan_cut(snapshot: Snapshot, offset: int) -> Plan:
-    if not _is_bounded(snapshot) or not _is_next(snapshot) or unfinished(snapshot) != offset:
+    if not _is_bounded(snapshot) or not _is_next(snapshot) or pending_truncation(snapshot) != offset:
         return Plan()
     nothing = snapshot.read(COMMITLOG).limit(0)
     return Plan((snapshot.replace(COMMITLOG, nothing, where=f"physical_offset >= {offset}"),))

@@ -16,7 +16,7 @@ from commitlake.pipelines.inputs.requests import (
     read_requests,
     refuse_missing,
     refuse_parked,
-    with_rows,
+    with_log_rows,
 )
 from commitlake.pipelines.inputs.stdin import spooled
 from commitlake.pipelines.log.append_ids import expect_batch_id
@@ -111,7 +111,7 @@ def send_requests(
     expect_not_mirror(snapshot)
     config = group_config(snapshot, group)
     expect_sending_back(snapshot, config)
-    found = with_rows(snapshot, requests)
+    found = with_log_rows(snapshot, requests)
     refuse_missing(found, named)
     refuse_parked(found, named)
     context.commit(lambda snapshot: plan_group(snapshot, group))

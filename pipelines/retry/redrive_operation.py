@@ -20,7 +20,7 @@ from commitlake.pipelines.store.context import JobContext
 from commitlake.pipelines.store.result import PYTHON_ONLY, OperationResult
 from commitlake.pipelines.store.role import expect_master, expect_not_mirror
 from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.views.answer import MOST_ROWS
+from commitlake.pipelines.views.answer import MAX_ROWS
 from commitlake.pipelines.views.read_only_sql import sql_errors
 from commitlake.schemas import CONSUMER_OFFSETS, SUBSCRIPTIONS
 
@@ -87,7 +87,7 @@ def redrive(
         if any(route.topic == DISCARD_TOPIC for route in routes):
             rows, ended = _without_ended_transactions(context, snapshot, rows)
         if limit is not None:
-            rows = unclaimed(snapshot, rows).orderBy("source_offset").limit(min(limit, MOST_ROWS))
+            rows = unclaimed(snapshot, rows).orderBy("source_offset").limit(min(limit, MAX_ROWS))
         if ended or limit is not None:
             routes = _routes(rows)
         _expect_redrivable(snapshot, rows, routes)

@@ -12,7 +12,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.dispatch.entries import message_index_entries
 from commitlake.pipelines.query.lookup import key_hash, messages_at_offsets
-from commitlake.pipelines.query.queues import behind, expect_topic
+from commitlake.pipelines.query.queues import coverage_if_behind, expect_topic
 from commitlake.pipelines.rocketmq.message_ids import is_message_id, offset_of_id
 from commitlake.pipelines.search.request import SearchRequest
 from commitlake.pipelines.store.progress import followed_rows
@@ -69,7 +69,7 @@ def _index_entries(snapshot: Snapshot, keys: list[str], topic: str | None) -> Da
     entries = followed_rows(snapshot, MESSAGE_INDEX)
     if topic is not None:  # the index is sorted by this hash
         entries = entries.where(F.col("key_hash").isin([key_hash(topic, key) for key in keys]))
-    if (indexed_to := behind(snapshot, MESSAGE_INDEX)) is not None:
+    if (indexed_to := coverage_if_behind(snapshot, MESSAGE_INDEX)) is not None:
         entries = entries.unionByName(message_index_entries(snapshot.read_after(COMMITLOG, indexed_to)))
     return (
         entries.where(F.col("key").isin(keys))

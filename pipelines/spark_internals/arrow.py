@@ -14,8 +14,8 @@ from commitlake.pipelines.errors import BadInput
 
 _arrow_udf: Any = getattr(F, "arrow_udf", None)  # New in Spark 4.1.
 
-ROWS_OF_A_BATCH = "spark.sql.execution.arrow.maxRecordsPerBatch"
-BYTES_OF_A_BATCH = "spark.sql.execution.arrow.maxBytesPerBatch"
+MAX_RECORDS_PER_BATCH = "spark.sql.execution.arrow.maxRecordsPerBatch"
+MAX_BYTES_PER_BATCH = "spark.sql.execution.arrow.maxBytesPerBatch"
 # Spark's default limit for a batch, and the value that disables the limit.
 BATCH_BYTES, NO_LIMIT = 64 * 1024**2, str(2**31 - 1)
 # Below this many rows, the per-batch overhead outweighs the saving.
@@ -23,7 +23,7 @@ MIN_BATCH_ROWS = 1_000
 
 
 @contextmanager
-def unweighed(spark: SparkSession, largest_row: int) -> Iterator[None]:
+def row_limited_batches(spark: SparkSession, largest_row: int) -> Iterator[None]:
     """Speed up transfers to Python by capping Arrow batches by row count instead of measuring their bytes.
 
     Applies within the block. No row may exceed `largest_row` bytes.
@@ -36,13 +36,13 @@ def unweighed(spark: SparkSession, largest_row: int) -> Iterator[None]:
         yield
         return
     configured = spark.sparkContext.getConf()
-    spark.conf.set(ROWS_OF_A_BATCH, min(rows, int(configured.get(ROWS_OF_A_BATCH, "10000"))))
-    spark.conf.set(BYTES_OF_A_BATCH, NO_LIMIT)
+    spark.conf.set(MAX_RECORDS_PER_BATCH, min(rows, int(configured.get(MAX_RECORDS_PER_BATCH, "10000"))))
+    spark.conf.set(MAX_BYTES_PER_BATCH, NO_LIMIT)
     try:
         yield
     finally:
         # Restore the application's value. The value on entry may have been set by another thread.
-        for name in (ROWS_OF_A_BATCH, BYTES_OF_A_BATCH):
+        for name in (MAX_RECORDS_PER_BATCH, MAX_BYTES_PER_BATCH):
             value = configured.get(name)
             spark.conf.unset(name) if value is None else spark.conf.set(name, value)
 

@@ -100,7 +100,7 @@ def running_counter(starts: np.ndarray, ends: np.ndarray, which: Column, step: C
     Each row gets its counter's current value (long), which then increases by `step`.
 
     Each task counts its own rows in order. A retried task restarts from `starts`, because it gets a fresh copy of the plan.
-    A task fails if a counter would exceed its end or the index is out of bounds; `off_counter` recognizes that failure.
+    A task fails if a counter would exceed its end or the index is out of bounds; `counter_overflow` recognizes that failure.
 
     Args:
         starts: The initial value of each counter (int64).
@@ -123,7 +123,7 @@ def running_counter(starts: np.ndarray, ends: np.ndarray, which: Column, step: C
 _OFF_COUNTER = re.compile(r"(?:Index -?\d+|Range \[\d+, \d+ \+ \d+\)) out of bounds for length \d+")
 
 
-def off_counter(failure: BaseException) -> str | None:
+def counter_overflow(failure: BaseException) -> str | None:
     """Detect whether a task failed because `running_counter` left its allowed range. Returns the JVM's message or None."""
     found = _OFF_COUNTER.search(str(failure))
     return found[0] if found is not None else None

@@ -10,7 +10,7 @@ from urllib.parse import quote, unquote
 import pyarrow as pa
 
 # Matches a file name that is an absolute path or a URI, or that Spark would treat as a glob.
-NOT_BELOW = re.compile(r"\A/|:|[{}\[\]*?\\]")
+EXTERNAL_OR_GLOB = re.compile(r"\A/|:|[{}\[\]*?\\]")
 
 FILE_COLUMNS = pa.schema(
     [
@@ -38,7 +38,9 @@ def directly_readable(adds: Sequence[Mapping[str, Any]]) -> list[ListedFile] | N
         ListedFile(unquote(add["path"]), add["partitionValues"], add["size"], add.get("stats"))
         for add in adds
     ]
-    if any(NOT_BELOW.search(file.name) for file in files) or any(add.get("deletionVector") for add in adds):
+    if any(EXTERNAL_OR_GLOB.search(file.name) for file in files) or any(
+        add.get("deletionVector") for add in adds
+    ):
         return None
     return files
 

@@ -18,7 +18,7 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.spark_internals.conflicts import is_conflict
-from commitlake.pipelines.spark_internals.delta_file_lists import NOT_BELOW, ListedFile
+from commitlake.pipelines.spark_internals.delta_file_lists import EXTERNAL_OR_GLOB, ListedFile
 from commitlake.pipelines.spark_internals.delta_log import (
     DeltaSnapshot,
     DeltaTable,
@@ -280,7 +280,7 @@ class TableFiles:
         found: dict[str, dict[str, int]] = {}
         damaged = []
         for each in newest.all_files(self._spark):
-            if NOT_BELOW.search(each.name):
+            if EXTERNAL_OR_GLOB.search(each.name):
                 continue  # outside the table's directory
             folder, _, file = each.name.rpartition("/")
             if folder not in found:

@@ -25,7 +25,7 @@ from commitlake.pipelines.spark_internals.delta_file_lists import (
     column_maximum,
     directly_readable,
 )
-from commitlake.pipelines.spark_internals.delta_log_stores import PUTS_A_FILE, log_store_class
+from commitlake.pipelines.spark_internals.delta_log_stores import FILE_LOG_STORES, log_store_class
 from commitlake.pipelines.spark_internals.files import hadoop_path, is_not_found, read_bytes
 from commitlake.pipelines.spark_internals.jvm import java_causes, java_session, jvm
 from commitlake.pipelines.spark_internals.lost_rows import LostRows, loses_rows
@@ -92,7 +92,7 @@ class DeltaTable:
         scheme = self.path.partition("/")[0]
         if scheme not in _log_stores:
             _log_stores[scheme] = log_store_class(self.delta_log.store(), self._log_directory[0])
-        return _log_stores[scheme] in PUTS_A_FILE
+        return _log_stores[scheme] in FILE_LOG_STORES
 
     @cached_property
     def _log_directory(self) -> tuple[Any, Any]:

@@ -15,7 +15,7 @@ BUILT_IN_LOG_STORES = frozenset(
 )
 # LogStores that commit by creating a file. Others, such as S3DynamoDBLogStore, record the commit elsewhere first, and the
 # file may appear later.
-PUTS_A_FILE = BUILT_IN_LOG_STORES | {CONDITIONAL_LOG_STORE}
+FILE_LOG_STORES = BUILT_IN_LOG_STORES | {CONDITIONAL_LOG_STORE}
 
 
 class SessionLogStore:

@@ -77,7 +77,7 @@ _TABLE_FUNCTIONS = frozenset(
 )  # fmt: skip
 
 
-class DoesMore(Exception):
+class NotReadOnlyError(Exception):
     """The SQL text contains a statement or function that is not known to be read-only."""
 
 
@@ -92,7 +92,7 @@ def reads_of_query(spark: SparkSession, statement: str) -> ReferencedRelations:
     """Return the relations that a query reads.
 
     Raises:
-        DoesMore: If the statement is not a query, or uses a node or function outside the allowlist.
+        NotReadOnlyError: If the statement is not a query, or uses a node or function outside the allowlist.
         ParseException: If the syntax is invalid.
     """
     return _reads_of(spark, java_session(spark).sessionState().sqlParser().parsePlan(statement))
@@ -138,11 +138,11 @@ def _reads_of(spark: SparkSession, root: Any) -> ReferencedRelations:
 
 
 def _expect_known(node: Any) -> str:
-    """Check a parsed SQL node against the read-only allowlist and return its class name. Raises DoesMore if unlisted."""
+    """Return a parsed SQL node's class name. Raises NotReadOnlyError if it is not on the read-only allowlist."""
     name = str(node.getClass().getName())
     kind = name.rpartition(".")[2].rstrip("$")
     if name not in _PLANS and name not in _UNRESOLVED and not _is_expression(node, name):
-        raise DoesMore(kind)
+        raise NotReadOnlyError(kind)
     return kind
 
 
@@ -166,14 +166,14 @@ def _expect_function(spark: SparkSession, parts: list[str]) -> None:
     found = java_session(spark).sessionState().functionRegistry().lookupFunction(identifier)
     is_built_in = len(parts) == 1 and found.isDefined() and found.get().getSource() == "built-in"
     if not is_built_in:
-        raise DoesMore(f"a call of {'.'.join(parts)}, which is not a built-in Spark function")
+        raise NotReadOnlyError(f"a call of {'.'.join(parts)}, which is not a built-in Spark function")
     if found.get().getGroup() not in _GROUPS and name not in _FUNCTIONS and not name.startswith(_FAMILIES):
-        raise DoesMore(f"a call of {name}")
+        raise NotReadOnlyError(f"a call of {name}")
 
 
 def _expect_table_function(parts: list[str]) -> None:
     if len(parts) != 1 or parts[0].lower() not in _TABLE_FUNCTIONS:
-        raise DoesMore(f"a call of {'.'.join(parts)}")
+        raise NotReadOnlyError(f"a call of {'.'.join(parts)}")
 
 
 def _texts(names: Any) -> list[str]:

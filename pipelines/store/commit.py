@@ -26,7 +26,7 @@ from commitlake.pipelines.spark_internals.conflicts import is_conflict
 from commitlake.pipelines.spark_internals.delta_commits import CommitInfo
 from commitlake.pipelines.spark_internals.delta_log import DeltaSnapshot, commit_file
 from commitlake.pipelines.spark_internals.sessions import cloned, moved
-from commitlake.pipelines.store.floors import LOG_OF_FLOORS, read_floors
+from commitlake.pipelines.store.floors import LOG_END_WATERMARK, read_floors
 from commitlake.pipelines.store.head import head_as_found
 from commitlake.pipelines.store.lock import under_lock
 from commitlake.pipelines.store.plan import Plan, Write
@@ -110,7 +110,7 @@ def commit(store: Store, planner: Callable[[Snapshot], Plan], attempts: int = AT
 
 
 def _is_unmodified_import(snapshot: Snapshot) -> bool:
-    imported_to = read_floors(snapshot).get(LOG_OF_FLOORS)
+    imported_to = read_floors(snapshot).get(LOG_END_WATERMARK)
     return imported_to is not None and imported_to == head_as_found(snapshot).next_offset
 
 

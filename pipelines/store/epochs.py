@@ -12,7 +12,7 @@ from commitlake.schemas import EPOCHS
 LOG_BEGINS = 0
 
 # Highest epoch that a user may choose. Epochs are 32-bit, and later promotions need higher ones.
-MOST_CHOSEN = 2_000_000_000
+MAX_USER_EPOCH = 2_000_000_000
 
 
 @dataclass(frozen=True, order=True)

@@ -12,7 +12,7 @@ from commitlake.schemas import FLOORS
 # Prefix of an import's append id. The imported byte range of the broker's log follows it.
 IMPORT_PREFIX = "import:"
 # Watermark at the end of the broker's log, in bytes. The other watermarks apply only to rows before it.
-LOG_OF_FLOORS = "log"
+LOG_END_WATERMARK = "log"
 # Watermark at the end of an exported log, in bytes. Due times before it were computed by commitlake and are trusted. Those
 # of rows that a broker appended to the export are checked against the delay levels.
 OF_AN_EXPORT = "export"

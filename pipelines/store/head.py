@@ -93,8 +93,8 @@ def _expect_in_log(snapshot: Snapshot, bounds_append_seq: int) -> None:
         )
         if cut is not None:
             raise StoreError(
-                f"{half_cut(cut.physical_offset)}. Nothing was written. Run that job again (`commitlake replicate` or "
-                "`promote`), or, if it has succeeded since, run `commitlake validate --repair`",
+                f"{pending_truncation_message(cut.physical_offset)}. Nothing was written. Run that job again "
+                "(`commitlake replicate` or `promote`), or, if it has succeeded since, run `commitlake validate --repair`",
                 code="TRUNCATION_INCOMPLETE",
             )
         raise StoreError(
@@ -105,7 +105,7 @@ def _expect_in_log(snapshot: Snapshot, bounds_append_seq: int) -> None:
         )
 
 
-def half_cut(offset: int) -> str:
+def pending_truncation_message(offset: int) -> str:
     """Return the error text for a log truncation that was recorded in the `cuts` table but not yet carried out."""
     return f"a truncation of the log at byte {offset} is pending; its job was interrupted or is still running"
 

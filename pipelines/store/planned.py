@@ -24,7 +24,7 @@ from commitlake.schemas import COMMITLOG, DERIVED
 
 
 @dataclass(frozen=True)
-class Damage:
+class AppendMismatch:
     """A commit log append whose row count or offsets differ from those that its writer expected."""
 
     append_seq: int
@@ -85,7 +85,7 @@ def expect_as_planned(store: Store, write: Write, ours: CommitInfo) -> None:
     if found is None or is_as_planned(write.planned, found):
         return
     if is_log:
-        raise _mismatch_error(Damage(write.number, write.planned, found))
+        raise _mismatch_error(AppendMismatch(write.number, write.planned, found))
     remedy = "run `commitlake dispatch --rebuild`" if write.table in DERIVED else "run this again"
     raise StoreError(
         f"commit {write.number} of {name} holds {found.rows} rows; expected {write.planned.rows}. The commit log is "
@@ -143,12 +143,12 @@ def expect_whole(snapshot: Snapshot) -> None:
         raise _mismatch_error(damage)
 
 
-def damage_of(snapshot: Snapshot) -> Damage | None:
+def damage_of(snapshot: Snapshot) -> AppendMismatch | None:
     """Return how the log's last append differs from the row count and offsets its writer recorded, if it does."""
     return snapshot.cached("last append", (COMMITLOG,), lambda: _damage_of(snapshot))
 
 
-def _damage_of(snapshot: Snapshot) -> Damage | None:
+def _damage_of(snapshot: Snapshot) -> AppendMismatch | None:
     append_seq = snapshot.number(COMMITLOG)
     if append_seq < 0:
         return None
@@ -158,7 +158,7 @@ def _damage_of(snapshot: Snapshot) -> Damage | None:
     if commit is None or planned is None:
         return None
     found = table.added_rows(commit.version, "physical_offset") or _scan_append(snapshot, append_seq)
-    return None if is_as_planned(planned, found) else Damage(append_seq, planned, found)
+    return None if is_as_planned(planned, found) else AppendMismatch(append_seq, planned, found)
 
 
 def _scan_append(snapshot: Snapshot, append_seq: int) -> AddedRows:
@@ -170,7 +170,7 @@ def _scan_append(snapshot: Snapshot, append_seq: int) -> AddedRows:
     return AddedRows(*found)
 
 
-def _mismatch_error(damage: Damage) -> StoreError:
+def _mismatch_error(damage: AppendMismatch) -> StoreError:
     return StoreError(
         f"{damage}. Dispatch and further appends are blocked. Run `commitlake validate --repair` to quarantine its "
         "rows, then rerun the job that wrote them",

@@ -13,7 +13,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.inputs.requests import missing_message
 from commitlake.pipelines.log.claims import MARK, SETTLE, in_spans, spans_of
 from commitlake.pipelines.log.copies import MAX_COPIES_PER_APPEND, copies_of, kept_body_bytes, plan_copies
-from commitlake.pipelines.log.park import immunity_ms, immunity_seconds, real_place
+from commitlake.pipelines.log.park import immunity_ms, immunity_seconds, target_queue
 from commitlake.pipelines.rocketmq.flags import BORN_HOST_IPV6, COMMITTED, STORE_HOST_IPV6, TRANSACTION_BITS
 from commitlake.pipelines.rocketmq.names import HALF_TOPIC, OP_TOPIC
 from commitlake.pipelines.rocketmq.properties import property_value
@@ -235,7 +235,7 @@ def ending_rows(rows: DataFrame, now_ms: int, settings: Settings) -> DataFrame:
         rows: Half messages with `order`, `purpose`, `claim`, `rank` and `asked_offset`, the offset in the request.
     """
     is_mark = F.col("rank") == 1
-    topic, queue_id = real_place(F.col("properties"))
+    topic, queue_id = target_queue(F.col("properties"))
     mark = F.encode(F.concat(F.col("queue_offset").cast("string"), F.lit(",")), "UTF-8")
     hosts = (BORN_HOST_IPV6 | STORE_HOST_IPV6) if settings.store_host.startswith("[") else 0
     own_host = F.lit(settings.store_host)

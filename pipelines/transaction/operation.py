@@ -10,7 +10,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.inputs.options import InputOptions
-from commitlake.pipelines.inputs.requests import RequestSource, with_rows
+from commitlake.pipelines.inputs.requests import RequestSource, with_log_rows
 from commitlake.pipelines.inputs.stdin import spooled
 from commitlake.pipelines.log.copies import warn_of_oversized
 from commitlake.pipelines.rocketmq.names import DISCARD_TOPIC
@@ -109,7 +109,7 @@ def apply_end_requests(context: JobContext, requests: DataFrame) -> EndTransacti
     snapshot = context.store.snapshot()
     expect_master(snapshot)
     expect_not_mirror(snapshot)
-    located = with_rows(snapshot, with_expired_redirected(snapshot, requests))
+    located = with_log_rows(snapshot, with_expired_redirected(snapshot, requests))
     # Every commit finds all refused requests again, so `refused` is taken from the last one and not summed.
     result = commit_in_parts(
         context.commit,

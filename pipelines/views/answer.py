@@ -8,7 +8,7 @@ from pyspark.sql import DataFrame
 
 
 @dataclass(frozen=True)
-class Answer:
+class LookupResult:
     """The rows and metadata that a lookup returns.
 
     Attributes:
@@ -23,9 +23,9 @@ class Answer:
 
 
 # Spark's LIMIT is a 32-bit integer.
-MOST_ROWS = 2**31 - 1
+MAX_ROWS = 2**31 - 1
 
 
 def cut(rows: DataFrame, limit: int | None) -> DataFrame:
     """Keep `limit` + 1 rows. The extra row shows whether the limit truncated the result."""
-    return rows if limit is None or limit >= MOST_ROWS else rows.limit(limit + 1)
+    return rows if limit is None or limit >= MAX_ROWS else rows.limit(limit + 1)

@@ -19,7 +19,7 @@ from pyspark.sql import DataFrame, SparkSession
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.spark_internals.jvm import spark_errors
 from commitlake.pipelines.spark_internals.parser import (
-    DoesMore,
+    NotReadOnlyError,
     is_too_deep,
     reads_of_expression,
     reads_of_query,
@@ -110,7 +110,7 @@ def expect_query(spark: SparkSession, statement: str) -> set[str]:
     with sql_errors():
         try:
             reads = reads_of_query(spark, statement)
-        except DoesMore as more:
+        except NotReadOnlyError as more:
             raise BadInput(
                 f"sql takes one query without side effects (SELECT, WITH, VALUES, TABLE, SHOW TABLES or DESCRIBE); "
                 f"this is {more}",
@@ -124,7 +124,7 @@ def expect_predicate(spark: SparkSession, option: str, predicate: str) -> None:
     with sql_errors():
         try:
             reads = reads_of_expression(spark, predicate)
-        except DoesMore as more:
+        except NotReadOnlyError as more:
             raise BadInput(
                 f"{option} takes a condition on columns without side effects; this is {more}",
                 code="SQL_NOT_READ_ONLY",

@@ -154,6 +154,6 @@ def test_more_queues_than_a_topic_may_have_are_refused(config: Path, file: str, 
     (config / file).write_text(content)
     found = read(config)
     with pytest.raises(BadInput, match=re.escape(sentence)):
-        found.expect_few_queues(Settings())
+        found.expect_queue_counts_allowed(Settings())
     if "1025" in content:
-        found.expect_few_queues(Settings.of({"maxTopicQueueNums": "1025"}))
+        found.expect_queue_counts_allowed(Settings.of({"maxTopicQueueNums": "1025"}))

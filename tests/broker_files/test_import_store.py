@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.admin.create import make_again
+from commitlake.pipelines.admin.create import recreate_tables
 from commitlake.pipelines.broker_files.broker_config import BrokerConfig
 from commitlake.pipelines.broker_files.broker_log import BrokerLog
 from commitlake.pipelines.broker_files.directory import BrokerDirectory
@@ -99,7 +99,7 @@ def test_several_appends_and_a_run_that_is_cut_short_between_them(store: Store, 
     assert bodies(store) == list(range(8))
     # As if the run had ended before it wrote the bounds: the head is found from the rows.
     shutil.rmtree(Path(store.path(QUEUE_BOUNDS)))
-    make_again(Store(store.spark, store.uri), [QUEUE_BOUNDS])
+    recreate_tables(Store(store.spark, store.uri), [QUEUE_BOUNDS])
     run(appends=3)
     assert bodies(store) == list(range(10))
     assert [row.append_seq for row in store.commitlog.orderBy("physical_offset").collect()] == [0] * 4 + [

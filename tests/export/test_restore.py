@@ -12,7 +12,7 @@ from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.expiry.expire import plan_expiry
 from commitlake.pipelines.export.export import Export
 from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.floors import LOG_OF_FLOORS
+from commitlake.pipelines.store.floors import LOG_END_WATERMARK
 from commitlake.pipelines.store.store import Store
 from tests.consume.listeners import Listeners
 from tests.expiry.test_expire import HOUR, SETTINGS, messages
@@ -136,7 +136,7 @@ def test_an_import_that_has_not_ended_is_not_exported(life: Callable[..., Life],
         }
     )
     end = row.physical_offset + row.size_bytes
-    one.write_floors(**{"schedule:1": 1, LOG_OF_FLOORS: end + 1})
+    one.write_floors(**{"schedule:1": 1, LOG_END_WATERMARK: end + 1})
     with pytest.raises(StoreError, match="`commitlake import_store`"):
         Export(one.store, str(tmp_path / "export"), B)
     one.append({"topic": "T", "append_id": "import:1-2"})
@@ -151,7 +151,7 @@ def test_where_an_import_cannot_go_on_an_export_says_how_to_get_the_rest_out(
     one = life()
     one.append({"topic": "T", "append_id": "import:0-1"})
     one.put(B, {**QUEUE, "body": "put here"})
-    one.write_floors(**{LOG_OF_FLOORS: 1_000})
+    one.write_floors(**{LOG_END_WATERMARK: 1_000})
     rows = ("--format", "jsonl", "--from-offset", one.rows()[1].physical_offset)
     with pytest.raises(StoreError, match=" ".join(map(str, rows))):
         Export(one.store, str(tmp_path / "export"), B)

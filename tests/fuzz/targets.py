@@ -130,7 +130,7 @@ def broker_config() -> FuzzTarget:
             Settings.of({name: data.decode(errors="replace")})
             return
         config = BrokerConfig.read(SimpleNamespace(uri="broker", read={name: data}.get))
-        config.with_valid_names(defaults)[0].expect_few_queues(defaults)
+        config.with_valid_names(defaults)[0].expect_queue_counts_allowed(defaults)
 
     files = [(name, data) for name, data in _broker_files("config") if name.endswith(".json")]
     values = [(name, defaults.text(name).encode()) for name in SETTINGS]

@@ -4,7 +4,7 @@ from typing import Any
 
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.inputs.messages import Input
+from commitlake.pipelines.inputs.messages import MessageInput
 from commitlake.pipelines.produce.accept import accepted
 from commitlake.pipelines.produce.violations import AcceptRules
 from commitlake.pipelines.rocketmq.settings import Settings
@@ -33,5 +33,5 @@ def accepted_rows(
     known = TYPES | (types or {})
     schema = ", ".join(f"{name} {known.get(name, 'string')}" for name in names)
     frame = spark.createDataFrame([tuple(row.get(name) for name in names) for row in rows], schema)
-    source = Input("", "parquet", (), frozenset(names), {})
+    source = MessageInput("", "parquet", (), frozenset(names), {})
     return accepted(frame, source, AcceptRules(Settings.of(settings or {}), now_ms, **rules)).collect()

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.inputs.messages import Input
+from commitlake.pipelines.inputs.messages import MessageInput
 from commitlake.pipelines.produce import counted_input, put, put_input
 from commitlake.pipelines.produce.counted_input import CountedInput
 from commitlake.pipelines.store.store import Store
@@ -51,7 +51,7 @@ def test_a_file_that_grows_while_it_is_written_is_not_put(
 ) -> None:
     """The look at the files comes before the growth: the row beyond the count fails the pass itself."""
     source = write_jsonl(tmp_path / "input.jsonl", [{"topic": "orders", "body": str(n)} for n in range(5)])
-    monkeypatch.setattr(Input, "expect_unchanged", lambda *_: None)
+    monkeypatch.setattr(MessageInput, "expect_unchanged", lambda *_: None)
     between_the_passes(monkeypatch, lambda: append_line(source))
     run = commitlake("put_messages", "--store", store.uri, "--input", source)
     assert run.exit_status == 1, run.stderr
@@ -67,7 +67,7 @@ def test_a_file_that_goes_away_is_missed_whatever_the_session_says(
     for name in ("a", "b", "c"):
         rows = [{"topic": "orders", "body": f"{name}{n}"} for n in range(4)]
         write_jsonl(source / f"{name}.jsonl", rows)
-    monkeypatch.setattr(Input, "expect_unchanged", lambda *_: None)
+    monkeypatch.setattr(MessageInput, "expect_unchanged", lambda *_: None)
     between_the_passes(monkeypatch, (source / "b.jsonl").unlink)
     for name in ("ignoreMissingFiles", "ignoreCorruptFiles"):
         store.spark.conf.set(f"spark.sql.files.{name}", "true")
@@ -118,7 +118,7 @@ def test_a_file_that_shrinks_while_it_is_written_stops_the_log(
     store = life()
     rows = [{"topic": "orders", "queue_id": 0, "body": f"{n} {'x' * 50}"} for n in range(5)]
     source = store.input(*rows)
-    monkeypatch.setattr(Input, "expect_unchanged", lambda *_: None)
+    monkeypatch.setattr(MessageInput, "expect_unchanged", lambda *_: None)
     left = rows[:-1] if is_gone else [*rows[:-1], rows[-1] | {"body": ""}]
     between_the_passes(monkeypatch, lambda: write_jsonl(source, left))
     run = store.job("put_messages", B, "--input", source, exit_status=1)

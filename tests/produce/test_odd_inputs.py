@@ -10,7 +10,7 @@ import pytest
 
 import commitlake.pipelines.store.commit as committing
 from commitlake.pipelines.inputs.files import InputFile
-from commitlake.pipelines.inputs.messages import SHORT_BYTES, Input
+from commitlake.pipelines.inputs.messages import SHORT_BYTES, MessageInput
 from tests.conftest import write_jsonl
 from tests.life import B, Life
 
@@ -136,4 +136,4 @@ def test_only_plain_text_is_known_to_have_few_rows(
 ) -> None:
     """Their slim rows come to the driver."""
     file = InputFile(name, name, name, size_bytes, 0)
-    assert Input("in", format, (file,), frozenset(), {}).is_short == is_short
+    assert MessageInput("in", format, (file,), frozenset(), {}).is_short == is_short

@@ -11,7 +11,7 @@ import pytest
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.admin.damaged import damaged_tables
-from commitlake.pipelines.admin.upkeep import pack
+from commitlake.pipelines.admin.upkeep import compact_table
 from commitlake.pipelines.log import append
 from commitlake.pipelines.spark_internals.delta_files import forget_logs
 from commitlake.pipelines.store.head import LogHead, read_head
@@ -172,7 +172,7 @@ def test_a_lost_commit_that_packed_the_log_has_lost_no_rows(
     spark: SparkSession, damaged: Callable[..., Path], tmp_path: Path
 ) -> None:
     def pack_and_lose(store: Path) -> None:
-        assert pack(Store(spark, str(store)), COMMITLOG)
+        assert compact_table(Store(spark, str(store)), COMMITLOG)
         forget_logs(spark)
         lose_commit("commitlog", -1)(store)
 

@@ -406,7 +406,7 @@ def test_a_cut_of_a_later_time_takes_nothing_of_a_log_that_was_put_back(split: S
         cuts = store.spark.createDataFrame([(number, offset)], CUTS.columns)
         copied = copies.withColumn("cut_seq", F.lit(number).cast("long"))
         commit(store, lambda at: Plan((at.replace(CUT_ROWS, copied), at.replace(CUTS, cuts))))
-        return truncate.unfinished(store.snapshot())
+        return truncate.pending_truncation(store.snapshot())
 
     assert cut(rows.withColumn("append_id", F.lit("an earlier time"))) is None
     assert cut(rows) == offset

@@ -8,7 +8,7 @@ import pytest
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.query.lookup import messages_of
 from commitlake.pipelines.query.pull import pull, status_outside
-from commitlake.pipelines.query.queues import Queue, read_queue, read_queues
+from commitlake.pipelines.query.queues import QueueState, read_queue, read_queues
 from commitlake.pipelines.store.store import Store
 from commitlake.schemas import CONSUME_QUEUE
 from tests.reports.golden import cases
@@ -21,7 +21,9 @@ def test_statuses_and_next_offsets_of_all_a_brokers_pulls(name):
     assert len(asked) == 208
     for case in asked:
         least, end = bounds[case["topic"], case["queueId"]]
-        outside = status_outside(Queue(case["topic"], case["queueId"], least, end, 0, True), case["offset"])
+        outside = status_outside(
+            QueueState(case["topic"], case["queueId"], least, end, 0, True), case["offset"]
+        )
         expected = None if case["status"] == "FOUND" else (case["status"], case["next"])
         assert outside == expected, case
 

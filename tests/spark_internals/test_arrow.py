@@ -9,10 +9,10 @@ from pyspark.sql import SparkSession
 from commitlake.pipelines.spark_internals import arrow
 from commitlake.pipelines.spark_internals.arrow import (
     BATCH_BYTES,
-    BYTES_OF_A_BATCH,
+    MAX_BYTES_PER_BATCH,
+    MAX_RECORDS_PER_BATCH,
     NO_LIMIT,
-    ROWS_OF_A_BATCH,
-    unweighed,
+    row_limited_batches,
 )
 
 ROWS = 200
@@ -32,22 +32,22 @@ def test_batches_of_larger_rows_have_fewer_of_them(
     spark: SparkSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(arrow, "MIN_BATCH_ROWS", 10)
-    with unweighed(spark, BATCH_BYTES // 80):
-        assert spark.conf.get(BYTES_OF_A_BATCH) == NO_LIMIT
+    with row_limited_batches(spark, BATCH_BYTES // 80):
+        assert spark.conf.get(MAX_BYTES_PER_BATCH) == NO_LIMIT
         assert rows_of_batches(spark) == [80, 80, 40]
-    with unweighed(spark, 1):
+    with row_limited_batches(spark, 1):
         assert rows_of_batches(spark) == [100, 100]  # as this session is configured
 
 
 def test_rows_that_may_be_huge_are_weighed(spark: SparkSession) -> None:
-    before = spark.conf.get(BYTES_OF_A_BATCH)
-    with unweighed(spark, BATCH_BYTES // 10):
-        assert spark.conf.get(BYTES_OF_A_BATCH) == before
+    before = spark.conf.get(MAX_BYTES_PER_BATCH)
+    with row_limited_batches(spark, BATCH_BYTES // 10):
+        assert spark.conf.get(MAX_BYTES_PER_BATCH) == before
         assert rows_of_batches(spark) == [100, 100]
 
 
 def test_settings_come_back_when_the_work_fails(spark: SparkSession) -> None:
-    settings = {name: spark.conf.get(name) for name in (ROWS_OF_A_BATCH, BYTES_OF_A_BATCH)}
-    with pytest.raises(RuntimeError), unweighed(spark, 1):
+    settings = {name: spark.conf.get(name) for name in (MAX_RECORDS_PER_BATCH, MAX_BYTES_PER_BATCH)}
+    with pytest.raises(RuntimeError), row_limited_batches(spark, 1):
         raise RuntimeError
     assert {name: spark.conf.get(name) for name in settings} == settings

@@ -6,9 +6,9 @@ from pyspark.sql import Column, SparkSession
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.spark_internals.catalyst import (
+    counter_overflow,
     number_at,
     number_of,
-    off_counter,
     running_counter,
     runtime_literal,
     search,
@@ -92,7 +92,7 @@ def test_a_counter_that_is_not_there_is_an_error(spark: SparkSession) -> None:
     counted = spark.range(1).select(running_counter(np.array([1], np.int64), NO_END[:1], F.lit(-1), one))
     with pytest.raises(Exception, match="out of bounds") as failed:
         counted.collect()
-    assert off_counter(failed.value) == "Index -1 out of bounds for length 1"
+    assert counter_overflow(failed.value) == "Index -1 out of bounds for length 1"
 
 
 @pytest.mark.quick
@@ -106,8 +106,8 @@ def test_a_counter_goes_up_to_its_end_and_not_beyond(spark: SparkSession) -> Non
             continue
         with pytest.raises(Exception, match="out of bounds") as failed:
             rows.collect()
-        assert off_counter(failed.value) is not None
-    assert off_counter(ValueError("list index out of range")) is None
+        assert counter_overflow(failed.value) is not None
+    assert counter_overflow(ValueError("list index out of range")) is None
 
 
 @pytest.mark.quick

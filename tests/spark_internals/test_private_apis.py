@@ -128,14 +128,14 @@ def check(name: str, uses: str) -> Callable[[Callable[[Ground], None]], None]:
     return kept
 
 
-@check("arrow.unweighed", "the settings maxRecordsPerBatch and maxBytesPerBatch of Arrow")
+@check("arrow.row_limited_batches", "the settings maxRecordsPerBatch and maxBytesPerBatch of Arrow")
 def _(ground: Ground) -> None:
     def sizes(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         for batch in batches:
             yield pa.RecordBatch.from_pydict({"rows": [batch.num_rows]})
 
-    ground.spark.conf.set(arrow.ROWS_OF_A_BATCH, 1)
-    with arrow.unweighed(ground.spark, 1):
+    ground.spark.conf.set(arrow.MAX_RECORDS_PER_BATCH, 1)
+    with arrow.row_limited_batches(ground.spark, 1):
         rows = ground.spark.range(0, 150, 1, 1).mapInArrow(sizes, "rows long").collect()
     assert [row.rows for row in rows] == [100, 50]
 
@@ -211,12 +211,12 @@ def _(ground: Ground) -> None:
     assert [row.value for row in rows] == [10, 10, 10, 12]
 
 
-@check("catalyst.off_counter", "the JVM's message for an index outside an array")
+@check("catalyst.counter_overflow", "the JVM's message for an index outside an array")
 def _(ground: Ground) -> None:
     beyond = catalyst.running_counter(np.array([10], np.int64), NO_END, F.lit(1), F.lit(1).cast("long"))
     with pytest.raises(Exception, match="out of bounds") as failed:
         ground.value(beyond)
-    assert catalyst.off_counter(failed.value) is not None
+    assert catalyst.counter_overflow(failed.value) is not None
 
 
 @check("catalyst.occurrences", "commons-lang's StringUtils.countMatches")
@@ -664,7 +664,7 @@ def _(ground: Ground) -> None:
 @check("delta_log.DeltaTable.delta_log", "DelegatingLogStore.getDelegate and LogStoreAdaptor.logStoreImpl")
 def _(ground: Ground) -> None:
     path, _ = files.hadoop_path(ground.spark, ground.path)
-    assert delta_log.log_store_class(ground.table.delta_log.store(), path) in delta_log.PUTS_A_FILE
+    assert delta_log.log_store_class(ground.table.delta_log.store(), path) in delta_log.FILE_LOG_STORES
 
 
 @check("delta_log.has_commit", "the names of the files in Delta's log")
@@ -840,7 +840,7 @@ def _(ground: Ground) -> None:
         "WITH w AS (SELECT * FROM a.b) SELECT upper(x), count(*) FROM w JOIN c USING (x) GROUP BY ALL LIMIT 1"
     )
     assert parser.reads_of_query(ground.spark, query).relations == {"a.b", "c"}
-    with pytest.raises(parser.DoesMore, match="reflect"):
+    with pytest.raises(parser.NotReadOnlyError, match="reflect"):
         parser.reads_of_query(ground.spark, "SELECT reflect('java.lang.System', 'exit', 1)")
 
 

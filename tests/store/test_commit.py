@@ -336,7 +336,7 @@ def test_a_small_table_is_replaced_without_deltas_writer(
                 ("Gruppe ü 你好", "Gruppe u\u0308 你好"),
             )
         ],
-        # Their files cannot be read by their names (NOT_BELOW): Delta's writer replaces them.
+        # Their files cannot be read by their names (EXTERNAL_OR_GLOB): Delta's writer replaces them.
         ("{x}[y]*?", "xy", False),
         ("${spark.master}", "local", False),
     ],

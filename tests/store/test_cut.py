@@ -14,7 +14,7 @@ from commitlake.pipelines.admin.cut import (
     is_append_only,
     plan_cut,
     plan_record_cut,
-    plan_set_aside,
+    plan_save_cut_rows,
 )
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.produce import put
@@ -66,7 +66,7 @@ def test_an_append_is_cut_off_whatever_it_has_lost(store: Store) -> None:
     append(store, 0, 100, planned=PlannedContents(2, 0, 100, 200))
     versions = [store.snapshot().version(table) for table in (COMMITLOG, CUT_ROWS, CUTS)]
     assert cut_damaged_append(store) is None
-    assert (plan_set_aside(store.snapshot()), plan_cut(store.snapshot())) == (Plan(), Plan())
+    assert (plan_save_cut_rows(store.snapshot()), plan_cut(store.snapshot())) == (Plan(), Plan())
     assert [store.snapshot().version(table) for table in (COMMITLOG, CUT_ROWS, CUTS)] == versions
 
     append(store, 300, 400, planned=PlannedContents(3, 200, 400, 500))  # its first row

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.admin.upkeep import pack
+from commitlake.pipelines.admin.upkeep import compact_table
 from commitlake.pipelines.errors import CommitConflictError, StoreError
 from commitlake.pipelines.quality.caches import plan_bounds
 from commitlake.pipelines.store.commit import commit
@@ -102,7 +102,7 @@ def test_a_log_that_has_lost_rows_to_a_restore_is_refused_until_they_are_back(st
         versions.append(store.snapshot().version(COMMITLOG))
     late = store.snapshot()
     beside = late.append(COMMITLOG, late.read(COMMITLOG).limit(1))  # another writer, which is about to commit
-    assert pack(store, COMMITLOG) == 3
+    assert compact_table(store, COMMITLOG) == 3
     restore(store, COMMITLOG, versions[2])  # to before the packing: no row is lost
     assert read_head(store.snapshot()).next_offset == 300
     restore(store, COMMITLOG, versions[1])

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from commitlake.pipelines.spark_internals.delta_log import DeltaTable
-from commitlake.pipelines.spark_internals.delta_log_stores import PUTS_A_FILE, log_store_class
+from commitlake.pipelines.spark_internals.delta_log_stores import FILE_LOG_STORES, log_store_class
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.plan import Plan
 from commitlake.pipelines.store.store import Store
@@ -29,7 +29,7 @@ def test_deltas_own_choices_put_a_file_and_are_looked_at_there(
     delegating = DeltaTable(spark, str(tmp_path / "t")).delta_log.store()
     name = log_store_class(delegating, spark._jvm.org.apache.hadoop.fs.Path(path))
     assert name == f"io.delta.storage.{log_store}"
-    assert name in PUTS_A_FILE
+    assert name in FILE_LOG_STORES
 
 
 def test_the_one_configured_for_a_scheme_is_the_one_that_counts(spark) -> None:
@@ -44,7 +44,7 @@ def test_the_one_configured_for_a_scheme_is_the_one_that_counts(spark) -> None:
         assert log_store_class(delegating, path) == "io.delta.storage.AzureLogStore"
     finally:
         settings.remove("spark.delta.logStore.lake.impl")
-    assert "io.delta.storage.S3DynamoDBLogStore" not in PUTS_A_FILE
+    assert "io.delta.storage.S3DynamoDBLogStore" not in FILE_LOG_STORES
 
 
 @pytest.fixture

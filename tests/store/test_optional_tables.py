@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.admin.create import lost_of
+from commitlake.pipelines.admin.create import deleted_tables
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.plan import Plan
 from commitlake.pipelines.store.small_tables import whole_table_write
@@ -36,4 +36,4 @@ def test_first_write_creates_table_and_second_conflicts(store: Store) -> None:
 
 
 def test_absent_table_is_not_lost() -> None:
-    assert lost_of([NOTES], NEWEST_GENERATION) == []
+    assert deleted_tables([NOTES], NEWEST_GENERATION) == []

@@ -8,7 +8,7 @@ import pytest
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.admin.cut import is_append_only, plan_set_aside, set_append_only
+from commitlake.pipelines.admin.cut import is_append_only, plan_save_cut_rows, set_append_only
 from commitlake.pipelines.broker_files import import_log
 from commitlake.pipelines.dispatch import follow
 from commitlake.pipelines.log import append, copies
@@ -117,7 +117,7 @@ def test_a_repair_that_was_cut_short_is_made_again(
     monkeypatch.setattr(committing, "expect_as_planned", lambda *_: None)  # killed before it looked
     store_life.put(B, {"topic": "orders"})
     monkeypatch.undo()
-    commit(store, plan_set_aside)
+    commit(store, plan_save_cut_rows)
     set_append_only(store, False)
     repair = ("validate", B, "--suite", "log", "--repair")
     assert store_life.job(*repair).result["repaired"] >= 2

@@ -8,7 +8,7 @@ import pytest
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.admin.create import make_tables
-from commitlake.pipelines.admin.upkeep import pack
+from commitlake.pipelines.admin.upkeep import compact_table
 from commitlake.pipelines.dispatch.follow import plan_dispatch
 from commitlake.pipelines.dispatch.runs import plan_merge
 from commitlake.pipelines.errors import StoreError, TableMissingError
@@ -153,7 +153,7 @@ def test_packing_keeps_what_covers_a_table_and_a_restore_shows_in_a_store_of_an_
     for _ in range(2):
         append(store, MESSAGE)
         dispatch(store)
-    assert pack(store, CONSUME_QUEUE) == 2
+    assert compact_table(store, CONSUME_QUEUE) == 2
     assert followed_by(store.snapshot(), CONSUME_QUEUE) == DerivedProgress(1, True)
     unversioned = [{**row.asDict(), "table_version": None} for row in store.progress.collect()]
     commit(store, lambda at: Plan((whole_table_write(at, PROGRESS, unversioned),)))

@@ -14,7 +14,7 @@ from commitlake.pipelines.admin.upkeep import (
     MIN_COMMITS_PER_CHECKPOINT,
     VACUUM_RETENTION_HOURS,
     checkpoint,
-    pack,
+    compact_table,
     vacuum,
 )
 from commitlake.pipelines.store.commit import commit
@@ -158,8 +158,8 @@ def test_a_small_table_is_packed_as_delta_packs_it(store: Store, tmp_path: Path)
     shutil.copytree(store.path(COMMITLOG), plain)
     store.spark.sql(f"OPTIMIZE delta.`{plain}`")
     before = store.commitlog.collect()
-    assert pack(store, COMMITLOG) == 3
-    assert pack(store, COMMITLOG) == 0
+    assert compact_table(store, COMMITLOG) == 3
+    assert compact_table(store, COMMITLOG) == 0
     assert sorted(store.commitlog.collect()) == sorted(before)
     for suffix in (".json", ".crc"):
         assert newest_of_log(Path(store.path(COMMITLOG)), suffix) == newest_of_log(plain, suffix)

@@ -9,7 +9,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from commitlake.pipelines.inputs.requests import with_rows
+from commitlake.pipelines.inputs.requests import with_log_rows
 from commitlake.pipelines.store.commit import commit
 from commitlake.pipelines.store.progress import seen_by
 from commitlake.pipelines.transaction import operation
@@ -285,7 +285,7 @@ def test_an_end_whose_state_is_not_known_ends_nothing(life: Callable[..., Life])
     requests = requests_by_states(store.store.spark, states, from_check=True)
     assert requests is not None
     at = store.store.snapshot()
-    result = plan_end(at, with_rows(at, requests), B + 1_000, "run").result
+    result = plan_end(at, with_log_rows(at, requests), B + 1_000, "run").result
     assert (result["committed"], result["rolled_back"], result["refused"]) == (1, 0, 1)
     assert result["reasons"] == [
         f"message at {offsets[0]}: its state is COMMITTED; expected COMMIT or ROLLBACK"
