@@ -68,7 +68,7 @@ test-shard: prepare-slow ## Run part of the slow and nightly tests: SHARD=core, 
 	$(PYTEST_PARALLEL) -m "not install" --shard "$(SHARD)" --durations=15
 
 test-install: setup-dev ## Install and run the package on the oldest and newest supported engine
-	$(PYTEST) -n 2 --dist loadgroup -m install --durations=10 tests/install
+	$(PYTEST) -n 2 --dist loadscope -m install --durations=10 tests/install
 
 test-engine: setup-dev ## Run the consumer and delivery tests with code generation and adaptive execution
 	COMMITLAKE_TEST_ENGINE=users $(PYTEST) -m "not nightly" --durations=15 \

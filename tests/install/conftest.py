@@ -77,13 +77,6 @@ def newest(tmp_path_factory: pytest.TempPathFactory) -> Installation:
     return _install(NEWEST, root, str(wheel))
 
 
-@pytest.fixture(
-    params=[pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in ("oldest", "newest")]
-)
-def installation(request: pytest.FixtureRequest) -> Installation:
-    return request.getfixturevalue(request.param)
-
-
 def _copy_source(root: Path) -> Path:
     """Copy the working tree, including uncommitted changes."""
     source = root / "source"

@@ -28,29 +28,6 @@ doctor
 """
 
 
-@pytest.mark.xdist_group("oldest")
-def test_demo_and_spark_submit_run_every_stage(oldest: Installation) -> None:
-    demo = {line["job"]: line for line in oldest.run("commitlake", "demo")}
-    assert demo["import_store"]["messages"] == SAMPLE_MESSAGES
-    assert demo["run_cycle"]["put_messages"]["appended"] == 10
-    assert "OrderTopic" in (oldest.project / demo["demo"]["report"]).read_text()
-    assert (oldest.root / "cache/commitlake/jars/delta-spark_2.13-4.0.0.jar").exists()
-
-    write_commands(oldest, "demo/store", COMMANDS)
-    check_results(
-        oldest.run("commitlake", "submit", "--profile", "ticks", "shell", "--file", "commands.txt"),
-        delivered=1,
-    )
-
-
-@pytest.mark.xdist_group("newest")
-def test_cli_runs_every_stage(newest: Installation, golden_broker: Callable[[str], Path]) -> None:
-    write_commands(newest, "store", f"import_store --from {golden_broker('a')}{COMMANDS}")
-    lines = newest.run("commitlake", "shell", "--file", "commands.txt")
-    assert lines[0]["messages"] == SAMPLE_MESSAGES
-    check_results(lines, delivered=SAMPLE_PENDING + 1)
-
-
 def write_commands(installation: Installation, store: str, commands: str) -> None:
     lines = [f"{command} --store {store}\n" for command in commands.strip().splitlines()]
     (installation.project / "commands.txt").write_text("".join(lines))
@@ -65,49 +42,84 @@ def check_results(lines: list[dict[str, Any]], delivered: int) -> None:
     assert results["doctor"]["bad"] == 0
 
 
-def test_api_runs_every_stage(installation: Installation, golden_broker: Callable[[str], Path]) -> None:
-    (results,) = installation.run("python", "-m", "jobs.with_api", golden_broker("a"))
-    assert results == {
-        "imported": SAMPLE_MESSAGES,
-        "source_rows": SAMPLE_MESSAGES,
-        "appended": 3,
-        "consumed": 2,
-        "sent_back": 1,
-        "bodies": ["accepted", "delayed", "rejected"],
-        "fast_paths": False,
-        "spark": installation.engine.spark,
-        "java": installation.engine.java,
-    }
+class EveryEngine:
+    """Tests for both engines. Each subclass runs in one worker, so each engine is installed once."""
+
+    def test_api_runs_every_stage(
+        self, installation: Installation, golden_broker: Callable[[str], Path]
+    ) -> None:
+        (results,) = installation.run("python", "-m", "jobs.with_api", golden_broker("a"))
+        assert results == {
+            "imported": SAMPLE_MESSAGES,
+            "source_rows": SAMPLE_MESSAGES,
+            "appended": 3,
+            "consumed": 2,
+            "sent_back": 1,
+            "bodies": ["accepted", "delayed", "rejected"],
+            "fast_paths": False,
+            "spark": installation.engine.spark,
+            "java": installation.engine.java,
+        }
+
+    def test_released_imports_work(self, installation: Installation, tmp_path: Path) -> None:
+        assert installation.run("python", CHECK_IMPORTS, cwd=tmp_path) == [{"broken": []}]
+
+    def test_every_module_imports(self, installation: Installation) -> None:
+        sources = [
+            path for name in ("jobs", "pipelines", "schemas") for path in (PROJECT / name).rglob("[a-z]*.py")
+        ]
+        modules = [
+            ".".join(("commitlake", *path.relative_to(PROJECT).with_suffix("").parts)) for path in sources
+        ]
+        assert installation.run("python", "-c", f"import {', '.join(modules)}; print({{}})") == [{}]
+
+    def test_dags_install(self, installation: Installation, tmp_path: Path) -> None:
+        (result,) = installation.run("commitlake", "install_dags", "--to", tmp_path)
+        assert result["files"] == sorted(path.name for path in (PROJECT / "dags").iterdir() if path.is_file())
+        assert json.loads((tmp_path / "commitlake_install.json").read_text())["home"] == str(
+            installation.package
+        )
 
 
-def test_released_imports_work(installation: Installation, tmp_path: Path) -> None:
-    assert installation.run("python", CHECK_IMPORTS, cwd=tmp_path) == [{"broken": []}]
+class TestOldest(EveryEngine):
+    @pytest.fixture
+    def installation(self, oldest: Installation) -> Installation:
+        return oldest
+
+    def test_demo_and_spark_submit_run_every_stage(self, oldest: Installation) -> None:
+        demo = {line["job"]: line for line in oldest.run("commitlake", "demo")}
+        assert demo["import_store"]["messages"] == SAMPLE_MESSAGES
+        assert demo["run_cycle"]["put_messages"]["appended"] == 10
+        assert "OrderTopic" in (oldest.project / demo["demo"]["report"]).read_text()
+        assert (oldest.root / "cache/commitlake/jars/delta-spark_2.13-4.0.0.jar").exists()
+
+        write_commands(oldest, "demo/store", COMMANDS)
+        check_results(
+            oldest.run("commitlake", "submit", "--profile", "ticks", "shell", "--file", "commands.txt"),
+            delivered=1,
+        )
+
+    def test_log_store_is_compiled_later_if_the_build_had_no_jdk(
+        self, oldest: Installation, tmp_path: Path
+    ) -> None:
+        assert not (oldest.package / "lib").exists()
+        (result,) = oldest.run("commitlake", "install_jars", "--s3", "--to", tmp_path)
+        assert "hadoop-aws-3.4.1.jar" in result["jars"]
+        assert any(name.startswith("commitlake-logstore") for name in result["jars"])
 
 
-def test_every_module_imports(installation: Installation) -> None:
-    sources = [
-        path for name in ("jobs", "pipelines", "schemas") for path in (PROJECT / name).rglob("[a-z]*.py")
-    ]
-    modules = [".".join(("commitlake", *path.relative_to(PROJECT).with_suffix("").parts)) for path in sources]
-    assert installation.run("python", "-c", f"import {', '.join(modules)}; print({{}})") == [{}]
+class TestNewest(EveryEngine):
+    @pytest.fixture
+    def installation(self, newest: Installation) -> Installation:
+        return newest
 
+    def test_cli_runs_every_stage(self, newest: Installation, golden_broker: Callable[[str], Path]) -> None:
+        write_commands(newest, "store", f"import_store --from {golden_broker('a')}{COMMANDS}")
+        lines = newest.run("commitlake", "shell", "--file", "commands.txt")
+        assert lines[0]["messages"] == SAMPLE_MESSAGES
+        check_results(lines, delivered=SAMPLE_PENDING + 1)
 
-def test_dags_install(installation: Installation, tmp_path: Path) -> None:
-    (result,) = installation.run("commitlake", "install_dags", "--to", tmp_path)
-    assert result["files"] == sorted(path.name for path in (PROJECT / "dags").iterdir() if path.is_file())
-    assert json.loads((tmp_path / "commitlake_install.json").read_text())["home"] == str(installation.package)
-
-
-@pytest.mark.xdist_group("newest")
-def test_wheel_has_log_store_and_type_marker(newest: Installation) -> None:
-    assert (newest.package / "py.typed").exists()
-    with zipfile.ZipFile(newest.package / "lib" / "commitlake-logstore.jar") as jar:
-        assert any(name.endswith("LogStore.class") for name in jar.namelist())
-
-
-@pytest.mark.xdist_group("oldest")
-def test_log_store_is_compiled_later_if_the_build_had_no_jdk(oldest: Installation, tmp_path: Path) -> None:
-    assert not (oldest.package / "lib").exists()
-    (result,) = oldest.run("commitlake", "install_jars", "--s3", "--to", tmp_path)
-    assert "hadoop-aws-3.4.1.jar" in result["jars"]
-    assert any(name.startswith("commitlake-logstore") for name in result["jars"])
+    def test_wheel_has_log_store_and_type_marker(self, newest: Installation) -> None:
+        assert (newest.package / "py.typed").exists()
+        with zipfile.ZipFile(newest.package / "lib" / "commitlake-logstore.jar") as jar:
+            assert any(name.endswith("LogStore.class") for name in jar.namelist())
