@@ -62,7 +62,9 @@ def allocate(
         return _by_machine_room(queues, clients, rooms)
     if strategy == "CONFIG":
         if config is None:
-            raise _invalid("CONFIG has no config; expected each client's queues, {client: [broker:id, …]}")
+            raise _invalid(
+                "Strategy CONFIG needs the config option; expected each client's queues, as {client: [broker:id, …]}"
+            )
         return {client: list(config.get(client, ())) for client in clients}
     known = ", ".join([*STRATEGIES, *NEARBY_STRATEGIES, "MACHINE_ROOM", "CONFIG"])
     raise _invalid(f'"{strategy}" is not a valid strategy; expected one of {known}')
@@ -91,7 +93,7 @@ def _by_circle(queues: list[str], clients: list[str], topic: str | None) -> Allo
 def _by_consistent_hash(queues: list[str], clients: list[str], topic: str | None) -> Allocation:
     """Give each queue to the next virtual node on a hash ring, so that few queues move when the clients change."""
     if topic is None:
-        raise _invalid("CONSISTENT_HASH has no topic; expected the topic name, which is part of the hash")
+        raise _invalid("Strategy CONSISTENT_HASH has no topic to hash the queues with. Pass the topic name.")
     # On a hash collision the later client wins.
     ring = {_ring_hash(f"{client}-{node}"): client for client in clients for node in range(VIRTUAL_NODES)}
     node_hashes = sorted(ring)
@@ -114,7 +116,10 @@ def _by_machine_room(
 ) -> Allocation:
     """Share the queues of brokers in the given data centres (rooms) evenly. The first clients get the remainder."""
     if rooms is None or isinstance(rooms, str | Mapping):
-        raise _invalid(f'MACHINE_ROOM has rooms {rooms}; expected the rooms to read from, ["room1", …]')
+        raise _invalid(
+            f"rooms is {rooms}, which is invalid for strategy MACHINE_ROOM; "
+            'expected the rooms to read from, as a list of data centres such as ["room1", …]'
+        )
     near = [queue for queue in queues if _room_in_name(queue) in rooms]
     each = len(near) // len(clients)
     left_over = near[each * len(clients) :]
@@ -141,7 +146,8 @@ def _nearby(
     """Allocate the queues of each data centre (room) to the clients there, or to all clients if it has none."""
     if not isinstance(rooms, Mapping):
         raise _invalid(
-            f"MACHINE_ROOM_NEARBY has rooms {rooms}; expected the room of every broker and client, {{name: room}}"
+            f"rooms is {rooms}, which is invalid for strategy MACHINE_ROOM_NEARBY; "
+            f"expected the room of every broker and client, {{name: room}}"
         )
     queues_in, clients_in = defaultdict(list), defaultdict(list)
     for queue in queues:
@@ -161,7 +167,9 @@ def _nearby(
 def _room_of(kind: str, name: str, rooms: Mapping[str, str]) -> str:
     room = rooms.get(name)
     if not room:
-        raise _invalid(f'{kind} "{name}" has no room; add it to rooms, {{"{name}": room}}')
+        raise _invalid(
+            f'{kind} "{name}" has no room (data centre) assigned; add it to the rooms option, as {{"{name}": room}}'
+        )
     return room
 
 

@@ -44,7 +44,7 @@ class ListenerTask:
     Attributes:
         queues: The queue of each index in the `queue` column.
         seconds: Stop starting listener calls after this long. At least one call is made, so a run always advances.
-        stop_time: Start no call after this time, in epoch seconds. For stages that have more tasks than cores.
+        stop_time: Start no call after this time, in epoch seconds. It limits tasks that had to wait for a free core.
         tries: Earlier failed attempts of orderly messages, by queue index and offset.
         is_isolated: Call the listener in child processes.
     """

@@ -61,7 +61,7 @@ def write_offsets(path: str | Path, offsets: Mapping[MessageQueue, int]) -> None
     writers, one's update may be lost.
 
     Raises:
-        BadInput: If `read_offsets` does. Nothing is changed.
+        BadInput: If the path is not local or the existing offsets are unreadable. Nothing is changed.
         OSError: If the write fails.
     """
     file = _local_file(path)

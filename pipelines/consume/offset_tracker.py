@@ -26,7 +26,7 @@ from commitlake.schemas import CONSUMER_OFFSETS
 
 
 class OffsetTracker:
-    """Reads and commits a client's offsets. `client_id` is empty in clustering mode."""
+    """Reads and commits a client's offsets. `client_id` is empty if the group's clients share one set of offsets."""
 
     def __init__(
         self, context: JobContext, client: ClientQueues, client_id: str, offsets_file: str | None

@@ -2,7 +2,7 @@
 
 A group's offsets share one Delta transaction version, so a commit moves them atomically and concurrent writers conflict.
 Each reset increments a per-queue counter, the generation. A consumer that read the queue in an earlier generation cannot
-commit, and messages that failed in one are delivered again.
+commit, and messages that failed before the reset are delivered again.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -43,7 +43,10 @@ class Offset:
 
 
 def has_started(topic: str, offsets: Mapping[Queue, Offset]) -> bool:
-    """Return whether a consumer has started on a topic. If so, a queue without an offset was added later."""
+    """Return whether a group's offsets show that it has already started consuming a topic.
+
+    If so, any queue without a committed offset must have been added to the topic since then.
+    """
     return any(name == topic and not offset.is_preset for (name, _), offset in offsets.items())
 
 
@@ -75,7 +78,7 @@ class OffsetAdvance:
         )
 
     def moves(self, found: Offset | None) -> bool:
-        """Return whether the committed offset must change."""
+        """Return whether this request changes `found`, the offset currently committed for the queue."""
         if found is None or self.next_offset > found.next_offset:
             return True
         return self.may_decrease and found.next_offset == self.was and self.next_offset < self.was

@@ -163,7 +163,9 @@ def consume(
             "--offsets-file needs --model broadcasting. In clustering mode the store keeps the offsets."
         )
     if trace and topic == TRACE_TOPIC:
-        raise conflict(f"Consuming {TRACE_TOPIC} with --trace would trace itself. Omit --trace.")
+        raise conflict(
+            f"Consuming {TRACE_TOPIC} with --trace would write new traces to that same topic. Omit --trace."
+        )
     source = _choose_replica(context, replica, group, topic)
     snapshot = context.store.snapshot()
     if trace:

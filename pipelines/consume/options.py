@@ -1,4 +1,4 @@
-"""The options of `consume`, grouped by the module that uses them. Each group validates itself."""
+"""Classes that hold and validate the options of `consume`, one for each set of related options."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -73,13 +73,14 @@ class ClientOptions:
 
     @property
     def offsets_id(self) -> str:
-        """The client id under which offsets are stored; empty in clustering mode."""
+        """The client id under which offsets are stored; empty in clustering mode, where all clients share them."""
         return (self.client_id or "") if self.is_broadcasting else ""
 
     def needs_locks(self, orderly: bool) -> bool:
         """Return whether the run must lock its queues.
 
-        A client among `clients` already has its own queues, but an orderly one locks them anyway, as in RocketMQ.
+        Broadcasting needs no locks. Nor does a client that is allocated its own queues through `client_id` and `clients`,
+        unless it consumes in order: then it locks them anyway, as in RocketMQ.
         """
         has_own_queues = bool(self.clients) and self.client_id is not None
         return not self.is_broadcasting and (orderly or not has_own_queues)

@@ -58,7 +58,7 @@ class BatchOutcome:
         )
 
     def suspended(self, ranges: Sequence[QueueRange]) -> dict[Queue, list[int]]:
-        """Return the sorted offsets of the messages that now block each orderly queue."""
+        """Return, per queue, the sorted offsets of the failed messages that block it in ordered consumption."""
         rows = (
             self.failed.filter(pc.field("is_suspended"))
             .group_by("queue")

@@ -47,10 +47,11 @@ class Pace:
         return round(min(max(self.entries_per_second * seconds, minimum), self.max_entries))
 
     def after(self, entries: int, seconds: float, call_seconds: float | None) -> "Pace":
-        """Compute the throughput estimate and delivery mode for the next batch, after `entries` took `seconds`.
+        """Return the pace for the next batch, given that the last one covered `entries` queue entries in `seconds`.
 
         Args:
-            call_seconds: Listener time per message. None if the next batch must be sorted by queue at any speed.
+            call_seconds: Listener time per message. For a fast listener, the next batch skips the shuffle that sorts
+                it by queue. Pass None to keep that shuffle regardless.
         """
         is_direct = call_seconds is not None and call_seconds <= FAST_SECONDS
         max_entries = FIRST_DIRECT_ENTRIES if is_direct and not self.is_direct else MAX_ENTRIES

@@ -101,13 +101,17 @@ class ClientQueues:
     def _replica_ends(
         self, source: Snapshot, starts: Mapping[Queue, int], bounds: Mapping[Queue, QueueState]
     ) -> dict[Queue, int]:
-        """Return the queue end offsets common to master and slave. Raises BadInput if the slave's log starts too late."""
+        """Return how far each queue can be read from the slave `source`: the lower of its and the master's end offset.
+
+        Raises BadInput if the group resumes a queue before the first message that the slave has.
+        """
         ends = {}
         for queue, replica in read_queues(source, self.queues).items():
             ends[queue] = min(replica.max_offset, bounds[queue].max_offset)
             if starts[queue] < min(replica.min_offset, bounds[queue].max_offset):
                 raise BadInput(
-                    f"The replica at {source.store.uri} begins queue {queue[1]} of {queue[0]} at {replica.min_offset}, but "
+                    f"The replica at {source.store.uri} has no messages before offset {replica.min_offset} in queue "
+                    f"{queue[1]} of topic {queue[0]}, but "
                     f"group {self.selection.subscription.group} resumes at {starts[queue]}. Use --replica master.",
                     code="REPLICA_LACKS_MESSAGES",
                 )

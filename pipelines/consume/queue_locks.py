@@ -120,13 +120,13 @@ def renew(store: Store, holder: str, until_ms: int) -> None:
 
 
 def renewed_until(store: Store, holder: str) -> int | None:
-    """Return the expiry time of a run's last renewal in epoch milliseconds, or None if it has not renewed."""
+    """Return the time, in epoch ms, to which a run has extended its queue locks, or None if it never renewed them."""
     ends = [int(name) for name in _names(store, f"{store.path_of(RENEWALS)}/{holder}") if name.isdigit()]
     return max(ends, default=None)
 
 
 def forget_renewals(store: Store, holder: str) -> None:
-    """Delete a run's renewal markers."""
+    """Delete the marker files with which the consumer run `holder` extended its queue locks."""
     store.remove(f"{store.path_of(RENEWALS)}/{holder}")
 
 

@@ -89,7 +89,8 @@ def reset_offsets(
         path, broker = os.fspath(offsets_file), context.store.settings["brokerName"]
         if not (before := read_broker_offsets(path, broker)):
             raise BadInput(
-                f"{path} has no offsets of broker {broker}. Check the path; a new client starts at `consume --from`.",
+                f"{path} has no offsets of broker {broker} to reset. Check the --offsets-file path. If the client has "
+                "never consumed, choose its start position with `consume --from` instead.",
                 code="OFFSETS_NOT_FOUND",
             )
         _report(context, targets, {queue: [str(offset)] for queue, offset in before.items()})
@@ -110,7 +111,10 @@ def _queues(snapshot: Snapshot, topic: str, queue_id: int | None) -> list[Queue]
 
 
 def _target(snapshot: Snapshot, queue: QueueState, timestamp_ms: int | None, offset: int | None) -> int:
-    """Resolve a queue's new offset. Like a broker, accept one past the end (docs/rocketmq/consume-filter-ha.md 3.3)."""
+    """Return the offset to reset a queue to: `offset`, else the offset at `timestamp_ms`, else the queue's end.
+
+    Like a broker, this accepts the end offset plus 1 (docs/rocketmq/consume-filter-ha.md 3.3). It is treated as the end.
+    """
     if offset is None:
         if timestamp_ms is None or timestamp_ms < 0:
             return queue.max_offset
@@ -139,7 +143,7 @@ def _cloned(snapshot: Snapshot, source: str, topic: str | None, queue_id: int | 
 
 
 def _committed(snapshot: Snapshot, group: str, topics: set[str]) -> dict[Queue, list[str]]:
-    """Describe each queue's current offsets, one per client."""
+    """Format each queue's committed offsets for the reset report, as `12` or, when broadcasting, `12 (client c1)`."""
     described: dict[Queue, list[str]] = {}
     for client in sorted({client for topic in topics for client in clients_of(snapshot, group, topic)}):
         for queue, offset in read_offsets(snapshot, group, client).items():

@@ -9,7 +9,10 @@ ALL = 2**31 - 1
 
 
 class ConsumeStatus(Enum):
-    """A listener's result. SUCCESS and SUSPEND_CURRENT_QUEUE_A_MOMENT are RocketMQ's orderly names for the first two."""
+    """A listener's result: CONSUME_SUCCESS to acknowledge its messages, or RECONSUME_LATER to have them retried.
+
+    SUCCESS and SUSPEND_CURRENT_QUEUE_A_MOMENT are their respective synonyms, which RocketMQ uses in ordered consumption.
+    """
 
     CONSUME_SUCCESS = "CONSUME_SUCCESS"
     RECONSUME_LATER = "RECONSUME_LATER"
@@ -27,7 +30,8 @@ class ConsumeContext:
 
     Attributes:
         ack_index: Index of the last message in the list that succeeded. Later ones are retried.
-        delay_level_when_next_consume: For failed messages: -1 to dead-letter them, 0 for the backoff schedule, or a level.
+        delay_level_when_next_consume: The delay level that failed messages wait before their retry. 0 uses the
+            default backoff schedule, and -1 dead-letters them instead.
     """
 
     group: str

@@ -1,4 +1,7 @@
-"""Detect a log truncation during a consumer run. Its offsets must not be committed, because new messages reuse them."""
+"""Detect a log truncation during a consumer run.
+
+The run must not commit its offsets afterwards, because new messages reuse the truncated offsets.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass

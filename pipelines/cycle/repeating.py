@@ -33,7 +33,10 @@ class RepeatingCycle:
         return self._total
 
     def tick(self) -> None:
-        """Run one cycle with the current settings. An invalid input fails the first cycle, and later ones skip it."""
+        """Reload the store's settings and run one cycle.
+
+        In the first cycle, an invalid input raises an error. Later cycles skip that input and run their other steps.
+        """
         self._context.store.read_settings_again()
         if self._total is None:
             self._total = replace(self._cycle(), ticks=1)

@@ -206,7 +206,11 @@ def is_too_far(snapshot: Snapshot, log_ms: int) -> Column:
 
 
 def _delivery_order(chunk: pa.Table) -> pa.Table:
-    """Reduce due messages to their offset, delivery order and a flag that skips those without a target topic."""
+    """Select the columns needed to plan the delivery of due messages.
+
+    `source_offset` locates a message in the log, and `order` is its due time. `is_settled` is true if it must be skipped
+    because it has no valid target topic.
+    """
     columns = {"source_offset": "source_offset", "order": "due_ms", "is_settled": "has_no_target"}
     return pa.table({name: chunk.column(column) for name, column in columns.items()})
 
@@ -226,7 +230,8 @@ def with_settled_flag(snapshot: Snapshot, chunk: pa.Table, is_whole: bool) -> Da
 
     Args:
         chunk: Rows with the columns of `delivery_columns`.
-        is_whole: Whether `chunk` has every timer message with its due times. If not, cancellations are looked up too.
+        is_whole: True if no timer record outside `chunk` shares a due time with one inside it. Otherwise
+            cancellations are also looked up outside `chunk`.
     """
     spans = spans_of_offsets(chunk.column("source_offset").to_numpy())
     rows = unclaimed(snapshot, snapshot.store.spark.createDataFrame(chunk.combine_chunks()), spans)
@@ -255,7 +260,7 @@ def with_settled_flag(snapshot: Snapshot, chunk: pa.Table, is_whole: bool) -> Da
 
 
 def _cancels_in_time_of(snapshot: Snapshot, chunk: pa.Table) -> DataFrame:
-    """Return the timer cancellations whose due times fall within those of `chunk`, which is sorted by due time.
+    """Return the timer cancellations due between the first and last message of `chunk`, which is sorted by due time.
 
     A message and its cancellation have the same due time, but may be processed in different batches or runs.
     """
@@ -286,9 +291,9 @@ def delivered_copies(
     """Build the log rows that deliver due messages, or that start the next stage of a multi-level delay.
 
     Args:
-        rows: Log rows with `order` and `is_settled`. A row is not appended if `is_settled` is true or it names no
-            target (REAL_TOPIC, REAL_QID); a null `purpose` marks it.
-        levels_ms: The delay of each level, or None if no row has a level list.
+        rows: Log rows with `order` and `is_settled`. A row that needs no delivery (`is_settled`) or names no
+            target (REAL_TOPIC, REAL_QID) gets a null `purpose`, so that it is not appended.
+        levels_ms: The delay of each level, or None if no row has a multi-level delay.
     """
     properties = F.col("properties")
     topic, queue_id = target_queue(properties)

@@ -75,7 +75,10 @@ def roll_times() -> Column:
 
 
 def _settled_in_the_timer(timed: DataFrame, rows: DataFrame) -> DataFrame:
-    """Return the timed messages that the broker had rescheduled as a new record, or cancelled by unique key alone.
+    """Return the offsets of the timed messages that the broker had rescheduled or cancelled before the import.
+
+    A rescheduled message has a later record in the log. Only cancellations that name just the message's unique key are
+    matched here.
 
     Args:
         timed: All imported timer messages in the candidates' range of due times.
@@ -106,8 +109,8 @@ def _settled_in_the_timer(timed: DataFrame, rows: DataFrame) -> DataFrame:
 def _delivered_by_broker(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
     """Return the offsets of scheduled messages that the imported log already shows as delivered to their topic.
 
-    Uses the rule of the `scheduled_messages` view. The key index only narrows the scan, because it also contains KEYS
-    words and messages appended after the import.
+    Deliveries are recognized as in the `scheduled_messages` view. A match in the key index is not proof and only narrows
+    the log scan, because the index also holds user-defined keys and messages appended after the import.
 
     Args:
         rows: Candidates with `source_offset`, `due_ms`, `real_topic` and `unique_key`.

@@ -41,7 +41,10 @@ def decomposition(seconds: int, levels_ms: tuple[int, ...]) -> tuple[int, ...] |
 def level_lists_by_unit(
     levels_ms: tuple[int, ...],
 ) -> tuple[list[str | None], list[str | None], list[str | None]]:
-    """Precompute the delay levels that add up to each number of seconds, minutes and hours; None if there are none."""
+    """Build three lookup tables that express a number of seconds, of minutes and of hours as delay levels.
+
+    Entry n lists the levels whose delays add up to n of that unit, as in `2,1,`. It is None if none were found.
+    """
 
     def text(seconds: int) -> str | None:
         levels = decomposition(seconds, levels_ms)
@@ -57,7 +60,7 @@ def level_lists_by_unit(
 def seconds_until(time_of_day: Column, now_ms: int, zone: str = "UTC") -> Column:
     """Return the seconds until the next `HH:mm:ss` in `zone`, or null for invalid text. Ignores the session's zone.
 
-    The current second gives 0, and an earlier time means tomorrow (3.3). Daylight saving follows java.time, as Spark does:
+    The current second gives 0, and an earlier time means tomorrow. Daylight saving follows java.time, as Spark does:
     a skipped time moves later by the length of the gap, and an ambiguous time uses its first occurrence.
     """
     # Computed from hours, minutes and seconds: to_timestamp of the time alone would depend on today's date.

@@ -173,7 +173,7 @@ def _new_rows_of(
 
 
 def _planned(table: Table, count: int) -> PlannedContents | None:
-    """Return the expected row count of a write, or None for the index, whose keys are not counted."""
+    """Return the row count to verify a write against; None for `message_index`, whose count is not known in advance."""
     return None if table is MESSAGE_INDEX else PlannedContents(count)
 
 

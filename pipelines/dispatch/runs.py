@@ -1,8 +1,8 @@
 """Merge the small files that dispatch adds to the consume queues and indexes, like size-tiered LSM compaction.
 
-Every dispatch adds a run, and a lookup opens about one file per run (up to four before the run is merged). Once FAN_IN
-runs of similar size exist, they are merged. This keeps the number of runs small, and rewrites each row only a few times
-per tenfold growth of the table.
+A run is a set of files that were sorted together. Every dispatch adds a run, and a lookup opens about one file per run
+(up to four before the run is merged). Once FAN_IN runs of similar size exist, they are merged. This keeps the number of
+runs small, and rewrites each row only a few times per tenfold growth of the table.
 """
 
 import json
@@ -87,7 +87,10 @@ def _part(stats: Mapping[str, Any]) -> RunFileGroup:
 
 
 def _grouped(files: DataFrame) -> DataFrame:
-    """Group files by the log appends they cover: first and last append, rows, files, first and last segment."""
+    """Summarize the Delta statistics of files, with one row per range of log appends that they cover.
+
+    The columns are, in order: first append, last append, row count, file count, first segment and last segment.
+    """
     bounds = "struct<append_seq: long, segment: long>"
     stats = F.from_json("stats", f"numRecords long, minValues {bounds}, maxValues {bounds}")
     return (

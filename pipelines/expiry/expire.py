@@ -54,7 +54,7 @@ FAILURE_MARGIN_MS = 24 * HOUR_MS
 
 @dataclass(frozen=True)
 class ExpiryOutcome:
-    """The number of segments deleted and of pending messages re-appended, and the losses per consumer group."""
+    """The counts of a retention run: segments deleted, pending messages re-appended, and messages each group lost."""
 
     segments: int
     rolled: int
@@ -106,7 +106,10 @@ def would_expire(context: JobContext, retention_hours: int | None) -> ExpiryOutc
 def _report_losses(
     context: JobContext, snapshot: Snapshot, segments: Collection[int], dry_run: bool
 ) -> GroupLosses:
-    """Warn about each group's losses. Call it before deleting the rows, so that a crash cannot suppress the warning."""
+    """Count and warn about the unread messages, retries and dead letters that each group loses with `segments`.
+
+    Call it before deleting the rows, so that a crash cannot suppress the warning.
+    """
     losses = group_losses(snapshot, max(segments)) if segments else {}
     for warning in describe_losses(losses, dry_run):
         context.warn(warning)

@@ -24,7 +24,7 @@ GroupLosses = Mapping[str, Mapping[str, int]]
 
 
 def group_losses(snapshot: Snapshot, last_segment: int) -> GroupLosses:
-    """Count each group's losses if all segments up to and including `last_segment` are deleted.
+    """Count each group's unread messages, retries and dead letters in the segments up to and including `last_segment`.
 
     Unread messages are counted like consumer lag, before any subscription filter. Redriven dead letters do not count.
     """
@@ -59,7 +59,7 @@ def group_losses(snapshot: Snapshot, last_segment: int) -> GroupLosses:
 
 
 def describe_losses(losses: GroupLosses, dry_run: bool) -> Iterator[str]:
-    """Yield one warning per group.
+    """Yield one warning per consumer group that loses messages to retention.
 
     >>> list(describe_losses({"g": {"unread": 0, "retries": 2, "dead_letters": 1}}, dry_run=True))
     ['retention would delete 2 unread retries, 1 dead letter of group g']

@@ -131,7 +131,7 @@ def _in_log(snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span]) -> DataF
     """Drop candidates whose message is no longer in the commit log. Only the offset ranges in `spans` are searched.
 
     A derived table that is ahead of the log lists records that cannot be re-appended. A batch of only such rows would
-    end the rolling early, and later pending messages would be deleted.
+    stop the re-appending early, and retention would delete the remaining pending messages.
     """
     log = snapshot.read(COMMITLOG).where(in_spans("physical_offset", spans))
     return rows.join(
@@ -149,8 +149,8 @@ def plan_rolls(snapshot: Snapshot, pending: pa.Table, now_ms: int, run_id: str) 
 def rolled_copies(rows: DataFrame, log_ms: int, is_far: Column) -> DataFrame:
     """Build the copies of undelivered messages that are appended before retention deletes the originals.
 
-    Timers get TIMER_ROLL_TIMES incremented, as on a broker. An export has no claims, so a later import relies on that
-    property to identify the latest record (docs/rocketmq/delay-retry-transaction.md 2.5).
+    Timers get TIMER_ROLL_TIMES incremented, as on a broker. Exported files do not link a copy to its original, so a later
+    import relies on that property to identify the latest record (docs/rocketmq/delay-retry-transaction.md 2.5).
 
     Args:
         rows: Log rows with an `order` column.

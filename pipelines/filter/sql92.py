@@ -144,7 +144,9 @@ class _FilterCompiler:
                 return F.when(self.property_of(of.name).isNotNull(), F.lit(False))
             case IsNull(of):
                 return self.value(of).column.isNull()
-        raise AssertionError(f"{node} may fail")
+        raise AssertionError(
+            f"{node} may cause an evaluation error, so it cannot be compiled to a boolean column"
+        )
 
     def value(self, node: Node) -> Operand:
         match node:
@@ -161,7 +163,7 @@ class _FilterCompiler:
 
 
 def _cannot_fail(node: Node) -> bool:
-    """Return whether a condition is free of comparisons, the only source of errors."""
+    """Return whether evaluating a filter condition can never fail. Only comparisons can, as `a > 3` does if `a` is text."""
     match node:
         case AllOf(terms) | AnyOf(terms):
             return all(_cannot_fail(term) for term in terms)

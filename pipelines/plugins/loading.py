@@ -20,8 +20,9 @@ def load_function(option: str, target: UserFunction, others: str = "") -> Callab
     The result can be called on the driver or captured by a UDF. The workers do not need the user's project.
 
     Args:
-        option: The option that supplied the function, for errors.
-        others: Keywords that the option also accepts, for errors: "round_robin, hash, random or ".
+        option: The name of the option that supplied the function, shown in error messages.
+        others: The option's other valid values, as text that precedes "MODULE:NAME" in an error message. For example,
+            "round_robin, hash, random or ".
 
     Raises:
         BadInput: If the function cannot be imported or serialized.

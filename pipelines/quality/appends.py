@@ -15,7 +15,7 @@ APPEND_ONLY = Invariant("append_only", "the commit log is append-only", "warning
 
 
 def last_append(snapshot: Snapshot) -> InvariantCheck:
-    """Check the log's last append and its `delta.appendOnly` property."""
+    """Check that the log's last commit holds the rows its writer intended, and that `delta.appendOnly` is on."""
     damage = damage_of(snapshot)
     violations = (
         describe_lost_rows(snapshot) if damage is None else str(damage),

@@ -199,7 +199,9 @@ def plan_bounds(snapshot: Snapshot, settings: Settings) -> Plan:
 def _corrected(
     known: tuple[int, int] | None, computed: tuple[int, int] | None, keeps_ends: bool
 ) -> tuple[int, int]:
-    """Reconcile a queue's cached (start, end) with the one computed from its records. Without records it is empty.
+    """Return a queue's corrected (start, end) offsets, given the cached pair and the pair computed from the log.
+
+    A queue without log records becomes empty at its cached end. With `keeps_ends`, the end is never lowered.
 
     >>> _corrected((0, 9), None, False), _corrected((0, 9), (2, 7), False), _corrected((3, 9), (2, 7), True)
     ((9, 9), (0, 7), (2, 9))

@@ -76,7 +76,8 @@ def content_check(name: str, given: Any, messages: DataFrame, validator: Validat
         return check(name, messages, F.col("physical_offset"), violations)
     except AnalysisException as wrong:
         raise BadInput(
-            f"{OPTION} {name}: {str(wrong).splitlines()[0]} (columns: {', '.join(messages.columns)})",
+            f"{OPTION} {name}: Spark cannot evaluate the expectations: {str(wrong).splitlines()[0]} "
+            f"(columns: {', '.join(messages.columns)})",
             code="INVALID_EXPECTATIONS",
         ) from wrong
     except TypeError as wrong:

@@ -260,9 +260,9 @@ def _repair_bounds(context: JobContext, damaged: DamagedTable, offsets_are_whole
 
 
 def _begin_bounds(context: JobContext, lost: LostFiles) -> None:
-    """Start rebuilding the table of queue offsets when the log is damaged too, with the queues that have no records.
+    """Start rebuilding `queue_bounds`, the table of queue offsets, when the commit log is damaged too.
 
-    The other queues are added when the damaged log files are discarded.
+    This step restores the queues without readable records. The others are added when the damaged log files are discarded.
     """
     _expect_not_after(lost.head.min_offset, LOG_BEGINS)
     rows = _bounds_from_consumer_offsets(lost.snapshot, lost.left)
@@ -367,7 +367,7 @@ def _discard_damaged(store: Store, damaged: DamagedTable, is_dry_run: bool) -> s
 
 
 def _group_of(file: DataFile) -> str:
-    """Return the consumer group whose rows a file holds, or ALL_GROUPS for a mirror's unpartitioned offsets."""
+    """Return the consumer group whose rows a data file holds, or ALL_GROUPS if the file is in no group's partition."""
     return file.partition.get("group") or ALL_GROUPS
 
 

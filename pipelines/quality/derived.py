@@ -132,7 +132,7 @@ def _counted(rows: DataFrame, table: Table, **sides: int) -> DataFrame:
 
 
 def _values(table: Table) -> Column:
-    """Format all columns of an unexpected row."""
+    """Format a row of `table` as ` (column value, ...)`, for the violation message about an unexpected row."""
     values = ", ".join(f"{name} %s" for name in table.names)
     return F.format_string(f" ({values})", *table.names)
 
@@ -147,7 +147,7 @@ def derived_checks(suite: str) -> list[Callable[..., Any]]:
 
 
 def derived_invariants(suite: str) -> list[Invariant]:
-    """Return the invariants of a suite's derived tables."""
+    """Return two invariants for each derived table that a validation suite checks: no missing rows, and no extra rows."""
     return [
         invariant
         for derived in DERIVED_TABLES

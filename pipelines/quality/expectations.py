@@ -128,7 +128,7 @@ class Validator:
         return self._frames.get_batch({"dataframe": rows})
 
     def _counts(self, check: InvariantCheck) -> dict[Invariant, tuple[int, int]]:
-        """Return (rows, violations) per invariant, from the individual results rather than the suite's success flag."""
+        """Run a check with Great Expectations, and return the numbers of checked and of violating rows per invariant."""
         suite = self._gx.ExpectationSuite(
             name=check.suite,
             expectations=[
@@ -156,7 +156,7 @@ def _column_of(result: Any) -> str:
 
 
 def _count(result: Any) -> tuple[int, int]:
-    """Return (rows, violations) of one result. Raises RuntimeError if its evaluation failed."""
+    """Return how many rows an expectation checked and how many violated it. Raises RuntimeError if it could not run."""
     if result.exception_info and _raised(result.exception_info):
         raise RuntimeError(_raised(result.exception_info))
     found = result.result
@@ -164,7 +164,10 @@ def _count(result: Any) -> tuple[int, int]:
 
 
 def _raised(info: dict[str, Any]) -> str | None:
-    """Extract the exception message, if any. It is reported either for the whole expectation or per metric."""
+    """Return the error message in a Great Expectations result's `exception_info`, or None if nothing was raised.
+
+    `info` is either one record for the whole expectation, or a mapping with one record per metric.
+    """
     parts = [info] if "raised_exception" in info else list(info.values())
     return next((str(part["exception_message"]) for part in parts if part["raised_exception"]), None)
 

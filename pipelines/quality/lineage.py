@@ -55,7 +55,7 @@ LINEAGE = ("source_offset", "origin_offset", "purpose", "claim")
 
 
 def waiting_records(snapshot: Snapshot, scope: Scope) -> InvariantCheck:
-    """Check that exactly the records in the system topics for scheduled and half messages have a due time."""
+    """Check that records in the delay, timer and transaction system topics have a due time, and that no others do."""
     is_parked, has_due = is_parking_topic(F.col("topic")), F.col("due_ms").isNotNull()
     # A timer record without TIMER_OUT_MS stalls a broker's timer. Once imported, it is simply never due.
     is_slotless = (
@@ -206,7 +206,10 @@ def _claim_fits() -> Column:
 
 
 def _is_too_far(settings: Settings) -> Column:
-    """Match imported messages whose due time exceeds their delay level. Like a broker, the store delivers them early."""
+    """Match deliveries of imported messages whose remaining wait was longer than their delay level allows.
+
+    Like a broker, the store delivers such messages before their due time.
+    """
     delay = level_delay_ms(F.try_add("source.queue_id", F.lit(1)), settings.delay_levels_ms)
     is_scheduled = F.col("source.topic") == SCHEDULE_TOPIC
     is_imported = F.col("source.append_id").startswith(IMPORT_PREFIX)

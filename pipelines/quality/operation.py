@@ -207,7 +207,10 @@ def _validate_store(
 
 
 def _check_files(context: JobContext, repair: bool, cut: bool) -> tuple[list[DamagedTable], bool]:
-    """Return the tables that are still damaged after the requested repairs, and whether those fixed everything."""
+    """Find missing or corrupt files, and repair or discard them if requested.
+
+    Returns the tables that are still damaged, and a flag that is true if there was damage and none remains.
+    """
     store = Store(context.spark, context.store_uri)  # Store.open fails if store_settings is damaged
     if not is_a_store(store):
         Store.open(context.spark, context.store_uri)  # raises BadInput

@@ -206,7 +206,7 @@ def records_in_order(snapshot: Snapshot, scope: Scope, settings: Settings) -> In
 
 
 def _last_of() -> Column:
-    """Return the fields of a record that its successor is compared with."""
+    """Return a log record's end offset, store time and append number, to check that the next record follows it."""
     end = F.col("physical_offset") + F.col("size_bytes")
     return F.struct(end.alias("end"), "store_timestamp", "append_seq")
 

@@ -51,9 +51,10 @@ def scope_after(snapshot: Snapshot, after_append: int) -> Scope:
 
 
 def validated_up_to(snapshot: Snapshot, suite: str, expectations: Sequence[str]) -> int:
-    """Return the last append up to which all these expectations have passed and none has failed since, or -1.
+    """Return the `append_seq` up to which earlier validations show that the log meets all `expectations`, or -1.
 
-    The ranges of consecutive runs are combined. Violations of severity `info` are ignored.
+    The ranges of consecutive runs are combined, and a later failure overrides an earlier pass. Violations of severity
+    `info` are ignored.
     """
     of_suite = snapshot.read(VALIDATIONS).where(
         (F.col("suite") == suite) & F.col("expectation").isin([*expectations])

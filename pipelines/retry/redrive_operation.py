@@ -176,7 +176,8 @@ def _expect_redrivable(snapshot: Snapshot, rows: DataFrame, routes: Sequence[Row
     ):
         raise BadInput(
             "--where matches scheduled or half messages that are still pending, for example at physical offset "
-            f"{', '.join(str(row.source_offset) for row in pending)}. They would be delivered twice; exclude their topics.",
+            f"{', '.join(str(row.source_offset) for row in pending)}. They would be delivered twice: by "
+            "this redrive, and again when they are due or committed. Change --where to exclude their topics.",
             code="REDRIVE_MATCHES_PENDING",
         )
     for route in routes:

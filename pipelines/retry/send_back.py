@@ -85,7 +85,7 @@ def plan_group(snapshot: Snapshot, group: str) -> Plan:
 
 
 def _retries_violation(snapshot: Snapshot, group: SubscriptionGroupConfig) -> str | None:
-    """Return why the group's retry topic is not writable, or None if it is or if the group has no retry queues."""
+    """Return an error message if the group has retry queues but its retry topic is not writable, otherwise None."""
     return topic_writing_violation(snapshot, retry_topic(group.group)) if group.retry_queue_nums > 0 else None
 
 
@@ -111,7 +111,8 @@ def expect_sending_back(
 def expect_retries_writable(snapshot: Snapshot, group: SubscriptionGroupConfig) -> None:
     """Raise BadInput if the group's retry topic is not writable.
 
-    A read-only store passes, because that is how a broker is drained. Its groups can consume until a message fails.
+    The store as a whole may be read-only: operators set that to let consumers drain a broker. Groups can then consume
+    until a message fails and needs a retry.
     """
     violation = _retries_violation(snapshot, group)
     if violation is not None:

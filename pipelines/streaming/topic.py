@@ -125,7 +125,8 @@ def _expect_integer(name: str, value: int | None, minimum: int, maximum: int) ->
 def _expect_streamable(store: Store) -> None:
     if store.as_of_ms is not None:
         raise BadInput(
-            "a stream follows the current log, so open the store without as_of", code="CONFLICTING_OPTIONS"
+            "a store opened with as_of is fixed at a past time and cannot be streamed; open the store without as_of",
+            code="CONFLICTING_OPTIONS",
         )
     if is_connect(store.spark):
         raise BadInput(

@@ -42,7 +42,7 @@ def plan_check(
     limit: int = MAX_COPIES_PER_APPEND,
     groups: Sequence[str] | None = None,
 ) -> Plan:
-    """Plan the append that counts a status check for each timed-out transaction, or discards it if it has none left.
+    """Plan to re-append each timed-out transactional message with its status check count incremented, or to discard it.
 
     A message is checked if it was stored before `now_ms`, and its timeout has passed or its producer timestamp is in the
     future. It is discarded after transactionCheckMax checks, or after at least one if it is older than fileReservedTime.
@@ -160,7 +160,9 @@ def _born_in_the_future(snapshot: Snapshot, now_ms: int, seen_appends: int) -> D
 
 
 def checked_copies(rows: DataFrame) -> DataFrame:
-    """Build the log rows that store uncommitted messages with a higher check count, or in the discard topic.
+    """Build the log rows that record a status check of an uncommitted message, or that discard the message.
+
+    A check copies the message with its check count incremented. A discard copies it to the discard topic.
 
     See columns C and X in docs/rocketmq/delay-retry-transaction.md 0.5.
 

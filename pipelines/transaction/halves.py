@@ -25,9 +25,10 @@ def halves(snapshot: Snapshot, condition: Column) -> DataFrame:
 
 
 def settling_claims(snapshot: Snapshot) -> DataFrame:
-    """Return the scheduled and transactional records that no longer wait, with the reason (such as commit) in `purpose`.
+    """Return the scheduled and transactional log records that are no longer pending.
 
-    `source_offset` is the record's offset, and `origin_offset` that of the message as first put.
+    `purpose` is the action that resolved the record, such as a commit. `source_offset` is the record's physical offset,
+    and `origin_offset` is that of the message's first record.
     """
     settling = claims_taken(snapshot).where(F.col("claim") == SETTLE)
     return settling.select("source_offset", "origin_offset", "purpose")

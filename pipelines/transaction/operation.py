@@ -98,7 +98,7 @@ def end_transactions(
 
 
 def spooled_requests(context: JobContext, source: RequestSource | None) -> AbstractContextManager[Any]:
-    """Replace stdin and pipes in a request source with temporary files."""
+    """Return a context manager that yields `source` with stdin and pipes copied to temporary files for Spark to read."""
     return (
         nullcontext(source) if source is None or isinstance(source, DataFrame) else spooled(context, source)
     )

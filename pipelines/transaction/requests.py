@@ -103,14 +103,16 @@ def _with_offset(id_text: Column, offset: Column) -> Column:
 
 
 def _state_violation() -> Column:
-    """Return the validation error for `state`, or null."""
+    """Build a column with an error message if a row's `state` is not a valid transaction state, and null otherwise."""
     is_known = F.coalesce(F.col("state").isin(*STATES), F.lit(False))
     given = F.coalesce("state", F.lit("missing"))
     return F.when(~is_known, F.format_string(f"state is %s; expected one of {', '.join(STATES)}", given))
 
 
 def states_by_outcomes(snapshot: Snapshot, checked: DataFrame, outcomes: DataFrame) -> DataFrame:
-    """Return the `physical_offset` and `state` of checked messages, from their first COMMIT or ROLLBACK outcome.
+    """Look up the uncommitted messages `checked` in the user's table of transaction outcomes.
+
+    Returns each message's `physical_offset` and the `state` of its first COMMIT or ROLLBACK row, if it has one.
 
     Every check stores the message again under a new message id, so an outcome may use the id of any of its records.
     """

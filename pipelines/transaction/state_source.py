@@ -38,7 +38,11 @@ class StateSource:
     timeout_seconds: float
 
     def states_of(self, context: JobContext, halves: DataFrame) -> pa.Table:
-        """Look up uncommitted messages and return `physical_offset`, `state` and `error`. Unlisted ones are omitted."""
+        """Get the transaction state of each uncommitted message in `halves`, from the checker or the table of outcomes.
+
+        Returns `physical_offset`, `state` and `error`. With a table, messages that have no COMMIT or ROLLBACK in it are
+        omitted.
+        """
         if isinstance(self.lookup, DataFrame):
             return (
                 states_by_outcomes(context.store.snapshot(), halves, self.lookup)
