@@ -35,7 +35,10 @@ class BadInput(StoreError):
 
 
 def describe_failure(failure: BaseException) -> str:
-    """Describe an exception raised while parsing a file. A KeyError's own text, for example, is only the key."""
+    """Turn an exception from reading or parsing a file into a short phrase for an error message.
+
+    Exceptions whose own text would not help a user are reworded: `KeyError('x')` becomes "field 'x' is missing".
+    """
     if isinstance(failure, KeyError):
         return f"field {failure} is missing"
     if isinstance(failure, AttributeError | TypeError):

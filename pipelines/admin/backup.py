@@ -90,7 +90,7 @@ class BackupFile:
 
 @dataclass(frozen=True)
 class PinnedVersion:
-    """The table id and version in a backup. `commit` is the Delta txnId of that version."""
+    """One table's state in a backup: its Delta table `id`, its `version`, and that version's Delta txnId (`commit`)."""
 
     id: str
     version: int
@@ -184,7 +184,8 @@ class Backup:
     def _log_files(self, table: Table) -> Iterator[BackupFile]:
         """Yield the `_delta_log` files to copy for a table.
 
-        Older commits are included if they connect this backup to the previous one, or if `progress` refers to them.
+        Older commits are included back to the previous backup's version. For the commit log, they also reach back to the
+        oldest version at which a reader listed in the `progress` table will resume.
         """
         versions = [self.tables[table.name].version]
         if self.before is not None and table.name in self.before:

@@ -74,9 +74,10 @@ def compact_log(context: JobContext, dry_run: bool = False) -> int:
 
 
 def plan_ranges(files: Iterable[AddAction], segment_bytes: int) -> list[FileRange]:
-    """Choose the offset ranges to rewrite, in log order. They cover every row of their source files.
+    """Choose the physical offset ranges that compaction rewrites, one output file each, in log order.
 
-    A range is skipped if it has exactly one file of its own, and that file is sorted or smaller than a row group.
+    Together the ranges cover every row of the files they replace. A range needs no rewrite if it consists of a single file
+    that lies wholly inside it and is already sorted or smaller than a row group.
     """
     overlapping: dict[tuple[int, int], list[AddAction]] = defaultdict(list)
     finished = set()

@@ -1,4 +1,7 @@
-"""Create a store, or add missing tables to one. Settings are written after the tables and mark the store as complete."""
+"""Create a store, or add missing tables to one.
+
+The settings are written after all tables exist, so their presence shows that the store is complete.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -195,7 +198,7 @@ def deleted_tables(missing: Sequence[Table], recorded: int) -> list[Table]:
 
 
 def recorded_generation(store: Store) -> int:
-    """Return the store's recorded schema generation, which tells which tables it should have; 0 if unrecorded."""
+    """Return the schema version recorded in the store, which determines the tables it should have; 0 if none is."""
     if not store.has_table(STORE_SETTINGS):
         return 0
     return int(store.snapshot().table_property(STORE_SETTINGS, GENERATION) or 0)

@@ -83,9 +83,9 @@ def plan_record_cut(
 
 
 def _earlier_tries(snapshot: Snapshot, rows: DataFrame) -> list[int]:
-    """Find interrupted truncations that already saved some of these rows, and return their `cut_seq` ids.
+    """Return the `cut_seq` ids under which interrupted truncations already saved some of `rows` in `cut_rows`.
 
-    An id differs from this attempt's if another commit has reached the log in between.
+    A retried truncation gets a new id if another commit has reached the log since the previous attempt.
     """
     if snapshot.is_empty(CUT_ROWS):
         return []

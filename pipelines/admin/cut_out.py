@@ -260,7 +260,7 @@ class LostFiles:
 
 
 def _bounds(bounds: DataFrame) -> dict[Queue, tuple[int, int]]:
-    """Collect (min_offset, next_offset) by queue."""
+    """Collect a DataFrame of queue offset ranges into `{(topic, queue id): (min_offset, next_offset)}`."""
     return {(row.topic, row.queue_id): (row.min_offset, row.next_offset) for row in bounds.collect()}
 
 
@@ -288,12 +288,14 @@ def cut_out(store: Store, damaged: DamagedTable, queues_are_whole: bool, now_ms:
 
 
 def cut_out_last_append(store: Store, damaged: DamagedTable) -> AppendMismatch | None:
-    """Undo a faulty last append by removing its data files, for a log too damaged for a normal delete.
+    """Undo a last append that differs from what its writer declared, by removing its data files from the log.
 
-    This must precede other commits, since only the last append is verified.
+    Used when damaged files prevent a normal delete. Call it before any other commit to the log: only the latest commit is
+    verified, so a newer one would hide the mismatch.
 
     Returns:
-        The mismatch. None if there is none, or if the append has a damaged file or shares one with other appends.
+        The mismatch that was undone. None if the append is correct, or if it cannot be removed because one of its files
+        is damaged or also holds rows of other appends.
     """
     snapshot = store.snapshot()
     damage = damage_of(snapshot)

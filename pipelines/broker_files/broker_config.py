@@ -196,7 +196,9 @@ class BrokerConfig:
 
 
 def floor_queue(follower: str) -> tuple[str, int] | None:
-    """Return the internal queue that a broker service reads, given its name in `floors`. None if it reads no queue.
+    """Return the (topic, queue id) that a broker's delay, timer or transaction progress refers to, if any.
+
+    `follower` is the name of that progress value in the `floors` table of import watermarks.
 
     >>> floor_queue("schedule:3")
     ('SCHEDULE_TOPIC_XXXX', 2)

@@ -47,7 +47,7 @@ class ImportBatch:
 
     @property
     def planned(self) -> PlannedContents:
-        """The row count and offsets against which the commit is verified."""
+        """The row count and offsets that this batch should produce, used to verify the commit that imports it."""
         return PlannedContents(self.records, self.first_offset, None, self.to_offset)
 
     @property
@@ -137,7 +137,7 @@ class BrokerLog:
 
     @property
     def queues_end(self) -> int:
-        """Physical offset up to which the consume queues cover the log."""
+        """The physical offset at which the last record that has a consume queue entry ends; 0 if there is none."""
         return max([0, *(queue.last_end for queue in self.queues)])
 
     def extents(self) -> list[QueueExtent]:
@@ -197,9 +197,10 @@ class BrokerLog:
         return current_end - self.end.offset
 
     def queues_with_reused_offsets(self) -> list[Queue]:
-        """Return the queues whose offsets restart although no topic deletion could be confirmed.
+        """Return the queues whose offsets started over, although no deletion of their topic was detected.
 
-        Such a queue has more records than offsets, or records beyond the end of its files.
+        Such a queue has more messages in the log than its offset range allows, or messages with higher offsets than its
+        consume queue files contain.
         """
         first: dict[tuple[str, int], int] = {}
         following: dict[tuple[str, int], int] = {}

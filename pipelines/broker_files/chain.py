@@ -43,7 +43,8 @@ class CorruptRange:
     """A corrupt byte range [from_at, to_at) of a segment.
 
     Attributes:
-        parts: Normally 1. Beyond SKIPPED_LISTED, the number of ranges merged into this one, with valid records between.
+        parts: The number of corrupt ranges that this one stands for, normally 1. Once a scan has listed SKIPPED_LISTED
+            ranges, it merges further ones, so a merged range also spans the valid records between them.
     """
 
     from_at: int
@@ -174,7 +175,11 @@ class RecordChain:
             self.skipped[-1] = replace(last, to_at=part.to_at, parts=last.parts + 1)
 
     def _next_record(self, from_at: int) -> int | None:
-        """Find the next record whose stored offset matches its position. Searches each byte only once."""
+        """Return the file position of the next valid record from `from_at` on, to resume a scan after corrupt data.
+
+        A record is recognized by its stored physical offset matching its position. Returns None if none is left. Results
+        are cached, so each byte is searched only once.
+        """
         following = int(np.searchsorted(self._located, from_at))
         while following == len(self._located):
             cursor = max(from_at, self._located_to)
@@ -204,7 +209,8 @@ class RecordChain:
         if len(found) < expected:
             raise StoreError(
                 f"segment {self._file_offset:020d} ends at byte {cursor + len(found)} of {self._file_bytes}: "
-                "it became shorter while it was read. This append was not written; import a complete directory.",
+                "it became shorter while it was read. This append was not written. Retry once the broker's "
+                "directory is completely copied.",
                 code="BROKER_FILE_CHANGED",
             )
         self._window_at, self._window = cursor, found

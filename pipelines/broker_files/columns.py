@@ -86,8 +86,8 @@ class LogColumns:
 def text(encoded: pa.Array) -> pa.Array:
     """Decode UTF-8, replacing each invalid byte with a replacement character.
 
-    Java uses one replacement per truncated character. For a three-byte sequence that preserves the length, so an export
-    could not detect that the original bytes are lost.
+    This makes invalid text longer, which lets an export detect that the original bytes are lost. Java's rule, one
+    three-byte replacement per truncated character, can leave the length unchanged.
     """
     try:
         return encoded.cast(pa.string())

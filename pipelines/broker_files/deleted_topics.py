@@ -32,10 +32,10 @@ def find_deleted_topics(
     known: Mapping[str, int],
     dispatched_to: int,
 ) -> dict[str, int]:
-    """Return, per deleted topic, the physical offset before which its records belong to no queue.
+    """Find the topics that the broker deleted, each with the physical offset before which its records are obsolete.
 
-    A topic was recreated if one of its queues has a record from before the first entries of all its queues. It is gone if
-    it has dispatched records, but neither a config nor queue files.
+    A topic was deleted and recreated if the log has a record for one of its queues that predates the creation of all its
+    current queues. It was deleted for good if it has dispatched records, but neither a config nor queue files.
 
     Args:
         queues: The broker's queues.

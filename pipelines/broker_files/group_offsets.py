@@ -47,7 +47,10 @@ def plan_restart_offsets(
 
 
 def plan_partition_offsets(snapshot: Snapshot) -> Plan:
-    """Plan to split a mirror's single file of consumer offsets by group and topic. Empty if it is already split."""
+    """Plan to partition `consumer_offsets` by group and topic, unless it already is.
+
+    While a store mirrors a live broker, it keeps that table in a single file.
+    """
     if not snapshot.groups_share_file(CONSUMER_OFFSETS):
         return Plan()
     return Plan((_replace_all(snapshot, _read(snapshot), single_file=False),))

@@ -80,7 +80,10 @@ class BrokerStore:
 
     @property
     def consumer_offsets(self) -> dict[QueueOfGroup, int]:
-        """The next offset per (group, topic, queue id), capped at the queue's end. Omits topics that are gone."""
+        """The next offset to consume per (group, topic, queue id), capped at the queue's end offset.
+
+        Omits topics that the broker deleted and has not recreated.
+        """
         ends, gone = self.log.queue_ends(), self.gone_topics
         # An unknown queue's messages may have expired, unless its topic was recreated.
         return {
@@ -258,7 +261,7 @@ def import_next(
     broker: BrokerStore,
     append_bytes: int = APPEND_BYTES,
 ) -> CommitResult:
-    """Commit the next batch of records, and cache the new end offsets so that the next batch need not read them."""
+    """Import the broker's next batch of records, and cache the store's new end offsets for the following batch."""
     appended = commit(lambda snapshot: plan_import(snapshot, broker, append_bytes))
     if QUEUE_BOUNDS.name in appended.counts:  # otherwise a concurrent writer updated the bounds
         head: LogHead = appended.result["head"]
@@ -278,7 +281,8 @@ def expect_continuation(snapshot: Snapshot, head: LogHead, log: BrokerLog) -> No
         return
     if not can_import(snapshot, head.next_offset):
         raise BadInput(
-            f"The store has local appends (up to append {head.append_seq}), so the broker's offsets are already in use. "
+            f"The store has local appends (up to append {head.append_seq}): messages that were written to it directly "
+            "already occupy the offsets that the broker's next records need. "
             "Import into a new store, with --follow to prevent local appends.",
             code="IMPORT_AFTER_LOCAL_APPEND",
         )
@@ -288,7 +292,7 @@ def expect_continuation(snapshot: Snapshot, head: LogHead, log: BrokerLog) -> No
             raise BadInput(
                 f"{ends}: {log.end.left_out}. Retry when the broker has caught up.", code="BROKER_BEHIND"
             )
-        raise _diverged(f"{ends}, so it was truncated by recovery or belongs to another broker")
+        raise _diverged(f"{ends}, so the broker's log was truncated by recovery or belongs to another broker")
     last = last_row(snapshot, head.next_offset)
     if last is None:
         return
@@ -315,7 +319,8 @@ def _expect_same_broker(snapshot: Snapshot, last: Row, log: BrokerLog) -> None:
     host = last_rows.select("store_host").collect()[0].store_host
     if first.store_host != host or first.store_timestamp < last.store_timestamp:
         raise _diverged(
-            f"the broker's log starts at {log.start_offset}, after the store's ends, and appears to be another broker's: "
+            f"the broker's log starts at {log.start_offset}, beyond the end of the store's log, "
+            "and appears to be another broker's: "
             f"its first record was stored by {first.store_host} at {first.store_timestamp}, the store's last by {host} at "
             f"{last.store_timestamp}"
         )

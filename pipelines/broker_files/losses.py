@@ -39,7 +39,10 @@ def topics_deleted(deleted: Mapping[str, int], gone: Collection[str]) -> Iterato
 
 
 def log_warnings(broker: BrokerStore, settings: Settings, invalid_names: Sequence[str]) -> Iterator[str]:
-    """Yield the warnings about an imported log. `invalid_names` are the violations already reported for the config."""
+    """Yield warnings about problems in an imported log, such as corrupt records and invalid topic names.
+
+    `invalid_names` holds the name errors already reported for the broker's config, which are not repeated.
+    """
     yield from _capped_offsets(broker)
     yield from _pop_checkpoints(broker)
     yield from _queue_warnings(broker)

@@ -158,7 +158,7 @@ def _batch_bounds(
 
 
 def _last_written(directory: BrokerDirectory, path: str, files: list[FileEntry]) -> tuple[int, int]:
-    """Return the index of the last written file and the number of entries before its first invalid one."""
+    """Find the end of a consume queue: the index in `files` of its last used file, and that file's valid entry count."""
     for index in range(max(len(files) - RECOVERED_FILES, 0), len(files)):
         units = files[index].size_bytes // UNIT_BYTES
         with directory.open(f"{path}/{files[index].name}") as file:
@@ -181,7 +181,7 @@ def _is_entry(units: npt.NDArray) -> npt.NDArray[np.bool_]:
 
 
 def _before(directory: BrokerDirectory, path: str, units: int, log_end: int) -> int:
-    """Count a file's leading entries that point before `log_end`."""
+    """Count a consume queue file's entries up to the first that is invalid or points at or beyond `log_end`."""
     with directory.open(path) as file:
         for from_unit in range(0, units, ENTRIES_PER_READ):
             found = file_units(file, from_unit, min(ENTRIES_PER_READ, units - from_unit))
@@ -192,7 +192,10 @@ def _before(directory: BrokerDirectory, path: str, units: int, log_end: int) -> 
 
 
 def _first_at_or_after(file: pa.NativeFile, units: int, log_start: int) -> int:
-    """Count the entries that point before `log_start`, by binary search. Entries are in log order."""
+    """Return the index of a consume queue file's first entry whose physical offset is at least `log_start`.
+
+    Uses binary search over the file's first `units` entries, which are in log order.
+    """
     least, most = 0, units - 1
     while least < most:
         middle = (least + most) // 2

@@ -48,7 +48,7 @@ def queue_files(directory: BrokerDirectory, path: str) -> list[FileEntry]:
 
 
 class QueueEntries:
-    """Reads entries of one topic's queues by queue offset."""
+    """Reads entries from a broker's consume queue files for one topic, by queue id and queue offset."""
 
     def __init__(self, directory: BrokerDirectory, topic: str) -> None:
         self._directory = directory

@@ -41,7 +41,7 @@ class RecoveryRules:
         return cls(checks, is_on("messageIndexEnable", True) and is_on("messageIndexSafe", False))
 
     def checks_of(self, segment: Segment) -> RecordChecks:
-        """Return the checks for a segment. DLedger's recovery verifies entries, but not record CRCs."""
+        """Return the checks that recovery applies to a segment. DLedger (Raft) segments get no record CRC check."""
         return self.checks if segment.committed_index is None else RecordChecks()
 
 
@@ -89,7 +89,10 @@ def first_recovered(
 
 
 def _first_with_entries(directory: BrokerDirectory, segments: Sequence[Segment]) -> int:
-    """Return DLedger's recovery start: the third-last file, or an earlier one if that has no valid first entry."""
+    """Return the index of the segment at which crash recovery of a DLedger (Raft) log starts.
+
+    That is the third-last segment, or an earlier one if its first entry is invalid.
+    """
     first, *others = [index for index, one in enumerate(segments) if one.committed_index is not None]
     candidates = [first, *others][: max(len(others) + 2 - DLEDGER_RECOVERS_FILES, 1)]
     sound = (

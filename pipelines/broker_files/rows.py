@@ -49,6 +49,7 @@ def piece_rows(
     if piece.is_surveyed and (chain.stopped == "broken" or found_at != piece.to_offset):
         raise StoreError(
             f"{segment.path} changed while it was read: {chain.reason or 'an end-of-segment marker'} at offset {found_at}, "
-            f"expected records up to {piece.to_offset}. This append was not written; it is safe to retry.",
+            f"expected records up to {piece.to_offset}, as an earlier scan found. "
+            "This append was not written; it is safe to retry.",
             code="BROKER_FILE_CHANGED",
         )

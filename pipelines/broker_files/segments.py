@@ -36,7 +36,7 @@ class Segment:
 
     @property
     def header_bytes(self) -> int:
-        """The size of the DLedger header before each record, or 0."""
+        """The size in bytes of the DLedger (Raft) entry header before each record; 0 for an ordinary log."""
         return 0 if self.committed_index is None else ENTRY_HEADER_BYTES
 
 

@@ -25,7 +25,14 @@ BYTES_ON_THE_DRIVER = 4 * 1024 * 1024
 
 
 class QueueExtent(NamedTuple):
-    """The queue offset range, message count and first physical offset of one queue's records within one segment."""
+    """A summary of one queue's records within one log segment.
+
+    Attributes:
+        min_offset: The lowest queue offset.
+        next_offset: The queue offset after the last message.
+        slots: The number of messages, counting each message of a batch record.
+        physical_offset: The log position of the first record, in bytes.
+    """
 
     topic: str
     queue_id: int
@@ -95,7 +102,7 @@ class SurveyTask:
 
 
 def fit_on_driver(parts: Iterable[SurveyTask | SegmentSplit]) -> bool:
-    """Return whether the ranges are small enough to read on the driver."""
+    """Return whether the byte ranges of segment files are small enough to read on the driver instead of in Spark tasks."""
     return sum(part.to_offset - part.from_offset for part in parts) <= BYTES_ON_THE_DRIVER
 
 

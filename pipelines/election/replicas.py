@@ -75,7 +75,7 @@ def replica_by_id(store: Store, replica_id: str) -> Store:
     if replica_id in (MASTER, MASTERS_ID):
         if (master := master_store(store)) is None:
             raise BadInput(
-                f"--replica is {replica_id}, and the master of {store.uri} cannot be reached "
+                f"--replica is {replica_id}, which selects the master, but the master of {store.uri} cannot be reached "
                 f"({master_of(store.snapshot()) or 'its location is unknown'}); omit --replica to read this store",
                 code="REPLICA_UNREACHABLE",
             )
@@ -223,7 +223,7 @@ def _serves_from(replica: Store, master_uri: str, position: int) -> bool:
 
 @dataclass(frozen=True)
 class Candidate:
-    """A replica in an election. The optional fields are None if it is unreadable."""
+    """A replica considered for election as master. `epoch`, `max_offset` and `priority` are None if it is unreadable."""
 
     replica_id: str
     uri: str

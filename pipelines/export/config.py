@@ -153,9 +153,10 @@ def _group(group: SubscriptionGroupConfig) -> dict[str, Any]:
 
 
 def _consumer_offsets(snapshot: Snapshot, head: LogHead, settled: ResumeOffsets) -> dict[str, dict[str, int]]:
-    """Return `{"TOPIC@GROUP": {queue: offset}}`, including the transaction check's offsets.
+    """Return the consumer offsets to export, as `{"TOPIC@GROUP": {queue id: offset}}`.
 
-    Offsets are capped at the exported queue ends, because a group may have read further concurrently.
+    Includes the internal group with which a broker checks open transactions. Offsets are capped at the exported queue
+    ends, because a group may have read further during the export.
     """
     offsets: dict[str, dict[str, int]] = {}
     # One row per group and queue, as in the broker's file.

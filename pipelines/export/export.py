@@ -53,7 +53,8 @@ class ExportManifest:
         under_way_to: The target end offset of an unfinished run; 0 once it completes.
         last_record: The `RECORD_IDENTITY` columns of the last record, also during an unfinished run.
         queue_file_bytes: The size of each queue file.
-        timer: The timer's read time and the earliest overdue slot, in epoch milliseconds.
+        timer: The time at which the broker's timer resumes, and the time slot of the earliest overdue message, both in
+            epoch milliseconds.
         subscriptions: Tag subscriptions as (group, topic, expression).
         offsets_digest: Digest of the exported consumer offsets.
         deleted_topics: The topic deletions of an imported broker that the queue files reflect.
@@ -78,7 +79,8 @@ class ExportManifest:
         unknown = sorted(found.keys() - {*_ALWAYS_NOTED, *_NOTED_BY_NOW})
         if unknown:
             raise BadInput(
-                f"{directory_uri.rstrip('/')}/{NOTE} has {', '.join(unknown)}, which this version does not know. Export "
+                f"{directory_uri.rstrip('/')}/{NOTE} has {', '.join(unknown)}, which this version does not know "
+                "as export manifest fields. Export "
                 "with the newer version that wrote it, or into an empty directory.",
                 code="EXPORT_MANIFEST_TOO_NEW",
             )
@@ -112,7 +114,12 @@ _NOTED_BY_NOW = {each.name for each in fields(ExportManifest)} - {"index"} | {"i
 
 @dataclass(frozen=True)
 class ExportSummary:
-    """The counts written by an export, and the offsets from which a broker will resume."""
+    """The outcome of an export: how many messages, log segments and files it wrote.
+
+    Attributes:
+        next_offset: The export's log end offset, in bytes.
+        settled: The queue offsets at which a broker will resume delayed deliveries and transaction checks.
+    """
 
     messages: int
     segments: int
@@ -150,7 +157,7 @@ class Export:
 
     @property
     def topics_without_files(self) -> list[str]:
-        """The topics for which no queue files can be written."""
+        """The topics for which the export cannot write consume queue files."""
         return topics_without_files(self._snapshot, self.head)
 
     @property
@@ -282,7 +289,8 @@ class Export:
         if note.append_seq > self.head.append_seq:
             raise BadInput(
                 f"{self.to.uri} holds append {note.append_seq} of the log, but the store ends at append "
-                f"{self.head.append_seq}, so it was restored to an earlier state. Export into an empty directory.",
+                f"{self.head.append_seq}, so the store was restored to an earlier state after that export. "
+                "Export into an empty directory.",
                 code="EXPORT_DIVERGED",
             )
         self._expect_untouched(note)
@@ -299,9 +307,10 @@ class Export:
         return note if self._can_update(note) else None
 
     def _can_update(self, note: ExportManifest) -> bool:
-        """Return whether the directory can be updated incrementally: it has exactly the segments that the log retains.
+        """Return whether the earlier export described by `note` can be extended instead of rewritten.
 
-        Retention changes where queue files start, and a different queue file size changes their names.
+        It must be rewritten if it lacks a segment, or if its consume queue files are outdated because retention has
+        deleted segments, a topic was deleted, or the queue file size has changed.
         """
         if note.deleted_topics != deleted_topics(self._snapshot):
             return False
@@ -338,7 +347,8 @@ class Export:
     def _expect_no_broker_has_begun(self) -> None:
         """Raise BadInput if a broker ran on an interrupted export, because overwriting it would lose that broker's appends.
 
-        A broker creates a checkpoint and removes `abort` on a clean shutdown. Version 5 also writes its process id there.
+        An interrupted export has an empty `abort` file and no checkpoint. A broker creates the checkpoint, and removes
+        `abort` on a clean shutdown. RocketMQ 5 also writes its process id into `abort`.
         """
         found = self.to.found
         if found.exists("commitlog") and (found.read(ABORT) != b"" or found.exists(CHECKPOINT)):

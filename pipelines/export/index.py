@@ -66,13 +66,13 @@ class KnownIndex:
     slots: int = 0
 
     def is_of(self, size: int, slots: int) -> bool:
-        """Return whether the files were written with `size` items per full file and `slots` hash slots."""
+        """Return whether the exported index files have `size` entries per full file and `slots` hash slots."""
         items = [self.files[file][1] for file in sorted(self.files)]
         is_of_size = all(count == size for count in items[:-1]) and max(items, default=0) <= size
         return is_of_size and self.slots in (0, slots)
 
     def holds(self, to: ExportDirectory, settings: Settings) -> bool:
-        """Return whether the files exist and match the settings maxIndexNum and maxHashSlotNum."""
+        """Return whether the exported index files still exist in `to` and match maxIndexNum and maxHashSlotNum."""
         size, slots = int(settings["maxIndexNum"]) - 1, int(settings["maxHashSlotNum"])
         # Only its length shows the capacity of a file that is not full yet.
         usable = {
@@ -87,7 +87,10 @@ class KnownIndex:
 
 @dataclass(frozen=True)
 class IndexedMessage:
-    """The time and position of an indexed message. Each index file's times start from the previous file's last one."""
+    """The store time (epoch milliseconds) and physical offset of a message in the key index.
+
+    Kept for each index file's last message, because the next file's first entry stores its time relative to it.
+    """
 
     store_timestamp: int
     physical_offset: int
@@ -176,7 +179,7 @@ def file_content(
     slots: int,
     before: IndexedMessage | None,
 ) -> tuple[bytes, bytes, bytes]:
-    """Encode a file's header, slots and items exactly as a broker would write them (5.3).
+    """Encode a key index file's header, hash slots and items as a broker would (docs/rocketmq/store.md 5.3).
 
     Each slot points at its newest item, and each item at the previous item of that slot. Times are seconds since the file's
     first message, except that the first item's time is relative to `before`.
@@ -248,7 +251,11 @@ def _sorted_items(snapshot: Snapshot, to: ExportDirectory, segment: int) -> list
 def _last_whole(before: Sequence[tuple[int, int]], size: int) -> tuple[int, int]:
     """Find where an incremental index export resumes: the number of full index files, and the first segment to read.
 
-    The next file also needs the last item of the file before it.
+    That segment holds the last entry of the last full file, which is needed to encode the next file's first entry.
+
+    Args:
+        before: The (start offset, index entry count) of each log segment that is already exported.
+        size: Entries per full index file.
 
     >>> _last_whole([(0, 3), (100, 4), (200, 4)], 5), _last_whole([(0, 3), (100, 4)], 8), _last_whole([], 5)
     ((2, 200), (0, 0), (0, 0))
@@ -263,7 +270,7 @@ def _last_whole(before: Sequence[tuple[int, int]], size: int) -> tuple[int, int]
 
 
 def _by_segment(batch: pa.RecordBatch) -> Iterator[tuple[int, bytes]]:
-    """Split a batch that is sorted by segment into each segment's encoded items."""
+    """Yield (segment start offset, encoded entries) for a batch of key index entries that is sorted by log segment."""
     segments = batch.column("segment").to_numpy()
     items = np.empty(len(segments), SORTED_ITEM)
     for name in SORTED_ITEM.names or ():

@@ -126,7 +126,12 @@ def write_queues(
 def _write_files(
     files: QueueFileWriter, entries: DataFrame, bounds: DataFrame
 ) -> tuple[int, list[tuple[str, int, int]]]:
-    """Write queue files, and return the number written and the keys of those skipped."""
+    """Write the consume queue files listed in `bounds` on the executors.
+
+    Returns:
+        The number of files written, and the (topic, queue id, file number) of each skipped file. A file is skipped if
+        it has to be extended but its previously exported entries are missing; the caller then rebuilds it.
+    """
     names = (*FILE_KEY, "next_offset")
     values = ("queue_offset", "physical_offset", "size_bytes", "tags_code")
     # Add a placeholder row per file, because a file may have no entries.
@@ -144,8 +149,8 @@ def _write_files(
 def queue_entries(snapshot: Snapshot, now_ms: int) -> DataFrame:
     """Return all consume queue entries up to the log's end, including those that are not dispatched yet.
 
-    Rows that match `is_too_far` get their store time as due time, because a later import of the export could not tell which
-    rows that rule applies to.
+    An imported delayed message that would wait longer than its delay level allows is due at once (see `is_too_far`). Its
+    entry gets its store time as due time, because a later import of this export takes due times as they are.
     """
     followed, entries = covered(snapshot, CONSUME_QUEUE), followed_rows(snapshot, CONSUME_QUEUE)
     if followed < snapshot.number(COMMITLOG):
@@ -163,7 +168,11 @@ def queue_entries(snapshot: Snapshot, now_ms: int) -> DataFrame:
 
 
 def topics_without_files(snapshot: Snapshot, head: LogHead) -> list[str]:
-    """Return the topics that get no queue files: light queues, batch queues (3.3, 4.6) and invalid directory names."""
+    """Return the topics for which an export writes no consume queue files.
+
+    These are RocketMQ's light message queues (LMQ) and BatchCQ topics (docs/rocketmq/store.md 3.3, 4.6), and topics whose
+    names are not valid directory names.
+    """
     batched = {
         name
         for name, topic in read_topics(snapshot).items()
@@ -189,7 +198,8 @@ def is_directory_name(topic: str) -> bool:
 def _bounds(snapshot: Snapshot, head: LogHead, units: int) -> DataFrame:
     """List the consume queue files to export, one row each, with the queue's first and next offset.
 
-    A fully expired queue keeps its last file, from whose name and fillers a broker recovers the next offset.
+    A queue whose messages have all expired still gets its last file, because a broker derives the queue's next offset from
+    that file's name and placeholder entries.
     """
     # A corrupt record may have any queue offset, which would otherwise produce an unbounded number of files.
     most_entries = (head.next_offset - head.min_offset) // FIXED_BYTES + units

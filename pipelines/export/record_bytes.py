@@ -55,7 +55,8 @@ _AFTER_HOSTS = np.dtype(
 def record_bytes(rows: pa.RecordBatch) -> pa.BinaryArray:
     """Encode log rows as RocketMQ binary records, which are contiguous in the returned array's buffer.
 
-    A row whose size is one byte more than a V1 record's is a V2 record (1.4).
+    Record format V2 has a two-byte topic length where V1 has one byte (docs/rocketmq/store.md 1.4). A row is encoded as V2
+    if its `size_bytes` includes that extra byte.
 
     Raises:
         StoreError: If a row's properties exceed a broker's limit, or its parts do not add up to its size. The latter
@@ -120,7 +121,7 @@ def record_bytes(rows: pa.RecordBatch) -> pa.BinaryArray:
 
 
 def blank_record(free_bytes: int) -> bytes:
-    """Return the 8-byte blank record that closes a segment with `free_bytes` remaining (1.5)."""
+    """Return the 8-byte end marker for a log segment with `free_bytes` unused (docs/rocketmq/store.md 1.5)."""
     if free_bytes < BLANK_BYTES:
         raise StoreError(
             f"A segment has only {free_bytes} bytes left, but its closing blank record needs {BLANK_BYTES}. Export with "
@@ -141,7 +142,7 @@ def host_bytes(host: str) -> bytes:
 
 
 def _hosts(hosts: pa.Array) -> pa.BinaryArray:
-    """Encode hosts, processing each distinct value once."""
+    """Encode a column of `ip:port` addresses in a record's binary form, converting each distinct address once."""
     encoded = hosts.dictionary_encode()
     distinct = pa.array([host_bytes(host) for host in encoded.dictionary.to_pylist()], pa.binary())
     return distinct.take(encoded.indices)

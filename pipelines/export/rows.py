@@ -50,7 +50,10 @@ class MessageSelection:
 
     @property
     def condition(self) -> Column:
-        """The predicate on log rows. Excludes the internal scheduling and transaction topics, which a put rejects."""
+        """The Spark predicate that selects the log rows to export.
+
+        Excludes the internal scheduling and transaction topics, because `put_messages` would reject their messages.
+        """
         chosen = ~F.col("topic").isin(*SEND_FORBIDDEN)
         if self.topics:
             chosen = chosen & F.col("topic").isin(*self.topics)
@@ -67,7 +70,7 @@ class MessageSelection:
 
 
 def _long(bound: int | None) -> int:
-    """Clamp a bound to the range of a long."""
+    """Clamp an offset or time filter to the range of a 64-bit integer."""
     return max(-LONG_MAX - 1, min(bound or 0, LONG_MAX))
 
 
@@ -133,7 +136,10 @@ def _part_files(directory: ExportDirectory) -> list[str]:
 
 
 def as_input(rows: DataFrame, format: str) -> DataFrame:
-    """Convert log rows to put input, dropping store-assigned fields and the properties of completed delays."""
+    """Convert log rows to the input format of `put_messages`.
+
+    Drops the fields that a store assigns itself, and the scheduling properties left on delivered delayed messages.
+    """
     body = F.col("body") if format == "parquet" else base64_text(F.col("body"))
     return rows.select(
         "topic",

@@ -119,7 +119,7 @@ class _Records:
         self.messages = 0
 
     def parts(self) -> Iterator[memoryview | bytes]:
-        """Yield the records and the closing blank record. Raises StoreError if there is a gap."""
+        """Yield a segment's encoded records, then its end marker if it is full. Raises StoreError at a gap in the log."""
         for group in _overlapping(self._row_groups()):
             for batch in self._batches(group):
                 yield from self._encoded(batch)

@@ -1,8 +1,9 @@
 """Compute the delay and transaction offsets to export, so that the broker skips completed messages.
 
-A broker tracks one offset per delay level, one for the half queue and one for the op queue
-(docs/rocketmq/delay-retry-transaction.md 1.7, 5.7). This store settles messages individually, so settled messages can
-follow the first pending one. The broker will process those again, and the export reports their number.
+A broker tracks one offset per delay level, one for its queue of transactional (half) messages and one for its queue of
+commit and rollback markers (docs/rocketmq/delay-retry-transaction.md 1.7, 5.7). This store completes messages
+individually, so completed messages can follow the first pending one. The broker will process those again, and the export
+reports their number.
 """
 
 from collections.abc import Iterator, Mapping
@@ -23,14 +24,15 @@ from commitlake.schemas import COMMITLOG
 
 @dataclass(frozen=True)
 class ResumeOffsets:
-    """The queue offsets from which a broker resumes, and the messages that it will treat differently.
+    """The queue offsets at which a broker started on an export resumes delayed deliveries and transaction checks.
 
     Attributes:
         levels: Next offset per 1-based delay level.
-        half: Next offset of the half queue; None if it has no messages.
-        op: Next offset of the op queue; None if it has no messages.
-        again: Settled messages beyond these offsets, which a broker will process again.
-        sooner: Pending messages that a broker will deliver at a different time, due to a level list or retryDelayLevel.
+        half: Next offset in the queue of transactional (half) messages; None if it has no messages.
+        op: Next offset in the queue of commit and rollback markers; None if it has no messages.
+        again: The number of already completed messages beyond these offsets, which a broker will process again.
+        sooner: The number of pending messages that a broker will deliver at a different time, because it ignores custom
+            delays such as those of retryDelayLevel.
     """
 
     levels: Mapping[int, int]
@@ -41,14 +43,19 @@ class ResumeOffsets:
 
 
 def read_settled(snapshot: Snapshot, head: LogHead) -> ResumeOffsets:
-    """Compute a broker's resume offsets from a snapshot."""
+    """Compute the offsets at which a broker started on the export resumes delayed deliveries and transaction checks."""
     levels, delayed_again, sooner = _delayed(snapshot, head)
     half, op, ended_again = _halves(snapshot, head)
     return ResumeOffsets(levels, half, op, delayed_again + ended_again, sooner)
 
 
 def _delayed(snapshot: Snapshot, head: LogHead) -> tuple[dict[int, int], int, int]:
-    """Return a broker's resume offset per delay level, and how many messages it will repeat and mistime."""
+    """Compute where a broker started on the export resumes delivering delayed messages.
+
+    Returns:
+        The next queue offset per delay level, the number of delivered messages that the broker will deliver again,
+        and the number of pending messages that it will deliver at a different time than this store would.
+    """
     if not _has_messages(head, SCHEDULE_TOPIC):
         return {}, 0, 0
     scheduled = ViewReader(snapshot).frame("scheduled_messages").where(F.col("kind") == "schedule")
@@ -61,7 +68,13 @@ def _delayed(snapshot: Snapshot, head: LogHead) -> tuple[dict[int, int], int, in
 
 
 def _halves(snapshot: Snapshot, head: LogHead) -> tuple[int | None, int | None, int]:
-    """Return the two offsets at which a broker resumes transaction checks, and how many ended ones it will recheck."""
+    """Compute where a broker started on the export resumes checking open transactions.
+
+    Returns:
+        The next offset in the queue of transactional (half) messages, the next offset in the queue of commit and
+        rollback markers, and the number of ended transactions that the broker will check again. An offset is None
+        if there is nothing to resume.
+    """
     if not _has_messages(head, HALF_TOPIC):
         return None, None, 0
     with _persisted(ViewReader(snapshot).frame("half_messages").select("queue_id", "queue_offset")) as halves:
@@ -92,7 +105,10 @@ def _persisted(rows: DataFrame) -> Iterator[DataFrame]:
 
 
 def _is_of_another_time(snapshot: Snapshot) -> Column:
-    """Return whether a delayed message's due time differs from its level's, which is all that a broker uses."""
+    """Return whether a delayed message has a custom schedule, rather than the standard delay of its delay level.
+
+    A broker uses only the delay level, so it would deliver such a message at a different time.
+    """
     delay = level_delay_ms(F.col("queue_id") + 1, snapshot.store.settings.delay_levels_ms)
     is_other = F.col("due_ms") != clamp_time(F.col("store_timestamp")) + delay
     return is_other | F.map_contains_key("properties", F.lit(LEVEL_LIST))
@@ -108,7 +124,10 @@ def _positions(head: LogHead, topic: str, open_rows: DataFrame) -> dict[int, int
 
 
 def _op_marks(snapshot: Snapshot) -> DataFrame:
-    """Return the end-of-transaction markers: each one's `op_offset`, and the half message offset it ends, `marked`."""
+    """Return one row per transaction that has a commit or rollback marker in the log.
+
+    `op_offset` is the marker's queue offset, and `marked` is the queue offset of the transactional message it ends.
+    """
     listed = F.explode(F.split(F.col("body").cast("string"), ",")).alias("mark")
     marks = (
         snapshot.read(COMMITLOG)
@@ -129,7 +148,7 @@ def _settled_after(
 ) -> int:
     """Count the completed messages that a broker resuming at `positions` would process again.
 
-    It skips those in `marked`, which have an end-of-transaction marker.
+    Messages whose queue offsets are in `marked` are not counted: the broker sees their commit or rollback markers.
     """
     if not positions:
         return 0

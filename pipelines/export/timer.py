@@ -60,7 +60,8 @@ class TimerSummary:
 
     Attributes:
         files: The number of files written.
-        times: The timer's read time and the earliest overdue slot, in epoch milliseconds; empty without timed messages.
+        times: The time at which the broker's timer resumes, and the time slot of the earliest overdue message, both in
+            epoch milliseconds. Empty if there are no timed messages.
     """
 
     files: int = 0
@@ -69,11 +70,11 @@ class TimerSummary:
 
 @dataclass(frozen=True)
 class TimerFiles:
-    """A serializable writer of the timer log and timing wheel.
+    """A serializable writer of the timer log and timing wheel, the files in which a broker schedules timed messages.
 
     Attributes:
-        precision_ms: The length of a slot.
-        read_time_ms: The next slot that the timer reads.
+        precision_ms: The time span of one slot of the wheel.
+        read_time_ms: The time of the slot at which the broker's timer resumes, in epoch milliseconds.
     """
 
     to: ExportDirectory
@@ -81,7 +82,10 @@ class TimerFiles:
     read_time_ms: int
 
     def write(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        """Write the timer log and wheel, and yield one row with the entry count and the earliest original slot.
+        """Write a broker's timer log and timing wheel files, and yield one summary row.
+
+        The row has `units`, the number of entries written, and `first_slot`, the earliest time slot in which any of them
+        was originally due.
 
         Args:
             batches: The rows of `timer_units`, sorted by slot.
@@ -129,7 +133,7 @@ class TimerFiles:
 
 @dataclass(frozen=True)
 class _Chain:
-    """The slot and timer log position of the last entry written."""
+    """The time slot and byte position of the last timer log entry written. The next entry in that slot links to it."""
 
     slot: int
     position: int
@@ -145,7 +149,7 @@ class _TimerLog:
         self.units = 0
 
     def positions(self, count: int) -> npt.NDArray[np.int64]:
-        """Return the log positions of the next `count` entries."""
+        """Return the byte positions in the timer log at which the next `count` entries will be written."""
         numbers = np.arange(self.units, self.units + count)
         return (numbers // UNITS_PER_FILE) * LOG_FILE_BYTES + (numbers % UNITS_PER_FILE) * UNIT.itemsize
 

@@ -25,7 +25,10 @@ RESETTING_PREFIX = "resetting:"
 
 
 def plan_record_deletions(snapshot: Snapshot, deleted: Mapping[str, int]) -> Plan:
-    """Plan to record the log offset at which each topic was deleted. The result's `topics` has the new deletions."""
+    """Plan to record the log offset at which the broker deleted each topic.
+
+    The plan's `result["topics"]` has the entries of `deleted` that were not recorded before.
+    """
     known = deleted_topics(snapshot)
     changed = {topic: offset for topic, offset in deleted.items() if known.get(topic) != offset}
     prefixes = (DELETED_PREFIX, RESETTING_PREFIX) if snapshot.number(COMMITLOG) >= 0 else (DELETED_PREFIX,)
@@ -57,7 +60,10 @@ def plan_reset_queues(snapshot: Snapshot, broker: BrokerStore, now_ms: int) -> P
 
 
 def _recomputed_head(snapshot: Snapshot, topics: set[str]) -> LogHead:
-    """Return the store's offset ranges, with those of `topics` recomputed from the messages after their deletion."""
+    """Return the store's log and queue offset ranges, corrected for the deletion of `topics`.
+
+    The queues of those topics count only the messages appended after the topic was deleted.
+    """
     head, in_topics = read_head(snapshot), F.col("topic").isin(sorted(topics))
     starts = {queue: offset for queue, offset in head.min_queue_offsets.items() if queue[0] not in topics}
     ends = {queue: offset for queue, offset in head.next_queue_offsets.items() if queue[0] not in topics}

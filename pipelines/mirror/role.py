@@ -16,7 +16,8 @@ def expect_not_promoted(snapshot: Snapshot) -> None:
     if settings_now(snapshot).given.get(MIRROR_OF) == PROMOTED:
         raise BadInput(
             f"The store at {snapshot.store.uri} was promoted and no longer follows a broker. Stop the scheduled import. If "
-            f"nothing has been appended since, `commitlake settings unset {MIRROR_OF}` allows following again.",
+            f"you want to follow the broker again and nothing has been appended since the promotion, run "
+            f"`commitlake settings unset {MIRROR_OF}`.",
             code="MIRROR_PROMOTED",
         )
 

@@ -108,10 +108,10 @@ def plan_first_ack(snapshot: Snapshot, replica_id: str, uri: str, now_ms: int, h
 
 
 def demotion_writes(snapshot: Snapshot, now_ms: int) -> tuple[Write, ...]:
-    """Return the write that marks a store as not yet replicated from its new master, before it becomes a slave.
+    """Return the write to the `replicas` table that prepares a store to become the slave of a new master.
 
-    It preserves the high watermark and a demoted master's `brokerRole`, which is restored if the store is promoted again
-    before it has replicated.
+    It records that the store has not replicated from that master yet. It also saves the high watermark and a demoted
+    master's `brokerRole`, so that the role can be restored if the store is promoted again before it replicates.
     """
     known = read_replicas(snapshot)
     if not is_slave(snapshot):

@@ -97,7 +97,10 @@ class ReplicationBatch:
 
 
 def start_of(snapshot: Snapshot, master: Master, from_last_file: bool) -> int:
-    """Return the offset to copy from: the slave's log end offset, or for an empty slave its future log start."""
+    """Return the physical offset from which to copy the master's log: normally the slave's log end offset.
+
+    An empty slave starts at the master's log start offset or, with `from_last_file`, at the master's last segment.
+    """
     if has_begun(snapshot):
         return read_head(snapshot).next_offset
     if from_last_file:
@@ -258,7 +261,8 @@ def _segment_spans(groups: Sequence[Any]) -> list[SegmentSpan]:
 def _expect_contiguous(head: LogHead, found: BatchSummary, master: Master) -> None:
     """Raise StoreError unless the batch is contiguous and continues the slave's log.
 
-    Gaps imported from a broker are accepted, but not records that the master has lost since.
+    Gaps that were already in a log imported from a RocketMQ broker are accepted. Gaps left by the master's own data loss
+    are not.
     """
     gap = _first_gap(head, found, master.store.settings.segment_bytes)
     if gap is None:
@@ -288,7 +292,7 @@ def _expect_ends_at_a_record(end: int, master: Master) -> None:
     last = last_row(master.snapshot, master.end) if end < master.end else None
     if last is not None and last.physical_offset < end < last.physical_offset + last.size_bytes:
         raise StoreError(
-            f"the slave's log ends at byte {end}, inside the master's record at byte {last.physical_offset}, so its "
+            f"the slave's log ends at byte {end}, inside the master's record at byte {last.physical_offset}, so the slave's "
             "queue_bounds table is wrong. Nothing was copied; run `commitlake validate --repair` on the slave, or give a "
             "new directory for --store to create a fresh one",
             code="STORE_DAMAGED",

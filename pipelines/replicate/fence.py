@@ -24,7 +24,8 @@ def plan_verified_fence(snapshot: Snapshot, master_uri: str) -> Plan:
     """Check that the log's last append is intact, then plan empty commits that make in-progress writes conflict.
 
     Raises:
-        StoreError: If the last append differs from its plan. Only the last commit is verified, so a fence would hide this.
+        StoreError: If the last append's rows differ from what its writer declared. Only the latest commit is ever
+            verified, so an empty commit on top would hide the mismatch.
     """
     expect_whole(snapshot)
     return plan_fence(snapshot, master_uri)

@@ -103,7 +103,7 @@ def join_master(slave: Store, options: ReplicationOptions, now_ms: int) -> Repli
 
 
 def _expect_no_half_promotion(snapshot: Snapshot, other: Snapshot) -> None:
-    """Raise BadInput if an interrupted promotion has left both stores as slaves."""
+    """Raise BadInput if an interrupted promotion has left both this store and `other` as slaves."""
     for new, old in ((other, snapshot), (snapshot, other)):
         # The store being promoted is the one that has actually replicated from the other.
         if follows(old, new.store.uri) and has_followed(new, old.store.uri):
@@ -221,7 +221,7 @@ def _truncate_to_master(context: JobContext, master: Master, made_before: int | 
     Returns the offset at which this run or an interrupted earlier one truncated the log, or None.
 
     Args:
-        made_before: Offset of an interrupted truncation that this run completed while joining.
+        made_before: Offset of an interrupted truncation that this run completed while connecting to the master.
     """
     # A concurrent run may have recorded a truncation since this one joined.
     cuts = [made_before, finish_truncation(context.store, master)]

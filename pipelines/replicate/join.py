@@ -147,7 +147,9 @@ def _difference(snapshot: Snapshot, point: int, master: Master) -> str | None:
 
 
 def _where_both_were_promoted(snapshot: Snapshot, point: int, master: Master, difference: str) -> int:
-    """Return the offset at which two slaves were both promoted with the same epoch number.
+    """Return the offset at which a split brain began: this store and `master` were promoted with the same epoch.
+
+    `difference` describes the mismatch found between their logs before the offset `point`.
 
     Raises:
         BadInput: If no shared epoch explains `difference`, or the master has not been given a higher epoch since.
@@ -161,7 +163,10 @@ def _where_both_were_promoted(snapshot: Snapshot, point: int, master: Master, di
 
 
 def _shared_epoch(snapshot: Snapshot, point: int, master: Master) -> Epoch | None:
-    """Return the latest epoch, other than the initial one, that both logs have and before which they match."""
+    """Return the latest leader epoch that slave and master share and up to whose start their logs match, if any.
+
+    Considers only epochs that start after the beginning of the log and before the offset `point`.
+    """
     own = read_epochs(snapshot)
     shared = [each for each in own if each in master.epochs and LOG_BEGINS < each.start_offset < point]
     is_one = (
@@ -188,7 +193,7 @@ def _expect_not_expired(snapshot: Snapshot, end: int, master: Master) -> None:
 
 
 def _is_blank(snapshot: Snapshot, end: int, master: Master) -> bool:
-    """Whether only segment padding separates `end` from the master's log start offset.
+    """Whether only padding, and no message, lies between the slave's log end (`end`) and the master's log start.
 
     This holds if the gap is shorter than a segment and no queue offset is skipped across it.
     """
@@ -232,7 +237,8 @@ def _point(snapshot: Snapshot, own_end: int, master: Master) -> int:
             raise _both_promoted(snapshot, both, master, both)
         raise BadInput(
             f"the slave's log ends at byte {own_end}, beyond the master's at {master.end}, without a promotion or "
-            f"truncation: {master.uri} is a different store or was restored from a backup. Nothing was changed; to keep "
+            f"truncation to explain it: {master.uri} is a different store or was restored from a backup. "
+            "Nothing was changed; to keep "
             f"the slave's records, promote it: `commitlake promote --store {snapshot.store.uri}`",
             code="SLAVE_AHEAD",
         )
@@ -249,8 +255,9 @@ def expect_compared(snapshot: Snapshot, point: int, master: Master) -> None:
     known = (each.uri for each in read_replicas(snapshot).values() if each.uri)
     if not follows(snapshot, master.uri) and not any(is_same_directory(uri, master.uri) for uri in known):
         raise BadInput(
-            f"the stores may be unrelated: the master at {master.uri} has no record to compare before its epoch starts at "
-            f"byte {point}, and the replicas table of {snapshot.store.uri} does not list it. {_new_slave()}",
+            f"the stores may be unrelated: the master at {master.uri} has no record to compare with this store's log "
+            "before its epoch starts at "
+            f"byte {point}, and the replicas table of {snapshot.store.uri} does not list that master. {_new_slave()}",
             code="LOG_DIVERGED",
         )
 

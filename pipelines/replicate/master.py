@@ -77,7 +77,7 @@ class Master:
         return rows_from(self.snapshot, offset)
 
     def queues_from(self, offset: int) -> Mapping[Queue, int]:
-        """Return each queue's first offset in the master's log from a physical offset onward."""
+        """Return, per queue, the queue offset of the master's first message at or after the physical offset `offset`."""
         return queues_from(self.snapshot, self.head, offset)
 
 
@@ -90,7 +90,10 @@ def rows_from(snapshot: Snapshot, offset: int) -> DataFrame:
 
 
 def queues_from(snapshot: Snapshot, head: LogHead, offset: int) -> Mapping[Queue, int]:
-    """Return each queue's first offset from a physical offset onward, or its end offset if it has no message there."""
+    """Return, per queue, the queue offset of the first message at or after the physical offset `offset`.
+
+    A queue without such a message gets its end offset.
+    """
     found = bounds_of(rows_from(snapshot, offset), in_deleted_queue(snapshot)).collect()
     begins = {(row.topic, row.queue_id): row.min_offset for row in found if row.topic != LOG_TOPIC}
     return {**head.next_queue_offsets, **begins}

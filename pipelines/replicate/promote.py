@@ -127,7 +127,8 @@ def _expect_room_after(epoch: int | None) -> None:
 def _depose(context: JobContext, old: Store, broker_id: int) -> None:
     """Demote and fence the old master, and warn if it has unreplicated records.
 
-    A damaged last append is truncated first: only the last commit is verified, so the fence would hide the damage.
+    If its last append is damaged, that append is truncated first. Fencing adds an empty commit, which would hide the
+    damage because only the latest commit is verified.
     """
     new_uri = context.store.uri
     for table in (CUTS, CUT_ROWS):
@@ -192,7 +193,7 @@ def _promoted_before(snapshot: Snapshot, epoch: int | None, old: Store | None) -
     is_of_this_number = epoch == last.epoch or (epoch is None and is_fenced)
     if is_of_this_number and (old is None or is_fenced):
         return _current_epoch(snapshot)
-    to_do = "promote one of its slaves"
+    to_do = "to fail over, promote one of its slaves"
     if old is not None and not is_fenced:
         to_do += (
             f". The store at {old.uri} is not fenced; demote it with `commitlake replicate --store {old.uri} "
@@ -214,7 +215,8 @@ def _expect_its_master(snapshot: Snapshot, old: Store) -> None:
         )
     if known is not None and not is_same_directory(known, old.uri):
         raise BadInput(
-            f"--old-master is {old.uri}, but the store at {snapshot.store.uri} follows {known}",
+            f"--old-master is {old.uri}, but the store at {snapshot.store.uri} follows {known}. "
+            "Give that URI as --old-master",
             code="WRONG_OLD_MASTER",
         )
     _expect_not_promoted_over(old.snapshot(), snapshot.store.uri)
@@ -252,7 +254,8 @@ def _expect_would_follow(old: Snapshot, new: Master) -> None:
 def _expect_not_diverged(context: JobContext, snapshot: Snapshot, old: Snapshot) -> None:
     """Raise BadInput if the old master was restored from a backup and has accepted different messages since.
 
-    A restored master without new messages is merely shorter and can catch up. An unreadable one is still fenced.
+    A restored master without new messages is merely behind and can catch up. If the old master's log is unreadable, this
+    only warns, so that the promotion can still fence it.
     """
     shared_end = min(head_as_found(each).next_offset for each in (snapshot, old))
     last_row(snapshot, shared_end)  # outside the try, so that damage in the slave is not ignored
@@ -336,7 +339,7 @@ def _plan_detach(snapshot: Snapshot) -> Plan:
 
 
 def _plan_epoch(snapshot: Snapshot, number: int | None, of: str | None) -> Plan:
-    """Plan a new epoch at the log end offset. Empty if that epoch is already recorded."""
+    """Plan starting a new leader epoch at the log end offset. The plan is empty if that epoch is already recorded."""
     epochs = _promotion(snapshot, number)
     if list(epochs) == list(read_epochs(snapshot)):
         return Plan()
@@ -360,7 +363,7 @@ def _plan_later_epoch(snapshot: Snapshot, number: int) -> Plan:
 def _plan_no_replicas(snapshot: Snapshot) -> Plan:
     """Plan clearing the replica list. Slaves register again when they replicate from the new master.
 
-    The old master's row stays, without its URI, until this store has taken over the role recorded in it.
+    The old master's row stays for now, without its URI, because it holds the `brokerRole` that this store will adopt.
     """
     known = read_replicas(snapshot)
     kept = {MASTERS_ID: replace(known[MASTERS_ID], uri=NO_MASTER)} if MASTERS_ID in known else {}
@@ -370,7 +373,7 @@ def _plan_no_replicas(snapshot: Snapshot) -> Plan:
 
 
 def _plan_no_master(snapshot: Snapshot) -> Plan:
-    """Plan removing the old master's row from a master's `replicas`, the last step of a promotion."""
+    """Plan the last step of a promotion: removing the old master's row from the new master's `replicas` table."""
     known = read_replicas(snapshot)
     kept = {name: each for name, each in known.items() if name != MASTERS_ID}
     return Plan() if is_slave(snapshot) else Plan(write_if_changed(snapshot, REPLICAS, known, kept))

@@ -135,7 +135,8 @@ def _truncate_at(store: Store, offset: int, master: Master | None) -> None:
 def _plan_record(snapshot: Snapshot, offset: int) -> Plan:
     """Plan the first step of a truncation: save the records from `offset` on, and record the intent to delete them.
 
-    The plan is empty if the log ends at `offset`. A tail whose records were all lost to damage is still truncated.
+    The plan is empty if the log ends at `offset`. If it ends later, the truncation is recorded even if file damage has
+    left no records to save.
     """
     log_end, rows = head_as_found(snapshot).next_offset, _rows_from(snapshot, offset)
     if log_end <= offset and rows.isEmpty():
@@ -148,7 +149,7 @@ def _recorded(snapshot: Snapshot, offset: int) -> Plan:
 
 
 def _plan_record_again(snapshot: Snapshot, offset: int) -> Plan:
-    """Plan reserving a new transaction version for a pending log truncation, if another commit has used its own."""
+    """Plan reserving a new transaction version for a pending log truncation, if another commit took the reserved one."""
     return (
         Plan()
         if _is_next(snapshot) or pending_truncation(snapshot) != offset
@@ -217,12 +218,12 @@ def _ends_without_rows(snapshot: Snapshot, offset: int, master: Master | None) -
 
 
 def _mandatory(write: Write) -> Write:
-    """Make a cache write mandatory, so that it is retried after a conflict instead of skipped."""
+    """Turn a best-effort write into one that is retried after a commit conflict instead of skipped."""
     return replace(write, may_lose=False)
 
 
 def _groups(snapshot: Snapshot) -> Sequence[str]:
-    """Return all groups, including those without offsets, which may be about to commit their first."""
+    """Return all consumer groups, including those with no offsets yet, whose first commit may be in progress."""
     rows = [
         *snapshot.rows(CONSUMER_OFFSETS),
         *snapshot.rows(IN_FLIGHT),
@@ -231,9 +232,10 @@ def _groups(snapshot: Snapshot) -> Sequence[str]:
 
 
 def _plan_offsets(snapshot: Snapshot, group: str) -> Plan:
-    """Plan clamping a group's offsets and in-flight retries to the new queue ends, whose offsets will be reused.
+    """Plan rewinding a group's offsets to the truncated queue ends, and dropping its in-flight retries beyond them.
 
-    Both tables are written even if unchanged, so that a consumer's commit planned before the truncation conflicts.
+    New messages will reuse the truncated offsets. `consumer_offsets` and `in_flight` are written even if unchanged, so
+    that a consumer's commit planned before the truncation conflicts.
     """
     ends = head_as_found(snapshot).next_queue_offsets
     offsets = []
@@ -265,7 +267,10 @@ def _plan_epochs(snapshot: Snapshot, offset: int) -> Plan:
 
 
 def _is_bounded(snapshot: Snapshot) -> bool:
-    """Whether the stored end offsets are rewound for the pending truncation. A concurrent repair can undo that."""
+    """Whether the end offsets in `queue_bounds` are already rewound for the pending log truncation.
+
+    A concurrent repair can move them forward again before the records are deleted.
+    """
     return head_as_found(snapshot).bounds_append_seq > snapshot.number(COMMITLOG)
 
 

@@ -12,7 +12,8 @@ from commitlake.pipelines.spark_internals.java_properties import java_properties
 def read_broker_conf(spark: SparkSession, text: str, file: str) -> dict[str, str]:
     """Parse a broker.conf with Java's Properties, as a broker does.
 
-    Drops haMasterAddress, which is a network address for a broker but a store URI here, and the role mirrorOf.
+    Drops two settings with which commitlake records what a store replicates: mirrorOf, and haMasterAddress, which is a
+    network address for a broker but a store URI here.
 
     Args:
         file: The file name, for error messages.

@@ -48,7 +48,9 @@ def offset_in_id(id_text: Column) -> Column:
 
 
 def offset_of_id(message_id: str) -> int:
-    """Extract the physical offset from a message id. For a unique key, the result may not be a valid offset.
+    """Extract the physical offset from a message id.
+
+    Client-generated unique keys look like message ids, but for them the result may not be a valid offset.
 
     >>> offset_of_id("7F00000100002A9F0000000000000100")
     256

@@ -61,10 +61,10 @@ def without(properties: Column, *names: str) -> Column:
 
 
 def _is_closed_pairs(properties: Column) -> Column:
-    """Return whether a string consists of valid, terminated entries. May give false negatives, never false positives.
+    """Return whether a properties string consists only of complete `name 0x01 value 0x02` entries.
 
-    If there are as many 0x02 bytes as values between a 0x01 and the next 0x02, no name contains a 0x02. A regular
-    expression takes four times as long to check this.
+    May reject a valid string, but never accepts an invalid one. It counts separators, which is four times as fast as a
+    regular expression: if every 0x02 ends a value, no name contains one.
     """
     values = parts_between(properties, NAME_END, PROPERTY_END)
     has_names = ~properties.startswith(NAME_END) & (occurrences(properties, PROPERTY_END + NAME_END) == 0)

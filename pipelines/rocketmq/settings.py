@@ -315,7 +315,7 @@ class Settings:
         return sorted(name for name in self.given if OLD_SPELLINGS.get(name, name) not in SETTINGS)
 
     def differences(self, requested: "Settings") -> list[str]:
-        """Describe each setting that differs in `requested`. An explicit default equals an absent setting."""
+        """Describe each setting that differs in `requested`. A setting given its default value equals one left unset."""
         acting = [(name, self[name], requested[name]) for name in sorted(SETTINGS)]
         kept = sorted(set(self._unsupported_names) | set(requested._unsupported_names))
         others = [(name, self.given.get(name, "not set"), requested.given.get(name, "none")) for name in kept]
