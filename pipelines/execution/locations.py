@@ -24,7 +24,10 @@ def text_values(values: Iterable[Any]) -> Iterator[str]:
 
 
 def enable_file_systems(spark: SparkSession, arguments: Mapping[str, Any]) -> None:
-    """Load S3 support if an input or output is on S3. A store does so for its own URI."""
+    """Load the S3 connector if any of a job's path arguments is an S3 URI.
+
+    The store's own location is handled separately, when the store is opened.
+    """
     for text in text_values(value for name, value in arguments.items() if name not in _CONTENT):
         if text.lower().startswith("s3"):
             enable_s3(spark, text)

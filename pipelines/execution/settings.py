@@ -58,7 +58,7 @@ PREFERRED = {
 
 
 def engine_overrides(configured: Mapping[str, str]) -> dict[str, str]:
-    """Return the settings to change in a session whose explicit settings are `configured`."""
+    """Return the Spark settings that commitlake must apply to a session, given those the user has set (`configured`)."""
     # Spark warns whenever this deprecated setting is set, even to its default.
     configured = {"spark.sql.parser.escapedStringLiterals": "false", **configured}
     wanted = {**PREFERRED, **configured, **REQUIRED}
@@ -66,7 +66,7 @@ def engine_overrides(configured: Mapping[str, str]) -> dict[str, str]:
 
 
 def shrink_batches(spark: SparkSession, max_message_bytes: int) -> None:
-    """Lower the default batch sizes for a store that accepts larger messages than the default."""
+    """Lower Spark's rows per Parquet read batch and page if the store allows unusually large messages, to bound memory."""
     if max_message_bytes > DEFAULT_MAX_MESSAGE_BYTES:
         for name, value in batch_settings(max_message_bytes).items():
             if spark.conf.get(name, None) == PREFERRED[name]:
@@ -74,14 +74,17 @@ def shrink_batches(spark: SparkSession, max_message_bytes: int) -> None:
 
 
 def configured_settings(spark: SparkSession) -> dict[str, str]:
-    """Return the PREFERRED and REQUIRED settings that the session sets explicitly."""
+    """Return the session's explicitly set values of the Spark settings that commitlake requires or tunes."""
     values = {name: spark.conf.get(name, None) for name in PREFERRED | REQUIRED}
     return {name: value for name, value in values.items() if value is not None}
 
 
 @contextmanager
 def engine_settings(spark: SparkSession, *, keep_dialect: bool = False) -> Iterator[None]:
-    """Apply the engine's settings to a session for the duration of the block, except DIALECT if `keep_dialect`."""
+    """Apply the Spark settings that commitlake needs for the duration of the block, then restore the previous values.
+
+    With `keep_dialect`, settings that change the meaning of SQL, such as ANSI mode and the time zone, are left alone.
+    """
     before = configured_settings(spark)
     kept = DIALECT if keep_dialect else {}
     overrides = {name: value for name, value in engine_overrides(before).items() if name not in kept}

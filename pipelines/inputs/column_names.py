@@ -136,7 +136,7 @@ def map_columns(
 
 
 def unknown_column(name: str, spec: ColumnSpec) -> BadInput:
-    """Build the error for a column or partition directory that is not mapped."""
+    """Build the error for an input column or partition directory whose name matches no expected column."""
     return BadInput(
         f"The input has an unknown column {name!r}; {spec.advice(name)}.", code="INPUT_UNKNOWN_COLUMN"
     )

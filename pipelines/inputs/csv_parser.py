@@ -203,7 +203,7 @@ def _filled(fields: Iterable[str | None]) -> int:
 
 
 def _is_title(row: CsvRecord, header: Sequence[str], known_names: int) -> bool:
-    """Return whether a row above the header can be skipped because it does not have the shape of data."""
+    """Return whether a CSV row above the header is a title to skip, judging by its number of cells."""
     if known_names > 1:
         return _filled(row.fields) == 1 or len(row.fields) != len(header)
     # Above two unrecognized names, a single cell is as likely to be the header itself.

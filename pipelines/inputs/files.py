@@ -304,7 +304,10 @@ def _file_of(status: Any, prefix: str, root: str) -> InputFile:
 
 
 def _is_visible(name: str, prefix: str) -> bool:
-    """Return whether no part of a relative path is hidden. Raises BadInput if the path leads into a Delta log."""
+    """Return whether a relative path has no component that Spark skips as hidden, such as `_temporary`.
+
+    Raises BadInput if the path is inside `_delta_log`, because a Delta table must not be read as plain files.
+    """
     hidden = next((part for part in name.split("/") if is_hidden(part)), None)
     if hidden == _DELTA_LOG:
         raise _delta_as_files(prefix + name.partition(_DELTA_LOG)[0])
@@ -341,7 +344,7 @@ def _uri(spark: SparkSession, path: str) -> str:
 
 
 def uri_hashes(spark: SparkSession, files: Sequence[InputFile]) -> dict[int, int]:
-    """Build a lookup from the URI hash that each row carries to the index of its file in `files`."""
+    """Map the hash of each file's URI to its index in `files`. Rows identify their source file by this hash."""
     # Hadoop writes a local file's URI with either one slash or three.
     names = [
         (number, uri)

@@ -260,7 +260,7 @@ def _parse_file(encoding: str | None, chunks: Iterable[bytes], name: str) -> Ite
 
 
 def _is_nested(name: str) -> Column:
-    """Parse the line again to tell an object or array in the field `name` from a string that looks like one."""
+    """Test whether the JSON field `name` holds a real object or array, rather than a string that contains JSON text."""
     kinds = (MapType(StringType(), StringType()), ArrayType(StringType()))
     as_object, as_array = (
         F.from_json("value", StructType([StructField(name, kind)]))[name] for kind in kinds

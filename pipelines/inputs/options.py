@@ -72,9 +72,10 @@ class InputOptions:
 
     @property
     def identity(self) -> str:
-        """Text added to the default batch id, so that one file can be put to several topics. Empty without `topic`.
+        """The part of these options that decides whether a file was already ingested: `topic=NAME`, or empty.
 
-        Only the topic counts. Changing a parsing option to accommodate a new file must not ingest old files again.
+        It goes into the default batch id, so that one file can be put to several topics. Parsing options are left out, so
+        that changing one for a new file does not ingest the old files again.
         """
         return "" if self.topic is None else f"topic={self.topic}"
 

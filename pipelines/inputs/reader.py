@@ -80,7 +80,10 @@ def open_reader(
 
 
 def _partition_names(files: Sequence[InputFile], spec: ColumnSpec, options: InputOptions) -> tuple[str, ...]:
-    """Return the names of Hive-style partition directories (`delay_level=3/tags=a/`), unless all are ignored."""
+    """Return the partition column names in the files' paths, such as `tags` for a directory `tags=a/`.
+
+    The result is empty if none of them is needed and the options say to ignore extra columns.
+    """
     examples: dict[tuple[str, ...], str] = {}
     for file in files:
         *directories, _ = file.name.split("/")

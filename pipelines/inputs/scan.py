@@ -74,7 +74,10 @@ class FileScan:
         schema: StructType,
         read: Callable[[DataFrameReader, list[str]], DataFrame],
     ) -> DataFrame:
-        """Read files into one DataFrame. Spark resolves partitions under one base path, so `read` runs once per base."""
+        """Read files into one DataFrame, with their partition directory values as string columns.
+
+        Spark accepts only one `basePath` per read, so `read` is called once per base directory and the results are unioned.
+        """
         fields = [field for field in schema if field.name not in self.partitions]
         fields += [StructField(name, StringType()) for name in self.partitions]
         by_base: dict[str, list[str]] = {}
@@ -223,7 +226,10 @@ def _runs(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[tuple[Any, ...], 
 
 
 def _rejoined(runs: Iterable[pa.Array], name: str) -> Iterator[bytes]:
-    """Restore a file's bytes from its lines. An overlong line arrives as null."""
+    """Join the lines that Spark read from a file back into chunks of bytes.
+
+    Raises BadInput for a null line, which marks a line over the size limit.
+    """
     for index, lines in enumerate(runs):
         if lines.null_count:
             raise limits.line_too_long(name)

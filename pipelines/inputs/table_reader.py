@@ -259,7 +259,7 @@ def _reading_nanos(spark: SparkSession) -> SparkSession:
 
 
 def _restored(count: Column, kind: pa.DataType) -> Column:
-    """Convert a count of Arrow time units to an interval or a timestamp."""
+    """Convert a column that Spark read as plain integers back to the duration or timestamp of Arrow type `kind`."""
     if pa.types.is_duration(kind):
         return (count.cast("decimal(19,0)") / _UNITS_PER_SECOND[kind.unit]).cast("interval second")
     instant = F.timestamp_micros(F.call_function("div", count, F.lit(1_000)))

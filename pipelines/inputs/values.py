@@ -68,7 +68,9 @@ def whole_number(name: str, column: Column, kind: DataType, target: str) -> Conv
 def epoch_time(
     name: str, column: Column, kind: DataType, zone: str | None, *, in_micros: bool = False
 ) -> ConvertedValue:
-    """Convert a timestamp or ISO 8601 text to epoch milliseconds or microseconds. Digits are read as a number.
+    """Convert a timestamp or ISO 8601 text to epoch milliseconds, or to microseconds with `in_micros`.
+
+    A value that is already a whole number is kept unchanged.
 
     Args:
         zone: The time zone of values without an offset. If None, they are errors.

@@ -289,9 +289,8 @@ def assign_offsets(
 def _can_skip_shuffle(placed: pa.Table, spans: Sequence[Span], copies_bytes: int) -> bool:
     """Return whether messages can be re-appended in the order they are scanned, without a shuffle.
 
-    They must already be in order, exceed one output file, and make up most of the scanned bytes.
-
-    The shuffle takes a third of a large append's time. Sparse sources still need it to avoid many small files.
+    Skipping the shuffle saves a third of a large append's time. The messages must already be in order and fill more than
+    one output file. They must also make up most of the scanned bytes, or each task would write a small file.
     """
     read_bytes = sum(last - first for first, last in spans)
     is_much = copies_bytes > TARGET_FILE_BYTES and copies_bytes > read_bytes * MIN_SELECTED_FRACTION

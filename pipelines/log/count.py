@@ -239,9 +239,10 @@ def _count_arrival(
 def _count_queues(
     counted: CountedSplit, run: pa.RecordBatch, rules: CountRules, first_row: int
 ) -> np.ndarray | int:
-    """Add a record batch to the per-queue message counts, and return a size correction per row.
+    """Add an Arrow batch to the per-queue message counts, and return the bytes to add to each row's record size.
 
-    Delayed and transactional messages store their target queue id as text, and their size so far assumes one digit.
+    Delayed and transactional messages store their target queue id as text. Their size was computed for a one-digit id, so
+    each further digit adds a byte.
     """
     codes, topics = topic_codes(run.column("topic"))
     queue = chosen_queues(run, codes, topics, rules.queue_nums.of)

@@ -35,7 +35,14 @@ _MAX_PREDICATES = 32
 
 
 class BatchAppend(NamedTuple):
-    """One log commit of a put: the input rows [first_row, end_row), how many were valid, and the end offset."""
+    """One commit that a put made to the commit log. A large put makes several.
+
+    Attributes:
+        first_row: The number of the first input row that the commit covers.
+        end_row: The number of the input row after the last one that it covers.
+        messages: The number of messages appended, which excludes invalid rows.
+        end_offset: The log offset, in bytes, at which its last message ends.
+    """
 
     first_row: int
     end_row: int
@@ -133,9 +140,10 @@ class Journal:
             return None
         if batch.verified_offset < read_head(self.snapshot).min_offset:
             raise StoreError(
-                f"Cannot tell whether {entry.name} was put: the log segments of batch {batch.batch_id} were deleted "
-                "before its completion was recorded, on a replica or by an older release. Remove it from the input (for "
-                "a Delta table, pass --starting-version), and put it under a new --batch-id if its messages are missing.",
+                f"Cannot tell whether {entry.name} was fully ingested: retention deleted log segments before batch "
+                f"{batch.batch_id} was recorded as complete. This can happen on a replica or with an older release. To "
+                "continue, remove the file from the input, or skip the Delta commits with --starting-version. If "
+                "messages turn out to be missing, put that input again under a new --batch-id.",
                 code="INGEST_STATE_UNKNOWN",
             )
         return batch
@@ -146,7 +154,10 @@ class Journal:
         return list({row["name"]: JournalInput(*_INPUT_FIELDS(row)) for row in rows}.values())
 
     def write(self, inputs: Iterable[JournalInput] = (), batch: JournalBatch | None = None) -> Write:
-        """Return the `ingestions` write that records inputs, an optional new batch, and other batches' progress."""
+        """Plan an append to the `ingestions` table that records `inputs` and, if given, the `batch` that puts them.
+
+        The append also saves the current progress of every other batch in this journal.
+        """
         batches = {**self.batches, **({} if batch is None else {batch.batch_id: batch})}
         rows = [*map(vars, inputs), *(_batch_row(_BATCH, each) for each in batches.values())]
         if self.seq < 0:
@@ -180,13 +191,19 @@ def read_journal(snapshot: Snapshot, kind: str = "", names: Collection[str] = ()
 
 
 def name_range(names: Collection[str]) -> tuple[str, str]:
-    """Return the lowest and highest `ingestions.name` that these inputs can have, with or without a `--topic` suffix."""
+    """Return lower and upper bounds on the `name` column, for looking up these inputs in the `ingestions` table.
+
+    A name is a URI, with a suffix if the put used `--topic`. The bounds cover each URI with any suffix.
+    """
     uris = [name.partition("#")[0] for name in names]
     return min(uris, default=""), max((f"{uri}$" for uri in uris), default="")  # "$" sorts just after "#"
 
 
 def checkpoint_writes(snapshot: Snapshot) -> tuple[Write, ...]:
-    """Return the write that saves the progress of puts before retention deletes the log rows that prove it."""
+    """Plan to save the progress of puts in the `ingestions` table, before retention deletes log segments.
+
+    Progress is otherwise inferred from the log rows themselves. Returns no write on a slave or if no put is recorded.
+    """
     if is_slave(snapshot):
         return ()
     journal = read_journal(Snapshot(snapshot.store))
@@ -213,8 +230,12 @@ def _read_stored(
 ) -> tuple[int, list[JournalInput], list[JournalBatch], dict[str, JournalBatch]]:
     """Read the part of the `ingestions` table that a put needs, in one query.
 
-    Returns the last sequence number, the inputs in the name range, the batches saved by the last commit, and the batches
-    that predate the table.
+    Returns:
+        A tuple of:
+        - the sequence number of the table's last commit, or -1 if it is empty;
+        - the recorded inputs of this `kind` with names from `first_name` to `last_name`;
+        - the progress of puts, as saved by that last commit;
+        - the puts made before the store had this table, keyed by the digest of their files.
     """
     seq = -1 if snapshot.is_empty(INGESTIONS) else snapshot.greatest_by_statistics(INGESTIONS, "seq")
     if seq is None:

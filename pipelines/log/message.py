@@ -94,7 +94,10 @@ class StoredMessage(Message):
         return message
 
     def as_columns(self) -> dict[str, list[Any]]:
-        """Return one-row columns from which `of` can rebuild the message, without decompressing its body."""
+        """Return the message's stored fields as one-element lists, from which `StoredMessage.of` can rebuild it.
+
+        The body is not decompressed.
+        """
         return {name: [getattr(self, name)] for name in _BACKING_COLUMNS}
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -107,11 +110,14 @@ class StoredMessage(Message):
         return changed
 
     def placed(self, topic: str, queue_id: int) -> "StoredMessage":
-        """Return this message with another topic and queue, to show user code its original topic, not a system one."""
+        """Return a copy of this message with the given topic and queue id.
+
+        This lets user code see the original topic of a message that is stored in a system topic.
+        """
         return self._with(topic=topic, queue_id=queue_id)
 
     def tried(self, times: int) -> "StoredMessage":
-        """Return a copy with `times` added to `reconsume_times`."""
+        """Return a copy of this message whose retry count, `reconsume_times`, is higher by `times`."""
         return self._with(reconsume_times=min(self.reconsume_times + times, INT_MAX))
 
     def start_consuming(self, now_ms: int) -> None:

@@ -64,9 +64,10 @@ def last_row(snapshot: Snapshot, before: int, after: int = 0) -> Row | None:
 
 
 def diverging_record(snapshot: Snapshot, point: int, other: Snapshot) -> Row | None:
-    """Check that another log also has this log's last record before offset `point`. Return the record if it does not.
+    """Return this log's last record before offset `point` if the `other` log lacks it or differs there; otherwise None.
 
-    Offset ranges that the other log has recorded as lost are skipped. A record that has expired there counts as equal.
+    If the other log has recorded that offset as lost, the last record before the lost range is compared instead. Returns
+    None if retention has deleted that offset from the other log.
     """
     own = last_row(snapshot, point)
     while own is not None and (hole := hole_at(other, own.physical_offset)) is not None:

@@ -49,7 +49,10 @@ def clamped_level(level: Column, levels_ms: Sequence[int]) -> Column:
 
 
 def level_pairs(level: Column, rest: Column | None, topic: Column) -> Column:
-    """Encode the properties that record a delayed message's level, any further levels and its target topic."""
+    """Serialize the properties that a delayed message is stored with: its delay level and its target topic.
+
+    For a message that waits through several delay levels in turn, `rest` lists those that follow `level`.
+    """
     pairs = [property_pair("DELAY", level.cast("string"))]
     if rest is not None:
         pairs.append(property_pair(LEVEL_LIST, F.coalesce(rest, F.lit(""))))

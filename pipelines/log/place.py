@@ -54,9 +54,14 @@ class SplitStarts:
 
 
 class SendUnitOffsets(NamedTuple):
-    """Input rows, queues and first queue offsets, as arrays with one element per producer batch or single message.
+    """The queues and queue offsets assigned to an input, as arrays with one element per producer batch or single message.
 
-    `chosen_queue_ids` are the target queues. `queue_ids` differ for messages that first wait in a system topic.
+    Attributes:
+        first_rows: The number of its first input row.
+        end_rows: The number of the input row after its last.
+        queue_ids: The queue in which it is stored. For a delayed or transactional message, this is in a system topic.
+        queue_offsets: The offset of its first message in that queue.
+        chosen_queue_ids: The queue in its target topic.
     """
 
     first_rows: np.ndarray
@@ -306,7 +311,10 @@ def is_placed(placement: Placement) -> Column:
 
 
 def input_row(splits: Sequence[CountedSplit]) -> Column:
-    """Build a column that numbers all input rows, valid or not. Spark must use the same file splits as in `splits`."""
+    """Build a column with each row's zero-based position in the whole input, counting invalid rows too.
+
+    The input must be read with the same file splits as when `splits` were counted.
+    """
     first, taken = 0, {}
     for split in splits:
         taken[split.id] = SplitStarts(CounterRange(first, first + split.rows), CounterRange(0, 0))

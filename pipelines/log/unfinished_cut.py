@@ -43,12 +43,13 @@ def _unfinished(snapshot: Snapshot, lost_end: int) -> int | None:
 
 
 def _is_hole_truncation_pending(snapshot: Snapshot, number: int, offset: int, lost_end: int) -> bool:
-    """Return whether a truncation that covers only lost data still has to lower the log end offset.
+    """Return whether a log truncation at `offset` is unfinished, when all messages after that offset were already lost.
 
-    No rows remain in that range, so this is inferred from the recorded end offsets and lost ranges.
+    Such a truncation deletes no rows, so its state is inferred from the recorded end offsets and lost ranges.
 
     Args:
-        lost_end: End of the last offset range that is recorded as lost.
+        number: The log's transaction version that was recorded for the truncation.
+        lost_end: The log offset, in bytes, at which the last lost range ends.
     """
     head = head_as_found(snapshot)
     is_before_bounds = head.bounds_append_seq < number and offset < head.next_offset

@@ -1,4 +1,7 @@
-"""Block appends and exports during an incomplete import, whose consumer offsets refer to messages not yet imported."""
+"""Block appends and exports while an import of broker files is incomplete.
+
+Until it finishes, the imported consumer offsets can refer to messages that are not yet in the log.
+"""
 
 from pyspark.sql import functions as F
 
@@ -29,14 +32,17 @@ def expect_whole_import(snapshot: Snapshot, end: int) -> None:
     if needed > end and can_import(snapshot, end):
         raise BadInput(
             f"{_describe_import(end, needed)}, so consumer groups would skip messages appended now. Run `commitlake "
-            "import_store` again first. If the broker's files are gone, create a new store and put the output of "
-            f"{_export_command(snapshot)}.",
+            "import_store` again first. If the broker's files are gone, export this store's messages with "
+            f"{_export_command(snapshot)} and put them into a new store.",
             code="IMPORT_INCOMPLETE",
         )
 
 
 def expect_exportable(snapshot: Snapshot, end: int) -> None:
-    """Raise StoreError if an import is incomplete, that is, the log ends at `end` before the broker's log did."""
+    """Raise StoreError if the store cannot be exported because an import of broker files is incomplete.
+
+    The import is incomplete if the store's log end offset, `end`, is below that of the imported broker.
+    """
     needed = read_floors(snapshot).get(LOG_END_WATERMARK, 0)
     if needed <= end:
         return
@@ -49,8 +55,8 @@ def expect_exportable(snapshot: Snapshot, end: int) -> None:
     (since,) = own.agg(F.min("physical_offset")).collect()[0]
     raise StoreError(
         f"{_describe_import(end, needed)} and cannot resume, because the log no longer ends with imported messages. "
-        "Nothing was written. Import the broker's files into a new store, then put the output of "
-        f"{_export_command(snapshot, since)}.",
+        "Nothing was written. Import the broker's files into a new store. Then export the messages added since the "
+        f"import with {_export_command(snapshot, since)} and put them into the new store.",
         code="IMPORT_NOT_RESUMABLE",
     )
 

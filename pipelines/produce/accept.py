@@ -158,7 +158,10 @@ def _transaction_key(source: MessageInput) -> Column:
 
 
 def _diverting_bytes() -> Column:
-    """Return the bytes of the properties added to a scheduled or transactional message, for a one-digit queue id."""
+    """Compute the size in bytes of the properties that a put adds to a scheduled or transactional message.
+
+    One of them is the target queue id as text. It is not known yet, so it is counted as one digit.
+    """
     key_bytes = F.when(F.col("makes_key"), F.lit(UNIQUE_KEY_HEX_DIGITS)).otherwise(
         F.octet_length("transaction_key")
     )
@@ -215,7 +218,10 @@ def _stored_properties_bytes(source: MessageInput) -> Column:
 
 
 def _given_properties(source: MessageInput) -> dict[str, Column | None]:
-    """Return the properties that come from input columns, in stored order. None stands for the `properties` map."""
+    """Map the names of the message properties that the input supplies, such as TAGS, to their columns, in stored order.
+
+    The entry `properties` has the value None. It only marks where the user-defined properties go in that order.
+    """
     given: dict[str, Column | None] = {}
     if "tags" in source.columns:
         given["TAGS"] = F.col("tags")

@@ -83,7 +83,11 @@ def _files_of(stored_bytes: int) -> int:
 def file_boundaries(
     splits: Sequence[CountedSplit], by_arrival: bool, files: int
 ) -> tuple[np.ndarray, np.ndarray]:
-    """Choose range-partition boundaries for sorting the input, as (`arrival` values, row numbers), from samples."""
+    """Choose the boundaries that range-partition the input into up to `files` parts of similar row count.
+
+    Rows sort by their `arrival` column (if `by_arrival`), then by row number. The boundaries are estimated from sampled
+    rows and returned as two arrays: their `arrival` values and their row numbers.
+    """
     rows = np.array([split.rows for split in splits], np.int64)
     firsts = np.cumsum(rows) - rows
     steps = [np.arange(0, count, SAMPLE_INTERVAL_ROWS) for count in rows]

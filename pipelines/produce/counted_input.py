@@ -71,7 +71,10 @@ class CountedInput:
         )
 
     def agrees_with(self, parts: Mapping[tuple[int, int], int]) -> bool:
-        """Return whether each range of input rows has as many valid rows now as an earlier run appended from it."""
+        """Return whether this input's valid row counts match what an earlier run of the same put appended.
+
+        `parts` maps each half-open range of input rows to the number of messages that the earlier run appended from it.
+        """
         firsts = [0, *accumulate(split.rows for split in self.splits)]
         good = [0, *accumulate(split.good_rows for split in self.splits)]
         before = dict(zip(firsts, good, strict=True))

@@ -61,14 +61,20 @@ def with_diversion(
 ) -> DataFrame:
     """Choose the system topic in which each scheduled or transactional message waits, and compute its due time.
 
-    Adds `parked_topic` (null if not parked), `parked_queue`, either `due_at_ms` or `due_after_ms` (relative to the append),
-    `diverting_pairs` (added properties other than REAL_QID and __transactionId__), `is_half`, `level_list`, `list_seconds`,
-    `requested_level` and `requested_time` (epoch milliseconds). Removes superseded properties from `stored_properties`.
-
     Args:
         rows: Typed input rows with `stored_properties`.
         has_begun: Whether an interrupted put is being resumed. A request to cancel a scheduled message then goes to the
             timer topic even if it is late, because consumers would otherwise receive it as an ordinary message.
+
+    Returns:
+        The rows, with superseded properties removed from `stored_properties` and these columns added:
+        - `parked_topic`, `parked_queue`: Where the message waits. The topic is null for an ordinary message.
+        - `due_at_ms`, `due_after_ms`: The due time, either in epoch milliseconds or relative to the append.
+        - `diverting_pairs`: The serialized properties to add, except REAL_QID and __transactionId__.
+        - `is_half`: Whether the message is transactional.
+        - `requested_level`, `requested_time`: The requested delay level and delivery time (epoch milliseconds).
+        - `level_list`: The delay levels to wait through in turn, from `deliver_through` or `deliver_at_time`.
+        - `list_seconds`: The seconds until `deliver_at_time`.
     """
     requested = _ScheduleRequest(source, settings, now_ms)
     levels = settings.delay_levels_ms
@@ -183,7 +189,7 @@ class _ScheduleRequest:
 
     @property
     def list_seconds(self) -> Column:
-        """Seconds from now until `deliver_at_time`; null if it is not set."""
+        """The seconds from now until the time of day in the row's `deliver_at_time` column; null if that is not set."""
         if not self._has("deliver_at_time"):
             return F.lit(None).cast("int")
         return seconds_until(F.col("deliver_at_time"), self._now_ms, self._settings["timeZone"])
@@ -221,7 +227,10 @@ class _ScheduleRequest:
 
     @property
     def may_be_timed(self) -> Column:
-        """Whether the delivery time applies. RocketMQ ignores it if TIMER_OUT_MS shows an earlier scheduling."""
+        """Whether the message can be scheduled for its requested delivery time.
+
+        It cannot if it has the TIMER_OUT_MS property, which RocketMQ takes to mean that it was scheduled once already.
+        """
         return self._raw("TIMER_OUT_MS").isNull()
 
     @property

@@ -26,7 +26,10 @@ class DeltaOptions:
 
 @dataclass(frozen=True)
 class _VersionRange:
-    """Delta data files to ingest together: those added since version `first`, or the whole table if it is None."""
+    """The data files of a source Delta table that are ingested as one batch.
+
+    They were added in version `first` or later. If `first` is None, they are a full snapshot of the table.
+    """
 
     listing: InputListing
     first: int | None = None
@@ -75,7 +78,10 @@ def ingest_delta(
 def _first_new_version(
     source: DeltaSource, table: JournalInput, last: JournalInput | None, starting_version: int | None
 ) -> int | None:
-    """Return the first version to read, or None if the table is put for the first time."""
+    """Return the version of a source Delta table from which to continue ingesting.
+
+    Returns None if the table was never ingested and no `starting_version` is given.
+    """
     if starting_version is not None and not 0 <= starting_version <= source.version + 1:
         raise BadInput(
             f"--starting-version is {starting_version}; expected 0 to {source.version + 1}, because "
@@ -171,8 +177,9 @@ def _legacy_range(source: DeltaSource, legacy: Mapping[str, JournalBatch]) -> _V
         if batch := legacy.get(input_digest("delta", commit.version, listing.files)):
             if not source.is_readable(listing):
                 raise BadInput(
-                    f"An earlier release put version {commit.version} of {source.latest.path}, which was vacuumed and "
-                    f"cannot be verified. If that put completed, pass --starting-version {commit.version + 1}.",
+                    f"An earlier release of commitlake ingested version {commit.version} of {source.latest.path}. VACUUM "
+                    "has since deleted files of that version, so it cannot be verified that all of its rows were "
+                    f"ingested. If you know that they were, pass --starting-version {commit.version + 1}.",
                     code="DELTA_HISTORY_MISSING",
                 )
             return _VersionRange(listing, legacy=batch)

@@ -129,9 +129,10 @@ def _files_to_resume(
         raise JournalChangedError
     raise StoreError(
         f"Batch {batch.batch_id} is incomplete, with {sum(append.messages for append in batch.appends):,} messages "
-        f"appended, and some of its files are changed or not in this input: {_describe([*modified, *unlisted])}. Repeat "
-        "the put with the original files. If they are gone, remove the batch's other files from the input (the "
-        "ingestions table lists them) and put the missing rows under a new --batch-id.",
+        "appended. It cannot resume, because some of its files have changed or are not in this input: "
+        f"{_describe([*modified, *unlisted])}. Repeat the put with the original files. If they are gone, remove the "
+        "batch's other files from the input (the ingestions table lists them) and put the missing rows under a new "
+        "--batch-id.",
         code="BATCH_NOT_RESUMABLE",
     )
 

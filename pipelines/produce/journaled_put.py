@@ -90,7 +90,10 @@ class JournaledPut:
         self.known |= {entry.name: entry for entry in entries}
 
     def completed(self, entries: Iterable[JournalInput]) -> list[BatchCounts]:
-        """Return the recorded message counts of inputs that earlier puts completed, per batch and oldest first."""
+        """For inputs that were already ingested, sum the recorded numbers of stored and rejected messages per batch id.
+
+        The batches keep the order of `entries`.
+        """
         counts: dict[str, BatchCounts] = {}
         for entry in entries:
             if entry.batch_id:

@@ -216,7 +216,10 @@ def _finish(
     execute: Checker | None,
     trace: bool,
 ) -> PutResult:
-    """Wait for replicas, run local transactions and write traces."""
+    """Run the steps that follow a put's appends, and build its result.
+
+    Waits for replicas and then, if requested, calls the user's transaction callback `execute` and writes message traces.
+    """
     # If nothing is new, repeat these steps for the latest batch, whose put may have been interrupted before them.
     current = [batch for batch in batches if not batch.is_skipped] or batches[-1:]
     status, next_offset = SendStatus.SEND_OK, None

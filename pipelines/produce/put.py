@@ -154,7 +154,7 @@ class Put:
         return Plan(writes, result)
 
     def known(self, snapshot: Snapshot, found: BatchProgress) -> BatchProgress:
-        """Update the batch's progress if other writers have committed since `found` was read.
+        """Return which input rows are already in the log: `found`, refreshed if another writer has committed since.
 
         Raises BadInput if a user-chosen batch id was used for different content.
         """

@@ -60,7 +60,7 @@ class PutOptions:
 
     @property
     def selects(self) -> bool:
-        """Whether a Python selector chooses the queues."""
+        """Whether queues are chosen in Python, by the user's selector function or the random selector."""
         return self.selector not in ("round_robin", "hash")
 
 

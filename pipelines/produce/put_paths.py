@@ -24,7 +24,8 @@ def put_paths(
         return _ingest(context, paths, options, delta)
     if batch_id is None and not all(streams):
         raise BadInput(
-            "Files are put incrementally, but stdin and pipes cannot be. Put them separately, or pass a --batch-id.",
+            "The input mixes files with stdin or a pipe, but only files can be tracked for incremental ingestion. Put "
+            "them separately, or pass a --batch-id to put everything as one batch.",
             code="INVALID_OPTION",
         )
     expect_no_delta_options(delta)

@@ -61,7 +61,7 @@ class PutTopics:
         return sorted(groups - set(self.groups))
 
     def _group_violation(self, topic: str) -> str | None:
-        """Return an error if the group of a retry topic neither exists nor can be created."""
+        """For a `%RETRY%group` topic, return an error text if its consumer group is missing and cannot be auto-created."""
         (group,) = self.missing_groups([topic]) or (None,)
         if group is None:
             return None
@@ -73,7 +73,11 @@ class PutTopics:
         return group_name_violation(group)
 
     def violations(self, topics: Iterable[str]) -> dict[str, str]:
-        """Return an error for each topic that cannot be created, is read-only, or lacks write queues or a group."""
+        """Return an error text for each of the topics that cannot accept messages.
+
+        Such a topic is missing and cannot be auto-created, is read-only, has no write queues, or is the retry topic of a
+        consumer group that is missing and cannot be auto-created.
+        """
         violations = {}
         for topic in topics:
             config = self.config(topic)

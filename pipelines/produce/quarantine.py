@@ -44,7 +44,9 @@ def first_bad_rows(counted: CountedInput, count: int) -> list[BadRow]:
 
 
 def _lines(counted: CountedInput, files_of: Mapping[int, int]) -> dict[int, int]:
-    """Map input row numbers to zero-based line numbers in their files. Empty if no blank line makes them differ.
+    """Map input row numbers to zero-based line numbers in their JSON Lines files, for error messages.
+
+    Returns an empty dict if the files have no blank lines, because a row's position in its file is then its line number.
 
     Args:
         files_of: The file index of each row to locate.

@@ -35,12 +35,14 @@ def input_message_columns(rows: DataFrame) -> list[Column]:
 def with_selected_queues(
     rows: DataFrame, select: Selector | None, queues: Callable[[str], int], batch_id: str
 ) -> DataFrame:
-    """Fill null `queue_id` values with a selector, and add `selector_problem` with the error if the selector fails.
+    """Choose a queue for each row whose `queue_id` is null, with the user's selector function or at random.
+
+    Adds the column `selector_problem`, which holds the error if the selector fails for that row.
 
     Args:
         rows: Typed input rows with a unique `position`.
-        select: The user's selector, or None for the random selector. The latter skips rows with a sharding key and is
-            seeded by `batch_id` and the position. A message batch uses its name as the seed, so that it gets one queue.
+        select: The user's selector. If None, rows without a sharding key get a random queue, seeded by `batch_id` and
+            `position`. The rows of a producer batch share a seed, so that they get the same queue.
         queues: Returns a topic's queue count.
     """
     has = rows.columns

@@ -56,7 +56,7 @@ def _ipv6() -> str:
     """Build a regex for IPv6 addresses, including `::` compression and a trailing IPv4 address."""
 
     def last(at_most: int) -> str:
-        """Build a regex for up to `at_most` trailing groups."""
+        """Build a regex for the part of an IPv6 address after `::`, with up to `at_most` 16-bit groups."""
         groups = rf"(?:{_GROUP}:){{0,{at_most - 1}}}{_GROUP}"
         quad = rf"|(?:{_GROUP}:){{0,{at_most - 2}}}{_IPV4}" if at_most >= 2 else ""
         return rf"(?:{groups}{quad})?" if at_most else ""

@@ -178,9 +178,10 @@ def _write_once(store: Store, write: Write) -> CommitInfo:
 
 
 def save(store: Store, write: Write, newest: DeltaSnapshot | None, token: str) -> None:
-    """Write the rows to Delta, tagged with `token`. Delta may skip the write silently, so check with `find_commit`.
+    """Write the rows to Delta, with the unique `token` as the commit's userMetadata.
 
-    `newest` is the result of `expect_head`.
+    Delta silently skips the write if another writer has used its `txnVersion`, so callers must confirm it with
+    `find_commit`. `newest` is the table's latest Delta snapshot, as returned by `expect_head`.
     """
     rows, is_whole = _with_row_group_limit(write).select(*write.table.names), write.replace_where == "true"
     number = None if write.number is None else (app_id(write.table, write.key), write.number)
@@ -210,9 +211,9 @@ def save(store: Store, write: Write, newest: DeltaSnapshot | None, token: str) -
 
 
 def _with_row_group_limit(write: Write) -> DataFrame:
-    """Return the rows to write, limiting a large log append's row groups by its average record size.
+    """Return the rows to write, configured so that a large log append gets Parquet row groups of about ROW_GROUP_BYTES.
 
-    Spark 4.0's Parquet version ignores the limit.
+    The limit is set as a row count, estimated from the average record size. Spark 4.0's Parquet library ignores it.
     """
     planned = write.planned
     if planned is None or not planned.rows or planned.first_offset is None or planned.next_offset is None:
@@ -245,7 +246,10 @@ def expect_head(store: Store, write: Write) -> DeltaSnapshot | None:
 
 
 def _files_known(store: Store, write: Write, newest: DeltaSnapshot | None) -> AbstractContextManager[object]:
-    """Return a context that gives Delta the file list for a replacing write, which saves a log replay."""
+    """Return a context in which an overwrite reuses the table's known file list instead of replaying the Delta log.
+
+    For an append, the context does nothing.
+    """
     return nullcontext() if newest is None or write.replace_where is None else newest.with_files(store.spark)
 
 
@@ -266,7 +270,8 @@ def _expect_last(store: Store, write: Write, newest: DeltaSnapshot) -> None:
     found = newest.number(app_id(write.table, write.key))
     if found != write.after:
         raise CommitConflictError(
-            f"planned transaction version {write.number} of {write.table.name}, but the table is at {found}"
+            f"another writer committed first: this write planned transaction version {write.number} of "
+            f"{write.table.name}, but the table is at {found}"
         )
     if write.key == ALL_GROUPS and newest.version != write.base_version:
         raise CommitConflictError(f"a consumer group committed to {write.table.name} concurrently")

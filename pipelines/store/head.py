@@ -93,14 +93,16 @@ def _expect_in_log(snapshot: Snapshot, bounds_append_seq: int) -> None:
         )
         if cut is not None:
             raise StoreError(
-                f"{pending_truncation_message(cut.physical_offset)}. Nothing was written. Run that job again "
-                "(`commitlake replicate` or `promote`), or, if it has succeeded since, run `commitlake validate --repair`",
+                f"{pending_truncation_message(cut.physical_offset)}. Nothing was written. To finish the truncation, rerun "
+                "the job that started it: `commitlake replicate` or `promote`. If this error remains after that job "
+                "succeeds, run `commitlake validate --repair`",
                 code="TRUNCATION_INCOMPLETE",
             )
         raise StoreError(
-            f"queue_bounds is as of append {bounds_append_seq}, but the log's last append is {last}: the tables were "
-            "copied at different times, or the log was restored to an earlier state. Nothing was written. Run "
-            f"`commitlake validate --store {snapshot.store.uri} --repair` to rebuild queue_bounds, then retry",
+            f"the saved queue offsets are ahead of the commit log: queue_bounds is as of append {bounds_append_seq}, but "
+            f"the log's last append is {last}. The tables were copied at different times, or the log was restored to an "
+            f"earlier state. Nothing was written. Run `commitlake validate --store {snapshot.store.uri} --repair` to "
+            "rebuild queue_bounds, then retry",
             code="QUEUE_BOUNDS_AHEAD",
         )
 
@@ -111,9 +113,10 @@ def pending_truncation_message(offset: int) -> str:
 
 
 def expect_nothing_expired_since_bounds(snapshot: Snapshot) -> None:
-    """Raise StoreError if retention deleted messages newer than the offset checkpoint, so queue ends are unknown.
+    """Raise StoreError if retention has deleted messages that the offset checkpoint in `queue_bounds` does not cover.
 
-    Retention updates queue_bounds before it deletes, so this only happens if that table was restored to an older state.
+    The next offset of their queues can then no longer be computed. Retention updates `queue_bounds` before it deletes, so
+    this only happens if that table was restored to an older state.
     """
     first, (begins, ends) = _cached_head(snapshot)[1], _log_bounds(snapshot)
     # Nothing was deleted if the log continues at the recorded end offset.
@@ -129,9 +132,9 @@ def expect_nothing_expired_since_bounds(snapshot: Snapshot) -> None:
         has_expired = first >= ends - ends % segment_bytes + segment_bytes and not read_floors(snapshot)
     if has_expired:
         raise StoreError(
-            f"queue_bounds records a log end at byte {ends}, but the log has expired up to byte {first}. The table was "
-            "restored to an earlier state, and offsets would be reused. Nothing was written. In Spark SQL, find the "
-            "version before the restore with `DESCRIBE HISTORY`, then run `RESTORE TABLE "
+            "the offset checkpoint table queue_bounds was restored to an earlier state, so new messages would reuse "
+            f"offsets. It records a log end at byte {ends}, but the log has expired up to byte {first}. Nothing was "
+            "written. In Spark SQL, find the version before the restore with `DESCRIBE HISTORY`, then run `RESTORE TABLE "
             f"{delta_table(snapshot.store.path(QUEUE_BOUNDS))} TO VERSION AS OF N`. If there is no such version, restore "
             "the whole store from a backup taken after the messages expired",
             code="QUEUE_BOUNDS_STALE",
@@ -178,8 +181,10 @@ def _read_head(snapshot: Snapshot) -> tuple[LogHead, int | None]:
 def bounds_of(rows: DataFrame, deleted: Column | None = None) -> DataFrame:
     """Compute the first and next offset of each queue, and of the log itself, from commit log rows.
 
-    Rows that match `deleted` count only for the log. Store timestamps outside the calendar are ignored: an imported record
-    may hold any value, which would become the lower bound for all later rows.
+    Rows that match `deleted` count toward the log's offsets but not toward any queue's.
+
+    The result also holds the latest store timestamp, which is the minimum for future messages. Timestamps outside the years
+    1970 to 9999 are ignored, because an imported record may hold any value.
     """
     in_queue = has_queue_slot() if deleted is None else has_queue_slot() & ~deleted
     by_queue = rows.where(in_queue).groupBy("topic", "queue_id")

@@ -61,9 +61,10 @@ def lost_ends(snapshot: Snapshot) -> DataFrame:
 
 
 def ends_in_holes(snapshot: Snapshot, offset: int) -> Mapping[tuple[str, int], int]:
-    """Return each queue's first lost queue offset beyond log position `offset`, for truncating the log there.
+    """For a log truncation at byte `offset`, return the queue offset of each queue's first lost message after that byte.
 
-    A queue is omitted if one of its lost ranges spans `offset`, because the number of messages on each side is unknown.
+    Lost messages have no log rows, so this reads the `holes` table. A queue is omitted if one of its lost ranges spans
+    `offset`, because the number of messages on each side is unknown.
     """
     if not holes_of_log(snapshot):
         return {}
@@ -91,9 +92,10 @@ def holes_before(snapshot: Snapshot, offset: int) -> DataFrame | None:
 
 
 def holes_without_rows(snapshot: Snapshot) -> DataFrame | None:
-    """Return the `holes` table without the ranges that it wrongly records as lost, or None if it has no such range.
+    """Return the `holes` table (the log ranges recorded as lost), minus any range in which the log has rows after all.
 
-    That happens if a repair is interrupted after recording the loss, and the damaged files are then restored.
+    Returns None if there is nothing to remove. Such a stale record remains if a repair is interrupted after recording the
+    loss, and the damaged files are then restored.
     """
     holes = [(row.from_offset, row.to_offset) for row in holes_of_log(snapshot)]
     if not holes:
@@ -111,7 +113,7 @@ def holes_without_rows(snapshot: Snapshot) -> DataFrame | None:
 
 
 def _split(snapshot: Snapshot, offset: int) -> DataFrame:
-    """Flag each record of a lost range with whether it has bytes before `offset`, after it, or both."""
+    """Read the `holes` table, adding `is_before` and `is_after`: whether a row has lost bytes on that side of `offset`."""
     first, following = F.col("from_offset"), F.col("to_offset")
     lost = [(row.from_offset, row.to_offset) for row in holes_of_log(snapshot)]
     is_before = in_ranges(

@@ -83,7 +83,7 @@ class Plan:
 
     @property
     def stages(self) -> Iterator[Sequence[Write]]:
-        """The writes in execution batches: the concurrent ones together, then the rest one at a time."""
+        """The writes, grouped into stages that run one after another. Writes within a stage run concurrently."""
         if self.side_by_side:
             yield self.writes[: self.side_by_side]
         for write in self.writes[self.side_by_side :]:

@@ -81,9 +81,9 @@ def expect_intact(snapshot: Snapshot, table: Table) -> None:
     """Raise StoreError if a derived table needs a rebuild. Consumers must not advance their offsets until then."""
     if followed_by(snapshot, table).is_invalidated:
         raise StoreError(
-            f"{table.name} does not have the rows that were dispatched to it: it was recreated, restored, modified by "
-            "another tool, or copied at a different time than the log; run `commitlake dispatch --store "
-            f"{snapshot.store.uri}`, then retry",
+            f"{table.name} does not have the rows that were dispatched to it, or no longer matches the commit log. To "
+            f"rebuild it, run `commitlake dispatch --store {snapshot.store.uri}`, then retry. This can happen when a "
+            "table is recreated, restored, modified by another tool, or copied at a different time than the log",
             code="DERIVED_TABLE_INVALID",
         )
 
@@ -119,9 +119,9 @@ def _derived_progress(snapshot: Snapshot, table: Table) -> DerivedProgress:
 
 
 def _version_of(row: Row, newest: int) -> int:
-    """Return the derived table's Delta version at its last dispatch, after which other tools may have changed it.
+    """Return a derived table's Delta version at its last checkpoint. Later commits are checked for external changes.
 
-    Early releases did not record it, so only the latest commit is checked for their rows.
+    If the checkpoint `row` is from an early release that recorded no version, returns the version before `newest`.
     """
     return newest - 1 if row.table_version is None else int(row.table_version)
 
@@ -191,7 +191,7 @@ def progress_write(
 
 
 def plan_invalidate_progress(snapshot: Snapshot, tables: Collection[Table]) -> Plan:
-    """Plan to invalidate derived tables until dispatch rebuilds them, before rows are removed from the log.
+    """Plan to mark derived tables as invalid, so that the next dispatch rebuilds them. Call before truncating the log.
 
     The removed rows may include messages re-appended by deliver or check_transactions, so those jobs' positions are reset
     too. They then examine every pending message again, and skip those that the log records as handled.

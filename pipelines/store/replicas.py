@@ -43,7 +43,7 @@ def read_replicas(snapshot: Snapshot) -> Mapping[str, Replica]:
 
 
 def read_slaves(snapshot: Snapshot) -> Mapping[str, Replica]:
-    """Return the slaves by id. A promoted master omits its own former row."""
+    """Return the slaves by replica id. If this store was promoted from slave to master, its own old row is left out."""
     slaves = {name: each for name, each in read_replicas(snapshot).items() if name != MASTERS_ID}
     if is_slave(snapshot):
         return slaves

@@ -11,10 +11,10 @@ PYTHON_ONLY = {"omit": "always"}
 
 @dataclass(frozen=True)
 class OperationResult:
-    """The outcome of an operation. Its fields are the keys of the command's result line."""
+    """The outcome of an operation. Its fields are the keys of the JSON line that the command prints."""
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the fields as the command's result line reports them."""
+        """Return the fields as they appear in the JSON line that the command prints."""
         values = {}
         for field in fields(self):
             value = getattr(self, field.name)

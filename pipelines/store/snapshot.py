@@ -82,7 +82,10 @@ class Snapshot:
         return self._pin(table).table_property(name)
 
     def groups_share_file(self, table: Table) -> bool:
-        """Return whether a table that is normally partitioned by consumer group is unpartitioned, as in a mirror."""
+        """Return whether all consumer groups' rows of this table are stored in one file, rather than partitioned by group.
+
+        A store that mirrors a live broker uses this layout.
+        """
         pinned = self._pin(table)
         return table.numbered_by == "group" and pinned.exists and not pinned.is_partitioned
 
@@ -125,7 +128,10 @@ class Snapshot:
         return self._all_rows(table, where)
 
     def read_in_tasks(self, table: Table) -> DataFrame:
-        """Read the table without reducing it to one partition, so that slow user code can process it in parallel."""
+        """Read the table so that slow user code can process it in parallel.
+
+        Unlike `read`, this never coalesces a small table to one partition.
+        """
         rows = self._small_rows(table, {})
         return self._all_rows(table, {}) if rows is None else rows
 
@@ -172,7 +178,10 @@ class Snapshot:
             yield row_of(*(values.get(name) for name in table.names))
 
     def _small(self, table: Table, where: Mapping[str, str]) -> Sequence[ListedFile] | None:
-        """Return the files of the matching partitions if they are known and small enough to read directly."""
+        """Return the data files of the partitions that match `where`, if they are few and small enough to bypass Delta.
+
+        Returns None otherwise, or if listing the files would need a Spark query.
+        """
         listed = self.listed_files(table)
         if listed is None:
             return None
@@ -242,7 +251,10 @@ class Snapshot:
         return self._pin(table).all_files(self.store.spark)
 
     def log_files(self, table: Table, since: int) -> list[tuple[str, int]]:
-        """List the `_delta_log` files that a backup of this version needs, plus commits from `since`, with byte sizes."""
+        """List the `_delta_log` files to copy in a backup of the table, each with its size in bytes.
+
+        These are the files needed to read this snapshot's version, plus the commit files from version `since` onward.
+        """
         return self.store.delta(table).log_files(self._pin(table), since)
 
     def file_count(self, table: Table) -> int:
@@ -272,7 +284,7 @@ class Snapshot:
         may_lose: bool = False,
         planned: PlannedContents | None = None,
     ) -> Write:
-        """Plan an append that conflicts if the transaction version has advanced since this snapshot."""
+        """Plan an append that conflicts if another writer advances the Delta `txnVersion` after this snapshot."""
         number, version = self.number(table, key), self.version(table)
         return Write(
             table, rows, number, version, None, key, may_lose, planned, None, self._all_groups(table)
@@ -301,7 +313,7 @@ class Snapshot:
     def replace_partitions(
         self, table: Table, rows: DataFrame, partitions: Mapping[str, Sequence[str]], key: str = ""
     ) -> Write:
-        """Plan to replace the partitions whose string columns each have one of the given values.
+        """Plan to overwrite some partitions with `rows`. `partitions` maps each partition column to the values to replace.
 
         The write fails if a row falls outside these partitions.
         """

@@ -103,7 +103,10 @@ class Store:
         return supported_format(self.uri, table.table_property(FORMAT_PROPERTY))
 
     def expect_no_messages(self) -> None:
-        """Raise StoreError if the directory has a commit log but no settings, so no new store is created over it."""
+        """Raise StoreError if the directory, which is known to have no store settings, has a commit log with appends.
+
+        This prevents creating a new store over one that has lost its settings.
+        """
         if self.has_table(COMMITLOG) and self.snapshot().number(COMMITLOG) >= 0:
             raise StoreError(
                 f"the store at {self.uri} has messages but has lost its settings, the table store_settings. Restore that "
@@ -125,7 +128,7 @@ class Store:
             )
 
     def expect_now(self) -> None:
-        """Raise BadInput if the store was opened with `as_of`."""
+        """Raise BadInput if the store was opened for time travel (`as_of`), which makes it read-only."""
         if self.as_of_ms is not None:
             raise BadInput(
                 f"a store opened with as_of is read-only. Open {self.uri} without as_of to write",

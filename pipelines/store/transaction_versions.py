@@ -20,13 +20,16 @@ def expect_no_retention(path: str, version: DeltaSnapshot) -> None:
 
 
 def expect_not_expired(table: Table, path: str, version: DeltaSnapshot) -> None:
-    """Raise StoreError if a table's Delta `txnVersion` may be missing because it expired, not because it is new."""
+    """For a table with no Delta `txnVersion`, raise StoreError if the version may have been lost rather than never set.
+
+    That is the case if the table is configured to expire transaction versions, or is a commit log that has rows.
+    """
     expect_no_retention(path, version)
     if table is COMMITLOG and version.file_count:
         raise StoreError(
-            f"{path} has rows but no transaction version, so append numbers would be reused. It was written by another "
-            f"tool, or {TRANSACTION_RETENTION} expired the version. To restore it, append an empty DataFrame with the "
-            "options txnAppId=commitlog and txnVersion=N, where N is the highest append_seq in commitlog, queue_bounds, "
-            "cuts and progress",
+            f"{path} has rows but no Delta transaction version, so new appends would reuse sequence numbers. The table "
+            f"was written by another tool, or {TRANSACTION_RETENTION} expired the version. To restore the version, append "
+            "an empty DataFrame with the options txnAppId=commitlog and txnVersion=N, where N is the highest append_seq "
+            "in the tables commitlog, queue_bounds, cuts and progress",
             code="TRANSACTION_VERSION_LOST",
         )
