@@ -77,7 +77,7 @@ def run_cycle(
     expect_interval(every, for_)
     if metrics_port is not None and every is None:
         raise BadInput(
-            "--metrics-port needs --every. For a single reading, use `commitlake metrics`.", code="USAGE"
+            "--metrics-port needs --every. To print the metrics once, use `commitlake metrics`.", code="USAGE"
         )
     cycle = partial(
         operation.run_cycle,

@@ -138,7 +138,9 @@ def topics(
     _expect_applicable(_given(sample=sample, out=out), action, TopicsAction.infer_schema)
     if action in (TopicsAction.list, TopicsAction.list_groups):
         if name:
-            raise BadInput(f"{action} takes no name, found {name}", code="CONFLICTING_OPTIONS")
+            raise BadInput(
+                f"topics {action} takes no name, found {name}; omit it", code="CONFLICTING_OPTIONS"
+            )
         return _list_topics(run, output) if action == TopicsAction.list else _list_groups(run, output)
     if not name:
         kind = "group" if action.endswith("-group") else "topic"

@@ -1,4 +1,4 @@
-"""The reasons why consumer groups failed on messages."""
+"""The `failures` table, which records why a consumer group failed to process a message."""
 
 from commitlake.schemas.table import Table, columns
 

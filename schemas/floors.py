@@ -1,4 +1,4 @@
-"""The `floors` table: watermarks of the work that an imported RocketMQ broker had finished, so that it is not repeated."""
+"""The `floors` table: how far an imported RocketMQ broker had got with deliveries and checks, so none is repeated."""
 
 from commitlake.schemas.table import Table, columns
 

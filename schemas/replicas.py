@@ -1,4 +1,4 @@
-"""Replicas of the store."""
+"""The `replicas` table, which records each replica's location and replication progress."""
 
 from commitlake.schemas.table import Table, columns
 

@@ -1,4 +1,4 @@
-"""Consumer groups: RocketMQ's SubscriptionGroupConfig."""
+"""The `subscription_groups` table: each consumer group's configuration, as in RocketMQ's SubscriptionGroupConfig."""
 
 from commitlake.schemas.table import Table, columns
 

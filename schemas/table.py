@@ -19,12 +19,12 @@ class Table:
         partition_by: Partition columns. Only set if readers prune by them.
         statistics: Columns with per-file minimum and maximum statistics. Empty for Delta's default.
         properties: Delta table properties in addition to the common ones.
-        numbered_by: Scope of the transaction version that detects conflicts: the whole table, one consumer group, or
-            nothing if the rows are independent of each other.
+        numbered_by: Which concurrent writes share a Delta transaction version and therefore conflict: all writes to
+            the table, those of one consumer group, or none if the rows are independent of each other.
         generation: Tables introduced together share a generation, starting at 1. A store that has a table of one
             generation has every required table of the earlier ones.
-        optional: The table was introduced after format 2, so a store may lack it. It then reads as empty, and the first
-            write creates it.
+        optional: The table was introduced after version 2 of the store format, so a store may lack it. It then reads as
+            empty, and the first write creates it.
     """
 
     name: str

@@ -1,4 +1,4 @@
-"""Topics: RocketMQ's TopicConfig."""
+"""The `topics` table: the configuration of each topic, equivalent to RocketMQ's TopicConfig."""
 
 from commitlake.schemas.table import Table, columns
 

@@ -19,7 +19,7 @@ ClusterOption = Annotated[
 
 
 def select_target(run: Run, cluster: str | None) -> None:
-    """Require either a store or a cluster. A cluster overrides COMMITLAKE_STORE."""
+    """Check that exactly one of `--store` and `--cluster` is set. `--cluster` overrides the variable COMMITLAKE_STORE."""
     if cluster is None:
         if not run.store_uri:
             raise BadInput(

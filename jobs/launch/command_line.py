@@ -129,7 +129,7 @@ def _option_value(arguments: Sequence[str], option: str) -> str | None:
 
 
 def _write_local_result(path: str | None, line: dict[str, Any]) -> None:
-    """Write the JSON result to `--result-path` if that is local. A remote path needs Spark, which has not started."""
+    """Write the JSON result to `--result-path`. A remote path is skipped, because it needs Spark, which has not started."""
     if path is None or len(urlparse(path).scheme) > 1:
         return
     try:

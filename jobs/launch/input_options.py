@@ -105,7 +105,7 @@ def _column_mapping(assignments: Sequence[str]) -> dict[str, str]:
         name, _, source = assignment.partition("=")
         if not name or not source or name in mapping:
             raise BadInput(
-                f"--column is {assignment!r}; expected NAME=SOURCE, such as keys=order_id, and each NAME once.",
+                f"--column is {assignment!r}; expected NAME=SOURCE, such as keys=order_id, with no NAME repeated.",
                 code="INVALID_OPTION",
             )
         mapping[name] = source

@@ -65,7 +65,7 @@ def job(function: Callable[..., dict[str, Any] | OperationResult]) -> Callable[.
 
 
 def job_for_any_store(function: Callable[..., dict[str, Any] | OperationResult]) -> Callable[..., None]:
-    """Like `job`, but `--store` is optional."""
+    """Make a CLI command from a function as the `job` decorator does, but with `--store` optional."""
     store = inspect.Parameter("store", inspect.Parameter.KEYWORD_ONLY, annotation=StoreUri, default="")
     return _command(function, store)
 

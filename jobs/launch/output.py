@@ -162,7 +162,10 @@ def _shortened_in_spark(field: T.StructField) -> Column:
 
 
 def _has_python_values(kind: T.DataType) -> bool:
-    """Return whether a type converts to Python faithfully. Years after 9999, month intervals and time zones do not."""
+    """Return whether every value of a Spark type can be collected to Python without loss.
+
+    False for dates, timestamps and intervals: years after 9999, time zones and month intervals do not convert.
+    """
     if isinstance(kind, T.ArrayType):
         return _has_python_values(kind.elementType)
     if isinstance(kind, T.MapType):

@@ -46,7 +46,7 @@ def progress_bar(
 
 
 class Speed(ProgressColumn):
-    """Shows units per second."""
+    """A progress bar column that shows the throughput per second."""
 
     def __init__(self, unit: str) -> None:
         super().__init__()
@@ -58,7 +58,7 @@ class Speed(ProgressColumn):
 
 
 class Tasks(ProgressColumn):
-    """Shows completed Spark tasks, because the bar itself does not move until a whole write has committed."""
+    """A progress bar column that counts completed Spark tasks, since the bar advances only when a write commits."""
 
     max_refresh = 0.5  # seconds
 

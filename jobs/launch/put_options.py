@@ -55,7 +55,10 @@ CheckTimeout = Annotated[
 
 
 def parse_checkers(values: Sequence[str] | None) -> str | dict[str, str] | None:
-    """Parse `--checker` into a single checker or a checker per producer group."""
+    """Parse `--checker`, which names the function that reports a transaction's outcome.
+
+    Returns one name for all producer groups, a name per group, or None if the option is absent.
+    """
     if not values:
         return None
     if len(values) == 1 and "=" not in values[0]:
@@ -70,7 +73,7 @@ def parse_assignments(option: str, form: str, values: Sequence[str]) -> dict[str
         name, equals, value = assignment.partition("=")
         if not name or not equals or name in parsed:
             raise BadInput(
-                f"{option} is {assignment!r}; expected {form}, with each name once.", code="INVALID_OPTION"
+                f"{option} is {assignment!r}; expected {form}, with no name repeated.", code="INVALID_OPTION"
             )
         parsed[name] = value
     return parsed

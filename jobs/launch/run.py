@@ -72,7 +72,7 @@ class Run(BaseRun):
         return spark
 
     def _notice_control_c(self) -> None:
-        """Count each Ctrl-C before the existing handler raises, because py4j replaces the exception with its own."""
+        """Count Ctrl-C presses in the signal handler, because py4j can replace KeyboardInterrupt with its own exception."""
         before = signal.getsignal(signal.SIGINT)
         if before is self._on_control_c:  # an existing session installed no new handler
             return
@@ -97,7 +97,7 @@ class Run(BaseRun):
         return self.interruptions > 0 or isinstance(failure, KeyboardInterrupt)
 
     def commit(self, planner: Callable[[Snapshot], Plan]) -> CommitResult:
-        """Commit the writes that `planner` computes, unless the user has pressed Ctrl-C, which py4j can swallow."""
+        """Commit the writes that `planner` computes. Checks for an earlier Ctrl-C first, since py4j can swallow one."""
         if self.interruptions:
             raise KeyboardInterrupt
         return super().commit(planner)

@@ -28,7 +28,10 @@ _SKIP_DATA_SOURCE_DISCOVERY = {"PYSPARK_DRIVER_PYTHON": "no-python-data-sources"
 def session(
     app_name: str, is_small: bool = False, is_short: bool = False, runs_users_code: bool = True, **more: str
 ) -> SparkSession:
-    """Return `tuned_session(...)`, enabling the process-wide fast paths if this call starts Spark."""
+    """Return a command's SparkSession. If this call starts Spark, it also patches py4j and PySpark for speed.
+
+    The arguments are those of `tuned_session`.
+    """
     if not is_running():
         claim_process()
     if fast_paths_enabled():

@@ -18,7 +18,7 @@ from commitlake.pipelines.errors import BadInput, StoreError
 
 
 def setup_command(function: Callable[..., dict[str, Any] | None]) -> Callable[..., None]:
-    """Turn a function into a command. If it returns None, it has printed its own output and gets no result line."""
+    """Make a CLI command without `--store` from a function. Its return value is printed as JSON, unless it is None."""
 
     @wraps(function)
     def command(**options: Any) -> None:

@@ -124,7 +124,10 @@ def _modified(path: Path) -> float:
 
 
 def _bytes_in(path: Path, newer_than: float = 0.0) -> Iterator[int]:
-    """Yield the file sizes under a path, skipping the files of directories not modified after `newer_than`."""
+    """Yield the size in bytes of each file under a path, recursively.
+
+    A directory's own files count only if the directory was modified after `newer_than`, in epoch seconds.
+    """
     try:
         if path.is_file():
             yield path.stat().st_size

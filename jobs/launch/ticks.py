@@ -14,7 +14,9 @@ from commitlake.pipelines.errors import BadInput
 def expect_interval(every: float | None, lasting: float | None) -> None:
     """Reject `--for` without `--every`."""
     if every is None and lasting is not None:
-        raise BadInput("--for limits how long rounds repeat, and needs --every SECONDS", code="USAGE")
+        raise BadInput(
+            "--for limits how long the command keeps repeating, and needs --every SECONDS", code="USAGE"
+        )
 
 
 T = TypeVar("T")

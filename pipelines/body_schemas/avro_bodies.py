@@ -36,7 +36,7 @@ def _without_java_classes(node: dict[str, Any]) -> dict[str, Any]:
 
 
 def from_avro_sql(schema: str, body: str) -> str:
-    """Return a `from_avro` call whose fields are NULL if the binary expression `body` is malformed."""
+    """Return SQL that decodes the binary expression `body` with `from_avro`. A malformed body yields NULL fields."""
     return f"from_avro({body}, {text_literal(schema)}, map('mode', 'PERMISSIVE'))"
 
 

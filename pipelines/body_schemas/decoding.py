@@ -38,7 +38,7 @@ def decode_sql(history: SchemaHistory, body: str, stored_ms: str = "store_timest
 
 
 def typed_rows(messages: DataFrame, history: SchemaHistory, *, keep: Collection[str] = ()) -> DataFrame:
-    """Select a topic's rows of the `messages` view, as the body's fields, `message` and `body_error`.
+    """Decode a topic's messages into one column per body field, plus the struct `message` and `body_error`.
 
     Args:
         messages: The view, plus each uncompressed body as `payload`.
@@ -55,7 +55,10 @@ def typed_rows(messages: DataFrame, history: SchemaHistory, *, keep: Collection[
 
 
 def typed_view_sql(history: SchemaHistory, messages: str, columns: Sequence[str]) -> str:
-    """Return the query of a typed catalog view over the registered view `messages`, which has these `columns`."""
+    """Return the SELECT statement for a catalog view that decodes one topic's bodies into columns.
+
+    `messages` is the catalog name of the messages view to read, and `columns` are that view's columns.
+    """
     payload = f"IF(sys_flag & {COMPRESSED} = 0, body, NULL)"
     keep = [BROKER_NAME] if BROKER_NAME in columns else []
     nested = [name for name in columns if name not in keep]
@@ -67,7 +70,11 @@ def typed_view_sql(history: SchemaHistory, messages: str, columns: Sequence[str]
 
 
 def with_body_error(rows: DataFrame, histories: Mapping[str, SchemaHistory], now_ms: int) -> DataFrame:
-    """Add `body_error` to new messages with a `topic` and an uncompressed `payload`. Topics without a schema get NULL."""
+    """Add `body_error`: why a new message's body does not match its topic's schema.
+
+    It is NULL if the body matches or the topic has no schema. `rows` needs `topic`, and the uncompressed body as
+    `payload`.
+    """
     for format in {history[-1].format for history in histories.values()}:
         enable_format(rows.sparkSession, format)
     branches = " ".join(
@@ -81,7 +88,11 @@ def with_body_error(rows: DataFrame, histories: Mapping[str, SchemaHistory], now
 def _select_list(
     history: SchemaHistory, nested: Sequence[str], payload: str, if_unreadable: str, keep: Collection[str]
 ) -> list[str]:
-    """List the columns of a typed view. `if_unreadable` is the error for rows whose `payload` expression is NULL."""
+    """Build the SELECT expressions of a topic's typed view: the body's fields, `message`, `body_error` and `keep`.
+
+    `message` is a struct of the columns `nested`. If the SQL expression `payload` is NULL, `body_error` is the text
+    `if_unreadable`.
+    """
     names = column_names(history[-1].fields.names, keep)
     return [
         *(f"decoded.fields.{quoted_name(field)} AS {quoted_name(name)}" for field, name in names.items()),

@@ -34,7 +34,7 @@ def parse_json_schema(text: str) -> tuple[t.DataType, bool]:
 
 
 def decode_json_sql(fields: t.StructType, body: str) -> str:
-    """Return SQL that decodes the binary expression `body` into a struct of `fields` and `error`, one of them NULL."""
+    """Return SQL that decodes the JSON bytes `body` into a struct: `fields` is set on success, and `error` on failure."""
     required = list(_required_fields(fields, "parsed", ""))
     missing = "".join(
         f" WHEN {is_missing} THEN {text_literal(f'the required field {path} is missing')}"

@@ -25,7 +25,7 @@ _EMPTY_BODY = "X''"
 def parse_schema(
     context: JobContext, topic: str, format: str, content: bytes, message: str | None
 ) -> SchemaVersion:
-    """Parse a schema file's content as if it were the topic's first version.
+    """Parse and validate a schema file's content. The result has version 1; the caller assigns the actual number.
 
     Raises:
         InvalidSchemaError: If the schema is malformed or Spark cannot decode bodies with it.

@@ -34,7 +34,7 @@ def normalize_descriptors(content: bytes, message: str | None) -> tuple[str, str
     }
     if len(matches) != 1:
         raise InvalidSchemaError(
-            f"--message must name the type of the body, one of: {', '.join(sorted(names))}."
+            f"--message must name the Protobuf type of the body, one of: {', '.join(sorted(names))}."
         )
     return _encode(descriptors), matches.pop()
 
@@ -89,7 +89,10 @@ def wire_incompatibilities(old: SchemaVersion, new: SchemaVersion) -> Iterator[s
 
 
 def _with_optional_additions(latest: SchemaVersion, since: SchemaVersion) -> str:
-    """Return the latest descriptors with the fields added after version `since` made optional, so absent means NULL."""
+    """Return the latest descriptor set, in base64, with the fields added after version `since` marked optional.
+
+    In a body that predates those fields, they then decode as NULL rather than as zero.
+    """
     descriptors = _parse(base64.b64decode(latest.schema))
     before = _types(_parse(base64.b64decode(since.schema)))
     for name, message in _types(descriptors).items():

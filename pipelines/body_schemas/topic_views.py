@@ -57,8 +57,9 @@ class TopicViews:
         }
         if len(topics) > 1:
             raise BadInput(
-                f"The view name {view} matches the topics {' and '.join(sorted(topics))}. Use a name from SHOW VIEWS; "
-                "in a cluster, record these topics' schemas in the same order on every broker.",
+                f"The view name {view} matches the topics {' and '.join(sorted(topics))}. Use a name from SHOW VIEWS. "
+                "In a cluster, record these topics' schemas in the same order on every broker, "
+                "so that each topic gets the same view name on all of them.",
                 code="BODY_SCHEMA_CONFLICT",
             )
         return next(iter(topics), None)

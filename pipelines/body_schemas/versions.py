@@ -42,7 +42,7 @@ class SchemaVersion:
 
     @property
     def fields(self) -> StructType:
-        """The body's fields. Only a JSON field that is required is marked as not nullable."""
+        """The Spark schema of the decoded body. All fields are nullable, except the required fields of a JSON body."""
         return StructType.fromJson(json.loads(self.spark_schema))
 
     @property

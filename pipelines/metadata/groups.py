@@ -61,10 +61,10 @@ class SubscriptionGroupConfig:
 
     @property
     def without_effect(self) -> list[str]:
-        """The names of the options that are set but ignored.
+        """The names of the group's options that are stored for RocketMQ but that commitlake ignores.
 
-        The retry policy applies only to POP clients; send-backs use delay levels
-        (docs/rocketmq/delay-retry-transaction.md 4.6).
+        The retry policy is one of them, because RocketMQ applies it only to POP consumers. Other consumers' retries
+        follow the delay levels (docs/rocketmq/delay-retry-transaction.md 4.6).
         """
         default = SubscriptionGroupConfig(self.group)
         columns = [name for name in IGNORED_COLUMNS if getattr(self, name) != getattr(default, name)]
@@ -82,7 +82,7 @@ def read_groups(snapshot: Snapshot) -> Groups:
 
 
 def plan_create_group(snapshot: Snapshot, config: SubscriptionGroupConfig) -> Plan:
-    """Plan creating a group. Empty if an identical group exists."""
+    """Plan creating a consumer group. The plan is empty if an identical group exists."""
     return _with_retry_queues(
         snapshot,
         config.group,
@@ -112,14 +112,17 @@ def plan_delete_group(snapshot: Snapshot, name: str) -> Plan:
 
 
 def plan_first_groups(snapshot: Snapshot) -> Plan:
-    """Plan creating the system groups of a new store. Empty if the table has been written before."""
+    """Plan creating a new store's system groups. The plan is empty if `subscription_groups` has ever been written."""
     if snapshot.number(SUBSCRIPTION_GROUPS) >= 0:
         return Plan()
     return _plan_groups(snapshot, lambda _: {name: SubscriptionGroupConfig(name) for name in FIRST_GROUPS})
 
 
 def _plan_groups(snapshot: Snapshot, change: Callable[[Groups], Groups]) -> Plan:
-    """Plan applying `change` to the table. The result's `topics` is 1 if anything changes, otherwise 0."""
+    """Plan rewriting `subscription_groups` with the configurations that `change` returns for the current ones.
+
+    The plan's result key `topics`, named after the command, is 1 if anything changes, otherwise 0.
+    """
     before = read_groups(snapshot)
     writes = write_if_changed(snapshot, SUBSCRIPTION_GROUPS, before, change(before))
     return Plan(writes, {"topics": len(writes)})

@@ -325,7 +325,7 @@ def _topic_columns(
 
 
 def _columns(defaults: TopicConfig | SubscriptionGroupConfig, **values: Any) -> dict[str, Any]:
-    """Return the values that are not None. Raises BadInput if one has a different type than its default."""
+    """Return the options that the caller set (not None). Raises BadInput if one's type differs from that in `defaults`."""
     given = {column: value for column, value in values.items() if value is not None}
     for column, value in given.items():
         expected = type(getattr(defaults, column))

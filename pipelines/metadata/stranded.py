@@ -52,9 +52,10 @@ def deletion_warnings(snapshot: Snapshot, topic: str) -> Iterator[str]:
 
 
 def _pending(snapshot: Snapshot, topic: str, first_queue: int) -> Iterator[tuple[str, int]]:
-    """Count the scheduled and the half messages addressed to a topic's queues from `first_queue` on.
+    """Count the scheduled and the uncommitted (half) messages that are bound for queue `first_queue` or higher.
 
-    Yields text such as "3 scheduled messages", with the number of queues the topic needs for them to be consumed.
+    Yields a pair for each kind found: text such as "3 scheduled messages", and the number of queues that the topic needs
+    for all of them to be consumed.
     """
     topics_in_log = {name for name, _ in head_as_found(snapshot).next_queue_offsets}
     queue_id = F.col("real_queue_id")

@@ -141,7 +141,7 @@ def auto_created_topic(name: str, default_topic: TopicConfig) -> TopicConfig:
 
 
 def no_queues_violation(config: TopicConfig) -> str:
-    """Return the error text for a put to a topic without write queues, which an import can produce."""
+    """Return the error text for writing to a topic that has no write queues. An imported topic may have none."""
     return (
         f"topic {config.topic} has no write queues (write_queue_nums {config.write_queue_nums}); add some with "
         "`topics update --write-queues`"
@@ -238,7 +238,7 @@ def read_topics(snapshot: Snapshot) -> Topics:
 
 
 def plan_create_topic(snapshot: Snapshot, config: TopicConfig) -> Plan:
-    """Plan creating a topic. Empty if an identical one exists. A recreated topic continues its old queue offsets."""
+    """Plan creating a topic, unless an identical one exists. A recreated topic continues from its old queue offsets."""
     return _plan_topics(snapshot, lambda topics: with_topic_created(topics, config, snapshot.store.settings))
 
 
@@ -258,7 +258,7 @@ def plan_delete_topic(snapshot: Snapshot, name: str) -> Plan:
 
 
 def plan_first_topics(snapshot: Snapshot, settings: Settings) -> Plan:
-    """Plan creating the system topics of a new store. Empty if the table has been written before."""
+    """Plan creating the system topics of a new store. The plan is empty if `topics` has ever been written."""
     if snapshot.number(TOPICS) >= 0:
         return Plan()
     return _plan_topics(snapshot, lambda _: {config.topic: config for config in first_topics(settings)})
@@ -292,7 +292,10 @@ def plan_retry_topics(snapshot: Snapshot, group: str, retry_queues: int) -> Plan
 
 
 def _plan_topics(snapshot: Snapshot, change: Callable[[Topics], Topics]) -> Plan:
-    """Plan applying `change` to the table. The result's `topics` is 1 if anything changes, otherwise 0."""
+    """Plan rewriting the `topics` table with the configurations that `change` returns for the current ones.
+
+    The plan's result key `topics` is 1 if anything changes, otherwise 0.
+    """
     before = read_topics(snapshot)
     writes = write_if_changed(snapshot, TOPICS, before, change(before))
     return Plan(writes, {"topics": len(writes)})
@@ -360,7 +363,7 @@ def expect_few_retry_queues(group: str, queues: int, settings: Settings) -> None
     violation = queue_count_violation(f"the retry topic of group {group}", queues, settings)
     if violation is not None:
         raise BadInput(
-            f"{violation}; reduce them with `topics update-group {group} --retry-queues N`",
+            f"{violation}; reduce the number of queues with `topics update-group {group} --retry-queues N`",
             code="INVALID_GROUP",
         )
 

@@ -19,7 +19,7 @@ from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, TABLES_BY_NAME
 
 @dataclass(frozen=True)
 class Backlog:
-    """A number of waiting messages and the earliest time among them, in epoch milliseconds."""
+    """The number of waiting messages, and their earliest store, due or creation time in epoch milliseconds."""
 
     messages: int = 0
     earliest_ms: int | None = None
@@ -27,14 +27,14 @@ class Backlog:
 
 @dataclass(frozen=True)
 class StoreReadings:
-    """The state of one store at `read_ms`.
+    """The values behind one store's metrics, measured at the time `read_ms`.
 
     Attributes:
-        undispatched: Messages without a queue entry, by store time.
-        scheduled: Pending delayed and timed messages, by due time.
-        transactions: Open transactions, by born time.
-        consumer_lag: Rows of (group, topic, messages).
-        dead_letters: Rows of (group, messages), excluding redriven messages.
+        undispatched: The number of messages that are not in their queues yet, and their earliest store time.
+        scheduled: The number of pending delayed and timed messages, and their earliest due time.
+        transactions: The number of open transactions, and the earliest time at which a producer created one.
+        consumer_lag: Rows of (group, topic, number of unconsumed messages).
+        dead_letters: Rows of (group, number of dead letters that have not been redriven).
         jobs: Rows of (job, status, end time of the latest such run in epoch seconds).
     """
 

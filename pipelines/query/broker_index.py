@@ -53,9 +53,10 @@ class IndexFileRange:
         return holds_begin or holds_end or (begin < self.begin_timestamp and end > self.end_timestamp)
 
     def time_read(self, item: IndexItem) -> int:
-        """Return the timestamp that a broker decodes for an index entry, which stores only whole seconds.
+        """Return the time, in epoch milliseconds, that a RocketMQ broker would read from an entry of this index file.
 
-        A file's first item is written relative to the previous file's end time, but read relative to its own time.
+        An entry stores whole seconds since the file's start time. For a file's first entry, the broker counts those
+        seconds from the previous file's end time, but still adds them to this file's start time.
         """
         since = self.begin_timestamp
         if item.number == self.first_number:
@@ -72,7 +73,7 @@ def broker_messages_by_key(
     end: int = MAX_TIMESTAMP,
     limit: int = MAX_BROKER_RESULTS,
 ) -> LookupResult:
-    """Find the newest `limit` messages with the key's hash, sorted by physical offset.
+    """Look up a key by its hash, as a RocketMQ broker does. Return the newest `limit` matches, in log order.
 
     As on a broker, hash collisions are included, and a message that has the key twice is returned twice.
     """
@@ -112,7 +113,7 @@ def query(
 
 @dataclass(frozen=True)
 class IndexItemRange:
-    """The key index entries of one message, which has one per key. `hits` counts those with the searched hash."""
+    """The consecutive key index entries of one message, one per key. `hits` of them have the searched key's hash."""
 
     segment: int
     physical_offset: int
@@ -200,10 +201,10 @@ def _files(messages: Sequence[IndexItemRange], items_per_file: int) -> list[Inde
 def _items(
     snapshot: Snapshot, message: IndexItemRange, hash_of_key: int, items_per_file: int
 ) -> list[IndexItem]:
-    """List those of a message's key index entries that match the searched hash.
+    """List one message's key index entries that have the searched hash.
 
-    Their exact positions matter only if a file boundary falls within the message. In that case its keys are read in the
-    broker's indexing order: UNIQ_KEY, then the words of KEYS.
+    An entry's exact position matters only if the message starts an index file or spans two. In that case the message's
+    keys are read and numbered in the broker's indexing order: UNIQ_KEY, then the words of KEYS.
     """
     numbers = list(message.numbers())
     files = {(number - 1) // items_per_file for number in (numbers[0] - 1, *numbers)}

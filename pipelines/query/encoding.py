@@ -35,11 +35,11 @@ class CsvEncoder:
     formulas: int = 0
 
     def header(self, rows: DataFrame) -> str:
-        """Encode the column names."""
+        """Return the CSV header line with the column names."""
         return self.line(rows.columns, [False] * len(rows.columns))
 
     def lines(self, rows: DataFrame) -> Iterator[str]:
-        """Yield one record per row."""
+        """Yield each row as a CSV record."""
         are_numbers = [isinstance(field.dataType, T.NumericType) for field in rows.schema]
         texts = rows.select(*map(_as_text, rows.schema))
         return (self.line(row, are_numbers) for row in texts.toLocalIterator(prefetchPartitions=True))

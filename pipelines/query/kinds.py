@@ -105,7 +105,7 @@ class QueryRequest:
 
     @property
     def row_limit(self) -> int | None:
-        """The maximum number of result rows: `--limit` or, for a key lookup without it, `--max`."""
+        """The maximum number of result rows, from `--limit`. A `by-key` query falls back to `--max`."""
         return self.max if self.limit is None and self.kind == QueryKind.by_key else self.limit
 
     def answer(self, snapshot: Snapshot) -> LookupResult:

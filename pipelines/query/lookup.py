@@ -36,7 +36,8 @@ _GRPC_ID = re.compile(r"[0-9A-F]{34}")
 def message_by_id(snapshot: Snapshot, message_id: str) -> LookupResult:
     """Find a message by the id that the store assigned or, failing that, by the id that its producer generated.
 
-    The two look alike, and consumers see the unique key as the id if there is one (docs/rocketmq/store.md 2).
+    Both are accepted because they look alike, and because consumers see the producer's id (the unique key) as the message
+    id if there is one (docs/rocketmq/store.md 2).
     """
     text = message_id.strip().upper()
     if _GRPC_ID.fullmatch(text):
@@ -89,7 +90,7 @@ def read_keys(spark: SparkSession, path: str) -> DataFrame:
 def messages_by_keys(
     snapshot: Snapshot, topic: str, keys: DataFrame, begin: int | None = None, end: int | None = None
 ) -> LookupResult:
-    """Run `messages_by_key` for many keys. Adds the column `key` and sorts by it, then newest first."""
+    """Find a topic's messages by many keys at once. Sorted by the matched key (column `key`), then newest first."""
     expect_topic(snapshot, topic)
     words = F.array_distinct(F.concat(F.array("unique_key"), "keys"))
     found = _between(rows_with_keys(snapshot, keys, topic, words), begin, end)
@@ -97,7 +98,7 @@ def messages_by_keys(
 
 
 def messages_by_unique_keys(snapshot: Snapshot, keys: DataFrame, topic: str | None = None) -> LookupResult:
-    """Run `messages_by_unique_key` for many keys. Adds the column `key` and sorts by it, then newest first."""
+    """Find messages by many producer-generated ids at once. Sorted by the matched id (column `key`), then newest first."""
     if topic is not None:
         expect_topic(snapshot, topic)
     found = rows_with_keys(snapshot, keys, topic, F.array("unique_key"))
@@ -145,8 +146,8 @@ def rows_with_keys(snapshot: Snapshot, keys: DataFrame, topic: str | None, words
     Reads the log once and the index at most three times, regardless of the number of keys.
 
     Args:
-        keys: Distinct values in the column `key`.
-        words: An array of the keys that a `messages` row matches.
+        keys: The keys to look up, without duplicates, in the column `key`.
+        words: An expression over a `messages` row that gives the array of keys under which that message can be found.
     """
     followed = coverage_if_behind(snapshot, MESSAGE_INDEX)
     entries = followed_rows(snapshot, MESSAGE_INDEX).join(keys, "key")

@@ -38,7 +38,7 @@ def messages_from_time(
     boundary: Boundary = "lower",
     limit: int | None = None,
 ) -> LookupResult:
-    """Find the queue offset for a time, and read `limit` messages from there plus one that shows whether more exist."""
+    """Read a queue's messages from the offset for `timestamp`. Reads `limit` + 1, so that truncation can be detected."""
     queue = read_queue(snapshot, topic, queue_id)
     offset = offset_by_time(snapshot, queue, timestamp, boundary)
     end = queue.max_offset if limit is None else min(offset + limit + 1, queue.max_offset)
@@ -80,7 +80,7 @@ class QueueFiles:
 def queue_files(queue: QueueState, entries_per_file: int) -> QueueFiles:
     """Compute how a broker would split a queue's offsets into fixed-size files. The queue must have had a message.
 
-    >>> files = queue_files(Queue("t", 0, 5, 9, 0, True), 4)
+    >>> files = queue_files(QueueState("t", 0, 5, 9, 0, True), 4)
     >>> files[0], files[-1]
     (QueueFileRange(first_offset=4, end_offset=8), QueueFileRange(first_offset=8, end_offset=9))
     """
@@ -119,7 +119,7 @@ def choose_file(
 
 @dataclass(frozen=True)
 class QueueFileEntries:
-    """The log offsets and store times of one consume queue file, from queue offset `low`, for the binary search.
+    """The physical offset and store time of each message in one consume queue file, starting at queue offset `low`.
 
     A missing entry has physical offset 0 and UNKNOWN_TIME.
     """

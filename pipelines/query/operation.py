@@ -34,15 +34,16 @@ class QueryResult(OperationResult):
         rows: The matching rows, in display order. Messages have the columns of the `messages` view.
         found: The number of rows.
         complete: False if the limit truncated the rows, or a queue was read while dispatch is behind.
-        awaiting_dispatch: Undispatched messages that the answer does not reflect, if any.
-        offset: For by-time, the queue offset of the time.
-        pull_status: For pull, the status that a broker would return.
-        next_offset: For pull, the offset of the next fetch.
-        response_code: For pull, RocketMQ's response code if the topic is not readable.
+        awaiting_dispatch: The number of stored messages that the answer omits because they are not in their queues yet.
+        offset: For a `by-time` query, the queue offset of the first message at or after the requested time, or of the
+            last one at or before it, depending on `boundary`.
+        pull_status: For a `pull` query, the status that a RocketMQ broker would return, such as OFFSET_TOO_SMALL.
+        next_offset: For a `pull` query, the queue offset at which the next fetch should start.
+        response_code: For a `pull` query, RocketMQ's response code if the topic is not readable.
         remark: Why messages are missing or not readable.
-        elected: For election, the id of the winning replica, if any.
-        elected_uri: For election, its URI.
-        brokers: In a cluster, `offset` and `remark` by broker name.
+        elected: For an `election` query, the id of the replica that would become the master, if any.
+        elected_uri: The URI of that replica.
+        brokers: For a query over a cluster, each broker's own `offset` and `remark`, by broker name.
     """
 
     kind: QueryKind = field(metadata=PYTHON_ONLY)
@@ -60,7 +61,7 @@ class QueryResult(OperationResult):
     brokers: Mapping[str, Mapping[str, Any]] | None = field(default=None, metadata=OMIT_IF_NONE)
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the fields that the CLI prints as JSON. An election query includes the winner's keys even if null."""
+        """Return the fields that the CLI prints as JSON. `election` includes `elected` and `elected_uri` even if null."""
         winner = {"elected": self.elected, "elected_uri": self.elected_uri}
         return super().as_dict() | (winner if self.kind == QueryKind.election else {})
 
@@ -93,7 +94,7 @@ def query(
     Args:
         kind: `by-id`, `by-key`, `by-unique-key`, `by-offset`, `by-time`, `pull`, `topic-status`,
             `consumer-progress`, `consumer-status`, `trace` or `election`.
-        key: A message id, a unique key or one word of KEYS.
+        key: A message id, a producer-generated unique key, or one of a message's keys.
         topic: The topic to search.
         queue_id: The queue within the topic.
         offset: A queue offset or, for by-offset without a topic, a physical offset.

@@ -65,7 +65,10 @@ def pull(snapshot: Snapshot, topic: str, queue_id: int, offset: int, max_message
 class _EntryCounts:
     """Summary of a fetch, from which its status is derived.
 
-    `found` counts the queue entries, `kept` those whose message has not expired, and `last` is the highest queue offset.
+    Attributes:
+        last: The highest queue offset that was read, if any.
+        found: The number of queue entries that were read.
+        kept: The number of those entries whose message has not expired.
     """
 
     last: int | None
@@ -88,7 +91,7 @@ def _fetch(snapshot: Snapshot, entries: DataFrame, log_start: int) -> tuple[_Ent
 def status_outside(queue: QueueState, offset: int) -> tuple[str, int] | None:
     """Return RocketMQ's status and the offset to try next for a fetch outside the queue, or None if it is inside.
 
-    >>> queue = Queue("t", 0, min_offset=10, max_offset=20, log_start=0, is_up_to_date=True)
+    >>> queue = QueueState("t", 0, min_offset=10, max_offset=20, log_start=0, is_up_to_date=True)
     >>> [status_outside(queue, offset) for offset in (9, 10, 20, 21)]
     [('OFFSET_TOO_SMALL', 10), None, ('OFFSET_OVERFLOW_ONE', 20), ('OFFSET_OVERFLOW_BADLY', 20)]
     """

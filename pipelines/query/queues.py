@@ -83,9 +83,9 @@ def read_queues(snapshot: Snapshot, queues: Collection[tuple[str, int]]) -> dict
 
 
 def coverage_if_behind(snapshot: Snapshot, derived: Table) -> int | None:
-    """Check whether an index table lags the commit log.
+    """Return how far the index table `derived` has been built if it lags the commit log, or None if it is up to date.
 
-    Returns the `append_seq` of the last log commit that it includes, or None if it is up to date.
+    The position is the sequence number (`append_seq`) of the last log commit that the table includes.
     """
     followed = covered(snapshot, derived)
     return followed if followed < snapshot.number(COMMITLOG) else None

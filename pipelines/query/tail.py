@@ -50,7 +50,9 @@ def tail(context: JobContext, topic: str, *, count: int = 10, from_offset: int |
         BadInput: If the topic does not exist.
     """
     if not 0 <= count <= MAX_COUNT:
-        raise BadInput(f"the message count is {count}; expected 0 to {MAX_COUNT:,}", code="INVALID_OPTION")
+        raise BadInput(
+            f"the requested message count is {count}; expected 0 to {MAX_COUNT:,}", code="INVALID_OPTION"
+        )
     snapshot = context.store.snapshot()
     head = head_as_found(snapshot)
     expect_topic(snapshot, topic, head)

@@ -70,7 +70,7 @@ def required_packages(with_reports: bool, search_path: list[str]) -> dict[str, D
         package = next(iter(distributions(name=name, path=search_path)), None)
         if package is None or package.read_text("RECORD") is None:
             raise BadInput(
-                f"Cannot bundle {name}: it is not installed, or has no list of its files. Install it with pip.",
+                f"Cannot bundle {name}: it is not installed, or its metadata does not list its files. Install it with pip.",
                 code="PACKAGE_NOT_FOUND",
             )
         packages[name] = package

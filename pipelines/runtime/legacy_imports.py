@@ -7,10 +7,10 @@ _MODULES = frozenset(f"pipelines.{name}" for name in ("consume", "errors", "filt
 
 
 def compile_stored_source(source: str, file_name: str) -> CodeType:
-    """Compile a module so that `pipelines.consume` and the other former public modules refer to commitlake's.
+    """Compile an uploaded filter class, rewriting version 0.1 imports such as `pipelines.consume` to their current names.
 
-    The installed aliases are not enough, because a project's own `pipelines` package hides them. Rewriting the statements
-    also covers imports inside methods, which run on executors.
+    commitlake also installs aliases under the old names, but a user's own `pipelines` package would hide them. Rewriting
+    covers imports inside methods too, which run on executors.
     """
     tree = _ImportRewriter().visit(ast.parse(source, file_name))
     return compile(ast.fix_missing_locations(tree), file_name, "exec")

@@ -55,7 +55,7 @@ def read_maven_settings() -> MavenSettings:
 
 
 def central_url() -> str:
-    """Return the default repository of Spark's Ivy or, in a build environment without Spark, of Maven."""
+    """Read Maven Central's URL from Spark's Ivy jar or, if Spark is not installed, from Maven's own jars."""
     pyspark, mvn = find_spec("pyspark"), shutil.which("mvn")
     homes = [*(pyspark.submodule_search_locations or () if pyspark else ()), os.environ.get("SPARK_HOME")]
     sources = [
@@ -77,7 +77,7 @@ def central_url() -> str:
 
 
 def _merged_files() -> Element:
-    """Concatenate the user's and the global settings. Lookups take the first match, so the user's win."""
+    """Concatenate the user's and the global settings.xml. The user's entries come first, so they take precedence."""
     installation = os.environ.get("MAVEN_HOME") or os.environ.get("M2_HOME")
     merged = Element("settings")
     for directory in (
@@ -97,7 +97,7 @@ def _merged_files() -> Element:
 
 
 def _central_mirror(settings: Element) -> Element | None:
-    """Select a mirror as Maven does: an exact `central` first, then the first matching pattern."""
+    """Select the mirror of Maven Central as Maven does: one whose `mirrorOf` is `central`, else the first that matches."""
     mirrors = settings.findall("{*}mirrors/{*}mirror")
     for mirror in sorted(mirrors, key=lambda mirror: _text(mirror, "mirrorOf") != "central"):
         patterns = {pattern.strip() for pattern in _text(mirror, "mirrorOf").split(",")}

@@ -99,7 +99,11 @@ def _message_at(snapshot: Snapshot, physical_offset: int) -> Row | None:
 
 
 def _records(snapshot: Snapshot, origins: list[int], original: Row) -> list[Row]:
-    """Collect the log records at the offsets `origins`, those derived from them, and any request to cancel `original`."""
+    """Collect the newest log records of one message's history, at most MAX_EVENTS + 1.
+
+    These are the records at the physical offsets `origins`, the deliveries and retries derived from them, and any request
+    to cancel the timed message `original`.
+    """
     offset, properties = F.col("physical_offset"), F.col("properties")
     is_related = offset.isin(origins) | F.col("origin_offset").isin(origins) | _cancels(original)
     records = (

@@ -65,7 +65,7 @@ def _by_store_id(snapshot: Snapshot, request: SearchRequest, message_id: str) ->
 
 
 def _index_entries(snapshot: Snapshot, keys: list[str], topic: str | None) -> DataFrame:
-    """Return one row per message with one of the keys, from the key index and the appends that it does not cover yet."""
+    """Return topic, store time and physical offset of each message that has one of the keys, even if not indexed yet."""
     entries = followed_rows(snapshot, MESSAGE_INDEX)
     if topic is not None:  # the index is sorted by this hash
         entries = entries.where(F.col("key_hash").isin([key_hash(topic, key) for key in keys]))

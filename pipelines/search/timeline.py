@@ -87,7 +87,10 @@ def _record_event(record: Row, previous: Row | None) -> TimelineEvent:
 
 
 def _infer_kind(record: Row, previous: Row | None) -> str:
-    """Classify a record without a `purpose`: a producer's original, or any record imported from a RocketMQ broker."""
+    """Infer which event a log record represents, such as `put`, `retry` or `deliver`, mainly from its topic.
+
+    Needed if the record's `purpose` column is not set: in producers' originals, and in records imported from RocketMQ.
+    """
     if record.topic == TIMER_TOPIC and record.cancels:
         return "cancel"
     if record.topic in _DELAY_TOPICS:

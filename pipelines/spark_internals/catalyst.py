@@ -228,7 +228,7 @@ class _ExpressionBuilder:
         call: InvokeFlags = PURE,
         arguments: Any = None,
     ) -> Any:
-        """Build an instance method call."""
+        """Build a Catalyst Invoke expression that calls the method `name` on the JVM object `owner`."""
         given = self.no_arguments if arguments is None else arguments
         return self._invoke(owner, name, returns, given, self.no_arguments, *call)
 
@@ -271,7 +271,7 @@ class _ExpressionBuilder:
         return self._to_seq(self._list_of(*expressions))
 
     def call(self, owner: Any, method: str, returns: Any, *arguments: Any) -> Any:
-        """Build a static method call."""
+        """Build a Catalyst StaticInvoke expression that calls a static method of the JVM class `owner`."""
         given = self.arguments(*arguments)
         return self._static_invoke(owner, returns, method, given, self.no_arguments, *PURE, self._no_scalar)
 

@@ -38,7 +38,7 @@ class DeltaCommit:
 
     @property
     def id(self) -> str:
-        """Delta's txnId, or "" if the writer set none."""
+        """The commit's unique id (`txnId` in its commitInfo), or "" if the writer set none."""
         return str(self._commit_info.get("txnId") or "")
 
     @property

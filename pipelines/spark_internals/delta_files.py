@@ -106,7 +106,7 @@ class TableFiles:
 
     @cached_property
     def checkpoint(self) -> int:
-        """The version of the latest intact checkpoint, or -1."""
+        """The version of the latest intact checkpoint, or -1 if there is none."""
         return max((version for version, is_whole in self._checkpoints() if is_whole), default=-1)
 
     @property
@@ -263,7 +263,10 @@ class TableFiles:
         log_store.create([json.dumps(action, ensure_ascii=False) for action in actions])
 
     def set_aside(self, name: str, directory: str) -> None:
-        """Quarantine a Delta log file in `directory` if it exists. `_last_checkpoint` moves with a checkpoint."""
+        """Move a `_delta_log` file, if it exists, to the quarantine `directory`.
+
+        Moving a checkpoint also moves `_last_checkpoint`, which may point to it.
+        """
         if _CHECKPOINT.fullmatch(name):
             self.set_aside(_HINT, directory)
         source = f"{self.path}/_delta_log/{name}"
@@ -291,7 +294,7 @@ class TableFiles:
         return damaged
 
     def _info(self, version: int, checksum: Mapping[str, Any]) -> dict[str, Any]:
-        """Build a substitute for a lost commitInfo."""
+        """Build the `commitInfo` action for a lost Delta commit that is being reconstructed from its checksum file."""
         return {
             "timestamp": int(time.time() * 1000),
             "operation": "WRITE",

@@ -68,7 +68,7 @@ class DeltaTable:
         return DeltaSnapshot(self, self.delta_log.update(False, called_ms, self.java.scala.Option.empty()))
 
     def newest(self) -> "DeltaSnapshot":
-        """Return the latest snapshot, reusing Delta's cached one if it is current. Not for coordinated commits."""
+        """Return the latest snapshot, from Delta's cache if that is current. Delta's coordinated commits are unsupported."""
         if self._as_of_ms is not None:
             return self._snapshot_at(self._as_of_ms)
         if scheme_of(self.path) in S3_SCHEMES:  # one LIST request, instead of four for the checks below
@@ -88,7 +88,7 @@ class DeltaTable:
 
     @property
     def commits_are_files(self) -> bool:
-        """Whether the table's LogStore creates the commit file before it reports success. DynamoDB's may do so later."""
+        """Whether a commit's log file always exists once the commit succeeds. The DynamoDB LogStore may write it later."""
         scheme = self.path.partition("/")[0]
         if scheme not in _log_stores:
             _log_stores[scheme] = log_store_class(self.delta_log.store(), self._log_directory[0])
@@ -148,17 +148,17 @@ class DeltaTable:
             yield commit.info
 
     def has_lost_commit(self, version: int) -> bool:
-        """Return whether the commit after `version` is missing although its checksum file, written later, exists."""
+        """Return whether commit `version + 1` was lost: its log file is missing, but its `.crc` file exists."""
         return self._has_file(f"{version + 1:020d}.crc") and not self._has_file(commit_file(version + 1))
 
     def complete(self, version: int) -> None:
-        """List the log, which makes an external LogStore write the commit files that a crashed writer left pending."""
+        """Make an external LogStore, such as DynamoDB's, finish a crashed writer's commits. Listing the log does that."""
         self.delta_log.store().listFrom(
             self._file(commit_file(version + 1)), self.delta_log.newDeltaHadoopConf()
         )
 
     def commit_numbered(self, app_id: str, number: int, version: int) -> CommitInfo | None:
-        """Find the commit that set `app_id` to txnVersion `number`, searching back from `version`. None if cleaned up."""
+        """Find the commit, at or before `version`, that set `app_id`'s txnVersion to `number`. None if it has expired."""
         while (commit := self._commit(version)) is not None:
             if commit.number(app_id) == number:
                 return commit.info
@@ -166,7 +166,7 @@ class DeltaTable:
         return None
 
     def added_rows(self, version: int, column: str | None = None) -> AddedRows | None:
-        """Return a commit's row count and a column's range, or None if its file or statistics are missing."""
+        """Return how many rows a commit added and their range of `column`. None without its log file or statistics."""
         commit = self._commit(version)
         return None if commit is None else commit.added_rows(column)
 
@@ -193,7 +193,7 @@ class DeltaTable:
             opened.close()
 
     def log_files(self, snapshot: "DeltaSnapshot", since: int) -> list[tuple[str, int]]:
-        """Return name and size in bytes of a snapshot's checkpoint, later commits and checksum file.
+        """List the `_delta_log` files of a snapshot as (name, size in bytes): checkpoint, later commits and `.crc` file.
 
         Earlier commits back to version `since` are included if they still exist.
         """
@@ -234,7 +234,7 @@ class DeltaSnapshot:
 
     @property
     def identity(self) -> tuple[str, int, int]:
-        """Uniquely identifies this version, even if the directory is deleted and recreated."""
+        """A key for this table version that stays unique even if the table is deleted and recreated at the same path."""
         return (self.table_id, self.version, self.last_commit_written_ms) if self.exists else ("", -1, 0)
 
     def checkpoint(self) -> tuple[int, list[tuple[str, int]]]:
@@ -252,9 +252,9 @@ class DeltaSnapshot:
         return int(self._snapshot.logSegment().lastCommitFileModificationTimestamp())
 
     def read(self, spark: SparkSession, pinned: bool = True) -> DataFrame:
-        """Return the rows of this version or, if not `pinned`, of the latest version whenever a query runs.
+        """Return this version's rows. With `pinned=False`, each query reads the table's latest version instead.
 
-        DataFrameReader would list the whole log for `versionAsOf`, and Delta drops its STRICT_READ options.
+        Bypasses DataFrameReader, which lists the whole Delta log for `versionAsOf` and loses the STRICT_READ options.
         """
         java, session = jvm(spark), java_session(spark)
         no_filters, no_catalog = java.PythonUtils.toSeq(java.java.util.List.of()), java.scala.Option.empty()
@@ -272,7 +272,7 @@ class DeltaSnapshot:
         return DataFrame(session.baseRelationToDataFrame(relation), spark)
 
     def files(self, spark: SparkSession) -> DataFrame:
-        """Return `path`, `partitionValues`, `size` and `stats` (JSON) per file, from `listed_files` if possible."""
+        """Return a DataFrame with one row per data file: `path`, `partitionValues`, `size` and `stats` (JSON)."""
         listed = self.listed_files()
         if listed is None:
             return DataFrame(self._snapshot.allFiles().toDF(), spark).select(*FILE_COLUMNS.names)
@@ -296,7 +296,7 @@ class DeltaSnapshot:
         return None if files is None else directly_readable(files)
 
     def all_files(self, spark: SparkSession) -> list[ListedFile]:
-        """Return all files, running a query if necessary. Collects a few hundred bytes per file."""
+        """List this version's data files on the driver (a few hundred bytes each), with a Spark query if necessary."""
         listed = self.listed_files()
         if listed is not None:
             return listed
@@ -316,7 +316,7 @@ class DeltaSnapshot:
 
     @property
     def is_empty(self) -> bool:
-        """Whether metadata alone shows that there are no files. False if the checksum file is missing."""
+        """Whether the table is known to have no data files, without a query. False if the `.crc` file is missing."""
         checksum = self._checksum_file
         return not self.exists or (checksum is not None and checksum.numFiles() == 0)
 
@@ -421,7 +421,7 @@ class DeltaSnapshot:
 
     @cached_property
     def _known_numbers(self) -> dict[str, int] | None:
-        """The txnVersion of each txnAppId, from the `.crc` file. None if it omits them, as it does beyond 100 ids."""
+        """The latest txnVersion of each txnAppId, from the `.crc` file. None if not listed there, as with over 100 ids."""
         numbered = self._in_checksum_file("setTransactions")
         return None if numbered is None else {each["appId"]: each["version"] for each in numbered}
 

@@ -19,7 +19,7 @@ FILE_LOG_STORES = BUILT_IN_LOG_STORES | {CONDITIONAL_LOG_STORE}
 
 
 class SessionLogStore:
-    """The session's LogStore for one file. Works without opening a table, so also for a damaged or missing one."""
+    """Accesses one file through the session's Delta LogStore. It opens no table, so the table may be damaged or missing."""
 
     def __init__(self, spark: SparkSession, path: str) -> None:
         self._java = jvm(spark)
@@ -41,12 +41,15 @@ class SessionLogStore:
         return bool(_implementation(self._store, self._path).hasClientSupport(self._path, self._conf))
 
     def is_atomic(self) -> bool:
-        """Use the file to probe whether the server enforces conditional writes. Only for CONDITIONAL_LOG_STORE."""
+        """Test, by writing this file, whether the S3 server enforces conditional writes. Requires CONDITIONAL_LOG_STORE."""
         return bool(_implementation(self._store, self._path).isAtomic(self._path, self._conf))
 
 
 def select_conditional_log_store(spark: SparkSession, scheme: str) -> None:
-    """Use CONDITIONAL_LOG_STORE for a scheme, unless the user chose a LogStore other than Delta's single-driver one."""
+    """Make Delta commit with conditional writes (CONDITIONAL_LOG_STORE) for a URI scheme, such as s3a.
+
+    A LogStore that the user configured is kept, unless it is Delta's S3SingleDriverLogStore.
+    """
     java = jvm(spark)
     # Delta reads these settings from the application's SparkConf, with or without the `spark.` prefix.
     conf = java.org.apache.spark.SparkEnv.get().conf()

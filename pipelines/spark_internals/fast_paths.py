@@ -12,7 +12,7 @@ _cli_owns_process = False
 
 
 def claim_process() -> None:
-    """Record that the CLI started this process's Spark session."""
+    """Record that the CLI started this process's Spark session, which permits patching py4j and Delta for speed."""
     global _cli_owns_process
     _cli_owns_process = True
 

@@ -18,7 +18,7 @@ from pyspark.sql.types import NumpyArrayConverter, NumpyScalarConverter
 
 
 def is_running() -> bool:
-    """Return whether this process has a SparkContext. The public APIs either create one or are thread-local."""
+    """Return whether this process has a SparkContext. PySpark's public APIs would create one or see only this thread."""
     return SparkContext._active_spark_context is not None
 
 

@@ -20,7 +20,7 @@ class LostRows:
 
 
 def loses_rows(actions: Sequence[Mapping[str, Any]], column: str) -> bool:
-    """Return whether Delta actions delete data, by lowering a partition's row count or its maximum of `column`.
+    """Return whether a list of Delta actions lowers any partition's row count or its maximum value of `column`.
 
     A removed file without statistics counts as a loss. Removing and adding the same file cancel out.
     """

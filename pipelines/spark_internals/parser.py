@@ -147,7 +147,10 @@ def _expect_known(node: Any) -> str:
 
 
 def _is_expression(node: Any, name: str) -> bool:
-    """Return whether a node is a Catalyst expression. Parsed ones have no side effects: functions are still only names."""
+    """Return whether a parsed SQL node is a Catalyst expression rather than a query plan.
+
+    Such a node has no side effects itself: function calls are still unresolved names, which are checked separately.
+    """
     return name.startswith(_EXPRESSIONS) and not is_java(node, _LOGICAL_PLAN)
 
 

@@ -109,7 +109,7 @@ def _expect_covered(java: Any, written: Any, replaced: ReplacementScope) -> None
     ]
     if outside:
         raise StoreError(
-            f"An overwrite of {replaced.where} contained rows of partition {outside[0]}. Nothing was committed. "
-            "Please report this bug with the output of --debug.",
+            f"An overwrite limited to {replaced.where} contained rows of partition {outside[0]}, outside that limit. "
+            "Nothing was committed. Please report this bug with the output of --debug.",
             code="INTERNAL_ERROR",
         )

@@ -87,7 +87,7 @@ def forget_state(java: Any, snapshot: Any) -> None:
 
 
 def has_known_layout(java: Any) -> bool:
-    """Return whether it is safe to set Delta's private fields: the optimization is on and the jar is the tested one."""
+    """Return whether Delta's private Snapshot fields may be set: fast paths are enabled and its jar is the tested build."""
     return fast_paths_enabled() and _delta_jar_sha256(java) == _DELTA_JAR_SHA256
 
 

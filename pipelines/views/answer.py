@@ -1,4 +1,4 @@
-"""The unevaluated result of a lookup."""
+"""The result type of message and queue lookups: a lazy DataFrame with its metadata."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -21,7 +21,7 @@ _MAY_BE_COMPRESSED = f"sys_flag < 0 OR sys_flag >= 64 OR sys_flag IN {tuple(rang
 
 @runtime_checkable
 class LogMetadata(Protocol):
-    """The methods of a store snapshot that views use to plan decompression."""
+    """The methods of a store snapshot that views use to decide whether message bodies need decompressing."""
 
     def read(self, table: Table) -> DataFrame: ...
 
@@ -35,9 +35,9 @@ class LogMetadata(Protocol):
 
 
 def may_be_compressed(snapshot: LogMetadata) -> bool:
-    """Return False if the log is known to have no compressed message.
+    """Return whether the commit log may contain a message with a compressed body.
 
-    A log of many files is not searched: that could cost more than the fixed overhead of decompression.
+    A log with many files is assumed to, because checking could cost more than running the decompression UDF.
     """
     if snapshot.listed_files(COMMITLOG) is None:
         return True
@@ -54,9 +54,10 @@ def may_be_compressed(snapshot: LogMetadata) -> bool:
 
 
 def without_decompression(messages: DataFrame) -> DataFrame:
-    """Add `payload` to messages that are all uncompressed. Reading it or `body_text` fails for a compressed one.
+    """Copy `body` to `payload`, for a log that had no compressed message when the DataFrame was created.
 
-    A DataFrame over a live table also sees messages that are appended after it was planned.
+    A DataFrame over a live table also sees later messages. If one of those is compressed, reading its `payload` or
+    `body_text` fails with an error that tells the user to get the view again.
     """
     error = F.raise_error(
         "the store received its first compressed message after this DataFrame was created; "

@@ -131,7 +131,8 @@ def expect_predicate(spark: SparkSession, option: str, predicate: str) -> None:
             ) from more
     if reads.relations:
         raise BadInput(
-            f"{option} takes a condition on columns; this reads {', '.join(sorted(reads.relations))} too",
+            f"{option} takes a condition on columns; this reads {', '.join(sorted(reads.relations))} too. "
+            "Remove the subquery",
             code="INVALID_SQL",
         )
 

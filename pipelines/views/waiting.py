@@ -34,9 +34,10 @@ RETURNED_COLUMNS = (
 
 
 def is_returned_sql(real_topic: str, unique_key: str, physical_offset: str, due_ms: str) -> str:
-    """Return a SQL join condition that detects whether a broker delivered a delayed message before it was imported.
+    """Return a SQL join condition that matches an imported delayed message to the record of its delivery.
 
-    The arguments are the delayed message's columns. The other side of the join must select RETURNED_COLUMNS.
+    A match means that the RocketMQ broker delivered the message before the import. The arguments name the delayed
+    message's columns. The other side of the join must select RETURNED_COLUMNS.
     """
     return (
         f"back_topic = {real_topic} AND back_key = {unique_key} "

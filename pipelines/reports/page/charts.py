@@ -74,7 +74,10 @@ def over_time(rows: Rows, value: str, label: str, bucket_ms: int) -> dict[str, A
 
 
 def by_name(rows: Rows, name: str, value: str, label: str, titles: Mapping[str, str]) -> dict[str, Any]:
-    """Build a horizontal bar chart of the first rows. `titles` maps tooltip columns to their labels."""
+    """Build a horizontal bar chart of the column `value` by the column `name`, for the first BARS_SHOWN rows.
+
+    `titles` maps each tooltip column to its label.
+    """
     values = [dict(row) for row in rows[:BARS_SHOWN]]
     return _spec(
         alt.Chart(alt.Data(values=values))
@@ -97,7 +100,10 @@ def by_name(rows: Rows, name: str, value: str, label: str, titles: Mapping[str, 
 def by_step(
     rows: Rows, step: str, steps: Sequence[str], value: str, label: str, colour: str | None = None
 ) -> dict[str, Any]:
-    """Build a bar chart with the categories `steps`, stacked by the column `colour`."""
+    """Build a chart with one bar per category in `steps`, which are the values of the column `step`.
+
+    The column `value` sets the bar's height, and the optional column `colour` splits it into stacked parts.
+    """
     encoding: dict[str, Any] = {
         "x": alt.X(
             f"{step}:N",

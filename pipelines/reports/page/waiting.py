@@ -55,7 +55,7 @@ def queries(now_ms: int) -> list[ReportQuery]:
 
 
 def _steps(steps: Sequence[tuple[str, str]], beyond: str) -> str:
-    """Return a CASE expression that yields the name of the first matching bucket."""
+    """Build a SQL CASE from (bucket name, condition) pairs. It yields the first matching name, or else `beyond`."""
     cases = " ".join(f"WHEN {condition} THEN '{name}'" for name, condition in steps)
     return f"CASE {cases} ELSE '{beyond}' END"
 
