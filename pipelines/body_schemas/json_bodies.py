@@ -1,6 +1,7 @@
 """Parse schemas of JSON bodies, and generate the SQL that decodes such bodies."""
 
 import json
+import re
 from collections.abc import Iterator
 
 from pyspark.sql import types as t
@@ -35,17 +36,23 @@ def parse_json_schema(text: str) -> tuple[t.DataType, bool]:
 
 def decode_json_sql(fields: t.StructType, body: str) -> str:
     """Return SQL that decodes the JSON bytes `body` into a struct: `fields` is set on success, and `error` on failure."""
-    required = list(_required_fields(fields, "parsed", ""))
-    missing = "".join(
-        f" WHEN {is_missing} THEN {text_literal(f'the required field {path} is missing')}"
-        for path, is_missing in required
-    )
+    text = f"try_validate_utf8(CAST({body} AS STRING))"
+    checks = [
+        (f"the required field {path} is missing", is_missing)
+        for path, is_missing in _required_fields(fields, "parsed", "")
+    ]
+    if commas := " OR ".join(_decimals_with_comma(fields, "unparsed")):
+        # from_json drops commas from quoted decimals, so it would read "12,50" as 1250.
+        unparsed = _from_json(text, _decimals_as_strings(fields))
+        has_comma = f"({text} RLIKE ',[0-9]' AND exists(array({unparsed}), unparsed -> {commas}))"
+        checks.append(("a DECIMAL field contains a comma, which is ambiguous", has_comma))
+    failed = "".join(f" WHEN {test} THEN {text_literal(reason)}" for reason, test in checks)
     error = (
         f"CASE WHEN parsed IS NULL THEN {_NOT_AN_OBJECT} "
-        f"WHEN parsed.{CORRUPT_RECORD} IS NOT NULL THEN {_mismatch_sql(fields)}{missing} END"
+        f"WHEN parsed.{CORRUPT_RECORD} IS NOT NULL THEN {_mismatch_sql(fields)}{failed} END"
     )
-    is_bad = " OR ".join([f"parsed.{CORRUPT_RECORD} IS NOT NULL", *(test for _, test in required)])
-    parsed = _from_json(f"try_validate_utf8(CAST({body} AS STRING))", fields)
+    is_bad = " OR ".join([f"parsed.{CORRUPT_RECORD} IS NOT NULL", *(test for _, test in checks)])
+    parsed = _from_json(text, fields)
     # The lambda binds the parsed value. Spark would otherwise repeat from_json for each reference in a filter.
     return f"transform(array({parsed}), parsed -> named_struct('fields', IF({is_bad}, NULL, parsed), 'error', {error}))[0]"
 
@@ -83,3 +90,23 @@ def _required_fields(data_type: t.DataType, value: str, prefix: str) -> Iterator
     elif isinstance(data_type, t.ArrayType):
         for path, is_missing in _required_fields(data_type.elementType, "item", prefix):
             yield path, f"exists({value}, item -> {is_missing})"
+
+
+def _decimals_as_strings(fields: t.StructType) -> t.StructType:
+    """Return the schema with STRING instead of DECIMAL, at any depth."""
+    retyped = re.sub(r'("(?:type|elementType|valueType)":)"decimal\(\d+,\d+\)"', r'\1"string"', fields.json())
+    return t.StructType.fromJson(json.loads(retyped))
+
+
+def _decimals_with_comma(data_type: t.DataType, value: str) -> Iterator[str]:
+    """Yield SQL that tests for a comma in each DECIMAL within the expression `value`, which holds them as strings."""
+    if isinstance(data_type, t.DecimalType):
+        yield f"contains({value}, ',')"
+    elif isinstance(data_type, t.StructType):
+        for field in data_type:
+            yield from _decimals_with_comma(field.dataType, f"{value}.{quoted_name(field.name)}")
+    elif isinstance(data_type, t.MapType):
+        yield from _decimals_with_comma(t.ArrayType(data_type.valueType), f"map_values({value})")
+    elif isinstance(data_type, t.ArrayType):
+        for has_comma in _decimals_with_comma(data_type.elementType, "item"):
+            yield f"exists({value}, item -> {has_comma})"

@@ -64,6 +64,17 @@ def test_json(spark):
     assert [error for error, part in zip(errors, bad.values(), strict=True) if part not in error] == []
 
 
+def test_decimal_comma_is_an_error(spark):
+    history = history_of(
+        spark, "json", "note STRING, amount DECIMAL(8, 2), fees MAP<STRING, ARRAY<DECIMAL(8, 2)>>"
+    )
+    good = [b'{"note":"1,5","amount":"12.50","fees":{"a":[1,2]}}', b'{"note":"1,5"}']
+    bad = [b'{"amount":"12,50"}', b'{"amount":"1,250.00"}', b'{"fees":{"a":["0,5"]}}']
+    full, sparse, *errors = decode(spark, history, good + bad)
+    assert (full, sparse) == (("1,5", Decimal("12.5"), {"a": [1, 2]}), ("1,5", None, None))
+    assert all("comma" in error for error in errors)
+
+
 @pytest.mark.parametrize("stored_ms", [150, 250])
 def test_avro_versions_decode_whenever_they_were_stored(spark, stored_ms):
     def lines(**fields):
