@@ -119,8 +119,7 @@ def put_messages(
         )
     if batch_id is None and not result.appended and result.already:
         run.info(
-            "Nothing new: this input was already put, and changed parsing or mapping options do not put it again. "
-            "To do that, pass a new --batch-id."
+            "Nothing new: this input was already put. Changed parsing or mapping options apply only to new input."
         )
     return result
 
