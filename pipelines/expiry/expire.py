@@ -23,6 +23,7 @@ from commitlake.pipelines.dispatch.runs import file_groups, joined_runs
 from commitlake.pipelines.expiry.losses import GroupLosses, describe_losses, group_losses
 from commitlake.pipelines.expiry.pending import count_pending, next_pending, plan_rolls
 from commitlake.pipelines.expiry.retention import HOUR_MS, ExpiryCandidates, expiring
+from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.log.copies import MAX_COPIES_PER_APPEND
 from commitlake.pipelines.log.ingestions import checkpoint_writes
 from commitlake.pipelines.store.commit_in_parts import commit_in_parts
@@ -34,6 +35,7 @@ from commitlake.pipelines.store.planned import expect_whole
 from commitlake.pipelines.store.progress import covered, followed_rows
 from commitlake.pipelines.store.role import is_mirror, is_slave
 from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.times import format_time
 from commitlake.schemas import (
     COMMITLOG,
     CONSUME_QUEUE,
@@ -100,7 +102,19 @@ def would_expire(context: JobContext, retention_hours: int | None) -> ExpiryOutc
         rolled = count_pending(snapshot, found.log_start, MAX_COPIES_PER_APPEND)
     if found is not None and found.kept_by is not None:
         context.info(found.kept_by)
+    if segments:
+        context.info(_describe_deletion(snapshot, max(segments)))
     return ExpiryOutcome(len(segments), rolled, _report_losses(context, snapshot, segments, dry_run=True))
+
+
+def _describe_deletion(snapshot: Snapshot, last_segment: int) -> str:
+    """State how many messages the segments up to `last_segment` hold, and when they were stored."""
+    rows = snapshot.read(COMMITLOG).where(F.col("segment") <= last_segment)
+    ((count, first_ms, last_ms),) = rows.agg(
+        F.count("*"), F.min("store_timestamp"), F.max("store_timestamp")
+    ).collect()
+    period = f", stored from {format_time(first_ms)} to {format_time(last_ms)}" if count else ""
+    return f"retention would delete {plural(count, 'message')}{period}"
 
 
 def _report_losses(

@@ -98,6 +98,8 @@ def maintain(
     # A run that changes anything adds a file to job_runs. That file alone must not give the next run work to do.
     if JOB_RUNS in tables and (compacted or freed or expired.segments or small_files(store, JOB_RUNS) > 2):
         compacted += compact_table(store, JOB_RUNS, dry_run)
+    if dry_run:
+        context.info("dry run: nothing was changed")
     context.wrote = context.wrote or (compacted + freed > 0 and not dry_run)
     return MaintainResult(expired.segments, expired.rolled, compacted, freed, expired.losses or None)
 

@@ -26,8 +26,13 @@ def test_dry_run_and_run_report_the_same_losses(life: Callable[..., Life]) -> No
     store.job("dispatch", FOUR)
     assert store.store.failures.count() == 3
 
-    for options in (["--dry-run"], []):
-        run = store.job("maintain", FOUR, *options)
+    before = len(store.rows())
+    dry_run, real_run = (
+        store.commitlake("maintain", "--store", store.store.uri, "--now", FOUR, *options)
+        for options in (["--dry-run"], [])
+    )
+    assert f"would delete {before - len(store.rows())} messages" in dry_run.stderr
+    for run in (dry_run, real_run):
         assert run.result["group_losses"] == {
             "failing": {"unread": 0, "retries": 1, "dead_letters": 2},
             "slow": {"unread": 3, "retries": 0, "dead_letters": 0},
