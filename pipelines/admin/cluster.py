@@ -119,6 +119,8 @@ def _naming_broker(broker: str, uri: str) -> Iterator[None]:
         yield
     except Exception as failure:  # each file system raises its own exceptions
         error = BadInput if isinstance(failure, BadInput) else StoreError
-        raise error(
-            f"cannot read broker {broker} at {uri}: {describe_failure(failure)}", code="BROKER_UNREACHABLE"
-        ) from failure
+        reason = describe_failure(failure)
+        if isinstance(failure, BadInput) and failure.code == "STORE_NOT_FOUND":
+            # The usual advice, to create the store, would hide a typo behind an empty broker.
+            reason = "there is no store there; check this broker's location in the cluster definition"
+        raise error(f"cannot read broker {broker} at {uri}: {reason}", code="BROKER_UNREACHABLE") from failure

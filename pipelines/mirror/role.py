@@ -2,7 +2,7 @@
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.role import settings_now
+from commitlake.pipelines.store.role import is_promoted_mirror, settings_now
 from commitlake.pipelines.store.small_tables import whole_table_write
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import STORE_SETTINGS
@@ -13,7 +13,7 @@ PROMOTED = ""
 
 def expect_not_promoted(snapshot: Snapshot) -> None:
     """Raise BadInput for a promoted mirror, so that an import that is still scheduled cannot undo the cutover."""
-    if settings_now(snapshot).given.get(MIRROR_OF) == PROMOTED:
+    if is_promoted_mirror(snapshot):
         raise BadInput(
             f"The store at {snapshot.store.uri} was promoted and no longer follows a broker. Stop the scheduled import. If "
             f"you want to follow the broker again and nothing has been appended since the promotion, run "

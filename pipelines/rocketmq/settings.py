@@ -258,7 +258,8 @@ class Settings:
         for name, text in given.items():
             if name not in KNOWN_NAMES:
                 nearest = nearest_name(name)
-                violations.append(f'setting "{name}" is not known; the nearest known name is {nearest}')
+                hint = f"; the nearest known name is {nearest}" if nearest else ""
+                violations.append(f'setting "{name}" is not known{hint}')
             if not _is_text(text):
                 violations.append(f"setting {name} is {text!r}; expected text in UTF-8")
                 continue
@@ -372,12 +373,16 @@ def _default_store_host(values: Mapping[str, Any]) -> str:
         ) from None
 
 
-def nearest_name(name: str) -> str:
-    """Return the known setting with the most similar name, ignoring case.
+def nearest_name(name: str) -> str | None:
+    """Return the known setting with the most similar name, ignoring case, or None if none is similar.
 
     >>> nearest_name("maxmesagesize")
     'maxMessageSize'
+    >>> nearest_name("abortFile")
     """
     by_lower_case = {known.lower(): known for known in sorted(KNOWN_NAMES)}
-    nearest = by_lower_case[difflib.get_close_matches(name.lower(), by_lower_case, n=1, cutoff=0)[0]]
+    similar = difflib.get_close_matches(name.lower(), by_lower_case, n=1, cutoff=0.75)
+    if not similar:
+        return None
+    nearest = by_lower_case[similar[0]]
     return OLD_SPELLINGS.get(nearest, nearest)

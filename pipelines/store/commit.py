@@ -31,7 +31,7 @@ from commitlake.pipelines.store.head import head_as_found
 from commitlake.pipelines.store.lock import under_lock
 from commitlake.pipelines.store.plan import Plan, Write
 from commitlake.pipelines.store.planned import expect_as_planned, expect_no_rows_lost_by, with_plan
-from commitlake.pipelines.store.role import expect_role, is_local_append
+from commitlake.pipelines.store.role import expect_role, is_local_append, is_promoted_mirror
 from commitlake.pipelines.store.snapshot import ALL_GROUPS, Snapshot, app_id
 from commitlake.pipelines.store.store import Store
 from commitlake.pipelines.store.tables import create_missing
@@ -99,7 +99,7 @@ def commit(store: Store, planner: Callable[[Snapshot], Plan], attempts: int = AT
             ends_import = is_local_append(committed.plan) and _is_unmodified_import(snapshot)
             for writes in committed.plan.stages:
                 _write(store, writes, committed)
-            if ends_import:
+            if ends_import and not is_promoted_mirror(snapshot):
                 log.warning(
                     "This is the first local append to an imported store, so import_store can no longer add the broker's "
                     "newer messages. To keep following a live broker, import into a new store with --follow."

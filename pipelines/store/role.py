@@ -67,6 +67,11 @@ def is_mirror(snapshot: Snapshot) -> bool:
     return bool(settings_now(snapshot)["mirrorOf"])
 
 
+def is_promoted_mirror(snapshot: Snapshot) -> bool:
+    """Return whether the store followed a live broker until `promote` set `mirrorOf` to the empty string."""
+    return settings_now(snapshot).given.get("mirrorOf") == ""
+
+
 def master_of(snapshot: Snapshot) -> str | None:
     """Return the URI of a slave's master, or None if the store is a master or has not replicated yet."""
     return settings_now(snapshot)["haMasterAddress"] or None if is_slave(snapshot) else None

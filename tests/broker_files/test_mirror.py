@@ -55,7 +55,9 @@ def write_config(broker: Path, offsets: dict[str, dict[int, int]]) -> None:
 
 
 @pytest.mark.slow
-def test_mirror_rejects_appends_until_promoted(commitlake: Commitlake, store: Store, tmp_path: Path) -> None:
+def test_mirror_rejects_appends_until_promoted(
+    commitlake: Commitlake, store: Store, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     broker = LivingBroker(tmp_path / "broker")
     follow = ("--from", broker.root, "--follow")
     put = ("--input", write_jsonl(tmp_path / "rows.jsonl", [{"topic": "orders", "body": "local"}]))
@@ -70,7 +72,10 @@ def test_mirror_rejects_appends_until_promoted(commitlake: Commitlake, store: St
     assert store.consume_queue.count() == 3
     assert commitlake("import_store", "--store", store.uri, *follow).result["error_code"] == "MIRROR_PROMOTED"
     assert succeed("deliver", store, "--now", STORED + 60_000).result["delivered"] == 0
-    assert succeed("put_messages", store, *put).result["appended"] == 1
+    caplog.clear()
+    first_put = succeed("put_messages", store, *put)
+    assert first_put.result["appended"] == 1
+    assert "--follow" not in first_put.stderr + caplog.text
 
 
 @pytest.mark.slow

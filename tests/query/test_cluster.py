@@ -91,6 +91,7 @@ def test_missing_store_is_an_error(store, tmp_path):
     file.write_text(f'[brokers]\na = "{store.uri}"\nb = "missing"')
     run, rows = run_on(file, "sql", "SELECT * FROM topics")
     assert (run.exit_status, run.result["error_code"], rows) == (2, "BROKER_UNREACHABLE", [])
+    assert "create_store" not in run.stderr
     with pytest.raises(StoreError, match="broker b"):
         StoreCluster(store.spark, file).commitlog.count()
 
