@@ -15,7 +15,7 @@ SECONDS_BETWEEN_TRIES = 0.5
 
 @contextmanager
 def time_limit(spark: SparkSession, seconds: float | None) -> Iterator[None]:
-    """Cancel the Spark jobs that this thread starts in the block after `seconds`. None disables the limit.
+    """If the block runs longer than `seconds`, cancel the Spark jobs it starts on this thread. None disables the limit.
 
     Raises:
         StoreError: If a job was cancelled.

@@ -20,7 +20,7 @@ class DeliverResult(OperationResult):
 
     Attributes:
         delivered: Messages appended to their target topics, including revived POP messages.
-        skipped: Due messages that were not delivered, such as cancelled timers and those a broker delivered before the import.
+        skipped: Due messages not delivered, such as cancelled timers and those a broker delivered before the import.
         next_due_ms: When the next pending message is due; None if there is none.
     """
 

@@ -192,7 +192,9 @@ def allows_consumers(replica: Store, master_uri: str) -> bool:
 def first_that_serves(
     spark: SparkSession, uris: Iterable[str], master_uri: str, position: int = LONG_MAX
 ) -> Store | None:
-    """Pick the first healthy replica that allows consumer reads and has not yet deleted the log offset `position`.
+    """Return the first replica in `uris` that can serve a consumer, or None if none can.
+
+    The replica must be healthy and allow consumer reads, and its log must start at or before `position`.
 
     Args:
         position: Physical offset of the first message to read.

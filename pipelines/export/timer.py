@@ -206,10 +206,13 @@ def write_timer(snapshot: Snapshot, to: ExportDirectory, head: LogHead, now_ms: 
 
 
 def timer_units(snapshot: Snapshot, precision_ms: int, read_time_ms: int, queue_offset: int) -> DataFrame:
-    """Return a broker's timer log entries: one per pending timed message, and a last one that marks where to resume.
+    """Build the timer log entries to export: one per pending timed message, plus one that marks where the broker resumes.
 
-    The columns are `slot`, `magic`, `physical_offset`, `size_bytes`, `topic_hash` and `own_slot` (the original slot). An
-    overdue message moves to the timer's next slot, and one beyond the roll window to an intermediate slot.
+    The columns are `slot`, `magic`, `physical_offset`, `size_bytes`, `topic_hash` and `own_slot`.
+
+    `slot` is the time at which the broker's timer processes the entry. It normally equals `own_slot`, the due time minus
+    `precision_ms`. An overdue message gets `read_time_ms` instead. A message that is at least ROLL_WINDOW_SLOTS slots
+    ahead gets an earlier slot, and a flag in `magic` tells the broker to reschedule it then.
     """
     window = ROLL_WINDOW_SLOTS * precision_ms
     own_slot = F.col("due_ms") - precision_ms

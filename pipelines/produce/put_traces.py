@@ -23,8 +23,9 @@ def expect_trace_topic(snapshot: Snapshot) -> None:
     config = read_topics(snapshot).get(TRACE_TOPIC)
     if config is not None and not (config.is_writable and config.write_queue_nums):
         raise BadInput(
-            f"--trace needs {TRACE_TOPIC}, which the imported broker configuration makes unwritable (perm {config.perm}, "
-            f"{config.write_queue_nums} queues). Nothing was written. Run without --trace.",
+            f"--trace cannot write to topic {TRACE_TOPIC}. Its imported configuration has perm {config.perm} and "
+            f"{config.write_queue_nums} write queues; expected write permission and at least one write queue. "
+            "Nothing was written. Run without --trace.",
             code="TRACE_TOPIC_NOT_WRITABLE",
         )
 
