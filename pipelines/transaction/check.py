@@ -47,7 +47,8 @@ def plan_check(
     A message is checked if it was stored before `now_ms`, and its timeout has passed or its producer timestamp is in the
     future. It is discarded after transactionCheckMax checks, or after at least one if it is older than fileReservedTime.
     Both a further check and a discard wait for transactionCheckInterval. The plan's result has `checked`, `discarded`,
-    `groups` (the affected producer groups), `too_large` and `more`.
+    `groups` (the affected producer groups), `unchecked_groups` (excluded groups with a timed-out message that was never
+    checked), `too_large` and `more`.
 
     Args:
         last_append: Later appends are ignored, so that one step never checks a message twice.
@@ -66,7 +67,14 @@ def plan_check(
         "segment", F.col("physical_offset").alias("source_offset"), F.lit(SETTLE).alias("claim")
     )
     spans = spans_of(candidates)
-    nothing = {"checked": 0, "discarded": 0, "groups": (), "too_large": (), "more": False}
+    nothing = {
+        "checked": 0,
+        "discarded": 0,
+        "groups": (),
+        "unchecked_groups": (),
+        "too_large": (),
+        "more": False,
+    }
     if not spans:
         return Plan((), nothing)
     details = (
@@ -113,11 +121,15 @@ def plan_check(
         "group",
         is_due.alias("is_due"),
     ).toArrow()
+    never_checked = decided.filter(pa.compute.field("is_due") & (pa.compute.field("times") == 0))
+    unchecked = (
+        () if groups is None else set(never_checked.column("group").unique().to_pylist()) - set(groups)
+    )
     ready = decided.filter(decided.column("purpose").is_valid()).sort_by("order")
     chosen = ready.slice(0, limit).drop_columns(["append_seq", "is_due", "group"])
     planned = plan_copies(snapshot, chosen, checked_copies, now_ms, run_id, leaves_out_too_large=True)
     if not planned.writes:
-        return Plan((), {**nothing, "too_large": planned.too_large})
+        return Plan((), {**nothing, "unchecked_groups": unchecked, "too_large": planned.too_large})
     snapshot.preload(PROGRESS)
     all_seen = None
     more = ready.num_rows > limit
@@ -143,6 +155,7 @@ def plan_check(
             "checked": counts.get(CHECK, 0),
             "discarded": counts.get(DISCARD, 0),
             "groups": ready.column("group").unique().to_pylist(),
+            "unchecked_groups": unchecked,
             "too_large": planned.too_large,
             "more": more,
         },

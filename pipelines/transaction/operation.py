@@ -32,6 +32,7 @@ from commitlake.pipelines.transaction.state_source import (
     Checkers,
     StateSource,
     state_source,
+    warn_of_unchecked,
 )
 from commitlake.schemas import COMMITLOG
 
@@ -186,6 +187,7 @@ def check_halves(context: JobContext, source: StateSource, checked_to: int) -> C
         after_each=after_each,
     )
     checked, discarded = result["checked"], result["discarded"]
+    warn_of_unchecked(context, result["unchecked_groups"])
     if discarded:
         _warn_of_discards(context, appended_for(DISCARD), discarded)
     if not checked:

@@ -1,6 +1,6 @@
 """Look up the outcome of timed-out transactions, through the user's checker functions or in a file of outcomes."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -56,13 +56,23 @@ class StateSource:
         # Outcomes identify their messages, so they only use up the checks of other groups and never end their messages.
         if self.groups is not None or (isinstance(self.lookup, DataFrame) and len(checked_groups) < 2):
             return
-        names = ", ".join(sorted(checked_groups)[:_GROUPS_NAMED]) + ", …" * (
-            len(checked_groups) > _GROUPS_NAMED
-        )
         context.warn(
-            f"This check applies to every producer group, currently: {names}. To avoid ending another group's "
-            "transactions, pass --producer-group or --checker GROUP=MODULE:NAME."
+            f"This check applies to every producer group, currently: {_listed(checked_groups)}. To avoid ending "
+            "another group's transactions, pass --producer-group or --checker GROUP=MODULE:NAME."
         )
+
+
+def warn_of_unchecked(context: JobContext, groups: Collection[str]) -> None:
+    """Warn about producer groups whose transactions no job has checked, which may be due to a misspelt group name."""
+    if groups:
+        context.warn(
+            f"This run skips producer groups whose timed-out transactions have never been checked: {_listed(groups)}. "
+            "Their messages stay pending until a job checks or ends them."
+        )
+
+
+def _listed(groups: Collection[str]) -> str:
+    return ", ".join(sorted(groups)[:_GROUPS_NAMED]) + ", …" * (len(groups) > _GROUPS_NAMED)
 
 
 def state_source(

@@ -44,6 +44,7 @@ def test_checker_sees_only_its_producer_group(life: Callable[..., Life]) -> None
         "check_transactions", B + 8_000, "--checker", "builtins:print", "--producer-group", "audit"
     )
     assert (scoped.result["checked"], "--producer-group" in scoped.stderr) == (1, False)
+    assert "never been checked: shipping." in scoped.stderr
     assert len(store.by_key("shipping")) == 1
     unscoped = store.job("check_transactions", B + 40_000, "--checker", "builtins:print")
     assert (unscoped.result["checked"], "audit, shipping" in unscoped.stderr) == (2, True)
