@@ -24,7 +24,7 @@ def maintain(
         bool,
         typer.Option(
             "--force",
-            help="Apply fileReservedTime outside the deleteWhen hours, and skip the --now check. "
+            help="Apply fileReservedTime outside the deleteWhen hours, and accept a --now over 31 days ahead. "
             "If it is unset, 72 hours apply, except in an imported store.",
         ),
     ] = False,

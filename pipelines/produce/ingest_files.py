@@ -42,8 +42,8 @@ def ingest_files(
     if changed:
         raise BadInput(
             f"Files changed after they were put: {_describe([files[name].name for name in changed])}. Nothing was "
-            "written. Restore or remove them and deliver new messages in new files. To put a changed file again in full, "
-            "rename it.",
+            "written. Restore or remove them and deliver new messages in new files. Renaming a changed file puts all of it "
+            "again, which duplicates its earlier rows.",
             code="INGESTED_FILE_CHANGED",
         )
     if touched:
