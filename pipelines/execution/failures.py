@@ -42,6 +42,11 @@ KNOWN_CAUSES = (
         "The Spark JVM stopped responding, usually because it ran out of memory or was killed",
     ),
     (
+        "JVM_DIED",
+        r"No active or default Spark session found|SparkContext was shut down|on a stopped SparkContext",
+        "Spark stopped during the job, usually because its JVM received SIGTERM. Signal only the commitlake process",
+    ),
+    (
         "ACCESS_DENIED",
         r"AccessDeniedException|AccessControlException|Permission denied",
         "Access was denied. Check the credentials and file permissions",

@@ -171,6 +171,7 @@ def test_a_control_c_once_the_work_has_ended_does_not_say_that_nothing_was_chang
             "OUT_OF_MEMORY",
         ),
         (ConnectionRefusedError(111, "Connection refused"), "JVM_DIED"),
+        (RuntimeError("[INTERNAL_ERROR] No active or default Spark session found"), "JVM_DIED"),
         (RuntimeError("anything else"), "UNEXPECTED_ERROR"),
     ],
 )
