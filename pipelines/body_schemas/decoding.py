@@ -4,11 +4,13 @@ from collections.abc import Collection, Mapping, Sequence
 
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
+from pyspark.sql import types as t
 
 from commitlake.pipelines.body_schemas.avro_bodies import avro_fields_sql
 from commitlake.pipelines.body_schemas.jars import enable_format
 from commitlake.pipelines.body_schemas.json_bodies import decode_json_sql
 from commitlake.pipelines.body_schemas.names import BODY_ERROR, MESSAGE, column_names
+from commitlake.pipelines.body_schemas.nested_values import Predicates, any_value_sql
 from commitlake.pipelines.body_schemas.protobuf_bodies import protobuf_fields_sql
 from commitlake.pipelines.body_schemas.versions import BodyFormat, SchemaHistory
 from commitlake.pipelines.rocketmq.flags import COMPRESSED
@@ -17,6 +19,15 @@ from commitlake.pipelines.views.read import BROKER_NAME
 
 _UNREADABLE = "the compressed body is corrupt or expands beyond maxUnpackedBytes"
 _COMPRESSED_IN_CATALOG = "a registered view cannot decompress this body; use commitlake sql or the Python API"
+# Spark accepts years outside 1 to 9999, but a single one fails `collect` and `toPandas`.
+_IS_TIME_OUT_OF_RANGE: Predicates = {
+    t.TimestampType: "unix_seconds({}) NOT BETWEEN -62135596800 AND 253402300799",
+    t.TimestampNTZType: "year({}) NOT BETWEEN 1 AND 9999",
+    t.DateType: "year({}) NOT BETWEEN 1 AND 9999",
+}
+_TIME_OUT_OF_RANGE = (
+    "a date or timestamp is outside the years 1 to 9999; check its unit, such as seconds or milliseconds"
+)
 
 
 def decode_sql(history: SchemaHistory, body: str, stored_ms: str = "store_timestamp") -> str:
@@ -26,6 +37,14 @@ def decode_sql(history: SchemaHistory, body: str, stored_ms: str = "store_timest
         body: SQL for the uncompressed bytes.
         stored_ms: SQL for the message's store time, which determines the schema version that was current.
     """
+    decoded = _decode_format_sql(history, body, stored_ms)
+    if is_out_of_range := any_value_sql(history[-1].fields, "unchecked.fields", _IS_TIME_OUT_OF_RANGE):
+        rejected = f"named_struct('fields', NULL, 'error', '{_TIME_OUT_OF_RANGE}')"
+        return f"transform(array({decoded}), unchecked -> IF({is_out_of_range}, {rejected}, unchecked))[0]"
+    return decoded
+
+
+def _decode_format_sql(history: SchemaHistory, body: str, stored_ms: str) -> str:
     latest = history[-1]
     if latest.format == BodyFormat.json:
         return decode_json_sql(latest.fields, body)

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pyspark.sql import types as t
 
 from commitlake.pipelines.body_schemas.json_schema import from_json_schema
+from commitlake.pipelines.body_schemas.nested_values import any_value_sql
 from commitlake.pipelines.body_schemas.versions import InvalidSchemaError
 from commitlake.pipelines.store.sql_text import quoted_name, text_literal
 
@@ -41,7 +42,7 @@ def decode_json_sql(fields: t.StructType, body: str) -> str:
         (f"the required field {path} is missing", is_missing)
         for path, is_missing in _required_fields(fields, "parsed", "")
     ]
-    if commas := " OR ".join(_decimals_with_comma(fields, "unparsed")):
+    if commas := any_value_sql(fields, "unparsed", {t.DecimalType: "contains({}, ',')"}):
         # from_json drops commas from quoted decimals, so it would read "12,50" as 1250.
         unparsed = _from_json(text, _decimals_as_strings(fields))
         has_comma = f"({text} RLIKE ',[0-9]' AND exists(array({unparsed}), unparsed -> {commas}))"
@@ -96,17 +97,3 @@ def _decimals_as_strings(fields: t.StructType) -> t.StructType:
     """Return the schema with STRING instead of DECIMAL, at any depth."""
     retyped = re.sub(r'("(?:type|elementType|valueType)":)"decimal\(\d+,\d+\)"', r'\1"string"', fields.json())
     return t.StructType.fromJson(json.loads(retyped))
-
-
-def _decimals_with_comma(data_type: t.DataType, value: str) -> Iterator[str]:
-    """Yield SQL that tests for a comma in each DECIMAL within the expression `value`, which holds them as strings."""
-    if isinstance(data_type, t.DecimalType):
-        yield f"contains({value}, ',')"
-    elif isinstance(data_type, t.StructType):
-        for field in data_type:
-            yield from _decimals_with_comma(field.dataType, f"{value}.{quoted_name(field.name)}")
-    elif isinstance(data_type, t.MapType):
-        yield from _decimals_with_comma(t.ArrayType(data_type.valueType), f"map_values({value})")
-    elif isinstance(data_type, t.ArrayType):
-        for has_comma in _decimals_with_comma(data_type.elementType, "item"):
-            yield f"exists({value}, item -> {has_comma})"

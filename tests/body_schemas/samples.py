@@ -19,11 +19,15 @@ def avro_schema(**fields):
 
 
 def avro_body(*values):
-    """Encode numbers below 64 and short ASCII strings."""
+    """Encode non-negative numbers and ASCII strings."""
     return b"".join(
-        bytes([2 * value]) if isinstance(value, int) else bytes([2 * len(value)]) + value.encode()
+        varint(2 * value) if isinstance(value, int) else varint(2 * len(value)) + value.encode()
         for value in values
     )
+
+
+def varint(number):
+    return bytes([number]) if number < 128 else bytes([number % 128 + 128]) + varint(number // 128)
 
 
 def descriptor_set(**fields):

@@ -64,6 +64,17 @@ def test_json(spark):
     assert [error for error, part in zip(errors, bad.values(), strict=True) if part not in error] == []
 
 
+def test_time_in_the_wrong_unit_is_an_error(spark):
+    as_json = history_of(spark, "json", "at TIMESTAMP, days ARRAY<DATE>")
+    good, *errors = decode(
+        spark, as_json, [b'{"at":1798077600}', b'{"at":1798077600123}', b'{"days":["+58948-01-01"]}']
+    )
+    as_avro = history_of(spark, "avro", avro_schema(at={"type": "long", "logicalType": "timestamp-millis"}))
+    good_avro, error = decode(spark, as_avro, [avro_body(1798077600 * 10**3), avro_body(1798077600 * 10**6)])
+    assert good[0].timestamp() == good_avro[0].timestamp() == 1798077600
+    assert all("9999" in each for each in (*errors, error))
+
+
 def test_decimal_comma_is_an_error(spark):
     history = history_of(
         spark, "json", "note STRING, amount DECIMAL(8, 2), fees MAP<STRING, ARRAY<DECIMAL(8, 2)>>"
