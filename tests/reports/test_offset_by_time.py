@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterable
 import pytest
 
 from commitlake.pipelines.query.offset_by_time import (
-    Queue,
     QueueFileEntries,
     bisect,
     choose_file,
@@ -13,7 +12,7 @@ from commitlake.pipelines.query.offset_by_time import (
     offset_by_time,
     queue_files,
 )
-from commitlake.pipelines.query.queues import read_queue
+from commitlake.pipelines.query.queues import QueueState, read_queue
 from commitlake.pipelines.store.store import Store
 from commitlake.schemas import CONSUME_QUEUE
 from tests.reports.golden import answers, cases
@@ -24,7 +23,7 @@ def found(
 ) -> int:
     """The answer for a queue from 0 on with these store times, its messages 100 bytes apart."""
     places = [place * 100 for place in range(len(times))]
-    queue = Queue("t", 0, sum(place < log_start for place in places), len(times), log_start, True)
+    queue = QueueState("t", 0, sum(place < log_start for place in places), len(times), log_start, True)
     seen = [time if place >= log_start else -1 for place, time in zip(places, times, strict=True)]
     files = queue_files(queue, units_in_a_file)
     file = choose_file(files, dict(enumerate(seen)), timestamp, boundary)  # type: ignore[arg-type]
@@ -71,7 +70,7 @@ def test_the_answer_depends_on_where_files_end(timestamp, lower, upper):
 )  # fmt: skip
 def test_far_more_files_than_messages_are_not_looked_through(timestamp, boundary, first_offset):
     """An imported record may say any offset."""
-    files = queue_files(Queue("t", 0, 0, 2**60, 0, True), 2)
+    files = queue_files(QueueState("t", 0, 0, 2**60, 0, True), 2)
     file = choose_file(files, {0: 10, 1: 10, 2**60 - 1: 30}, timestamp, boundary)
     assert (None if file is None else file.first_offset) == first_offset
 
