@@ -20,7 +20,7 @@ from pyspark.sql import functions as F
 
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.session import session
-from commitlake.pipelines.delay.operation import deliver
+from commitlake.pipelines.delay.operation import DeliverResult, deliver
 from commitlake.pipelines.dispatch.operation import dispatch
 from commitlake.pipelines.store.store import Store
 
@@ -38,7 +38,7 @@ def run_at(store: Store, now_ms: int) -> Run:
     return Run("deliver", store.uri, now_ms, quiet=True)
 
 
-def timed(work: Callable[[], dict]) -> tuple[float, dict]:
+def timed(work: Callable[[], DeliverResult]) -> tuple[float, DeliverResult]:
     started = time.monotonic()
     result = work()
     return time.monotonic() - started, result
@@ -70,7 +70,7 @@ def ticks(spark: SparkSession, work: Path, count: int) -> None:
         due, result = timed(lambda store=store: deliver(run_at(store, NOW + 61_000)))
         figures[name] = due
         print(
-            f"{parked:>9,} parked: {result['delivered']:,} due {due:5.2f} s; nothing due {statistics.median(idle):5.2f} s",
+            f"{parked:>9,} parked: {result.delivered:,} due {due:5.2f} s; nothing due {statistics.median(idle):5.2f} s",
             flush=True,
         )
         keep(f"deliver with nothing due, {name} parked", statistics.median(idle), "s")
@@ -103,7 +103,7 @@ def everything(spark: SparkSession, work: Path, in_order: Store, count: int) -> 
     for what in stores:
         ours = statistics.median(speeds[what])
         print(
-            f"  {result['delivered']:,} due {what:24} {ours:,.0f} messages/s; put_messages {theirs:,.0f} messages/s; "
+            f"  {result.delivered:,} due {what:24} {ours:,.0f} messages/s; put_messages {theirs:,.0f} messages/s; "
             f"deliver / put {ours / theirs:.2f} × (medians of {ROUNDS} rounds in turn, after {WARMING})",
             flush=True,
         )
