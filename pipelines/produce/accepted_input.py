@@ -30,6 +30,28 @@ _COUNTED_OPTIONAL = (
     "reason",
 )
 
+_MIB = 1024**2
+_SMALL_FILE_TASKS, _MAX_FILES_PER_TASK = 16, 1_000
+
+
+def max_split_bytes(file_sizes: Sequence[int], whole_files: bool) -> int:
+    """Return the size at which Spark splits a file and up to which it packs files into a task.
+
+    Delta data files are listed with size 0, so reading them whole requires a size that no file reaches.
+    """
+    split_bytes = min(max(-(-sum(file_sizes) // 8), 8 * _MIB), 128 * _MIB)
+    return max(split_bytes, max(file_sizes) or 2**40) if whole_files else split_bytes
+
+
+def open_cost_bytes(file_count: int, split_bytes: int) -> int:
+    """Return the size that Spark should add to each file when it packs files into tasks. Splits do not depend on it.
+
+    Every task writes its own log file. Spark's default of 4 MiB would turn 10,000 small inputs into 5,000 log files,
+    which slow every later job until compaction.
+    """
+    files_per_task = min(-(-file_count // _SMALL_FILE_TASKS), _MAX_FILES_PER_TASK)
+    return min(4 * _MIB, split_bytes // files_per_task)
+
 
 @dataclass(frozen=True)
 class AcceptedInput:
@@ -61,12 +83,10 @@ class AcceptedInput:
         The session is a clone, because concurrent puts may share the original.
         """
         session = cloned(self.spark)
-        eighth = -(-self.source.size_bytes // 8)
-        split_bytes = min(max(eighth, 8 * 1024**2), 128 * 1024**2)
-        if self.whole_files:
-            # No larger than needed, because Spark packs small files into one partition up to this size.
-            split_bytes = max(file.size_bytes for file in self.source.files) or 2**40
+        sizes = [file.size_bytes for file in self.source.files]
+        split_bytes = max_split_bytes(sizes, self.whole_files)
         session.conf.set("spark.sql.files.maxPartitionBytes", str(split_bytes))
+        session.conf.set("spark.sql.files.openCostInBytes", str(open_cost_bytes(len(sizes), split_bytes)))
         # Otherwise reading a subset of the files would use smaller splits.
         session.conf.set("spark.sql.files.minPartitionNum", "1")
         for name, value in ALL_FILES.items():

@@ -12,7 +12,7 @@ from commitlake.pipelines.inputs.files import InputFile, files_at, input_digest,
 from commitlake.pipelines.log.ingestions import JournalBatch, input_name, name_range
 from commitlake.pipelines.produce.fingerprints import fingerprints, scanned_checksums
 from commitlake.pipelines.produce.legacy_batches import legacy_file_batches
-from commitlake.schemas import INGESTIONS
+from commitlake.schemas import COMMITLOG, INGESTIONS
 from tests.conftest import write_jsonl
 from tests.life import B, Life
 from tests.produce.conftest import CrashAfter
@@ -41,6 +41,21 @@ def test_only_new_files_are_put(life: Callable[..., Life], landing: Path) -> Non
     assert put(store, landing) == (1, 2)
     assert put(store, landing / "c.jsonl") == (0, 1)
     assert store.bodies() == ["b", "c", "a"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("columns", [{}, {"batch": "b"}], ids=["single messages", "batches"])
+def test_many_small_files_become_few_log_files_in_name_order(
+    life: Callable[..., Life], landing: Path, columns: dict[str, str]
+) -> None:
+    store = life()
+    # Spark packs files by size, so the sizes vary against the order of the names.
+    bodies = [f"{number:03d}" + "x" * (number % 7) for number in range(100)]
+    for body in bodies:
+        write_jsonl(landing / f"{body}.jsonl", [{"topic": "T", "body": body, **columns}])
+    assert put(store, landing) == (100, 0)
+    assert store.bodies() == bodies
+    assert store.store.snapshot().file_count(COMMITLOG) <= 20
 
 
 def test_touched_file_is_skipped_and_changed_file_is_rejected(
