@@ -88,7 +88,7 @@ prepare-slow: setup-dev airflow package minio
 soak: setup ## Run the soak test; pass options in ARGS
 	$(VENV)/python -m tests.soak $(ARGS)
 
-bench: setup ## Run the benchmarks and chart the results (about 40 minutes)
+bench: setup ## Run the benchmarks and chart the results (about an hour)
 	@$(VENV)/python benchmarks/bench.py
 
 docs: setup-dev ## Regenerate the reference pages

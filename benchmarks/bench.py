@@ -29,7 +29,7 @@ FOLDER = PROJECT / "benchmarks"
 HISTORY = PROJECT / "build" / "bench.jsonl"
 PAGE = PROJECT / "build" / "bench.html"
 
-# Sizes for forty minutes on two cores. Run alone, each benchmark has larger ones.
+# Sizes for an hour on two cores. Run alone, each benchmark has larger ones.
 SIZES: Mapping[str, str] = {
     "commands": "--rounds 3",
     "started": "--messages 2000000 --rounds 1",
@@ -57,7 +57,7 @@ def main() -> None:
     options.add_argument("--only", default="", help="names of some benchmarks, separated by commas")
     options.add_argument("--page-only", action="store_true", help="draw the page again, measure nothing")
     asked = options.parse_args()
-    runs_before()  # what is wrong with the history is said before forty minutes, not after
+    runs_before()  # report a damaged history before measuring
     failed = [] if asked.page_only else measure([*SIZES] if not asked.only else asked.only.split(","))
     if not HISTORY.exists():
         raise SystemExit(f"there is no {HISTORY} yet: run it without --page-only first")

@@ -286,7 +286,7 @@ def main() -> None:
         "\nWhat bounds it: processor time. Bodies are not read, rows are not moved, and no queue holds the others up. The "
         "index has two rows a message, each with a key that does not compress; to write them takes most, then to take the "
         "properties apart. A session's first dispatches also pay for what the JVM compiles: compare the rounds with the "
-        "first. RocketMQ 5.3.3 on two such cores: 368,000/s."
+        "first."
     )
 
 
