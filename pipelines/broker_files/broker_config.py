@@ -17,7 +17,6 @@ An import maps the files to these tables:
 """
 
 import json
-import re
 import struct
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -28,8 +27,9 @@ from pyspark.sql.types import BooleanType, DataType, IntegerType, LongType, MapT
 from commitlake.pipelines.broker_files.directory import BrokerDirectory
 from commitlake.pipelines.broker_files.export_note import read_export_note
 from commitlake.pipelines.errors import BadInput, describe_failure
-from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig
+from commitlake.pipelines.metadata.groups import QueueOfGroup, SubscriptionGroupConfig
 from commitlake.pipelines.metadata.topics import TopicConfig, queue_count_violation
+from commitlake.pipelines.rocketmq.fastjson import parse_fastjson
 from commitlake.pipelines.rocketmq.names import (
     HALF_TOPIC,
     LIGHT_PREFIX,
@@ -49,25 +49,6 @@ CONFIG = "config"
 
 Parsed = TypeVar("Parsed")
 Named = TypeVar("Named")
-QueueOfGroup = tuple[str, str, int]
-
-# Strings match first, so that text inside a string is never mistaken for a key. The optional closing quote keeps the scan
-# linear on an unterminated string.
-_STRING_OR_NUMBER_KEY = re.compile(r'("(?:[^"\\]++|\\.)*+"?)|([{,]\s*)(-?[0-9]+)(\s*:)', re.DOTALL)
-
-
-def parse_fastjson(text: str) -> Any:
-    """Parse RocketMQ's JSON dialect, in which integer keys are unquoted.
-
-    >>> parse_fastjson('{"offsetTable":{1:14,-2:10},"a":["x,3:4"]}')
-    {'offsetTable': {'1': 14, '-2': 10}, 'a': ['x,3:4']}
-    """
-
-    def quoted(found: re.Match[str]) -> str:
-        return found[1] if found[1] is not None else f'{found[2]}"{found[3]}"{found[4]}'
-
-    return json.loads(_STRING_OR_NUMBER_KEY.sub(quoted, text))
-
 
 # The subscription types that are safe to import, because they contain no code.
 EXPRESSION_TYPES = ("TAG", "SQL92")

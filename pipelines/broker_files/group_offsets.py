@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from pyspark.sql import DataFrame
 
-from commitlake.pipelines.broker_files.broker_config import QueueOfGroup
+from commitlake.pipelines.metadata.groups import QueueOfGroup
 from commitlake.pipelines.spark_internals.arrow import frame_of
 from commitlake.pipelines.store.plan import Plan, Write
 from commitlake.pipelines.store.role import is_mirror

@@ -9,7 +9,7 @@ from pyspark.sql import DataFrame, Row, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.pandas.types import from_arrow_schema
 
-from commitlake.pipelines.broker_files.broker_config import BrokerConfig, QueueOfGroup, floor_queue
+from commitlake.pipelines.broker_files.broker_config import BrokerConfig, floor_queue
 from commitlake.pipelines.broker_files.broker_log import BrokerLog
 from commitlake.pipelines.broker_files.chain import RecordChecks
 from commitlake.pipelines.broker_files.columns import SCHEMA_WITH_DUE_TIMES, LogColumns
@@ -22,6 +22,7 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.log.append import append_columns, head_after
 from commitlake.pipelines.log.one_row import last_row
 from commitlake.pipelines.log.whole_import import can_import
+from commitlake.pipelines.metadata.groups import QueueOfGroup
 from commitlake.pipelines.metadata.topics import first_topics
 from commitlake.pipelines.rocketmq.settings import Settings
 from commitlake.pipelines.store.commit import CommitResult

@@ -13,8 +13,8 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
-from commitlake.pipelines.broker_files.broker_config import parse_fastjson
 from commitlake.pipelines.errors import BadInput, describe_failure
+from commitlake.pipelines.rocketmq.fastjson import parse_fastjson
 
 # (topic, broker name, queue id)
 MessageQueue = tuple[str, str, int]

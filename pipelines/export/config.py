@@ -8,10 +8,11 @@ from typing import Any
 
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.broker_files.broker_config import CONFIG, parse_fastjson
+from commitlake.pipelines.broker_files.broker_config import CONFIG
 from commitlake.pipelines.export.settled import ResumeOffsets
 from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig, read_groups
 from commitlake.pipelines.metadata.topics import TopicConfig, first_topics, read_topics
+from commitlake.pipelines.rocketmq.fastjson import parse_fastjson
 from commitlake.pipelines.rocketmq.names import HALF_TOPIC, LIGHT_PREFIX, OP_TOPIC, TRANSACTION_GROUP
 from commitlake.pipelines.rocketmq.settings import RECOVERY_SETTINGS, STORAGE_ENGINE_SETTINGS
 from commitlake.pipelines.store.head import LogHead

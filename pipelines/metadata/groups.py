@@ -26,6 +26,8 @@ from commitlake.pipelines.store.small_tables import write_if_changed
 from commitlake.pipelines.store.snapshot import Snapshot
 from commitlake.schemas import SUBSCRIPTION_GROUPS
 
+QueueOfGroup = tuple[str, str, int]
+
 # Columns that no job reads. They are stored so that an export to a broker preserves them.
 IGNORED_COLUMNS = (
     "group_retry_policy",
