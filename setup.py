@@ -9,8 +9,8 @@ from setuptools.command.build_py import build_py
 
 sys.path.insert(0, str(Path(__file__).resolve().parent / "src"))
 
+from commitlake.pipelines.engine.runtime.log_store_jar import BUNDLED_JAR, log_store_jar
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.runtime.log_store_jar import BUNDLED_JAR, log_store_jar
 
 
 class BuildWithLogStore(build_py):

@@ -23,13 +23,13 @@ from pyspark.sql import functions as F  # noqa: E402
 from benchmarks.dispatch import append, log_rows  # noqa: E402
 from benchmarks.figures import keep  # noqa: E402
 from commitlake.jobs.launch.session import session  # noqa: E402
-from commitlake.pipelines.admin.create import make_store  # noqa: E402
-from commitlake.pipelines.rocketmq.flags import COMPRESSED  # noqa: E402
-from commitlake.pipelines.store.commit import commit  # noqa: E402
-from commitlake.pipelines.store.plan import Plan  # noqa: E402
-from commitlake.pipelines.store.store import Store  # noqa: E402
-from commitlake.pipelines.views.read import ViewReader  # noqa: E402
-from commitlake.pipelines.views.read_only_sql import QuerySession  # noqa: E402
+from commitlake.pipelines.storage.provisioning.create import make_store  # noqa: E402
+from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED  # noqa: E402
+from commitlake.pipelines.storage.store.commit import commit  # noqa: E402
+from commitlake.pipelines.storage.store.plan import Plan  # noqa: E402
+from commitlake.pipelines.storage.store.store import Store  # noqa: E402
+from commitlake.pipelines.storage.views.read import ViewReader  # noqa: E402
+from commitlake.pipelines.storage.views.read_only_sql import QuerySession  # noqa: E402
 from commitlake.schemas import COMMITLOG  # noqa: E402
 
 SEARCH = "SELECT count(*) FROM {messages} WHERE body_text LIKE '%abcd%'"

@@ -91,9 +91,9 @@ def main() -> None:
 
     from commitlake.jobs.launch.run import Run
     from commitlake.jobs.launch.session import session
-    from commitlake.pipelines.broker_files.queue_files import UNIT_BYTES
-    from commitlake.pipelines.dispatch.operation import dispatch
-    from commitlake.pipelines.export.index import HEADER, ITEM, SLOT_BYTES
+    from commitlake.pipelines.brokers.broker_files.queue_files import UNIT_BYTES
+    from commitlake.pipelines.brokers.export_store.index import HEADER, ITEM, SLOT_BYTES
+    from commitlake.pipelines.storage.dispatch.operation import dispatch
     from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, MESSAGE_INDEX
 
     spark = session("bytes benchmark")

@@ -40,19 +40,19 @@ def main() -> None:
 
     from commitlake.jobs.launch.run import Run
     from commitlake.jobs.launch.session import session
-    from commitlake.pipelines.admin.create import make_store
-    from commitlake.pipelines.consume import operation
-    from commitlake.pipelines.consume.subscriptions import Selection, Subscription, plan_subscribe
-    from commitlake.pipelines.dispatch.operation import dispatch
-    from commitlake.pipelines.metadata.topics import TopicConfig, plan_create_topic
-    from commitlake.pipelines.retry.send_back import plan_group
-    from commitlake.pipelines.store.commit import commit
-    from commitlake.pipelines.store.store import Store
+    from commitlake.pipelines.messaging.consume import operation
+    from commitlake.pipelines.messaging.consume.subscriptions import Selection, Subscription, plan_subscribe
+    from commitlake.pipelines.messaging.retry.send_back import plan_group
+    from commitlake.pipelines.storage.dispatch.operation import dispatch
+    from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_create_topic
+    from commitlake.pipelines.storage.provisioning.create import make_store
+    from commitlake.pipelines.storage.store.commit import commit
+    from commitlake.pipelines.storage.store.store import Store
 
     spark = session("consume benchmark")
     listeners = tempfile.mkdtemp()
     (Path(listeners) / "bench_listener.py").write_text(
-        "import hashlib\n\nfrom commitlake.pipelines.consume import ConsumeStatus\n\n\n"
+        "import hashlib\n\nfrom commitlake.pipelines.messaging.consume import ConsumeStatus\n\n\n"
         "def accept(messages):\n    return ConsumeStatus.CONSUME_SUCCESS\n\n\n"
         "def read(message):\n    hashlib.sha256(message.body).digest()\n    message.properties.get('KEYS')\n"
         "    return ConsumeStatus.CONSUME_SUCCESS\n"

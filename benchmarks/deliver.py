@@ -20,9 +20,9 @@ from pyspark.sql import functions as F
 
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.session import session
-from commitlake.pipelines.delay.operation import DeliverResult, deliver
-from commitlake.pipelines.dispatch.operation import dispatch
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.messaging.delay.operation import DeliverResult, deliver
+from commitlake.pipelines.storage.dispatch.operation import dispatch
+from commitlake.pipelines.storage.store.store import Store
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 from benchmarks.figures import keep

@@ -83,9 +83,9 @@ def log_rows(spark: Any, first: int, end: int, append_seq: int, is_hot: bool, se
 
 def append(store: Any, messages: int, appends: int, is_hot: bool, before: int = 0) -> None:
     """Put `messages` into the log in N `appends`, and update the queues' bounds as a put does."""
-    from commitlake.pipelines.store.commit import commit
-    from commitlake.pipelines.store.head import bounds_write, read_head
-    from commitlake.pipelines.store.plan import Plan
+    from commitlake.pipelines.storage.store.commit import commit
+    from commitlake.pipelines.storage.store.head import bounds_write, read_head
+    from commitlake.pipelines.storage.store.plan import Plan
     from commitlake.schemas import COMMITLOG
 
     size = messages // appends
@@ -120,11 +120,11 @@ def write_naively(log: Any, directory: str) -> None:
 def bench_speed(spark: Any, work: Path, messages: int, is_hot: bool, rounds: int) -> None:
     from pyspark.sql import DataFrame
 
-    from commitlake.pipelines.admin.create import make_store
-    from commitlake.pipelines.dispatch.entries import consume_queue_entries, message_index_entries
-    from commitlake.pipelines.dispatch.follow import derived_rows, plan_dispatch, survey
-    from commitlake.pipelines.store.commit import commit
-    from commitlake.pipelines.store.store import Store
+    from commitlake.pipelines.storage.dispatch.entries import consume_queue_entries, message_index_entries
+    from commitlake.pipelines.storage.dispatch.follow import derived_rows, plan_dispatch, survey
+    from commitlake.pipelines.storage.provisioning.create import make_store
+    from commitlake.pipelines.storage.store.commit import commit
+    from commitlake.pipelines.storage.store.store import Store
     from commitlake.schemas import CONSUME_QUEUE, MESSAGE_INDEX
 
     print(f"\n{messages:,} messages, {'90 % in one queue' if is_hot else '160 even queues'}")
@@ -225,9 +225,9 @@ def bench_files(store: Any, dispatches: int) -> None:
 
     from pyspark.sql import functions as F
 
-    from commitlake.pipelines.dispatch.follow import plan_dispatch
-    from commitlake.pipelines.dispatch.runs import plan_merge, runs_of
-    from commitlake.pipelines.store.commit import commit
+    from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
+    from commitlake.pipelines.storage.dispatch.runs import plan_merge, runs_of
+    from commitlake.pipelines.storage.store.commit import commit
     from commitlake.schemas import CONSUME_QUEUE, DERIVED, MESSAGE_INDEX
 
     size = 1_600
@@ -273,8 +273,8 @@ def main() -> None:
     options.add_argument("--dispatches", type=int, default=100)
     asked = options.parse_args()
     from commitlake.jobs.launch.session import session
-    from commitlake.pipelines.admin.create import make_store
-    from commitlake.pipelines.store.store import Store
+    from commitlake.pipelines.storage.provisioning.create import make_store
+    from commitlake.pipelines.storage.store.store import Store
 
     spark = session("dispatch benchmark")
     with tempfile.TemporaryDirectory() as work:

@@ -36,10 +36,10 @@ def main() -> None:
 def bench(work: Path, log_bytes: int, segment_bytes: int, rounds: int, warm_ups: int) -> None:
     from commitlake.jobs.launch.cli import run as commitlake
     from commitlake.jobs.launch.session import session
-    from commitlake.pipelines.export.directory import ExportDirectory
-    from commitlake.pipelines.export.export import Export
-    from commitlake.pipelines.export.segments import write_segments
-    from commitlake.pipelines.store.store import Store
+    from commitlake.pipelines.brokers.export_store.directory import ExportDirectory
+    from commitlake.pipelines.brokers.export_store.export import Export
+    from commitlake.pipelines.brokers.export_store.segments import write_segments
+    from commitlake.pipelines.storage.store.store import Store
 
     messages = write_log(work / "broker", log_bytes, segment_bytes)
     spark = session("export_store benchmark")

@@ -78,8 +78,8 @@ def main() -> None:
 
 def build(spark: Any, path: Path, size: Size) -> Any:
     """A store of a size, put and dispatched by the jobs' own code."""
-    from commitlake.pipelines.consume.offsets import OffsetAdvance, plan_commit
-    from commitlake.pipelines.store.commit import commit
+    from commitlake.pipelines.messaging.consume.offsets import OffsetAdvance, plan_commit
+    from commitlake.pipelines.storage.store.commit import commit
 
     store = new_store(spark, path, size)
     fill(store, size)
@@ -91,10 +91,10 @@ def build(spark: Any, path: Path, size: Size) -> Any:
 
 def new_store(spark: Any, path: Path, size: Size) -> Any:
     """A store with topics, and without a message."""
-    from commitlake.pipelines.admin.create import make_store
-    from commitlake.pipelines.metadata.topics import TopicConfig, plan_make_topics
-    from commitlake.pipelines.store.commit import commit
-    from commitlake.pipelines.store.store import Store
+    from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_make_topics
+    from commitlake.pipelines.storage.provisioning.create import make_store
+    from commitlake.pipelines.storage.store.commit import commit
+    from commitlake.pipelines.storage.store.store import Store
 
     segment_bytes = 1024**3 if size.segments == 1 else size.rows * RECORD_BYTES // size.segments
     store = make_store(Store(spark, str(path)), {"mappedFileSizeCommitLog": str(segment_bytes)})
@@ -106,8 +106,8 @@ def new_store(spark: Any, path: Path, size: Size) -> Any:
 def fill(store: Any, size: Size) -> None:
     """Put the messages of a size into a store, and dispatch them."""
     from commitlake.jobs.launch.run import Run
-    from commitlake.pipelines.dispatch.operation import dispatch
-    from commitlake.pipelines.produce.operation import put_messages
+    from commitlake.pipelines.messaging.produce.operation import put_messages
+    from commitlake.pipelines.storage.dispatch.operation import dispatch
 
     path = Path(store.uri)
     run, each = Run("put_messages", store.uri, NOW_MS, quiet=True), size.rows // size.appends
@@ -139,13 +139,13 @@ def topic_name(number: int) -> str:
 def measure(store: Any, size: Size, rounds: int) -> dict[str, float]:
     """Figure -> its value in a store: seconds, files, bytes."""
     from commitlake.jobs.launch.run import Run
-    from commitlake.pipelines.consume.offsets import OffsetAdvance, plan_commit
-    from commitlake.pipelines.delay.operation import deliver
-    from commitlake.pipelines.dispatch.operation import dispatch
-    from commitlake.pipelines.produce.operation import put_messages
-    from commitlake.pipelines.query.lookup import messages_by_key
-    from commitlake.pipelines.query.pull import pull
-    from commitlake.pipelines.store.commit import commit
+    from commitlake.pipelines.messaging.consume.offsets import OffsetAdvance, plan_commit
+    from commitlake.pipelines.messaging.delay.operation import deliver
+    from commitlake.pipelines.messaging.produce.operation import put_messages
+    from commitlake.pipelines.reading.query.lookup import messages_by_key
+    from commitlake.pipelines.reading.query.pull import pull
+    from commitlake.pipelines.storage.dispatch.operation import dispatch
+    from commitlake.pipelines.storage.store.commit import commit
 
     run, path = Run("run_cycle", store.uri, NOW_MS, quiet=True), Path(store.uri)
 

@@ -19,7 +19,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 from benchmarks.figures import keep
 from benchmarks.import_store import write_log
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.mirror.operation import import_store
+from commitlake.pipelines.brokers.import_store.operation import import_store
 
 ROUND_BYTES = 60 * 463
 

@@ -115,12 +115,12 @@ def main() -> None:
 
 def bench(work: Path, log_bytes: int, segment_bytes: int, rounds: int, warm_ups: int) -> None:
     from commitlake.jobs.launch.session import session
-    from commitlake.pipelines.admin.create import make_store
-    from commitlake.pipelines.broker_files.broker_log import BrokerLog
-    from commitlake.pipelines.broker_files.directory import BrokerDirectory
-    from commitlake.pipelines.broker_files.import_log import read_rows, waits
-    from commitlake.pipelines.rocketmq.settings import Settings
-    from commitlake.pipelines.store.store import Store
+    from commitlake.pipelines.brokers.broker_files.broker_log import BrokerLog
+    from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
+    from commitlake.pipelines.brokers.broker_files.import_log import read_rows, waits
+    from commitlake.pipelines.storage.provisioning.create import make_store
+    from commitlake.pipelines.storage.rocketmq.settings import Settings
+    from commitlake.pipelines.storage.store.store import Store
 
     broker = work / "broker"
     messages = write_log(broker, log_bytes, segment_bytes)

@@ -13,7 +13,7 @@ import tempfile
 from pathlib import Path
 
 from commitlake.jobs.launch.session import session
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.store import Store
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 from benchmarks.figures import keep

@@ -32,14 +32,14 @@ def main() -> None:
 
     from commitlake.jobs.launch.run import Run
     from commitlake.jobs.launch.session import session
-    from commitlake.pipelines.admin.create import make_store
-    from commitlake.pipelines.dispatch.operation import dispatch
-    from commitlake.pipelines.metadata.topics import TopicConfig, plan_make_topics
-    from commitlake.pipelines.query.lookup import messages_by_key, messages_by_keys, read_keys
-    from commitlake.pipelines.query.pull import pull
-    from commitlake.pipelines.store.commit import commit
-    from commitlake.pipelines.store.store import Store
-    from commitlake.pipelines.views.read import read_view
+    from commitlake.pipelines.reading.query.lookup import messages_by_key, messages_by_keys, read_keys
+    from commitlake.pipelines.reading.query.pull import pull
+    from commitlake.pipelines.storage.dispatch.operation import dispatch
+    from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_make_topics
+    from commitlake.pipelines.storage.provisioning.create import make_store
+    from commitlake.pipelines.storage.store.commit import commit
+    from commitlake.pipelines.storage.store.store import Store
+    from commitlake.pipelines.storage.views.read import read_view
 
     spark = session("lookups benchmark")
     with tempfile.TemporaryDirectory() as work:

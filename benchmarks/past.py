@@ -62,11 +62,11 @@ def with_past(spark: Any, path: Path, segments: int, like: Any) -> Any:
 
     like  a store whose files have statistics to begin from
     """
-    from commitlake.pipelines.store.commit import commit
-    from commitlake.pipelines.store.head import LogHead, bounds_write
-    from commitlake.pipelines.store.plan import Plan
-    from commitlake.pipelines.store.progress import progress_write
-    from commitlake.pipelines.store.store import Store
+    from commitlake.pipelines.storage.store.commit import commit
+    from commitlake.pipelines.storage.store.head import LogHead, bounds_write
+    from commitlake.pipelines.storage.store.plan import Plan
+    from commitlake.pipelines.storage.store.progress import progress_write
+    from commitlake.pipelines.storage.store.store import Store
     from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, DERIVED, MESSAGE_INDEX
 
     store = new_store(spark, path, SMALL)

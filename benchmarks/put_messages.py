@@ -23,12 +23,12 @@ from pyspark.sql import functions as F
 
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.session import session
-from commitlake.pipelines.admin.create import make_store
-from commitlake.pipelines.metadata.topics import TopicConfig, plan_first_topics, plan_make_topics
-from commitlake.pipelines.produce.operation import put_messages
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.store import Store
-from commitlake.pipelines.store.tables import PLAIN_DELTA
+from commitlake.pipelines.messaging.produce.operation import put_messages
+from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_first_topics, plan_make_topics
+from commitlake.pipelines.storage.provisioning.create import make_store
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.tables import PLAIN_DELTA
 from commitlake.schemas import COMMITLOG
 
 sys.path.insert(0, str(Path(__file__).parent.parent))

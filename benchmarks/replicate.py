@@ -43,7 +43,7 @@ def bench(work: Path, messages: int, rounds: int) -> None:
 
     from commitlake.jobs.launch.cli import run as commitlake
     from commitlake.jobs.launch.session import session
-    from commitlake.pipelines.store.store import Store
+    from commitlake.pipelines.storage.store.store import Store
     from commitlake.schemas import COMMITLOG
 
     def job(*arguments: object) -> None:

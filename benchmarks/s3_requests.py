@@ -15,8 +15,8 @@ from collections import Counter
 from functools import partial
 from pathlib import Path
 
-from commitlake.pipelines.runtime.profiles import LOCAL_PROFILE
-from commitlake.pipelines.runtime.resources import SAMPLE
+from commitlake.pipelines.engine.runtime.profiles import LOCAL_PROFILE
+from commitlake.pipelines.engine.runtime.resources import SAMPLE
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 from benchmarks.figures import keep

@@ -20,10 +20,10 @@ from commitlake import Store
 from commitlake.jobs.launch.live_page import LivePage
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.session import session
-from commitlake.pipelines.reports.operation import render_report, report
-from commitlake.pipelines.search.activity import ActiveSearches
-from commitlake.pipelines.search.routes import search_routes
-from commitlake.pipelines.store.threads import spark_thread_pool
+from commitlake.pipelines.monitoring.report.operation import render_report, report
+from commitlake.pipelines.monitoring.ui.activity import ActiveSearches
+from commitlake.pipelines.monitoring.ui.routes import search_routes
+from commitlake.pipelines.storage.store.threads import spark_thread_pool
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 from benchmarks.figures import keep

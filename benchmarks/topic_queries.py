@@ -31,7 +31,7 @@ from pyspark.sql import functions as F  # noqa: E402
 from benchmarks.figures import keep  # noqa: E402
 from commitlake import ConsumeStatus, Store  # noqa: E402
 from commitlake.jobs.launch.session import session  # noqa: E402
-from commitlake.pipelines.query.lookup import message_at, messages_at_offset, messages_by_key  # noqa: E402
+from commitlake.pipelines.reading.query.lookup import message_at, messages_at_offset, messages_by_key  # noqa: E402
 from commitlake.schemas import COMMITLOG  # noqa: E402
 
 TOPICS, CHOSEN = 100, 42

@@ -6,7 +6,7 @@ import typer
 
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.admin import backup as operation
+from commitlake.pipelines.maintenance.recovery import backup as operation
 
 
 @job

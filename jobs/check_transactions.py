@@ -4,9 +4,9 @@ from commitlake.jobs.launch.input_options import request_input_options
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.put_options import Checker, CheckTimeout, Outcomes, ProducerGroup, parse_checkers
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.inputs.options import InputOptions
-from commitlake.pipelines.transaction import operation
-from commitlake.pipelines.transaction.state_source import CHECK_TIMEOUT_SECONDS
+from commitlake.pipelines.messaging.inputs.options import InputOptions
+from commitlake.pipelines.messaging.transaction import operation
+from commitlake.pipelines.messaging.transaction.state_source import CHECK_TIMEOUT_SECONDS
 
 
 @job

@@ -7,8 +7,8 @@ import typer
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.options import ReplicaOption
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.consume import operation
-from commitlake.pipelines.consume.options import From, Model, ReadFrom
+from commitlake.pipelines.messaging.consume import operation
+from commitlake.pipelines.messaging.consume.options import From, Model, ReadFrom
 
 
 @job

@@ -8,7 +8,7 @@ import typer
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.options import assigned
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.admin import create
+from commitlake.pipelines.storage.provisioning import create
 
 
 @job

@@ -2,7 +2,7 @@
 
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.delay import operation
+from commitlake.pipelines.messaging.delay import operation
 
 
 @job

@@ -8,7 +8,7 @@ import typer
 
 from commitlake.jobs.launch.cli import run
 from commitlake.jobs.launch.setup_command import setup_command
-from commitlake.pipelines.runtime.sample import prepare_demo_directory
+from commitlake.pipelines.engine.runtime.sample import prepare_demo_directory
 
 TOUR = (
     ("Import a RocketMQ 5.3.3 broker's store into Delta tables, keeping its offsets.",

@@ -6,7 +6,7 @@ import typer
 
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.dispatch import operation
+from commitlake.pipelines.storage.dispatch import operation
 
 
 @job

@@ -14,12 +14,12 @@ from commitlake.jobs.launch.job import job_for_any_store, main
 from commitlake.jobs.launch.output import Output, terminal
 from commitlake.jobs.launch.printable import printable
 from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.engine.runtime.profiles import active_profile, read_settings
+from commitlake.pipelines.engine.runtime.resources import CLASS_ARCHIVE, HOME, IS_CHECKOUT
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.health.check import Check, Verdict, bad, run_checks
-from commitlake.pipelines.health.machine import SET_UP, machine_checks
-from commitlake.pipelines.health.operation import DoctorResult, session_and_store_checks, summarize
-from commitlake.pipelines.runtime.profiles import active_profile, read_settings
-from commitlake.pipelines.runtime.resources import CLASS_ARCHIVE, HOME, IS_CHECKOUT
+from commitlake.pipelines.monitoring.doctor.check import Check, Verdict, bad, run_checks
+from commitlake.pipelines.monitoring.doctor.machine import SET_UP, machine_checks
+from commitlake.pipelines.monitoring.doctor.operation import DoctorResult, session_and_store_checks, summarize
 from commitlake.pipelines.uris import local_path
 
 STYLES = {Verdict.ok: "green", Verdict.warn: "yellow", Verdict.bad: "bold red"}

@@ -7,8 +7,8 @@ import typer
 from commitlake.jobs.launch.input_options import request_input_options
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.inputs.options import InputOptions
-from commitlake.pipelines.transaction import operation
+from commitlake.pipelines.messaging.inputs.options import InputOptions
+from commitlake.pipelines.messaging.transaction import operation
 
 
 @job

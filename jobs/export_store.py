@@ -6,8 +6,8 @@ import typer
 
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.export import operation
-from commitlake.pipelines.export.operation import ExportFormat
+from commitlake.pipelines.brokers.export_store import operation
+from commitlake.pipelines.brokers.export_store.operation import ExportFormat
 
 
 @job

@@ -9,8 +9,8 @@ from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.options import assigned
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.ticks import expect_interval, repeat
+from commitlake.pipelines.brokers.import_store import operation
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.mirror import operation
 
 From = Annotated[str, typer.Option("--from", metavar="DIR", help="The broker's storePathRootDir.")]
 BrokerConf = Annotated[

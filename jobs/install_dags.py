@@ -6,7 +6,7 @@ from typing import Annotated, Any
 import typer
 
 from commitlake.jobs.launch.setup_command import setup_command
-from commitlake.pipelines.runtime.dag_files import copy_dags
+from commitlake.pipelines.engine.runtime.dag_files import copy_dags
 
 
 @setup_command

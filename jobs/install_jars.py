@@ -7,10 +7,10 @@ import pyspark
 import typer
 
 from commitlake.jobs.launch.setup_command import setup_command
-from commitlake.pipelines.body_schemas.jars import format_artifacts
-from commitlake.pipelines.runtime.maven import jar_cache
-from commitlake.pipelines.runtime.offline_jars import fill_jar_cache, installed_hadoop_version
-from commitlake.pipelines.store.s3 import s3_artifacts
+from commitlake.pipelines.engine.runtime.maven import jar_cache
+from commitlake.pipelines.engine.runtime.offline_jars import fill_jar_cache, installed_hadoop_version
+from commitlake.pipelines.storage.body_schemas.jars import format_artifacts
+from commitlake.pipelines.storage.store.s3 import s3_artifacts
 
 
 @setup_command

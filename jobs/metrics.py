@@ -9,7 +9,7 @@ from commitlake.jobs.launch.job import job_for_any_store, main
 from commitlake.jobs.launch.output import print_lines
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.metrics import operation
+from commitlake.pipelines.monitoring.metrics import operation
 
 
 @job_for_any_store

@@ -6,7 +6,7 @@ from typing import Annotated, Any
 import typer
 
 from commitlake.jobs.launch.setup_command import setup_command
-from commitlake.pipelines.runtime.bundle import write_bundle
+from commitlake.pipelines.engine.runtime.bundle import write_bundle
 
 
 @setup_command

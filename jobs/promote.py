@@ -6,7 +6,7 @@ import typer
 
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.replicate import operation
+from commitlake.pipelines.replication.replicate import operation
 
 
 @job

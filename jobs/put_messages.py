@@ -14,9 +14,9 @@ from commitlake.jobs.launch.put_options import (
 )
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.inputs.options import InputOptions
-from commitlake.pipelines.produce import operation
-from commitlake.pipelines.rocketmq.compression import Codec
+from commitlake.pipelines.messaging.inputs.options import InputOptions
+from commitlake.pipelines.messaging.produce import operation
+from commitlake.pipelines.storage.rocketmq.compression import Codec
 
 
 @job

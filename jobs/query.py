@@ -10,8 +10,8 @@ from commitlake.jobs.launch.options import ReplicaOption
 from commitlake.jobs.launch.output import Output, readable_messages, show
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.query import operation
-from commitlake.pipelines.query.kinds import NOT_MESSAGES, BoundaryOption, QueryKind
+from commitlake.pipelines.reading.query import operation
+from commitlake.pipelines.reading.query.kinds import NOT_MESSAGES, BoundaryOption, QueryKind
 
 
 @job_for_any_store

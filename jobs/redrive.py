@@ -7,7 +7,7 @@ import typer
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.output import show
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.retry import redrive_operation
+from commitlake.pipelines.messaging.retry import redrive_operation
 
 SAMPLE_ROWS = 10
 

@@ -7,8 +7,8 @@ import typer
 from commitlake.jobs.launch.cluster_option import ClusterOption, select_target
 from commitlake.jobs.launch.job import job_for_any_store, main
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.admin import catalog
-from commitlake.pipelines.runtime.profiles import WAREHOUSE
+from commitlake.pipelines.engine.runtime.profiles import WAREHOUSE
+from commitlake.pipelines.reading.query import catalog
 
 
 @job_for_any_store

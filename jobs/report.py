@@ -10,9 +10,9 @@ from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.options import ReplicaOption
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.execution.failures import first_line
-from commitlake.pipelines.reports import operation
-from commitlake.pipelines.search.activity import ActiveSearches
+from commitlake.pipelines.monitoring.execution.failures import first_line
+from commitlake.pipelines.monitoring.report import operation
+from commitlake.pipelines.monitoring.ui.activity import ActiveSearches
 
 
 @job
@@ -45,7 +45,7 @@ def _watch(run: Run, out: Path | None, replica: str | None, port: int, every: fl
     """Serve the report and message search until Ctrl-C. If a refresh fails, the previous report stays up."""
     # Only --watch needs Flask.
     from commitlake.jobs.launch.live_page import LivePage
-    from commitlake.pipelines.search.routes import search_routes
+    from commitlake.pipelines.monitoring.ui.routes import search_routes
 
     counts = {"out": None if out is None else str(out), "bytes": 0, "pages": 0}
     searches = ActiveSearches()

@@ -6,7 +6,7 @@ import typer
 
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.consume import reset as operation
+from commitlake.pipelines.messaging.consume import reset as operation
 
 
 @job

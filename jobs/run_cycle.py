@@ -20,13 +20,13 @@ from commitlake.jobs.launch.put_options import (
 )
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.ticks import expect_interval, repeat
-from commitlake.pipelines.cycle import operation
-from commitlake.pipelines.cycle.repeating import RepeatingCycle
 from commitlake.pipelines.errors import BadInput, StoreError
-from commitlake.pipelines.inputs.options import InputOptions
-from commitlake.pipelines.inputs.stdin import is_stream
-from commitlake.pipelines.metrics.server import LOOPBACK, serve_metrics
-from commitlake.pipelines.transaction.state_source import CHECK_TIMEOUT_SECONDS
+from commitlake.pipelines.messaging.cycle import operation
+from commitlake.pipelines.messaging.cycle.repeating import RepeatingCycle
+from commitlake.pipelines.messaging.inputs.options import InputOptions
+from commitlake.pipelines.messaging.inputs.stdin import is_stream
+from commitlake.pipelines.messaging.transaction.state_source import CHECK_TIMEOUT_SECONDS
+from commitlake.pipelines.monitoring.metrics.server import LOOPBACK, serve_metrics
 
 
 @job

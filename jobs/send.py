@@ -9,7 +9,7 @@ import typer
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.put_options import ForceClock, parse_assignments
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.produce import send as operation
+from commitlake.pipelines.messaging.produce import send as operation
 
 
 @job

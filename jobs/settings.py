@@ -10,8 +10,12 @@ from commitlake.jobs.launch.listings import list_settings
 from commitlake.jobs.launch.options import assigned
 from commitlake.jobs.launch.output import Output
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.admin.change_settings import SettingsResult, change_settings, show_settings
-from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.storage.provisioning.change_settings import (
+    SettingsResult,
+    change_settings,
+    show_settings,
+)
+from commitlake.pipelines.storage.rocketmq.settings import Settings
 
 
 class SettingsAction(StrEnum):

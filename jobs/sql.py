@@ -14,10 +14,10 @@ from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.time_limit import time_limit
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.query import sql as operation
-from commitlake.pipelines.query.encoding import CsvEncoder
-from commitlake.pipelines.query.out_file import expect_out_file, file_format, write_rows
-from commitlake.pipelines.views.read_only_sql import sql_errors
+from commitlake.pipelines.reading.query import sql as operation
+from commitlake.pipelines.reading.query.encoding import CsvEncoder
+from commitlake.pipelines.reading.query.out_file import expect_out_file, file_format, write_rows
+from commitlake.pipelines.storage.views.read_only_sql import sql_errors
 
 
 class SqlOutput(StrEnum):

@@ -9,7 +9,7 @@ from typing import Annotated, Literal
 import typer
 
 from commitlake.jobs.launch.setup_command import setup_command
-from commitlake.pipelines.runtime.submission import plan_submission
+from commitlake.pipelines.engine.runtime.submission import plan_submission
 
 
 @setup_command

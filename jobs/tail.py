@@ -10,7 +10,7 @@ from commitlake.jobs.launch.output import readable_messages, show, show_message_
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.ticks import repeat
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.query import tail as operation
+from commitlake.pipelines.reading.query import tail as operation
 
 
 class TailOutput(StrEnum):

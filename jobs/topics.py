@@ -11,14 +11,14 @@ from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.listings import list_groups, list_topics
 from commitlake.jobs.launch.output import Output
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.body_schemas import operation as schemas
-from commitlake.pipelines.body_schemas.versions import BodyFormat
+from commitlake.pipelines.engine.spark_internals.files import read_bytes
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.metadata import operation
-from commitlake.pipelines.metadata.ignored import describe_ignored
-from commitlake.pipelines.query.out_file import expect_out_file
-from commitlake.pipelines.spark_internals.files import read_bytes
-from commitlake.pipelines.store.result import OperationResult
+from commitlake.pipelines.reading.query.out_file import expect_out_file
+from commitlake.pipelines.storage.body_schemas import operation as schemas
+from commitlake.pipelines.storage.body_schemas.versions import BodyFormat
+from commitlake.pipelines.storage.metadata import operation
+from commitlake.pipelines.storage.metadata.ignored import describe_ignored
+from commitlake.pipelines.storage.store.result import OperationResult
 from commitlake.pipelines.uris import local_path
 
 

@@ -9,9 +9,9 @@ from commitlake.jobs.launch.findings import show_findings
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.output import Output
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.quality import operation
-from commitlake.pipelines.quality.operation import FailedTo, FailOn
-from commitlake.pipelines.quality.suites import SUITES
+from commitlake.pipelines.maintenance.validate import operation
+from commitlake.pipelines.maintenance.validate.operation import FailedTo, FailOn
+from commitlake.pipelines.maintenance.validate.suites import SUITES
 
 
 @job

@@ -18,11 +18,11 @@ import commitlake
 from commitlake.jobs.launch.cli import COMMAND_GROUPS, load_command
 from commitlake.jobs.launch.examples import EXAMPLES
 from commitlake.jobs.launch.job import COMMON_PANEL
-from commitlake.pipelines.execution.failures import KNOWN_CAUSES
-from commitlake.pipelines.rocketmq.settings import SETTINGS
-from commitlake.pipelines.store.result import OperationResult
-from commitlake.pipelines.store.snapshot import app_id
-from commitlake.pipelines.views.read import VIEWS
+from commitlake.pipelines.monitoring.execution.failures import KNOWN_CAUSES
+from commitlake.pipelines.storage.rocketmq.settings import SETTINGS
+from commitlake.pipelines.storage.store.result import OperationResult
+from commitlake.pipelines.storage.store.snapshot import app_id
+from commitlake.pipelines.storage.views.read import VIEWS
 from commitlake.schemas import TABLES
 
 PROJECT = Path(__file__).resolve().parent.parent

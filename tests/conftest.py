@@ -17,12 +17,12 @@ from unittest.mock import patch
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.broker_files import survey
-from commitlake.pipelines.inputs import messages as inputs
-from commitlake.pipelines.runtime.profiles import LOCAL_PROFILE, read_settings
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.brokers.broker_files import survey
+from commitlake.pipelines.engine.runtime.profiles import LOCAL_PROFILE, read_settings
+from commitlake.pipelines.messaging.inputs import messages as inputs
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import STORE_SETTINGS
 from tests import shards
 

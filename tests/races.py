@@ -8,7 +8,7 @@ from typing import Any, NoReturn
 
 import pytest
 
-import commitlake.pipelines.store.commit as module
+import commitlake.pipelines.storage.store.commit as module
 
 SECONDS = 60  # after which someone is not going to come
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import PROJECT, JobRun, write_jsonl
 from tests.model.records import Record, place, write_commitlog
 from tests.test_documents import commands_of

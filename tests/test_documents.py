@@ -12,8 +12,8 @@ import pytest
 import typer
 
 from commitlake.jobs.launch.cli import JOBS, application
-from commitlake.pipelines.store.store import Store
-from commitlake.pipelines.views.read_only_sql import QuerySession
+from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.views.read_only_sql import QuerySession
 from commitlake.schemas import TABLES
 
 PROJECT = Path(__file__).parent.parent

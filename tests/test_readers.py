@@ -10,7 +10,7 @@ import nbformat
 import pytest
 from nbclient import NotebookClient
 
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG
 from tests.conftest import PROJECT, JobRun, write_jsonl
 

@@ -3,7 +3,7 @@
 import pytest
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.store.lock import is_same_directory
+from commitlake.pipelines.storage.store.lock import is_same_directory
 from commitlake.pipelines.uris import expect_no_secret, redact_uri
 
 pytestmark = pytest.mark.quick

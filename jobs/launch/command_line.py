@@ -18,7 +18,7 @@ from typer.core import TyperCommand, TyperOption
 
 from commitlake.jobs.launch.examples import epilog
 from commitlake.jobs.launch.printable import printable
-from commitlake.pipelines.execution.result_line import result_line
+from commitlake.pipelines.monitoring.execution.result_line import result_line
 
 JOBS_FOLDER = Path(__file__).resolve().parent.parent
 EXIT_DONE, EXIT_FAILED, EXIT_BAD_INPUT, EXIT_VIOLATION = 0, 1, 2, 3

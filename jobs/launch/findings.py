@@ -10,7 +10,7 @@ from rich.text import Text
 
 from commitlake.jobs.launch.output import Output, terminal
 from commitlake.jobs.launch.printable import printable
-from commitlake.pipelines.quality.expectations import Finding
+from commitlake.pipelines.maintenance.validate.expectations import Finding
 
 # Violations printed per invariant. The `validations` table stores more.
 VIOLATIONS_SHOWN = 5

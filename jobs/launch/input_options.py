@@ -8,7 +8,7 @@ from typing import Annotated, Any, TypeVar
 import typer
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.inputs.options import InputOptions
+from commitlake.pipelines.messaging.inputs.options import InputOptions
 
 Result = TypeVar("Result")
 

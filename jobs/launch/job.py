@@ -28,13 +28,13 @@ from commitlake.jobs.launch.command_line import (
 )
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.size_of_work import Workload
+from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.errors import BadInput, StoreError
-from commitlake.pipelines.execution.failures import as_store_error, first_line
-from commitlake.pipelines.execution.history import record_run
-from commitlake.pipelines.execution.result_line import result_line
-from commitlake.pipelines.execution.run import system_time_ms
-from commitlake.pipelines.spark_internals.files import hadoop_path
-from commitlake.pipelines.store.result import OperationResult
+from commitlake.pipelines.monitoring.execution.failures import as_store_error, first_line
+from commitlake.pipelines.monitoring.execution.history import record_run
+from commitlake.pipelines.monitoring.execution.result_line import result_line
+from commitlake.pipelines.monitoring.execution.run import system_time_ms
+from commitlake.pipelines.storage.store.result import OperationResult
 from commitlake.pipelines.times import format_time
 
 COMMON_PANEL = "Common options"

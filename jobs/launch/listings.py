@@ -9,10 +9,10 @@ from rich.table import Table
 
 from commitlake.jobs.launch.output import Output, terminal
 from commitlake.jobs.launch.printable import printable
-from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig
-from commitlake.pipelines.metadata.topics import TopicConfig, is_system_topic, permission_letters
-from commitlake.pipelines.rocketmq.setting_names import OLD_SPELLINGS
-from commitlake.pipelines.rocketmq.settings import KNOWN_NAMES, RECOVERY_SETTINGS, SETTINGS, Settings
+from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
+from commitlake.pipelines.storage.metadata.topics import TopicConfig, is_system_topic, permission_letters
+from commitlake.pipelines.storage.rocketmq.setting_names import OLD_SPELLINGS
+from commitlake.pipelines.storage.rocketmq.settings import KNOWN_NAMES, RECOVERY_SETTINGS, SETTINGS, Settings
 
 
 def list_topics(configs: Sequence[TopicConfig], settings: Settings, output: Output, quiet: bool) -> None:

@@ -19,9 +19,9 @@ from rich.text import Text
 
 from commitlake.jobs.launch.command_line import discard_output
 from commitlake.jobs.launch.printable import printable
-from commitlake.pipelines.query.encoding import CsvEncoder, column_of, json_lines, with_unique_names
-from commitlake.pipelines.views.bodies import is_compressed
-from commitlake.pipelines.views.read import BROKER_NAME
+from commitlake.pipelines.reading.query.encoding import CsvEncoder, column_of, json_lines, with_unique_names
+from commitlake.pipelines.storage.views.bodies import is_compressed
+from commitlake.pipelines.storage.views.read import BROKER_NAME
 
 
 class Output(StrEnum):

@@ -19,12 +19,12 @@ from commitlake.jobs.launch.printable import printable
 from commitlake.jobs.launch.progress_bar import progress_bar
 from commitlake.jobs.launch.session import session
 from commitlake.jobs.launch.size_of_work import Workload
-from commitlake.pipelines.execution.locations import enable_file_systems
-from commitlake.pipelines.execution.run import BaseRun
-from commitlake.pipelines.execution.settings import engine_settings
-from commitlake.pipelines.store.commit import CommitResult
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.monitoring.execution.locations import enable_file_systems
+from commitlake.pipelines.monitoring.execution.run import BaseRun
+from commitlake.pipelines.monitoring.execution.settings import engine_settings
+from commitlake.pipelines.storage.store.commit import CommitResult
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.snapshot import Snapshot
 
 # These evaluate the user's own expressions or display times, so the profile's SQL dialect and time zone apply.
 USE_PROFILE_DIALECT = ("consume", "query", "redrive", "shell", "sql", "tail", "validate")

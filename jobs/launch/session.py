@@ -4,18 +4,18 @@ import logging
 
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.broker_files.data_source import FILTER_PUSHDOWN, register_data_source
-from commitlake.pipelines.runtime.profiles import (
+from commitlake.pipelines.brokers.broker_files.data_source import FILTER_PUSHDOWN, register_data_source
+from commitlake.pipelines.engine.runtime.profiles import (
     active_profile,
     add_java_options,
     merge_settings,
     parse_profile,
     read_settings,
 )
-from commitlake.pipelines.runtime.resources import PROFILES
-from commitlake.pipelines.runtime.session import start_session, starts_jvm
-from commitlake.pipelines.spark_internals.fast_paths import claim_process, fast_paths_enabled
-from commitlake.pipelines.spark_internals.jvm import cache_jvm_lookups, is_running, skip_pandas_import
+from commitlake.pipelines.engine.runtime.resources import PROFILES
+from commitlake.pipelines.engine.runtime.session import start_session, starts_jvm
+from commitlake.pipelines.engine.spark_internals.fast_paths import claim_process, fast_paths_enabled
+from commitlake.pipelines.engine.spark_internals.jvm import cache_jvm_lookups, is_running, skip_pandas_import
 
 SMALL_PROFILE = PROFILES / "small.conf"
 # Use only the C1 compiler. That cuts the default code cache to a fifth, which fills within minutes, so restore its size.

@@ -13,7 +13,7 @@ from itertools import accumulate, chain
 from pathlib import Path
 from typing import Any
 
-from commitlake.pipelines.execution.locations import text_values
+from commitlake.pipelines.monitoring.execution.locations import text_values
 from commitlake.pipelines.uris import local_path
 
 # Up to this size, code generation and JIT optimization gain nothing.

@@ -7,19 +7,19 @@ if TYPE_CHECKING:
     from commitlake.api.cluster import Cluster as Cluster
     from commitlake.api.session import spark_session as spark_session
     from commitlake.api.store import Store as Store
-    from commitlake.pipelines.broker_files.data_source import RocketmqStore as RocketmqStore
-    from commitlake.pipelines.consume import ConsumeStatus as ConsumeStatus
-    from commitlake.pipelines.consume import Message as Message
-    from commitlake.pipelines.consume import allocate as allocate
-    from commitlake.pipelines.consume.status import ConsumeContext as ConsumeContext
+    from commitlake.pipelines.brokers.broker_files.data_source import RocketmqStore as RocketmqStore
     from commitlake.pipelines.errors import BadInput as BadInput
     from commitlake.pipelines.errors import CommitConflictError as CommitConflictError
     from commitlake.pipelines.errors import StoreError as StoreError
     from commitlake.pipelines.errors import TableMissingError as TableMissingError
-    from commitlake.pipelines.filter import FilterSyntaxError as FilterSyntaxError
-    from commitlake.pipelines.filter import sql92_condition as sql92_condition
-    from commitlake.pipelines.inputs.options import InputOptions as InputOptions
-    from commitlake.pipelines.transaction import TransactionState as TransactionState
+    from commitlake.pipelines.messaging.consume import ConsumeStatus as ConsumeStatus
+    from commitlake.pipelines.messaging.consume import Message as Message
+    from commitlake.pipelines.messaging.consume import allocate as allocate
+    from commitlake.pipelines.messaging.consume.status import ConsumeContext as ConsumeContext
+    from commitlake.pipelines.messaging.inputs.options import InputOptions as InputOptions
+    from commitlake.pipelines.messaging.transaction import TransactionState as TransactionState
+    from commitlake.pipelines.reading.filter import FilterSyntaxError as FilterSyntaxError
+    from commitlake.pipelines.reading.filter import sql92_condition as sql92_condition
 
 __version__ = "0.2.0"
 
@@ -28,19 +28,19 @@ _MODULE_OF = {
     "spark_session": "api.session",
     "Store": "api.store",
     "Cluster": "api.cluster",
-    "InputOptions": "pipelines.inputs.options",
-    "Message": "pipelines.consume",
-    "ConsumeStatus": "pipelines.consume",
-    "ConsumeContext": "pipelines.consume.status",
-    "TransactionState": "pipelines.transaction",
-    "allocate": "pipelines.consume",
-    "sql92_condition": "pipelines.filter",
-    "RocketmqStore": "pipelines.broker_files.data_source",
+    "InputOptions": "pipelines.messaging.inputs.options",
+    "Message": "pipelines.messaging.consume",
+    "ConsumeStatus": "pipelines.messaging.consume",
+    "ConsumeContext": "pipelines.messaging.consume.status",
+    "TransactionState": "pipelines.messaging.transaction",
+    "allocate": "pipelines.messaging.consume",
+    "sql92_condition": "pipelines.reading.filter",
+    "RocketmqStore": "pipelines.brokers.broker_files.data_source",
     "StoreError": "pipelines.errors",
     "BadInput": "pipelines.errors",
     "CommitConflictError": "pipelines.errors",
     "TableMissingError": "pipelines.errors",
-    "FilterSyntaxError": "pipelines.filter",
+    "FilterSyntaxError": "pipelines.reading.filter",
 }
 __all__ = list(_MODULE_OF)
 

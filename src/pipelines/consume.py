@@ -1,5 +1,5 @@
-"""Version 0.1 import path. New code uses `commitlake.pipelines.consume`."""
+"""Version 0.1 import path. New code imports from `commitlake`."""
 
-from commitlake.pipelines.consume import ConsumeStatus, Message, allocate
+from commitlake.pipelines.messaging.consume import ConsumeStatus, Message, allocate
 
 __all__ = ["ConsumeStatus", "Message", "allocate"]

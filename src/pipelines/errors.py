@@ -1,4 +1,4 @@
-"""Version 0.1 import path. New code uses `commitlake.pipelines.errors`."""
+"""Version 0.1 import path. New code imports from `commitlake`."""
 
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.errors import CommitConflictError as HeadMoved

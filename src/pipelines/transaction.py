@@ -1,5 +1,5 @@
-"""Version 0.1 import path. New code uses `commitlake.pipelines.transaction`."""
+"""Version 0.1 import path. New code imports from `commitlake`."""
 
-from commitlake.pipelines.transaction import TransactionState
+from commitlake.pipelines.messaging.transaction import TransactionState
 
 __all__ = ["TransactionState"]

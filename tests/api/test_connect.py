@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from commitlake.pipelines.views.read import VIEWS
+from commitlake.pipelines.storage.views.read import VIEWS
 
 pytestmark = pytest.mark.slow
 

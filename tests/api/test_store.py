@@ -9,10 +9,10 @@ import pytest
 import commitlake
 from commitlake.api.method import OperationMethod
 from commitlake.jobs.launch.cli import COMMAND_GROUPS, JOBS
-from commitlake.pipelines.execution.settings import engine_overrides
-from commitlake.pipelines.spark_internals.jvm import java_session, jvm
-from commitlake.pipelines.spark_internals.sessions import cloned, make_active
-from commitlake.pipelines.views.read import RELATIONS
+from commitlake.pipelines.engine.spark_internals.jvm import java_session, jvm
+from commitlake.pipelines.engine.spark_internals.sessions import cloned, make_active
+from commitlake.pipelines.monitoring.execution.settings import engine_overrides
+from commitlake.pipelines.storage.views.read import RELATIONS
 from tests.conftest import write_jsonl
 
 NOW_MS = 1_800_000_000_000

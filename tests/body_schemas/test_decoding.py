@@ -7,13 +7,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from commitlake.pipelines.body_schemas import jars
-from commitlake.pipelines.body_schemas.decoding import typed_rows
-from commitlake.pipelines.body_schemas.operation import next_version
-from commitlake.pipelines.body_schemas.parsing import parse_schema
-from commitlake.pipelines.body_schemas.versions import InvalidSchemaError
+from commitlake.pipelines.engine.spark_internals.sessions import cloned
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.spark_internals.sessions import cloned
+from commitlake.pipelines.storage.body_schemas import jars
+from commitlake.pipelines.storage.body_schemas.decoding import typed_rows
+from commitlake.pipelines.storage.body_schemas.operation import next_version
+from commitlake.pipelines.storage.body_schemas.parsing import parse_schema
+from commitlake.pipelines.storage.body_schemas.versions import InvalidSchemaError
 from tests.body_schemas.samples import avro_body, avro_record, avro_schema, descriptor_set, protobuf_body
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("users_engine")]

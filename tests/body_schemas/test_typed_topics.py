@@ -7,8 +7,8 @@ import zlib
 import pytest
 
 from commitlake import BadInput, Cluster, Store
-from commitlake.pipelines.rocketmq.flags import COMPRESSED
-from commitlake.pipelines.spark_internals.sessions import cloned
+from commitlake.pipelines.engine.spark_internals.sessions import cloned
+from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED
 from tests.body_schemas.samples import avro_body, avro_schema, descriptor_set, protobuf_body
 from tests.life import B
 from tests.views.test_session_settings import UNUSUAL

@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 from pyspark.sql import types as t
 
-from commitlake.pipelines.body_schemas.compatibility import incompatibilities
-from commitlake.pipelines.body_schemas.json_schema import from_json_schema
-from commitlake.pipelines.body_schemas.names import unique_view_name
-from commitlake.pipelines.body_schemas.operation import next_version
-from commitlake.pipelines.body_schemas.protobuf_bodies import normalize_descriptors
-from commitlake.pipelines.body_schemas.versions import InvalidSchemaError, SchemaVersion
+from commitlake.pipelines.storage.body_schemas.compatibility import incompatibilities
+from commitlake.pipelines.storage.body_schemas.json_schema import from_json_schema
+from commitlake.pipelines.storage.body_schemas.names import unique_view_name
+from commitlake.pipelines.storage.body_schemas.operation import next_version
+from commitlake.pipelines.storage.body_schemas.protobuf_bodies import normalize_descriptors
+from commitlake.pipelines.storage.body_schemas.versions import InvalidSchemaError, SchemaVersion
 from tests.body_schemas.samples import descriptor_set
 
 INT, LONG, TEXT = t.IntegerType(), t.LongType(), t.StringType()

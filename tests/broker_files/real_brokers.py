@@ -10,7 +10,7 @@ from typing import Any
 
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import JobRun, MadeOnce, run_job
 
 BROKERS = Path(__file__).parent.parent / "data" / "brokers"

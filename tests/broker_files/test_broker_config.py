@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.broker_files.broker_config import BrokerConfig
-from commitlake.pipelines.broker_files.directory import BrokerDirectory
-from commitlake.pipelines.broker_files.export_note import NOTE
+from commitlake.pipelines.brokers.broker_files.broker_config import BrokerConfig
+from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.brokers.broker_files.export_note import NOTE
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.rocketmq.fastjson import parse_fastjson
-from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.storage.rocketmq.fastjson import parse_fastjson
+from commitlake.pipelines.storage.rocketmq.settings import Settings
 
 
 @pytest.fixture

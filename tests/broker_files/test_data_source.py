@@ -9,16 +9,16 @@ from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.datasource import EqualTo, GreaterThan, LessThanOrEqual
 
-from commitlake.pipelines.broker_files.columns import SCHEMA
-from commitlake.pipelines.broker_files.data_source import (
+from commitlake.pipelines.brokers.broker_files.columns import SCHEMA
+from commitlake.pipelines.brokers.broker_files.data_source import (
     FILTER_PUSHDOWN,
     PhysicalRange,
     PruningReader,
     RocketmqStore,
     register_data_source,
 )
-from commitlake.pipelines.rocketmq.properties import properties_map
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.rocketmq.properties import properties_map
+from commitlake.pipelines.storage.store.store import Store
 
 FORMAT = "rocketmq_store"
 

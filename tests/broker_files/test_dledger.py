@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.broker_files.broker_log import BrokerLog
-from commitlake.pipelines.broker_files.columns import LogColumns
-from commitlake.pipelines.broker_files.directory import BrokerDirectory
-from commitlake.pipelines.broker_files.rows import piece_rows
+from commitlake.pipelines.brokers.broker_files.broker_log import BrokerLog
+from commitlake.pipelines.brokers.broker_files.columns import LogColumns
+from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.brokers.broker_files.rows import piece_rows
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import PROJECT, JobRun
 from tests.model.records import (
     ENTRY_HEADER_BYTES,

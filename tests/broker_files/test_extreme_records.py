@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.rocketmq.times import LAST_MS
-from commitlake.pipelines.store.head import read_head
-from commitlake.pipelines.store.store import Store
-from commitlake.pipelines.views.read import VIEWS
+from commitlake.pipelines.storage.rocketmq.times import LAST_MS
+from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.views.read import VIEWS
 from tests.conftest import JobRun
 from tests.life import HALF, OP, SCHEDULE, WHEEL, B
 from tests.model.records import Record, place, write_commitlog

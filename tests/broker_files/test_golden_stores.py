@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.store.head import read_head
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, FLOORS, JOB_RUNS, QUEUE_BOUNDS, TOPICS
 from tests.broker_files.conftest import DATA
 from tests.conftest import JobRun, run_job

@@ -9,17 +9,17 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.admin.create import recreate_tables
-from commitlake.pipelines.broker_files.broker_config import BrokerConfig
-from commitlake.pipelines.broker_files.broker_log import BrokerLog
-from commitlake.pipelines.broker_files.directory import BrokerDirectory
-from commitlake.pipelines.broker_files.import_log import BrokerStore, import_next, plan_broker_state
-from commitlake.pipelines.spark_internals.delta_files import forget_logs
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.head import LogHead, bounds_write, read_head
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.brokers.broker_files.broker_config import BrokerConfig
+from commitlake.pipelines.brokers.broker_files.broker_log import BrokerLog
+from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.brokers.broker_files.import_log import BrokerStore, import_next, plan_broker_state
+from commitlake.pipelines.engine.spark_internals.delta_files import forget_logs
+from commitlake.pipelines.storage.provisioning.create import recreate_tables
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.head import LogHead, bounds_write, read_head
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, QUEUE_BOUNDS
 from tests.conftest import JobRun
 from tests.model.records import Record, place, write_commitlog, write_queue
@@ -297,7 +297,7 @@ def test_a_file_that_changes_between_the_look_and_the_reading_stops_the_import(
     changed[small_log(10)[9].physical_offset % SEGMENT_BYTES + 4] ^= 0xFF
     with monkeypatch.context() as meanwhile:
         meanwhile.setattr(
-            "commitlake.pipelines.mirror.operation.BrokerImport._report_log",
+            "commitlake.pipelines.brokers.import_store.operation.BrokerImport._report_log",
             lambda run, log: file.write_bytes(changed),
         )
         stopped = commitlake("import_store", "--store", store.uri, "--from", broker, "--quiet")
@@ -337,7 +337,9 @@ def test_a_file_that_goes_away_while_it_is_read_stops_the_import_with_a_sentence
     def change(run: object, log: object) -> None:
         first.unlink() if what == "delete" else first.write_bytes(sound[:300])
 
-    monkeypatch.setattr("commitlake.pipelines.mirror.operation.BrokerImport._report_log", change)
+    monkeypatch.setattr(
+        "commitlake.pipelines.brokers.import_store.operation.BrokerImport._report_log", change
+    )
     stopped = commitlake("import_store", "--store", store.uri, "--from", broker, "--quiet")
     assert stopped.exit_status == 1
     (told,) = stopped.stderr.splitlines()

@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.rocketmq.queue_slots import LAST_OFFSET
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.head import bounds_of, bounds_write, read_head
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.rocketmq.queue_slots import LAST_OFFSET
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.head import bounds_of, bounds_write, read_head
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import JobRun
 from tests.life import SCHEDULE, B, Life, raw
 from tests.model.log import slots_taken

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.broker_files.directory import BrokerDirectory
-from commitlake.pipelines.broker_files.export_note import STAGING_DIRECTORY
-from commitlake.pipelines.broker_files.left_behind import left_behind
+from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.brokers.broker_files.export_note import STAGING_DIRECTORY
+from commitlake.pipelines.brokers.broker_files.left_behind import left_behind
 
 
 @pytest.mark.quick

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.store import Store
 from tests.broker_files.test_real_brokers import succeed
 from tests.conftest import PROJECT
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.store.head import read_head
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.store import Store
 from tests.broker_files.test_import_store import SEGMENT_BYTES, small_log, write_broker
 from tests.conftest import JobRun
 from tests.model.records import Record, place, write_commitlog, write_queue

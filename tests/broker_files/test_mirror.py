@@ -11,20 +11,20 @@ import pytest
 from deltalake import DeltaTable
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.broker_files.broker_log import BrokerLog
-from commitlake.pipelines.broker_files.deleted_topics import find_deleted_topics
-from commitlake.pipelines.broker_files.directory import BrokerDirectory
-from commitlake.pipelines.broker_files.group_offsets import plan_advance_offsets, plan_partition_offsets
-from commitlake.pipelines.broker_files.queue_bounds import QueueBounds, read_queue_bounds
-from commitlake.pipelines.consume.offsets import OffsetAdvance, plan_commit
+from commitlake.pipelines.brokers.broker_files.broker_log import BrokerLog
+from commitlake.pipelines.brokers.broker_files.deleted_topics import find_deleted_topics
+from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.brokers.broker_files.queue_bounds import QueueBounds, read_queue_bounds
+from commitlake.pipelines.brokers.import_store import operation
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.health.store import tables
-from commitlake.pipelines.mirror import operation
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.head import read_head
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.messaging.consume.offsets import OffsetAdvance, plan_commit
+from commitlake.pipelines.monitoring.doctor.store import tables
+from commitlake.pipelines.storage.metadata.group_offsets import plan_advance_offsets, plan_partition_offsets
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import CONSUMER_OFFSETS
 from tests.broker_files.test_import_store import (
     SEGMENT_BYTES,

@@ -9,15 +9,15 @@ from typing import Any
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.broker_files.directory import BrokerDirectory
-from commitlake.pipelines.broker_files.store_settings import (
+from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.brokers.broker_files.store_settings import (
     read_conf_file,
     settings_of,
     with_recorded_address,
 )
-from commitlake.pipelines.rocketmq.broker_conf import usable_settings
-from commitlake.pipelines.rocketmq.settings import Settings
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.rocketmq.broker_conf import usable_settings
+from commitlake.pipelines.storage.rocketmq.settings import Settings
+from commitlake.pipelines.storage.store.store import Store
 from tests.broker_files.real_brokers import BROKERS, RealBroker
 from tests.conftest import JobRun, run_job
 
@@ -32,7 +32,7 @@ def succeed(job: str, store: Store, *arguments: object) -> JobRun:
 
 
 def accept(message: object) -> Any:
-    from commitlake.pipelines.consume import ConsumeStatus
+    from commitlake.pipelines.messaging.consume import ConsumeStatus
 
     return ConsumeStatus.CONSUME_SUCCESS
 

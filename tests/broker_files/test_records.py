@@ -7,11 +7,11 @@ from typing import Any, cast
 import pyarrow as pa
 import pytest
 
-from commitlake.pipelines.broker_files.chain import SKIPPED_LISTED, RecordChain, RecordChecks
-from commitlake.pipelines.broker_files.columns import LogColumns, text
-from commitlake.pipelines.broker_files.directory import BrokerDirectory
-from commitlake.pipelines.broker_files.due import DelaySettings, DueTimes
-from commitlake.pipelines.broker_files.segments import Segment
+from commitlake.pipelines.brokers.broker_files.chain import SKIPPED_LISTED, RecordChain, RecordChecks
+from commitlake.pipelines.brokers.broker_files.columns import LogColumns, text
+from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.brokers.broker_files.due import DelaySettings, DueTimes
+from commitlake.pipelines.brokers.broker_files.segments import Segment
 from tests.model.records import Record, crc, encode, encode_blank, encode_properties, place
 
 SEGMENT_BYTES = 4_096

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.broker_files.broker_log import BrokerLog
-from commitlake.pipelines.broker_files.chain import RecordChain
-from commitlake.pipelines.broker_files.directory import BrokerDirectory
-from commitlake.pipelines.broker_files.left_behind import left_behind
-from commitlake.pipelines.broker_files.segments import read_segments
+from commitlake.pipelines.brokers.broker_files.broker_log import BrokerLog
+from commitlake.pipelines.brokers.broker_files.chain import RecordChain
+from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.brokers.broker_files.left_behind import left_behind
+from commitlake.pipelines.brokers.broker_files.segments import read_segments
 from commitlake.pipelines.errors import BadInput
 from tests.model.records import Record, encode_segments, place, write_queue
 

@@ -15,7 +15,7 @@ from pathlib import Path
 import pyspark
 import pytest
 
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import JobRun, write_jsonl
 
 PROJECT = Path(__file__).parents[2]
@@ -114,8 +114,8 @@ def said(log: Path, pattern: str, times: int = 1) -> list[str]:
 # The user's own, which notes in its executor's folder what it was handed.
 MODULE = """
 from pathlib import Path
-from commitlake.pipelines.consume import ConsumeStatus
-from commitlake.pipelines.transaction import TransactionState
+from commitlake.pipelines.messaging.consume import ConsumeStatus
+from commitlake.pipelines.messaging.transaction import TransactionState
 
 def note(kind, message):
     with Path(kind).open("a") as notes:

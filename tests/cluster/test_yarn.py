@@ -16,10 +16,10 @@ from typing import Any
 import pyspark
 import pytest
 
-from commitlake.pipelines.runtime.bundle import PACKAGES
-from commitlake.pipelines.runtime.maven import Artifact, fetch_jars
-from commitlake.pipelines.runtime.profiles import parse_profile
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.engine.runtime.bundle import PACKAGES
+from commitlake.pipelines.engine.runtime.maven import Artifact, fetch_jars
+from commitlake.pipelines.engine.runtime.profiles import parse_profile
+from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import PROJECT, run_job, write_jsonl
 
 MINICLUSTER_JARS = PROJECT / ".setup" / "hdfs"

@@ -11,7 +11,7 @@ SOURCE = """
 import json, time
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
-from commitlake.pipelines.consume import ConsumeStatus
+from commitlake.pipelines.messaging.consume import ConsumeStatus
 
 NOTES = {notes!r}
 

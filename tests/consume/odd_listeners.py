@@ -5,7 +5,7 @@ import sys
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.consume.status import ConsumeStatus as S
+from commitlake.pipelines.messaging.consume.status import ConsumeStatus as S
 
 
 def ok(m):

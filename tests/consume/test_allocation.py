@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.consume import allocate
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.messaging.consume import allocate
 
 pytestmark = pytest.mark.quick
 

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from pyspark.sql import Row
 
-from commitlake.pipelines.consume import pacing, reader
-from commitlake.pipelines.consume.delivery import ListenerDelivery
-from commitlake.pipelines.query.consumers import consumer_status
+from commitlake.pipelines.messaging.consume import pacing, reader
+from commitlake.pipelines.messaging.consume.delivery import ListenerDelivery
+from commitlake.pipelines.reading.query.consumers import consumer_status
 from commitlake.schemas import CONSUMER_OFFSETS
 from tests.consume.listeners import Listeners
 from tests.life import SCHEDULE, B, Life

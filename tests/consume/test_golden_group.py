@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import JobRun
 from tests.consume.listeners import Listeners
 from tests.reports.golden import cases

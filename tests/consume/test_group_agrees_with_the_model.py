@@ -13,10 +13,10 @@ from unittest.mock import patch
 
 import pytest
 
-from commitlake.pipelines.consume import allocate, reader
-from commitlake.pipelines.consume.offset_tracker import OffsetTracker
-from commitlake.pipelines.delay.deliver import plan_deliver
-from commitlake.pipelines.retry.send_back import plan_send_back
+from commitlake.pipelines.messaging.consume import allocate, reader
+from commitlake.pipelines.messaging.consume.offset_tracker import OffsetTracker
+from commitlake.pipelines.messaging.delay.deliver import plan_deliver
+from commitlake.pipelines.messaging.retry.send_back import plan_send_back
 from tests.consume.listeners import Listeners
 from tests.life import B, Life
 from tests.model.group import LADDER_MS, RETRY, GroupModel
@@ -78,7 +78,8 @@ class History:
 
         def from_the_store() -> None:
             with patch(
-                "commitlake.pipelines.delay.operation.plan_deliver", partial(plan_deliver, limit=limit)
+                "commitlake.pipelines.messaging.delay.operation.plan_deliver",
+                partial(plan_deliver, limit=limit),
             ):
                 self.store.deliver(clock)
 
@@ -118,7 +119,9 @@ class History:
             self.store.job("dispatch", clock)
             with ExitStack() as stack:
                 few = partial(plan_send_back, limit=limit)
-                stack.enter_context(patch("commitlake.pipelines.retry.operation.plan_send_back", few))
+                stack.enter_context(
+                    patch("commitlake.pipelines.messaging.retry.operation.plan_send_back", few)
+                )
                 seen = stack.enter_context(overtaken(lambda moment: do(moment, 0)))
                 name = self.listeners.name("by_number")
                 run = self.store.job("consume", clock, *options, name, *arguments)

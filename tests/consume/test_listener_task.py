@@ -11,14 +11,14 @@ import pyarrow as pa
 import pytest
 from pyspark import cloudpickle
 
-from commitlake.pipelines.consume import ConsumeStatus, Message
-from commitlake.pipelines.consume.calls import PickledListener
-from commitlake.pipelines.consume.fetch import QueueRange
-from commitlake.pipelines.consume.listener_task import QUEUE_COLUMNS, ListenerTask
-from commitlake.pipelines.consume.options import CallOptions
-from commitlake.pipelines.consume.outcomes import BatchOutcome
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.log.message import STORED
+from commitlake.pipelines.messaging.consume import ConsumeStatus, Message
+from commitlake.pipelines.messaging.consume.calls import PickledListener
+from commitlake.pipelines.messaging.consume.fetch import QueueRange
+from commitlake.pipelines.messaging.consume.listener_task import QUEUE_COLUMNS, ListenerTask
+from commitlake.pipelines.messaging.consume.options import CallOptions
+from commitlake.pipelines.messaging.consume.outcomes import BatchOutcome
+from commitlake.pipelines.storage.log.message import STORED
 
 pytestmark = pytest.mark.quick
 

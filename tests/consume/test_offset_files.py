@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.consume.offset_files import read_offsets, write_offsets
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.messaging.consume.offset_files import read_offsets, write_offsets
 
 PROJECT = Path(__file__).parent.parent.parent
 
@@ -154,7 +154,7 @@ def test_a_file_elsewhere_is_refused(uri: str) -> None:
 
 WRITER = """
 import sys
-from commitlake.pipelines.consume.offset_files import read_offsets, write_offsets
+from commitlake.pipelines.messaging.consume.offset_files import read_offsets, write_offsets
 place = max(read_offsets(sys.argv[1]).values(), default=0)
 while True:
     place += 1

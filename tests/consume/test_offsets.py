@@ -2,8 +2,7 @@
 
 import pytest
 
-from commitlake.pipelines.broker_files.group_offsets import plan_advance_offsets
-from commitlake.pipelines.consume.offsets import (
+from commitlake.pipelines.messaging.consume.offsets import (
     Offset,
     OffsetAdvance,
     Queue,
@@ -13,9 +12,10 @@ from commitlake.pipelines.consume.offsets import (
     read_in_flight,
     read_offsets,
 )
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.metadata.group_offsets import plan_advance_offsets
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.store import Store
 from tests.life import B
 
 FIRST, SECOND, OTHER = ("T", 0), ("T", 1), ("U", 0)

@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.broker_files.group_offsets import plan_advance_offsets
-from commitlake.pipelines.consume.offsets import OffsetAdvance, plan_commit
-from commitlake.pipelines.consume.queue_locks import MAX_CLOCK_SKEW_MS
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.head import bounds_write, read_head
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.messaging.consume.offsets import OffsetAdvance, plan_commit
+from commitlake.pipelines.messaging.consume.queue_locks import MAX_CLOCK_SKEW_MS
+from commitlake.pipelines.storage.metadata.group_offsets import plan_advance_offsets
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.head import bounds_write, read_head
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import CONSUMER_OFFSETS, FLOORS, Table
 from tests.consume.listeners import Listeners
 from tests.consume.test_consume import consume, fill, offsets

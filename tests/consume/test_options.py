@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.consume import reader
-from commitlake.pipelines.consume.operation import speculation_warning
-from commitlake.pipelines.consume.options import CallOptions, RunLimits, StartOptions
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig
+from commitlake.pipelines.messaging.consume import reader
+from commitlake.pipelines.messaging.consume.operation import speculation_warning
+from commitlake.pipelines.messaging.consume.options import CallOptions, RunLimits, StartOptions
+from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
 
 pytestmark = pytest.mark.quick
 

@@ -5,7 +5,7 @@ import pyarrow as pa
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.consume.fetch import (
+from commitlake.pipelines.messaging.consume.fetch import (
     POSITIONS,
     FetchBatch,
     QueueRange,
@@ -13,11 +13,16 @@ from commitlake.pipelines.consume.fetch import (
     limit_ranges,
     next_ranges,
 )
-from commitlake.pipelines.consume.pacing import FIRST_DIRECT_ENTRIES, FIRST_ENTRIES, MAX_ENTRIES, Pace
-from commitlake.pipelines.consume.subscriptions import Selection, Subscription
-from commitlake.pipelines.dispatch.follow import plan_dispatch
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.messaging.consume.pacing import (
+    FIRST_DIRECT_ENTRIES,
+    FIRST_ENTRIES,
+    MAX_ENTRIES,
+    Pace,
+)
+from commitlake.pipelines.messaging.consume.subscriptions import Selection, Subscription
+from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.store import Store
 from tests.dispatch.log_rows import append, properties
 
 A, C, D = ("T", 0), ("T", 1), ("U", 0)

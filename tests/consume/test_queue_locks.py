@@ -14,8 +14,9 @@ from typing import Any
 import pytest
 
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.consume import held_queues, pacing
-from commitlake.pipelines.consume.offsets import (
+from commitlake.pipelines.engine.spark_internals.process import is_gone, process_of
+from commitlake.pipelines.messaging.consume import held_queues, pacing
+from commitlake.pipelines.messaging.consume.offsets import (
     OffsetAdvance,
     Queue,
     plan_commit,
@@ -24,8 +25,8 @@ from commitlake.pipelines.consume.offsets import (
     read_in_flight,
     read_offsets,
 )
-from commitlake.pipelines.consume.operation import consume
-from commitlake.pipelines.consume.queue_locks import (
+from commitlake.pipelines.messaging.consume.operation import consume
+from commitlake.pipelines.messaging.consume.queue_locks import (
     LOCK_MS,
     MAX_CLOCK_SKEW_MS,
     QueueLock,
@@ -37,11 +38,10 @@ from commitlake.pipelines.consume.queue_locks import (
     renew,
     renewed_until,
 )
-from commitlake.pipelines.spark_internals.process import is_gone, process_of
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import QUEUE_LOCKS
 from tests.life import B, Life
 from tests.store.earlier_versions import forget_tables
@@ -181,7 +181,7 @@ def test_names_of_a_broker_are_values_and_not_sql(store: Store) -> None:
 LISTENER = """
 import json, time
 from pathlib import Path
-from commitlake.pipelines.consume import ConsumeStatus
+from commitlake.pipelines.messaging.consume import ConsumeStatus
 
 DIRECTORY = Path({directory!r})
 

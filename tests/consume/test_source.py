@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.consume import source
-from commitlake.pipelines.consume.source import ConsumerStores, consumer_stores, position_of
-from commitlake.pipelines.election.replicas import replica_to_query
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.messaging.consume import source
+from commitlake.pipelines.messaging.consume.source import ConsumerStores, consumer_stores, position_of
+from commitlake.pipelines.reading.query.replicas import replica_to_query
 from tests.conftest import run_job
 from tests.consume.listeners import Listeners
 from tests.life import B, Life
@@ -163,7 +163,7 @@ def test_an_old_master_is_no_copy_until_it_is_cut_to_the_new_one(
     for replica in ("master", "auto", "2"):
         refused(stale, replica, f"now a slave of {new.store.uri}")
     with monkeypatch.context() as killed:
-        killed.setattr("commitlake.pipelines.replicate.operation.follow", lambda *_: sys.exit(9))
+        killed.setattr("commitlake.pipelines.replication.replicate.operation.follow", lambda *_: sys.exit(9))
         replicate(old.store.uri, new.store.uri, "--replica-id", "1", exit_status=9)
     for store in (old, new):
         refused(store, "1", "has not completed a replication")
@@ -187,7 +187,7 @@ def test_a_copy_that_is_promoted_meanwhile_is_read_no_further(
         slave.job("promote", B)
         return copies
 
-    monkeypatch.setattr("commitlake.pipelines.consume.operation.consumer_stores", promoted_after)
+    monkeypatch.setattr("commitlake.pipelines.messaging.consume.operation.consumer_stores", promoted_after)
     consume = ("--group", "g", "--topic", "T", "--listener", listeners.name("accept"), "--replica", "1")
     assert "no longer follows" in master.job("consume", B, *consume, exit_status=2).stderr
     assert listeners.handed() == []

@@ -11,11 +11,11 @@ import pytest
 from pyspark.sql import DataFrame
 
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.consume import ConsumeStatus, Message, pacing, reader
-from commitlake.pipelines.consume.delivery import ListenerDelivery
-from commitlake.pipelines.consume.fetch import FetchBatch
-from commitlake.pipelines.consume.operation import ConsumeResult, consume
-from commitlake.pipelines.consume.outcomes import BatchOutcome
+from commitlake.pipelines.messaging.consume import ConsumeStatus, Message, pacing, reader
+from commitlake.pipelines.messaging.consume.delivery import ListenerDelivery
+from commitlake.pipelines.messaging.consume.fetch import FetchBatch
+from commitlake.pipelines.messaging.consume.operation import ConsumeResult, consume
+from commitlake.pipelines.messaging.consume.outcomes import BatchOutcome
 from commitlake.schemas import CONSUMER_OFFSETS
 from tests.consume.test_consume import fill, offsets
 from tests.life import B, Life
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 OK = ConsumeStatus.CONSUME_SUCCESS
 CONNECTED = """
 import os, sqlite3
-from commitlake.pipelines.consume import ConsumeStatus
+from commitlake.pipelines.messaging.consume import ConsumeStatus
 
 DB = sqlite3.connect({path!r}, isolation_level=None, timeout=60)
 DB.execute("create table if not exists seen (event)")

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.runtime.dag_files import copy_dags
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.engine.runtime.dag_files import copy_dags
+from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import JobRun, write_jsonl
 
 PROJECT = Path(__file__).parents[2]
@@ -54,8 +54,8 @@ class Airflow:
 
 # The user's own, which the jobs of DAGs import.
 MODULE = """
-from commitlake.pipelines.consume import ConsumeStatus
-from commitlake.pipelines.transaction import TransactionState
+from commitlake.pipelines.messaging.consume import ConsumeStatus
+from commitlake.pipelines.messaging.transaction import TransactionState
 
 def check(message):
     return TransactionState.ROLLBACK

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.runtime.dag_files import copy_dags
+from commitlake.pipelines.engine.runtime.dag_files import copy_dags
 from tests.conftest import PROJECT
 
 

@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 import pytest
 
-from commitlake.pipelines.delay import deliver
+from commitlake.pipelines.messaging.delay import deliver
 
 
 @pytest.fixture(params=["few", "many"])

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.delay import deliver as module
-from commitlake.pipelines.delay import operation as deliver
-from commitlake.pipelines.delay.deliver import plan_deliver
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.progress import ClockProgress, seen_by
+from commitlake.pipelines.messaging.delay import deliver as module
+from commitlake.pipelines.messaging.delay import operation as deliver
+from commitlake.pipelines.messaging.delay.deliver import plan_deliver
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.progress import ClockProgress, seen_by
 from commitlake.schemas import PROGRESS
 from tests.life import HALF, SCHEDULE, WHEEL, B, Life, place, raw
 from tests.model.log import read_properties

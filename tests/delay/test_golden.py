@@ -10,13 +10,13 @@ import pytest
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.delay.deliver import delivered_copies
-from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig
-from commitlake.pipelines.retry.send_back import sent_back_copies
-from commitlake.pipelines.rocketmq.settings import Settings
-from commitlake.pipelines.store.store import Store
-from commitlake.pipelines.transaction.check import checked_copies
-from commitlake.pipelines.transaction.end import ending_rows
+from commitlake.pipelines.messaging.delay.deliver import delivered_copies
+from commitlake.pipelines.messaging.retry.send_back import sent_back_copies
+from commitlake.pipelines.messaging.transaction.check import checked_copies
+from commitlake.pipelines.messaging.transaction.end import ending_rows
+from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
+from commitlake.pipelines.storage.rocketmq.settings import Settings
+from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import JobRun
 from tests.life import DISCARDED, HALF, SCHEDULE, WHEEL
 from tests.model.log import read_properties

@@ -16,7 +16,7 @@ from unittest.mock import patch
 import pytest
 
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.delay import deliver
+from commitlake.pipelines.messaging.delay import deliver
 from tests.life import B, Life
 from tests.model.life import HALF_TOPIC, Store
 from tests.model.log import Log, read_properties
@@ -24,7 +24,7 @@ from tests.model.log import Log, read_properties
 STEPS, STEPS_BETWEEN_LOOKS = 30, 5
 
 ANSWERS = """
-from commitlake.pipelines.transaction import TransactionState
+from commitlake.pipelines.messaging.transaction import TransactionState
 
 def by_key(message):
     return {"0": TransactionState.COMMIT, "1": TransactionState.ROLLBACK}.get(message.unique_key[-1])
@@ -106,7 +106,7 @@ class History:
             )
             with (
                 many,
-                few_an_append("commitlake.pipelines.delay.operation", "plan_deliver", limit),
+                few_an_append("commitlake.pipelines.messaging.delay.operation", "plan_deliver", limit),
                 overtaken("deliver", meanwhile),
             ):
                 delivered = self.store.deliver(clock)["delivered"]
@@ -115,7 +115,7 @@ class History:
             offsets = [row.physical_offset for row in chance.sample(plain, min(3, len(plain)))]
             self.note(f"send back at {clock - B}, {limit} an append: {offsets}")
             path = self.store.input(*[{"physical_offset": offset} for offset in offsets])
-            with few_an_append("commitlake.pipelines.retry.operation", "plan_send_back", limit):
+            with few_an_append("commitlake.pipelines.messaging.retry.operation", "plan_send_back", limit):
                 self.store.job("send_back", clock, "--group", "g", "--input", path)
             model.send_back("g", offsets, clock)
         elif step == "end" and halves:
@@ -127,12 +127,12 @@ class History:
             asked = [
                 {"producer_group": "pg", "physical_offset": offset, "state": state} for offset, state in ends
             ]
-            with few_an_append("commitlake.pipelines.transaction.operation", "plan_end", limit):
+            with few_an_append("commitlake.pipelines.messaging.transaction.operation", "plan_end", limit):
                 self.store.job("end_transactions", clock, "--input", self.store.input(*asked))
             model.end(ends, clock)
         elif step == "check":
             self.note(f"check at {clock - B}, {limit} an append")
-            with few_an_append("commitlake.pipelines.transaction.operation", "plan_check", limit):
+            with few_an_append("commitlake.pipelines.messaging.transaction.operation", "plan_check", limit):
                 self.store.job("check_transactions", clock, "--checker", "answers_of_random:by_key")
             model.check(clock, {key: word for n in range(self.number) for key, word in answer(f"k{n}")})
         elif step == "dispatch":

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.delay import operation
-from commitlake.pipelines.delay.revive import plan_revive
-from commitlake.pipelines.rocketmq.properties import LONGEST
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.messaging.delay import operation
+from commitlake.pipelines.messaging.delay.revive import plan_revive
+from commitlake.pipelines.storage.rocketmq.properties import LONGEST
+from commitlake.pipelines.storage.store.store import Store
 from tests.broker_files.test_real_brokers import succeed
 from tests.model.records import Record, encode_properties, place, write_commitlog
 

@@ -4,9 +4,9 @@ from typing import Any
 
 from pyspark.sql import DataFrame, SparkSession
 
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG
 
 PLAIN: dict[str, Any] = {

@@ -7,14 +7,14 @@ from collections.abc import Callable
 import pytest
 from pyspark.sql import DataFrame
 
-from commitlake.pipelines.dispatch import follow
-from commitlake.pipelines.dispatch.follow import plan_dispatch
 from commitlake.pipelines.errors import BadInput, StoreError
-from commitlake.pipelines.store.commit import CommitResult, commit
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.progress import DerivedProgress, covered
-from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.dispatch import follow
+from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
+from commitlake.pipelines.storage.store.commit import CommitResult, commit
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.progress import DerivedProgress, covered
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG, DERIVED, PARKED, Table
 from tests.conftest import JobRun
 from tests.dispatch.log_rows import append, properties
@@ -202,7 +202,7 @@ def test_a_run_that_failed_is_in_job_runs_and_one_with_wrong_input_is_not(
         def planned(at: Snapshot, rebuild: bool) -> Plan:
             raise failure
 
-        monkeypatch.setattr("commitlake.pipelines.dispatch.operation.plan_dispatch", planned)
+        monkeypatch.setattr("commitlake.pipelines.storage.dispatch.operation.plan_dispatch", planned)
         return commitlake("dispatch", "--store", store.uri)
 
     assert fails(BadInput("not that")).exit_status == 2

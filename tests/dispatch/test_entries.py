@@ -3,7 +3,7 @@
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.dispatch.entries import (
+from commitlake.pipelines.storage.dispatch.entries import (
     consume_queue_entries,
     message_index_entries,
 )

@@ -13,20 +13,20 @@ from deltalake import DeltaTable
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.dispatch import layout
-from commitlake.pipelines.dispatch.follow import plan_dispatch
-from commitlake.pipelines.dispatch.layout import (
+from commitlake.pipelines.engine.spark_internals.sessions import cloned
+from commitlake.pipelines.storage.dispatch import layout
+from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
+from commitlake.pipelines.storage.dispatch.layout import (
     LARGE_WRITE_SETTINGS,
     QueueSpan,
     file_count,
     in_hash_order,
     queue_spans,
 )
-from commitlake.pipelines.dispatch.runs import plan_merge
-from commitlake.pipelines.rocketmq.names import SCHEDULE_TOPIC
-from commitlake.pipelines.spark_internals.sessions import cloned
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.dispatch.runs import plan_merge
+from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import CONSUME_QUEUE, DERIVED, MESSAGE_INDEX
 from tests.dispatch.log_rows import append, log_rows, properties
 

@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 import pytest
 
-from commitlake.pipelines.dispatch.follow import plan_dispatch
-from commitlake.pipelines.dispatch.runs import (
+from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
+from commitlake.pipelines.storage.dispatch.runs import (
     FAN_IN,
     SortedRun,
     file_groups,
@@ -14,9 +14,9 @@ from commitlake.pipelines.dispatch.runs import (
     plan_merge,
     runs_of,
 )
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import CONSUME_QUEUE, MESSAGE_INDEX
 from tests.conftest import JobRun
 from tests.dispatch.log_rows import append, properties

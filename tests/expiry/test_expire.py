@@ -10,25 +10,25 @@ import pytest
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.admin.cut import is_append_only, take_out
-from commitlake.pipelines.dispatch.follow import plan_dispatch
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.expiry import expire
-from commitlake.pipelines.expiry.expire import plan_delete_segments, plan_expiry
-from commitlake.pipelines.expiry.operation import hours_kept
-from commitlake.pipelines.expiry.pending import next_pending, rolled_copies
-from commitlake.pipelines.log import append
-from commitlake.pipelines.log.park import parked_rows
-from commitlake.pipelines.produce import counted_input, put, put_input
-from commitlake.pipelines.quality.caches import plan_bounds
-from commitlake.pipelines.replicate.acks import plan_ack, plan_first_ack
-from commitlake.pipelines.rocketmq.settings import Settings
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.head import LogHead, bounds_write, read_head
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.store.sql_text import delta_table
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.maintenance.maintain.operation import hours_kept
+from commitlake.pipelines.maintenance.recovery.cut import is_append_only, take_out
+from commitlake.pipelines.maintenance.retention import expire
+from commitlake.pipelines.maintenance.retention.expire import plan_delete_segments, plan_expiry
+from commitlake.pipelines.maintenance.retention.pending import next_pending, rolled_copies
+from commitlake.pipelines.maintenance.validate.caches import plan_bounds
+from commitlake.pipelines.messaging.produce import counted_input, put, put_input
+from commitlake.pipelines.replication.replicate.acks import plan_ack, plan_first_ack
+from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
+from commitlake.pipelines.storage.log import append
+from commitlake.pipelines.storage.log.park import parked_rows
+from commitlake.pipelines.storage.rocketmq.settings import Settings
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.head import LogHead, bounds_write, read_head
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.sql_text import delta_table
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import CLAIMS, DERIVED, PARKED, QUEUE_BOUNDS
 from tests.broker_files.conftest import GOLDEN_CONF
 from tests.conftest import JobRun, write_jsonl
@@ -338,7 +338,7 @@ def test_a_page_of_rows_that_the_log_does_not_have_hides_nothing_that_is_owed(
         moved = {"physical_offset": F.explode(F.array(F.lit(1), F.lit(2))), "due_ms": F.lit(B)}
         return rows.unionByName(rows.withColumns(moved))
 
-    with mock.patch("commitlake.pipelines.expiry.pending.parked_rows", ahead_of_the_log):
+    with mock.patch("commitlake.pipelines.maintenance.retention.pending.parked_rows", ahead_of_the_log):
         found = next_pending(one.store.snapshot(), SEGMENT, limit=2)
     assert found.column("source_offset").to_pylist() == [timer.physical_offset]
 
@@ -431,7 +431,7 @@ def test_a_store_made_without_a_retention_keeps_all_until_somebody_asks(
     given: dict[str, str], asked: tuple[int | None, bool], hours: int | None
 ) -> None:
     run = mock.Mock(now_ms=FOUR, store=mock.Mock(settings=Settings.of(given)))
-    with mock.patch("commitlake.pipelines.expiry.operation.read_floors", return_value={}):
+    with mock.patch("commitlake.pipelines.maintenance.maintain.operation.read_floors", return_value={}):
         assert hours_kept(run, *asked) == hours
     assert run.info.called == (hours is None)
 
@@ -439,7 +439,9 @@ def test_a_store_made_without_a_retention_keeps_all_until_somebody_asks(
 @pytest.mark.parametrize(("given", "hours"), [({}, None), ({"fileReservedTime": "720"}, 720)])
 def test_force_applies_no_default_retention_to_an_import(given: dict[str, str], hours: int | None) -> None:
     run = mock.Mock(now_ms=FOUR, store=mock.Mock(settings=Settings.of(given)))
-    with mock.patch("commitlake.pipelines.expiry.operation.read_floors", return_value={"timer": 0}):
+    with mock.patch(
+        "commitlake.pipelines.maintenance.maintain.operation.read_floors", return_value={"timer": 0}
+    ):
         assert hours_kept(run, None, force=True) == hours
 
 

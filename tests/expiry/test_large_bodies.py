@@ -12,7 +12,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from commitlake.api.run import LibraryRun
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import PROJECT
 from tests.life import B, Life
 

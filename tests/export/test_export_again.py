@@ -8,19 +8,19 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.broker_files.export_note import NOTE
+from commitlake.pipelines.brokers.broker_files.export_note import NOTE
+from commitlake.pipelines.brokers.export_store import index
+from commitlake.pipelines.brokers.export_store.directory import ExportDirectory
+from commitlake.pipelines.brokers.export_store.export import Export, ExportManifest
+from commitlake.pipelines.brokers.export_store.index import KnownIndex
+from commitlake.pipelines.engine.spark_internals.delta_files import forget_logs
 from commitlake.pipelines.errors import BadInput, StoreError
-from commitlake.pipelines.export import index
-from commitlake.pipelines.export.directory import ExportDirectory
-from commitlake.pipelines.export.export import Export, ExportManifest
-from commitlake.pipelines.export.index import KnownIndex
-from commitlake.pipelines.rocketmq.settings import Settings
-from commitlake.pipelines.spark_internals.delta_files import forget_logs
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.head import read_head
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.rocketmq.settings import Settings
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import CUTS
 from tests.conftest import JobRun, write_jsonl
 from tests.export.test_export_store import files_of
@@ -213,7 +213,7 @@ def test_an_export_that_lacks_a_segment_is_written_again_also_after_it_was_cut_s
     for path in first:
         path.unlink()
     with monkeypatch.context() as killed:
-        killed.setattr("commitlake.pipelines.export.export.write_segments", lambda *_: 1 // 0)
+        killed.setattr("commitlake.pipelines.brokers.export_store.export.write_segments", lambda *_: 1 // 0)
         assert commitlake("export_store", *at, "--to", export).exit_status == 1
     again = commitlake("export_store", *at, "--to", export)
     assert (again.exit_status, again.result["messages"]) == (0, 1), again.stderr
@@ -230,7 +230,9 @@ def test_a_second_export_that_was_cut_short_goes_on(
         commitlake("put_messages", *at, "--input", write_jsonl(tmp_path / f"{name}.jsonl", rows))
         with monkeypatch.context() as killed:
             if name == "second":
-                killed.setattr("commitlake.pipelines.export.export.read_settled", lambda *_: 1 // 0)
+                killed.setattr(
+                    "commitlake.pipelines.brokers.export_store.export.read_settled", lambda *_: 1 // 0
+                )
             run = commitlake("export_store", *at, *to)
             assert run.exit_status == (1 if name == "second" else 0), run.stderr
     assert (tmp_path / "export" / "abort").exists()
@@ -260,7 +262,7 @@ def test_an_export_that_was_cut_short_and_that_a_broker_was_started_on_is_refuse
         if body == "first" and not is_first:
             assert commitlake(*arguments).exit_status == 0
     with monkeypatch.context() as killed:
-        killed.setattr("commitlake.pipelines.export.export.read_settled", lambda *_: 1 // 0)
+        killed.setattr("commitlake.pipelines.brokers.export_store.export.read_settled", lambda *_: 1 // 0)
         assert commitlake(*arguments).exit_status == 1
     abort = export / "abort"
     log = files_of(export / "commitlog")
@@ -370,7 +372,7 @@ def test_an_export_again_reads_only_keys_of_index_files_that_it_writes(
 # Ends itself and its JVM, as if killed, once the log's segments are written and its queues are not.
 DIES_BEFORE_THE_QUEUES = """
 import os, signal
-import commitlake.pipelines.export.export as module
+import commitlake.pipelines.brokers.export_store.export as module
 module.write_queues = lambda *_: os.killpg(os.getpgid(0), signal.SIGKILL)
 """
 

@@ -13,13 +13,13 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from commitlake.pipelines.brokers.export_store import record_bytes, segments
+from commitlake.pipelines.brokers.export_store.config import broker_conf
+from commitlake.pipelines.brokers.export_store.directory import ExportDirectory
+from commitlake.pipelines.brokers.export_store.index import HEADER, ITEM
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.export import record_bytes, segments
-from commitlake.pipelines.export.config import broker_conf
-from commitlake.pipelines.export.directory import ExportDirectory
-from commitlake.pipelines.export.index import HEADER, ITEM
-from commitlake.pipelines.store.floors import OF_AN_EXPORT
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.floors import OF_AN_EXPORT
+from commitlake.pipelines.storage.store.store import Store
 from tests.broker_files.test_import_store import SEGMENT_BYTES, small_log, write_broker
 from tests.conftest import JobRun, MadeOnce, run_job, write_jsonl
 
@@ -70,8 +70,8 @@ def test_the_index_files_have_the_brokers_items(broker_and_export: tuple[Path, P
 
 
 def test_the_config_says_what_the_brokers_says(broker_and_export: tuple[Path, Path, JobRun]) -> None:
-    from commitlake.pipelines.broker_files.broker_config import BrokerConfig
-    from commitlake.pipelines.broker_files.directory import BrokerDirectory
+    from commitlake.pipelines.brokers.broker_files.broker_config import BrokerConfig
+    from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
 
     broker, export, _ = broker_and_export
     found, expected = (BrokerConfig.read(BrokerDirectory(str(root))) for root in (export, broker))
@@ -159,7 +159,7 @@ def test_a_directory_is_the_same_for_the_job_its_jvm_and_its_executors(
 
 
 def test_an_index_file_read_back_has_its_chains() -> None:
-    from commitlake.pipelines.export.index import IndexedMessage, file_content
+    from commitlake.pipelines.brokers.export_store.index import IndexedMessage, file_content
 
     hashes, offsets = np.array([7, 3, 7, 11]), np.array([0, 100, 200, 300])
     header, slots, items = file_content(
@@ -176,7 +176,7 @@ def test_a_timer_that_is_exported_has_what_waits() -> None:
     """Three messages in two slots, and the unit that names the queue's last row."""
     import pyarrow as pa
 
-    from commitlake.pipelines.export.timer import LAST_SLOT, SLOT, UNIT, TimerFiles, log_bytes
+    from commitlake.pipelines.brokers.export_store.timer import LAST_SLOT, SLOT, UNIT, TimerFiles, log_bytes
 
     files: dict[str, bytes] = {}
 

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.export.long_properties import PADDING_TOPIC, trim_properties
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.brokers.export_store.long_properties import PADDING_TOPIC, trim_properties
+from commitlake.pipelines.storage.store.store import Store
 from tests.export.test_rocketmq_opens_it import asked, needs_rocketmq
 from tests.life import B, Life, raw
 

@@ -7,10 +7,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from commitlake.pipelines.broker_files.queue_files import UNIT
-from commitlake.pipelines.export import queues
-from commitlake.pipelines.export.directory import ExportDirectory
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.brokers.broker_files.queue_files import UNIT
+from commitlake.pipelines.brokers.export_store import queues
+from commitlake.pipelines.brokers.export_store.directory import ExportDirectory
+from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import JobRun, write_jsonl
 from tests.export.test_export_store import files_of
 
@@ -113,7 +113,7 @@ def test_a_store_that_was_put_back_and_has_gone_on_is_not_added_to_an_export(
     put(store.uri, "second")
     with monkeypatch.context() as killed:
         if is_killed:
-            killed.setattr("commitlake.pipelines.export.export.write_index", lambda *_: 1 // 0)
+            killed.setattr("commitlake.pipelines.brokers.export_store.export.write_index", lambda *_: 1 // 0)
         run = commitlake("export_store", "--store", store.uri, "--to", export)
         assert run.exit_status == (1 if is_killed else 0), run.stderr
     whole = files_of(export)

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from commitlake.pipelines.brokers.export_store.export import Export
 from commitlake.pipelines.errors import BadInput, StoreError
-from commitlake.pipelines.expiry.expire import plan_expiry
-from commitlake.pipelines.export.export import Export
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.floors import LOG_END_WATERMARK
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.maintenance.retention.expire import plan_expiry
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.floors import LOG_END_WATERMARK
+from commitlake.pipelines.storage.store.store import Store
 from tests.consume.listeners import Listeners
 from tests.expiry.test_expire import HOUR, SETTINGS, messages
 from tests.life import SCHEDULE, B, Life, raw

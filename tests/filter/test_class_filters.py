@@ -7,18 +7,18 @@ from pathlib import Path
 import pytest
 from pyspark.sql import DataFrame, SparkSession
 
-from commitlake.pipelines.consume.class_filtering import find_class_filter, plan_upload
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.filter.class_filters import (
+from commitlake.pipelines.messaging.consume.class_filtering import find_class_filter, plan_upload
+from commitlake.pipelines.reading.filter.class_filters import (
     UploadedClass,
     expect_uploads,
     load_class_filter,
     source_crc,
     verdicts,
 )
-from commitlake.pipelines.rocketmq.settings import Settings
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.rocketmq.settings import Settings
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG
 
 SOURCE = """

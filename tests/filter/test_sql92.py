@@ -14,10 +14,10 @@ from pyspark.errors import NumberFormatException
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.filter import FilterSyntaxError, sql92_condition
-from commitlake.pipelines.filter.sql92 import ALL_OF, ANY_OF, OUTCOMES, condition_of
-from commitlake.pipelines.filter.sql92_parse import parse
-from commitlake.pipelines.rocketmq.properties import property_value
+from commitlake.pipelines.reading.filter import FilterSyntaxError, sql92_condition
+from commitlake.pipelines.reading.filter.sql92 import ALL_OF, ANY_OF, OUTCOMES, condition_of
+from commitlake.pipelines.reading.filter.sql92_parse import parse
+from commitlake.pipelines.storage.rocketmq.properties import property_value
 
 PROJECT = Path(__file__).parent.parent.parent
 EXPRESSIONS_OF_A_JOB = 300

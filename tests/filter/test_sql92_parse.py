@@ -4,8 +4,8 @@ from collections.abc import Callable
 
 import pytest
 
-from commitlake.pipelines.filter import FilterSyntaxError
-from commitlake.pipelines.filter.sql92_parse import (
+from commitlake.pipelines.reading.filter import FilterSyntaxError
+from commitlake.pipelines.reading.filter.sql92_parse import (
     MAX_DEPTH,
     AllOf,
     Comparison,

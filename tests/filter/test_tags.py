@@ -4,9 +4,9 @@ import pytest
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.filter import FilterSyntaxError
-from commitlake.pipelines.filter.tags import TagFilter
-from commitlake.pipelines.rocketmq.hashing import java_hash_of
+from commitlake.pipelines.reading.filter import FilterSyntaxError
+from commitlake.pipelines.reading.filter.tags import TagFilter
+from commitlake.pipelines.storage.rocketmq.hashing import java_hash_of
 from tests.model import log as model
 
 pytestmark = pytest.mark.quick

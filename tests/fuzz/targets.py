@@ -10,20 +10,20 @@ from types import SimpleNamespace
 
 import pyarrow as pa
 
-from commitlake.pipelines.broker_files.broker_config import BrokerConfig
-from commitlake.pipelines.broker_files.chain import RecordChain, RecordChecks
-from commitlake.pipelines.broker_files.columns import LogColumns
-from commitlake.pipelines.broker_files.due import DelaySettings, DueTimes
-from commitlake.pipelines.broker_files.records import walk
-from commitlake.pipelines.broker_files.segments import Segment
-from commitlake.pipelines.filter.sql92_parse import parse
-from commitlake.pipelines.inputs.column_names import MESSAGE_COLUMNS, map_columns
-from commitlake.pipelines.inputs.csv_parser import csv_records
-from commitlake.pipelines.inputs.decoding import SAMPLE_SIZE, decode, to_bytes
-from commitlake.pipelines.inputs.detection import detect_layout
-from commitlake.pipelines.inputs.json_parser import json_records
-from commitlake.pipelines.inputs.options import InputOptions
-from commitlake.pipelines.rocketmq.settings import SETTINGS, Settings
+from commitlake.pipelines.brokers.broker_files.broker_config import BrokerConfig
+from commitlake.pipelines.brokers.broker_files.chain import RecordChain, RecordChecks
+from commitlake.pipelines.brokers.broker_files.columns import LogColumns
+from commitlake.pipelines.brokers.broker_files.due import DelaySettings, DueTimes
+from commitlake.pipelines.brokers.broker_files.records import walk
+from commitlake.pipelines.brokers.broker_files.segments import Segment
+from commitlake.pipelines.messaging.inputs.column_names import MESSAGE_COLUMNS, map_columns
+from commitlake.pipelines.messaging.inputs.csv_parser import csv_records
+from commitlake.pipelines.messaging.inputs.decoding import SAMPLE_SIZE, decode, to_bytes
+from commitlake.pipelines.messaging.inputs.detection import detect_layout
+from commitlake.pipelines.messaging.inputs.json_parser import json_records
+from commitlake.pipelines.messaging.inputs.options import InputOptions
+from commitlake.pipelines.reading.filter.sql92_parse import parse
+from commitlake.pipelines.storage.rocketmq.settings import SETTINGS, Settings
 from tests.fuzz.engine import FuzzTarget
 
 DATA = Path(__file__).parent.parent / "data"

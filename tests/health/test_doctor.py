@@ -10,16 +10,23 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from commitlake.pipelines.admin.create import make_tables
-from commitlake.pipelines.health import machine
-from commitlake.pipelines.health.check import Verdict, run_checks
-from commitlake.pipelines.health.session import class_archive
-from commitlake.pipelines.health.store import dispatch, job_runs, leftovers, retention, tables, writing
-from commitlake.pipelines.runtime.resources import CLASS_ARCHIVE
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.lock import under_lock
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.engine.runtime.resources import CLASS_ARCHIVE
+from commitlake.pipelines.monitoring.doctor import machine
+from commitlake.pipelines.monitoring.doctor.check import Verdict, run_checks
+from commitlake.pipelines.monitoring.doctor.session import class_archive
+from commitlake.pipelines.monitoring.doctor.store import (
+    dispatch,
+    job_runs,
+    leftovers,
+    retention,
+    tables,
+    writing,
+)
+from commitlake.pipelines.storage.provisioning.create import make_tables
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.lock import under_lock
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import CLAIMS, COMMITLOG, EPOCHS, FAILURES, JOB_RUNS, TOPICS
 from tests.conftest import JobRun, run_job
 from tests.life import B, Life

@@ -3,12 +3,12 @@
 import pytest
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.inputs.files import list_input
-from commitlake.pipelines.inputs.messages import open_input, reporting_read_errors
-from commitlake.pipelines.inputs.options import InputOptions
-from commitlake.pipelines.produce.accepted_input import AcceptedInput
-from commitlake.pipelines.produce.violations import AcceptRules
-from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.messaging.inputs.files import list_input
+from commitlake.pipelines.messaging.inputs.messages import open_input, reporting_read_errors
+from commitlake.pipelines.messaging.inputs.options import InputOptions
+from commitlake.pipelines.messaging.produce.accepted_input import AcceptedInput
+from commitlake.pipelines.messaging.produce.violations import AcceptRules
+from commitlake.pipelines.storage.rocketmq.settings import Settings
 
 NOW = 1_798_160_000_000
 

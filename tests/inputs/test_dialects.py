@@ -10,13 +10,13 @@ from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.inputs import limits
-from commitlake.pipelines.inputs.column_names import MESSAGE_COLUMNS, map_columns
-from commitlake.pipelines.inputs.csv_parser import DELIMITERS, csv_records, detect_dialect
-from commitlake.pipelines.inputs.decoding import SAMPLE_SIZE, decode
-from commitlake.pipelines.inputs.detection import detect_layout
-from commitlake.pipelines.inputs.json_parser import json_records
-from commitlake.pipelines.inputs.options import InputOptions
+from commitlake.pipelines.messaging.inputs import limits
+from commitlake.pipelines.messaging.inputs.column_names import MESSAGE_COLUMNS, map_columns
+from commitlake.pipelines.messaging.inputs.csv_parser import DELIMITERS, csv_records, detect_dialect
+from commitlake.pipelines.messaging.inputs.decoding import SAMPLE_SIZE, decode
+from commitlake.pipelines.messaging.inputs.detection import detect_layout
+from commitlake.pipelines.messaging.inputs.json_parser import json_records
+from commitlake.pipelines.messaging.inputs.options import InputOptions
 from tests.inputs.conftest import read_messages
 
 COLUMNS = ("topic", "body", "queue_id")

@@ -4,9 +4,9 @@ import hashlib
 
 import pytest
 
+from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.inputs.files import InputFile, input_digest, list_input
-from commitlake.pipelines.spark_internals.files import hadoop_path
+from commitlake.pipelines.messaging.inputs.files import InputFile, input_digest, list_input
 
 
 def create(directory, *names):

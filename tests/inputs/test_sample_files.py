@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.store import Store
 from tests.inputs.conftest import NOW, read_messages
 
 pytestmark = pytest.mark.slow

@@ -11,10 +11,10 @@ import pyarrow.parquet as pq
 import pytest
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.inputs.files import list_input
-from commitlake.pipelines.inputs.messages import open_input
-from commitlake.pipelines.inputs.options import InputOptions
-from commitlake.pipelines.inputs.requests import read_requests
+from commitlake.pipelines.messaging.inputs.files import list_input
+from commitlake.pipelines.messaging.inputs.messages import open_input
+from commitlake.pipelines.messaging.inputs.options import InputOptions
+from commitlake.pipelines.messaging.inputs.requests import read_requests
 
 REQUEST = {"physical_offset": "long", "message_id": "string"}
 

@@ -7,8 +7,8 @@ import pytest
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.inputs import limits
-from commitlake.pipelines.inputs.json_text import has_decimals
+from commitlake.pipelines.messaging.inputs import limits
+from commitlake.pipelines.messaging.inputs.json_text import has_decimals
 
 LINE = '{"topic":"T","body":"a"}\n'
 

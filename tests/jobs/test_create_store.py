@@ -2,7 +2,7 @@
 
 import pytest
 
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.store import Store
 
 CONF = "brokerName = broker-b\nmappedFileSizeCommitLog=65536\nflushDiskType=SYNC_FLUSH\n"
 

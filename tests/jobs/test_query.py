@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.store import Store
 from tests.reports.golden import cases
 
 

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.metadata.topics import TopicConfig, plan_make_topics
-from commitlake.pipelines.rocketmq.names import TRACE_TOPIC
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_make_topics
+from commitlake.pipelines.storage.rocketmq.names import TRACE_TOPIC
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import TABLES
 from tests.conftest import JobRun, run_job, write_jsonl
 from tests.life import B

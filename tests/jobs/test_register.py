@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.views.read import VIEWS
+from commitlake.pipelines.storage.views.read import VIEWS
 from commitlake.schemas import TABLES
 from tests.conftest import PROJECT
 

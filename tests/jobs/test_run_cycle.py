@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.cycle.operation import CycleResult, _run_round
-from commitlake.pipelines.delay.operation import DeliverResult
-from commitlake.pipelines.dispatch.operation import DispatchResult
-from commitlake.pipelines.produce.operation import PutResult, put_messages
-from commitlake.pipelines.transaction.check import plan_check
+from commitlake.pipelines.messaging.cycle.operation import CycleResult, _run_round
+from commitlake.pipelines.messaging.delay.operation import DeliverResult
+from commitlake.pipelines.messaging.produce.operation import PutResult, put_messages
+from commitlake.pipelines.messaging.transaction.check import plan_check
+from commitlake.pipelines.storage.dispatch.operation import DispatchResult
 from tests.life import HALF, SCHEDULE, B, Life, place
 
 IDLE_ROUND = CycleResult(dispatch=DispatchResult(0, 0, 0), deliver=DeliverResult(0, 0, None), rounds=1)
@@ -57,7 +57,7 @@ def test_rounds_go_on_by_a_clock_that_goes_on(
 
 
 ANSWERS = """
-from commitlake.pipelines.transaction import TransactionState
+from commitlake.pipelines.messaging.transaction import TransactionState
 
 def by_body(message):
     return {b"commit": TransactionState.COMMIT, b"rollback": TransactionState.ROLLBACK}.get(message.body)
@@ -114,7 +114,9 @@ def test_ends_that_change_after_their_check_are_carried_out_as_checked(
         ends.write_text(ends.read_text().replace("COMMIT", "COMMITTED"))
         return put_messages(*arguments, **options)
 
-    monkeypatch.setattr("commitlake.pipelines.cycle.operation.put_messages", put_while_the_producer_writes)
+    monkeypatch.setattr(
+        "commitlake.pipelines.messaging.cycle.operation.put_messages", put_while_the_producer_writes
+    )
     source = store.input({"topic": "T", "body": "put first"})
     found = store.job("run_cycle", B + 1_000, "--input", source, "--ends", ends).result
     assert found["end_transactions"] == {"committed": 1, "rolled_back": 0, "refused": 0}
@@ -130,7 +132,9 @@ def test_each_tick_of_a_session_checks_an_open_half_once(
     # A second passes wherever the clock is read, so by the interval alone each round and each part would check again.
     store = life(transactionCheckInterval="1")
     clock = count(B + 10_000, 1_000)
-    monkeypatch.setattr("commitlake.pipelines.transaction.operation.plan_check", partial(plan_check, limit=1))
+    monkeypatch.setattr(
+        "commitlake.pipelines.messaging.transaction.operation.plan_check", partial(plan_check, limit=1)
+    )
     half = {"topic": "T", "transaction": True, "producer_group": "p", "born_timestamp": B}
     store.put(B, *[{**half, "unique_key": key} for key in ("h1", "h2")])
     monkeypatch.setattr(Run, "now_ms", property(lambda _: next(clock)))
@@ -157,7 +161,7 @@ def test_a_session_runs_many_rounds(life: Callable[..., Life], monkeypatch: pyte
             os.kill(os.getpid(), signal.SIGTERM)
         return _run_round(*of_tick)
 
-    monkeypatch.setattr("commitlake.pipelines.cycle.operation._run_round", a_tick)
+    monkeypatch.setattr("commitlake.pipelines.messaging.cycle.operation._run_round", a_tick)
     source = store.input({"topic": "T", "body": "b", "delay_level": 1})
     run = store.commitlake(
         "run_cycle", "--store", store.store.uri, "--input", source, "--every", 0.5, "--for", 120, "--quiet"
@@ -181,7 +185,7 @@ def test_the_next_round_goes_by_a_setting_that_was_changed(
         store.job("settings", B, "set", "transactionCheckMax=3")
         return IDLE_ROUND
 
-    monkeypatch.setattr("commitlake.pipelines.cycle.operation._run_round", a_round)
+    monkeypatch.setattr("commitlake.pipelines.messaging.cycle.operation._run_round", a_round)
     store.job("run_cycle", B, "--every", 0.1, "--for", 4)
     assert seen[:2] == [15, 3]
 
@@ -201,7 +205,7 @@ def test_a_session_of_rounds_ends_when_it_is_told_to(
             threading.Timer(0.3, os.kill, (os.getpid(), sent)).start()
         return IDLE_ROUND
 
-    monkeypatch.setattr("commitlake.pipelines.cycle.operation._run_round", a_round)
+    monkeypatch.setattr("commitlake.pipelines.messaging.cycle.operation._run_round", a_round)
     before = signal.getsignal(signal.SIGTERM)
     run = store.commitlake("run_cycle", "--store", store.store.uri, "--every", 600)
     assert run.exit_status == 0, run.stderr

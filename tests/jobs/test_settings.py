@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.rocketmq.settings import SETTINGS
+from commitlake.pipelines.storage.rocketmq.settings import SETTINGS
 from commitlake.schemas import STORE_SETTINGS
 from tests.conftest import JobRun, write_jsonl
 

@@ -7,7 +7,7 @@ import time
 import pytest
 from delta.tables import DeltaTable
 
-from commitlake.pipelines.views.read_only_sql import QuerySession
+from commitlake.pipelines.storage.views.read_only_sql import QuerySession
 from commitlake.schemas import TOPICS
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.store.head import read_head
+from commitlake.pipelines.storage.store.head import read_head
 from tests.consume.listeners import Listeners
 from tests.life import SCHEDULE, B, Life, raw
 from tests.model.log import read_properties
@@ -51,7 +51,7 @@ class Hook:
 """
 
 LOCAL_TRANSACTION = """
-from commitlake.pipelines.transaction import TransactionState
+from commitlake.pipelines.messaging.transaction import TransactionState
 
 def commits(message):
     return TransactionState.COMMIT
@@ -137,7 +137,7 @@ def test_a_trace_that_fails_is_a_warning_about_a_put_that_has_been_done(
     def fails(*given: object) -> None:
         raise BadInput("no trace today")
 
-    monkeypatch.setattr("commitlake.pipelines.produce.put_traces.put_traces", fails)
+    monkeypatch.setattr("commitlake.pipelines.messaging.produce.put_traces.put_traces", fails)
     store = life()
     put = store.job("put_messages", B, "--input", store.input({"topic": "T", "body": "b"}), "--trace")
     assert put.result["appended"] == 1

@@ -4,7 +4,7 @@ import pytest
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.log.append_ids import expect_batch_id, is_put_by
+from commitlake.pipelines.storage.log.append_ids import expect_batch_id, is_put_by
 
 
 @pytest.mark.quick

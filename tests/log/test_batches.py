@@ -5,7 +5,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from commitlake.pipelines.log.batches import BadRange, SendUnit, units_of
+from commitlake.pipelines.storage.log.batches import BadRange, SendUnit, units_of
 
 pytestmark = pytest.mark.quick
 

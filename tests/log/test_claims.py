@@ -7,7 +7,13 @@ import numpy as np
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.log.claims import MAX_SPANS, NEAR_BYTES, claims_of, joined_spans, spans_of_offsets
+from commitlake.pipelines.storage.log.claims import (
+    MAX_SPANS,
+    NEAR_BYTES,
+    claims_of,
+    joined_spans,
+    spans_of_offsets,
+)
 from tests.dispatch.log_rows import log_rows
 
 

@@ -9,9 +9,15 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.log import copies
-from commitlake.pipelines.log.copies import CopyPlan, assign_offsets, copies_of, kept_body_bytes, plan_copies
-from commitlake.pipelines.store.head import LogHead
+from commitlake.pipelines.storage.log import copies
+from commitlake.pipelines.storage.log.copies import (
+    CopyPlan,
+    assign_offsets,
+    copies_of,
+    kept_body_bytes,
+    plan_copies,
+)
+from commitlake.pipelines.storage.store.head import LogHead
 from tests.dispatch.log_rows import log_rows
 from tests.life import B, Life
 from tests.model.log import read_properties

@@ -7,8 +7,8 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from commitlake.pipelines.log.batches import SendUnit
-from commitlake.pipelines.log.count import (
+from commitlake.pipelines.storage.log.batches import SendUnit
+from commitlake.pipelines.storage.log.count import (
     BAD_ROWS_SHOWN,
     CountedSplit,
     CountRules,

@@ -10,9 +10,9 @@ import pyarrow as pa
 import pytest
 from pyspark.sql import DataFrame, SparkSession
 
-from commitlake.pipelines.log.count import CountedSplit, CountRules, QueueNums, split_counter
-from commitlake.pipelines.log.place import Placement, input_row, is_placed, place, with_offsets
-from commitlake.pipelines.store.head import LogHead
+from commitlake.pipelines.storage.log.count import CountedSplit, CountRules, QueueNums, split_counter
+from commitlake.pipelines.storage.log.place import Placement, input_row, is_placed, place, with_offsets
+from commitlake.pipelines.storage.store.head import LogHead
 
 SEGMENT_BYTES = 1_000
 QUEUE_NUMS = {"few": 3, "many": 120, "%RETRY%g": 1}

@@ -6,7 +6,7 @@ import pyarrow as pa
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.log.decisions import MAX_INLINED_STRINGS, joined, with_decisions
+from commitlake.pipelines.storage.log.decisions import MAX_INLINED_STRINGS, joined, with_decisions
 
 OFFSETS = [900, 100, 500]
 FIXED = {"source_offset": pa.array(OFFSETS, pa.int64())}

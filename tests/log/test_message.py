@@ -6,7 +6,7 @@ from dataclasses import fields, replace
 import pyarrow as pa
 import pytest
 
-from commitlake.pipelines.log.message import STORED, Message, StoredMessage, messages_of
+from commitlake.pipelines.storage.log.message import STORED, Message, StoredMessage, messages_of
 from commitlake.schemas import COMMITLOG
 
 pytestmark = pytest.mark.quick

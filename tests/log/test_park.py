@@ -2,7 +2,7 @@
 
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.log.park import parked_messages
+from commitlake.pipelines.storage.log.park import parked_messages
 from tests.dispatch.log_rows import log_rows, properties
 
 

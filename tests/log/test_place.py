@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.log.place import relative_queue_offsets, rolls
+from commitlake.pipelines.storage.log.place import relative_queue_offsets, rolls
 from tests.life import WHEEL, B, Life, raw
 from tests.model.log import Message, record_size
 

@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 from pyspark import cloudpickle
 
+from commitlake.pipelines.engine.plugins.loading import load_driver_function, load_function, load_hook
+from commitlake.pipelines.engine.plugins.module_sources import collect_sources
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.filter.class_filters import UploadedClass
-from commitlake.pipelines.plugins.loading import load_driver_function, load_function, load_hook
-from commitlake.pipelines.plugins.module_sources import collect_sources
+from commitlake.pipelines.reading.filter.class_filters import UploadedClass
 
 pytestmark = pytest.mark.quick
 

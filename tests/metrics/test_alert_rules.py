@@ -7,8 +7,8 @@ import subprocess
 import pytest
 from prometheus_client.openmetrics.exposition import generate_latest
 
-from commitlake.pipelines.metrics.gauges import GAUGES, gauges, registry_of
-from commitlake.pipelines.metrics.readings import Backlog, StoreReadings
+from commitlake.pipelines.monitoring.metrics.gauges import GAUGES, gauges, registry_of
+from commitlake.pipelines.monitoring.metrics.readings import Backlog, StoreReadings
 from tests.conftest import PROJECT, run_job
 
 pytestmark = pytest.mark.slow  # the first run installs promtool

@@ -11,7 +11,7 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families
 from commitlake import Store
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.metrics.server import serve_metrics
+from commitlake.pipelines.monitoring.metrics.server import serve_metrics
 from tests.life import B
 
 

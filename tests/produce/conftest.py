@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.produce import counted_input
-from commitlake.pipelines.produce.put import Put
+from commitlake.pipelines.messaging.produce import counted_input
+from commitlake.pipelines.messaging.produce.put import Put
 
 CrashAfter = Callable[[int], AbstractContextManager[None]]
 

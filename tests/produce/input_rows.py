@@ -4,10 +4,10 @@ from typing import Any
 
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.inputs.messages import MessageInput
-from commitlake.pipelines.produce.accept import accepted
-from commitlake.pipelines.produce.violations import AcceptRules
-from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.messaging.inputs.messages import MessageInput
+from commitlake.pipelines.messaging.produce.accept import accepted
+from commitlake.pipelines.messaging.produce.violations import AcceptRules
+from commitlake.pipelines.storage.rocketmq.settings import Settings
 from tests.life import B
 
 PLAIN = {"topic": "T", "body": "b"}

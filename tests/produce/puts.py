@@ -6,9 +6,9 @@ import pytest
 
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.inputs.files import list_input
-from commitlake.pipelines.produce.operation import put_messages
-from commitlake.pipelines.produce.put_input import PutOptions, put_input
+from commitlake.pipelines.messaging.inputs.files import list_input
+from commitlake.pipelines.messaging.produce.operation import put_messages
+from commitlake.pipelines.messaging.produce.put_input import PutOptions, put_input
 from tests.life import B, Life
 
 

@@ -6,7 +6,7 @@ import pytest
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.rocketmq.compression import Codec, unpacked
+from commitlake.pipelines.storage.rocketmq.compression import Codec, unpacked
 from tests.life import B
 from tests.model.log import Message, record_size
 from tests.produce.input_rows import accepted_rows

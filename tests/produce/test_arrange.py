@@ -7,17 +7,20 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from commitlake.pipelines.log.count import CountedSplit
-from commitlake.pipelines.produce import arrange, counted_input, put
-from commitlake.pipelines.produce.arrange import file_boundaries
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.messaging.produce import arrange, counted_input, put
+from commitlake.pipelines.messaging.produce.arrange import file_boundaries
+from commitlake.pipelines.storage.log.count import CountedSplit
+from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import JobRun, write_jsonl
 from tests.scenes.processes import SMALL_APPENDS, kill_when, start
 
 Commitlake = Callable[..., JobRun]
 ROWS = 700
 
-SMALL_FILES = "import commitlake.pipelines.produce.arrange as arrange; arrange.FILE_BYTES = arrange.SMALL_FILE_BYTES = 4096"
+SMALL_FILES = (
+    "import commitlake.pipelines.messaging.produce.arrange as arrange; "
+    "arrange.FILE_BYTES = arrange.SMALL_FILE_BYTES = 4096"
+)
 
 
 def out_of_order(directory: Path) -> tuple[Path, list[str]]:

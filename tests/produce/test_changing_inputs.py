@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.inputs.messages import MessageInput
-from commitlake.pipelines.produce import counted_input, put, put_input
-from commitlake.pipelines.produce.counted_input import CountedInput
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.messaging.inputs.messages import MessageInput
+from commitlake.pipelines.messaging.produce import counted_input, put, put_input
+from commitlake.pipelines.messaging.produce.counted_input import CountedInput
+from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import JobRun, write_jsonl
 from tests.life import B, Life
 

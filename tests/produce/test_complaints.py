@@ -6,11 +6,11 @@ from typing import Any
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.inputs.files import list_input
-from commitlake.pipelines.inputs.messages import open_input
-from commitlake.pipelines.produce.accepted_input import AcceptedInput
-from commitlake.pipelines.produce.violations import AcceptRules
-from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.messaging.inputs.files import list_input
+from commitlake.pipelines.messaging.inputs.messages import open_input
+from commitlake.pipelines.messaging.produce.accepted_input import AcceptedInput
+from commitlake.pipelines.messaging.produce.violations import AcceptRules
+from commitlake.pipelines.storage.rocketmq.settings import Settings
 from tests.conftest import write_jsonl
 from tests.life import B
 from tests.produce.input_rows import accepted_rows

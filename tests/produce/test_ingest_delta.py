@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 from deltalake import DeltaTable, write_deltalake
 
-from commitlake.pipelines.produce.delta_source import SourceCommit, append_runs
+from commitlake.pipelines.messaging.produce.delta_source import SourceCommit, append_runs
 from tests.life import Life
 from tests.produce.conftest import CrashAfter
 from tests.produce.puts import put, put_error, put_without_journal

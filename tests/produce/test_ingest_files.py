@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.inputs.files import InputFile, files_at, input_digest, list_input
-from commitlake.pipelines.log.ingestions import JournalBatch, input_name, name_range
-from commitlake.pipelines.produce.fingerprints import fingerprints, scanned_checksums
-from commitlake.pipelines.produce.legacy_batches import legacy_file_batches
+from commitlake.pipelines.messaging.inputs.files import InputFile, files_at, input_digest, list_input
+from commitlake.pipelines.messaging.produce.fingerprints import fingerprints, scanned_checksums
+from commitlake.pipelines.messaging.produce.legacy_batches import legacy_file_batches
+from commitlake.pipelines.storage.log.ingestions import JournalBatch, input_name, name_range
 from commitlake.schemas import COMMITLOG, INGESTIONS
 from tests.conftest import write_jsonl
 from tests.life import B, Life

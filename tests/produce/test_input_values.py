@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import JobRun, write_jsonl
 from tests.life import WHEEL, Life
 from tests.model.log import read_properties

@@ -8,9 +8,9 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-import commitlake.pipelines.store.commit as committing
-from commitlake.pipelines.inputs.files import InputFile
-from commitlake.pipelines.inputs.messages import SHORT_BYTES, MessageInput
+import commitlake.pipelines.storage.store.commit as committing
+from commitlake.pipelines.messaging.inputs.files import InputFile
+from commitlake.pipelines.messaging.inputs.messages import SHORT_BYTES, MessageInput
 from tests.conftest import write_jsonl
 from tests.life import B, Life
 

@@ -11,8 +11,14 @@ import pytest
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.rocketmq.compression import SYS_FLAG_BITS, BodyTooLarge, Codec, compressed, unpacked
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.rocketmq.compression import (
+    SYS_FLAG_BITS,
+    BodyTooLarge,
+    Codec,
+    compressed,
+    unpacked,
+)
+from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import JobRun, write_jsonl
 
 Commitlake = Callable[..., JobRun]

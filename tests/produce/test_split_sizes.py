@@ -2,7 +2,7 @@
 
 import pytest
 
-from commitlake.pipelines.produce.accepted_input import max_split_bytes, open_cost_bytes
+from commitlake.pipelines.messaging.produce.accepted_input import max_split_bytes, open_cost_bytes
 
 MIB = 1024**2
 

@@ -5,12 +5,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from commitlake.pipelines.admin.cut import set_append_only
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.head import LogHead, bounds_write, read_head
-from commitlake.pipelines.store.plan import Plan, PlannedContents
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.maintenance.recovery.cut import set_append_only
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.head import LogHead, bounds_write, read_head
+from commitlake.pipelines.storage.store.plan import Plan, PlannedContents
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import (
     COMMITLOG,
     CONSUMER_OFFSETS,

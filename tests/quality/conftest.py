@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.consume.offsets import plan_reset
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.head import bounds_write, read_head
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.messaging.consume.offsets import plan_reset
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.head import bounds_write, read_head
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import MadeOnce, run_job
 from tests.life import B, Life
 from tests.quality.broken import SEGMENT_BYTES

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from commitlake.pipelines.consume import ConsumeStatus
+from commitlake.pipelines.messaging.consume import ConsumeStatus
 
 Damage = Callable[[Path], object]
 

@@ -10,12 +10,12 @@ from unittest import mock
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.admin.damaged import damaged_tables
-from commitlake.pipelines.admin.upkeep import compact_table
-from commitlake.pipelines.log import append
-from commitlake.pipelines.spark_internals.delta_files import forget_logs
-from commitlake.pipelines.store.head import LogHead, read_head
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.engine.spark_internals.delta_files import forget_logs
+from commitlake.pipelines.maintenance.maintain.upkeep import compact_table
+from commitlake.pipelines.maintenance.recovery.damaged import damaged_tables
+from commitlake.pipelines.storage.log import append
+from commitlake.pipelines.storage.store.head import LogHead, read_head
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG
 from tests.conftest import JobRun, run_job, write_jsonl
 from tests.life import B
@@ -373,7 +373,9 @@ def test_messages_whose_file_is_lost_are_cut_out_and_the_rest_is_read(
     assert f"queue orders:0: offsets {offsets[0]} to {offsets[-1]} will have no message" in said
     assert complaints(store) == [told]  # it was only a try
 
-    with mock.patch("commitlake.pipelines.admin.cut_out._take_out", side_effect=KeyboardInterrupt):
+    with mock.patch(
+        "commitlake.pipelines.maintenance.recovery.cut_out._take_out", side_effect=KeyboardInterrupt
+    ):
         job(
             store, "validate", "--cut-damaged", exit_status=1
         )  # all is recorded, and the file is still in the log

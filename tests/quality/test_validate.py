@@ -15,17 +15,22 @@ from hypothesis import strategies as st
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.consume.offsets import plan_reset
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.quality import appends, caches, lineage, records, state
-from commitlake.pipelines.quality.damage import FILES, LOST
-from commitlake.pipelines.quality.expectations import Finding
-from commitlake.pipelines.quality.invariant import Invariant, at_least
-from commitlake.pipelines.quality.scope import Scope, contiguous_end, last_valid_append, validated_up_to
-from commitlake.pipelines.quality.suites import SUITES, chosen_suites
-from commitlake.pipelines.quality.validation import DERIVED_INVARIANTS, plan_record
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.maintenance.validate import appends, caches, lineage, records, state
+from commitlake.pipelines.maintenance.validate.damage import FILES, LOST
+from commitlake.pipelines.maintenance.validate.expectations import Finding
+from commitlake.pipelines.maintenance.validate.invariant import Invariant, at_least
+from commitlake.pipelines.maintenance.validate.scope import (
+    Scope,
+    contiguous_end,
+    last_valid_append,
+    validated_up_to,
+)
+from commitlake.pipelines.maintenance.validate.suites import SUITES, chosen_suites
+from commitlake.pipelines.maintenance.validate.validation import DERIVED_INVARIANTS, plan_record
+from commitlake.pipelines.messaging.consume.offsets import plan_reset
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import PROJECT, JobRun, run_job
 from tests.life import B, Life
 from tests.quality.broken import break_derived, break_log, break_state

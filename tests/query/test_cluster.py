@@ -5,10 +5,10 @@ import shutil
 
 import pytest
 
-from commitlake.pipelines.admin.catalog import broker_databases
-from commitlake.pipelines.admin.cluster import StoreCluster, broker_uris
 from commitlake.pipelines.errors import BadInput, StoreError
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.reading.query.catalog import broker_databases
+from commitlake.pipelines.reading.query.cluster import StoreCluster, broker_uris
+from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import run_job
 from tests.life import B, Life
 

@@ -7,9 +7,9 @@ import json
 import pyarrow.parquet as pq
 import pytest
 
-from commitlake.pipelines.query.encoding import CsvEncoder
-from commitlake.pipelines.query.out_file import write_text
-from commitlake.pipelines.views.read import RELATIONS
+from commitlake.pipelines.reading.query.encoding import CsvEncoder
+from commitlake.pipelines.reading.query.out_file import write_text
+from commitlake.pipelines.storage.views.read import RELATIONS
 from tests.conftest import run_job
 
 FORMULA = "SELECT '=1+1' AS text, -5 AS number"

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from commitlake.pipelines.query import tail
+from commitlake.pipelines.reading.query import tail
 from commitlake.pipelines.times import parse_time
 from tests.life import B
 

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.broker_files.group_offsets import plan_advance_offsets
-from commitlake.pipelines.spark_internals.delta_files import forget_logs
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.engine.spark_internals.delta_files import forget_logs
+from commitlake.pipelines.storage.metadata.group_offsets import plan_advance_offsets
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.store import Store
 from tests.life import B, Commitlake, Life
 from tests.quality.damages import lose_data
 from tests.replicate.test_replicate import slave_of

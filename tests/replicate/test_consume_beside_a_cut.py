@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.consume.delivery import ListenerDelivery
-from commitlake.pipelines.produce import put
-from commitlake.pipelines.replicate import truncate
-from commitlake.pipelines.store import commit
-from commitlake.pipelines.store.plan import Write
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.messaging.consume.delivery import ListenerDelivery
+from commitlake.pipelines.messaging.produce import put
+from commitlake.pipelines.replication.replicate import truncate
+from commitlake.pipelines.storage.store import commit
+from commitlake.pipelines.storage.store.plan import Write
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import CONSUMER_OFFSETS, CUTS, IN_FLIGHT
 from tests.consume.listeners import Listeners
 from tests.life import B, Life

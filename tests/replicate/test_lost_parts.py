@@ -10,16 +10,16 @@ import pytest
 from delta.tables import DeltaTable
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.admin import cut_out
-from commitlake.pipelines.expiry.retention import HOUR_MS
-from commitlake.pipelines.produce import put
-from commitlake.pipelines.replicate import promote, truncate
-from commitlake.pipelines.replicate.fence import plan_fence
-from commitlake.pipelines.spark_internals.delta_files import forget_logs
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.head import bounds_write, read_head
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.engine.spark_internals.delta_files import forget_logs
+from commitlake.pipelines.maintenance.recovery import cut_out
+from commitlake.pipelines.maintenance.retention.policy import HOUR_MS
+from commitlake.pipelines.messaging.produce import put
+from commitlake.pipelines.replication.replicate import promote, truncate
+from commitlake.pipelines.replication.replicate.fence import plan_fence
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.head import bounds_write, read_head
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG, QUEUE_BOUNDS
 from tests.conftest import run_job
 from tests.life import B, Life

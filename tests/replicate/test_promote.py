@@ -7,17 +7,17 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.election.replicas import election
-from commitlake.pipelines.expiry.retention import HOUR_MS
-from commitlake.pipelines.produce import put
-from commitlake.pipelines.store import commit as committing
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.epochs import read_epochs
-from commitlake.pipelines.store.head import bounds_write, read_head
-from commitlake.pipelines.store.plan import Plan, Write
-from commitlake.pipelines.store.role import is_slave, settings_now
-from commitlake.pipelines.store.small_tables import whole_table_write
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.maintenance.retention.policy import HOUR_MS
+from commitlake.pipelines.messaging.produce import put
+from commitlake.pipelines.reading.query.replicas import election
+from commitlake.pipelines.storage.store import commit as committing
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.epochs import read_epochs
+from commitlake.pipelines.storage.store.head import bounds_write, read_head
+from commitlake.pipelines.storage.store.plan import Plan, Write
+from commitlake.pipelines.storage.store.role import is_slave, settings_now
+from commitlake.pipelines.storage.store.small_tables import whole_table_write
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG, CUTS, EPOCHS
 from tests.conftest import run_job
 from tests.life import B, Life
@@ -182,7 +182,9 @@ def test_a_promoted_slave_has_its_masters_role_also_after_a_run_that_was_killed(
     new = slave_of(old, tmp_path / "new")
     for step in ("_plan_master", "_plan_no_master"):
         with monkeypatch.context() as killed:
-            killed.setattr(f"commitlake.pipelines.replicate.promote.{step}", lambda *_, **__: sys.exit(9))
+            killed.setattr(
+                f"commitlake.pipelines.replication.replicate.promote.{step}", lambda *_, **__: sys.exit(9)
+            )
             promote(new, exit_status=9)
     replicate(old.store.uri, new.store.uri)  # whose row the killed one has left
     old.job("promote", B, "--old-master", new.store.uri)
@@ -244,7 +246,9 @@ def test_a_promotion_with_a_number_of_its_own_that_was_killed_is_made_again(
     new = slave_of(old, tmp_path / "new")
     number = ("--epoch", 5)
     with monkeypatch.context() as killed:
-        killed.setattr("commitlake.pipelines.replicate.promote._plan_no_replicas", lambda *_: sys.exit(9))
+        killed.setattr(
+            "commitlake.pipelines.replication.replicate.promote._plan_no_replicas", lambda *_: sys.exit(9)
+        )
         promote(new, *number, exit_status=9)
     assert promote(new, *number)["epoch"] == 5
     assert not is_slave(new.store.snapshot())
@@ -312,7 +316,9 @@ def test_a_promotion_that_was_killed_once_it_had_let_go_fences_no_store_but_its_
     new = slave_of(old, tmp_path / "new")
     old.put(B, {"topic": "T", "body": "not copied"})
     with monkeypatch.context() as killed:
-        killed.setattr("commitlake.pipelines.replicate.promote._plan_epoch", lambda *_a, **_k: sys.exit(9))
+        killed.setattr(
+            "commitlake.pipelines.replication.replicate.promote._plan_epoch", lambda *_a, **_k: sys.exit(9)
+        )
         promote(new, exit_status=9)
     for unrelated in (other, empty):
         refused = new.run("promote", B, "--old-master", unrelated.store.uri)
@@ -333,7 +339,9 @@ def test_a_promotion_that_is_made_again_says_that_the_old_master_is_not_fenced(
     old.put(B, {"topic": "T"})
     new = slave_of(old, tmp_path / "new")
     with monkeypatch.context() as killed:
-        killed.setattr("commitlake.pipelines.replicate.promote._plan_epoch", lambda *_a, **_k: sys.exit(9))
+        killed.setattr(
+            "commitlake.pipelines.replication.replicate.promote._plan_epoch", lambda *_a, **_k: sys.exit(9)
+        )
         promote(new, exit_status=9)
     again = new.run("promote", B)
     assert again.exit_status == 0
@@ -407,7 +415,9 @@ def test_a_store_whose_promotion_was_killed_names_it_where_its_master_is_to_be_r
     new = slave_of(old, tmp_path / "new")
     promotion = ("promote", B, "--old-master", old.store.uri)
     with monkeypatch.context() as killed:
-        killed.setattr("commitlake.pipelines.replicate.promote._plan_detach", lambda *_: sys.exit(9))
+        killed.setattr(
+            "commitlake.pipelines.replication.replicate.promote._plan_detach", lambda *_: sys.exit(9)
+        )
         new.job(*promotion, exit_status=9)
     refused = new.job("query", B, "topic-status", "--replica", "master", exit_status=2)
     assert f"`commitlake promote --store {new.store.uri} --old-master {old.store.uri}`" in refused.stderr

@@ -11,18 +11,18 @@ import pytest
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.expiry.retention import HOUR_MS
-from commitlake.pipelines.produce import put
-from commitlake.pipelines.replicate import acks, copy_log
-from commitlake.pipelines.replicate import follow as replication
-from commitlake.pipelines.replicate.fence import plan_fence
-from commitlake.pipelines.replicate.join import expect_joins, plan_role
-from commitlake.pipelines.replicate.master import Master
-from commitlake.pipelines.store import commit as committing
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.head import LogHead, bounds_write, read_head
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.maintenance.retention.policy import HOUR_MS
+from commitlake.pipelines.messaging.produce import put
+from commitlake.pipelines.replication.replicate import acks, copy_log
+from commitlake.pipelines.replication.replicate import follow as replication
+from commitlake.pipelines.replication.replicate.fence import plan_fence
+from commitlake.pipelines.replication.replicate.join import expect_joins, plan_role
+from commitlake.pipelines.replication.replicate.master import Master
+from commitlake.pipelines.storage.store import commit as committing
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.head import LogHead, bounds_write, read_head
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG, HOLES, REPLICAS, SUBSCRIPTION_GROUPS, SUBSCRIPTIONS, TOPICS
 from tests.conftest import JobRun, run_job
 from tests.consume.listeners import Listeners
@@ -480,7 +480,7 @@ def test_a_slave_that_is_made_again_has_nothing_of_the_log_for_its_master(
     assert acked() == [(end, True)]
     shutil.rmtree(slave.store.uri)
     with monkeypatch.context() as killed:
-        killed.setattr("commitlake.pipelines.replicate.operation.follow", lambda *_: sys.exit(9))
+        killed.setattr("commitlake.pipelines.replication.replicate.operation.follow", lambda *_: sys.exit(9))
         replicate(slave.store.uri, master.store.uri, exit_status=9)
     assert acked() == [(0, False)]
     replicate(slave.store.uri, master.store.uri)

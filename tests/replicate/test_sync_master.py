@@ -9,17 +9,17 @@ from typing import Any
 import pytest
 
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.dispatch.follow import plan_dispatch
-from commitlake.pipelines.produce import send_status
-from commitlake.pipelines.replicate import follow as replication
-from commitlake.pipelines.replicate.follow import ReplicationOptions, follow, join_master
-from commitlake.pipelines.store import commit as committing
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.head import read_head
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.replicas import confirm_offset, is_acknowledged
-from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.messaging.produce import send_status
+from commitlake.pipelines.replication.replicate import follow as replication
+from commitlake.pipelines.replication.replicate.follow import ReplicationOptions, follow, join_master
+from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
+from commitlake.pipelines.storage.store import commit as committing
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.replicas import confirm_offset, is_acknowledged
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import REPLICAS
 from tests.conftest import JobRun, run_job
 from tests.consume.listeners import Listeners

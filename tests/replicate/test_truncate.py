@@ -10,21 +10,21 @@ import pytest
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.consume.offsets import plan_in_flight
-from commitlake.pipelines.dispatch.follow import plan_dispatch
+from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.errors import BadInput, CommitConflictError
-from commitlake.pipelines.expiry.retention import HOUR_MS
-from commitlake.pipelines.produce import put
-from commitlake.pipelines.replicate import copy_log, follow, truncate
-from commitlake.pipelines.replicate.fence import plan_fence
-from commitlake.pipelines.replicate.join import expect_joins
-from commitlake.pipelines.replicate.master import Master, open_master
-from commitlake.pipelines.spark_internals.arrow import frame_of
-from commitlake.pipelines.store import commit as committing
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.head import read_head
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.maintenance.retention.policy import HOUR_MS
+from commitlake.pipelines.messaging.consume.offsets import plan_in_flight
+from commitlake.pipelines.messaging.produce import put
+from commitlake.pipelines.replication.replicate import copy_log, follow, truncate
+from commitlake.pipelines.replication.replicate.fence import plan_fence
+from commitlake.pipelines.replication.replicate.join import expect_joins
+from commitlake.pipelines.replication.replicate.master import Master, open_master
+from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
+from commitlake.pipelines.storage.store import commit as committing
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG, CUT_ROWS, CUTS, STORE_SETTINGS
 from tests.conftest import run_job
 from tests.life import B, Life
@@ -390,7 +390,7 @@ def test_a_cut_that_another_run_has_recorded_since_is_made_before_a_run_goes_on(
         commit(old.store, lambda at: truncate._plan_bounds(at, own))
         return joined
 
-    monkeypatch.setattr("commitlake.pipelines.replicate.operation.join_master", then_recorded)
+    monkeypatch.setattr("commitlake.pipelines.replication.replicate.operation.join_master", then_recorded)
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 3
     expect_one_log(old, new)
 
@@ -481,12 +481,12 @@ def test_a_run_whose_master_has_gone_on_since_it_read_it_takes_what_another_run_
 
     def then_another_run(*arguments: Any) -> Any:
         joined = join_master(*arguments)
-        monkeypatch.setattr("commitlake.pipelines.replicate.operation.join_master", join_master)
+        monkeypatch.setattr("commitlake.pipelines.replication.replicate.operation.join_master", join_master)
         master.put(B, {"topic": "T", "body": "more"})
         assert replicate(slave.store.uri, master.store.uri).result["copied"] == 1
         return joined
 
-    monkeypatch.setattr("commitlake.pipelines.replicate.operation.join_master", then_another_run)
+    monkeypatch.setattr("commitlake.pipelines.replication.replicate.operation.join_master", then_another_run)
     ended = replicate(slave.store.uri, master.store.uri).result
     assert (ended["copied"], ended["truncated_from"]) == (0, None)
     assert log_of(slave.store) == log_of(master.store)

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from commitlake.pipelines.consume import ConsumeStatus
+from commitlake.pipelines.messaging.consume import ConsumeStatus
 
 
 def accept(message: Any) -> ConsumeStatus:

@@ -9,13 +9,13 @@ from typing import Any
 
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.admin.create import make_store
-from commitlake.pipelines.dispatch.entries import consume_queue_entries, message_index_entries
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.head import bounds_write, read_head
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.dispatch.entries import consume_queue_entries, message_index_entries
+from commitlake.pipelines.storage.provisioning.create import make_store
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.head import bounds_write, read_head
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, MESSAGE_INDEX, TOPICS
 
 DATA = Path(__file__).parent.parent / "data"

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from commitlake.pipelines.reports.page import failures, log, readers, replicas, upkeep, waiting
-from commitlake.pipelines.reports.page.queries import ReportRows
+from commitlake.pipelines.monitoring.report import failures, log, readers, replicas, upkeep, waiting
+from commitlake.pipelines.monitoring.report.queries import ReportRows
 
 NOW = 1_795_251_600_000  # 2026-11-21 09:00:00 UTC
 # What a page must show as it is: what a broker takes for a topic is narrow, what a log holds may be anything.

@@ -4,19 +4,19 @@ from collections.abc import Callable
 
 import pytest
 
-from commitlake.pipelines.dispatch.follow import plan_dispatch
-from commitlake.pipelines.query.broker_index import (
+from commitlake.pipelines.reading.query.broker_index import (
     MAX_TIMESTAMP,
     IndexFileRange,
     IndexItem,
     broker_messages_by_key,
     query,
 )
-from commitlake.pipelines.query.lookup import key_hash
-from commitlake.pipelines.query.queues import read_queue
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.reading.query.lookup import key_hash
+from commitlake.pipelines.reading.query.queues import read_queue
+from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import MESSAGE_INDEX
 from tests.life import B, Life
 from tests.reports.golden import cases

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.election.replicas import Candidate, replica_to_query
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.reading.query.replicas import Candidate, replica_to_query
+from commitlake.pipelines.storage.store.store import Store
 from tests.life import B, Life
 from tests.replicate.test_replicate import replicate, slave_of
 

@@ -7,9 +7,9 @@ import pytest
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.query.kinds import QueryKind, QueryRequest
-from commitlake.pipelines.query.lineage import copies_of
-from commitlake.pipelines.query.lookup import (
+from commitlake.pipelines.reading.query.kinds import QueryKind, QueryRequest
+from commitlake.pipelines.reading.query.lineage import copies_of
+from commitlake.pipelines.reading.query.lookup import (
     key_hash,
     message_at,
     message_by_id,
@@ -20,11 +20,11 @@ from commitlake.pipelines.query.lookup import (
     messages_of,
     rows_with_key,
 )
-from commitlake.pipelines.rocketmq.hashing import java_hash
-from commitlake.pipelines.rocketmq.message_ids import message_id_of
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.rocketmq.hashing import java_hash
+from commitlake.pipelines.storage.rocketmq.message_ids import message_id_of
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE
 from tests.life import SCHEDULE, Life, raw
 from tests.reports.golden import cases, log_row
@@ -94,7 +94,7 @@ def test_many_places_are_joined_and_few_are_named_with_the_same_rows(golden_a: S
     at = golden_a.snapshot()
     places = at.read(CONSUME_QUEUE).where((F.col("topic") == "BatchTopic") & (F.col("queue_id") == 3))
     named = {row.physical_offset for row in messages_of(at, places).collect()}
-    monkeypatch.setattr("commitlake.pipelines.query.lookup.MAX_INLINE_OFFSETS", 5)
+    monkeypatch.setattr("commitlake.pipelines.reading.query.lookup.MAX_INLINE_OFFSETS", 5)
     joined = {row.physical_offset for row in messages_of(at, places).collect()}
     assert named == joined
     assert len(named) == 21

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable
 
 import pytest
 
-from commitlake.pipelines.query.offset_by_time import (
+from commitlake.pipelines.reading.query.offset_by_time import (
     QueueFileEntries,
     bisect,
     choose_file,
@@ -12,8 +12,8 @@ from commitlake.pipelines.query.offset_by_time import (
     offset_by_time,
     queue_files,
 )
-from commitlake.pipelines.query.queues import QueueState, read_queue
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.reading.query.queues import QueueState, read_queue
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import CONSUME_QUEUE
 from tests.reports.golden import answers, cases
 

@@ -6,10 +6,10 @@ from html.parser import HTMLParser
 
 import pytest
 
-from commitlake.pipelines.reports.page.log import MAX_BUCKETS, bucket_ms
-from commitlake.pipelines.reports.page.overview import Overview, sections
-from commitlake.pipelines.reports.page.queries import ROWS_SHOWN, ReportRows
-from commitlake.pipelines.reports.page.render import render
+from commitlake.pipelines.monitoring.report.log import MAX_BUCKETS, bucket_ms
+from commitlake.pipelines.monitoring.report.overview import Overview, sections
+from commitlake.pipelines.monitoring.report.queries import ROWS_SHOWN, ReportRows
+from commitlake.pipelines.monitoring.report.render import render
 from tests.reports.page_rows import EMPTY, FULL, NASTY, NOW, found
 
 pytestmark = pytest.mark.quick

@@ -6,10 +6,10 @@ from collections.abc import Callable
 import pytest
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.query.lookup import messages_of
-from commitlake.pipelines.query.pull import pull, status_outside
-from commitlake.pipelines.query.queues import QueueState, read_queue, read_queues
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.reading.query.lookup import messages_of
+from commitlake.pipelines.reading.query.pull import pull, status_outside
+from commitlake.pipelines.reading.query.queues import QueueState, read_queue, read_queues
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import CONSUME_QUEUE
 from tests.reports.golden import cases
 
@@ -82,7 +82,7 @@ def test_a_page_too_long_to_be_named_is_joined_with_the_same_answer(golden_a: St
         return [row.queue_offset for row in answer.rows.select("queue_offset").collect()], answer.result
 
     named = page()
-    monkeypatch.setattr("commitlake.pipelines.query.lookup.MAX_INLINE_OFFSETS", 5)
+    monkeypatch.setattr("commitlake.pipelines.reading.query.lookup.MAX_INLINE_OFFSETS", 5)
     assert page() == named == (list(range(5, 45)), {"pull_status": "FOUND", "next_offset": 45})
 
 

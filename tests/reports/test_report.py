@@ -12,11 +12,11 @@ from pyspark.sql import types as T
 
 from commitlake.jobs.launch.live_page import LivePage
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.query.out_file import write_text
-from commitlake.pipelines.reports.page import failures, upkeep
-from commitlake.pipelines.reports.page.overview import Overview, overview
-from commitlake.pipelines.reports.page.queries import run_queries
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.monitoring.report import failures, upkeep
+from commitlake.pipelines.monitoring.report.overview import Overview, overview
+from commitlake.pipelines.monitoring.report.queries import run_queries
+from commitlake.pipelines.reading.query.out_file import write_text
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG, TABLES, TABLES_BY_NAME, Table
 from tests.conftest import run_job
 from tests.life import B, Life, raw

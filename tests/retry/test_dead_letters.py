@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.views.retries import original_topic, original_topic_sql
+from commitlake.pipelines.storage.views.retries import original_topic, original_topic_sql
 from tests.consume.listeners import Listeners
 from tests.life import DISCARDED, B, Life, raw
 

@@ -5,10 +5,10 @@ from collections.abc import Callable
 import pytest
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig
-from commitlake.pipelines.metadata.topics import TopicConfig, plan_make_topics
-from commitlake.pipelines.retry.send_back import RETRY, plan_send_back, sent_back_copies
-from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.messaging.retry.send_back import RETRY, plan_send_back, sent_back_copies
+from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
+from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_make_topics
+from commitlake.pipelines.storage.store.commit import commit
 from tests.life import SCHEDULE, B, Life, lineage, place, raw
 from tests.model.log import read_properties
 

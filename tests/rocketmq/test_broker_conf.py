@@ -4,7 +4,7 @@ import pytest
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.rocketmq.broker_conf import read_broker_conf
+from commitlake.pipelines.storage.rocketmq.broker_conf import read_broker_conf
 
 pytestmark = pytest.mark.quick
 

@@ -7,7 +7,7 @@ import json
 import pytest
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.rocketmq.message_ids import (
+from commitlake.pipelines.storage.rocketmq.message_ids import (
     host_hex,
     is_message_id,
     message_id,

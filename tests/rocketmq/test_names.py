@@ -2,8 +2,12 @@
 
 import pytest
 
-from commitlake.pipelines.rocketmq.names import group_name_violation, is_system_topic, topic_name_violation
-from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.storage.rocketmq.names import (
+    group_name_violation,
+    is_system_topic,
+    topic_name_violation,
+)
+from commitlake.pipelines.storage.rocketmq.settings import Settings
 
 
 @pytest.mark.quick

@@ -6,7 +6,7 @@ import pytest
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.rocketmq.properties import properties_map, property_value, without
+from commitlake.pipelines.storage.rocketmq.properties import properties_map, property_value, without
 
 
 def decoded(text: str) -> dict[str, str]:

@@ -3,7 +3,7 @@
 import pytest
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.rocketmq.settings import SETTINGS, Settings, delay_levels_ms, host
+from commitlake.pipelines.storage.rocketmq.settings import SETTINGS, Settings, delay_levels_ms, host
 from tests.conftest import PROJECT
 
 pytestmark = pytest.mark.quick
@@ -75,7 +75,7 @@ def test_each_setting_is_read_by_some_code():
         for file in (PROJECT / folder).rglob("*.py")
         if file.name not in ("settings.py", "setting_names.py")
     )
-    settings = (PROJECT / "pipelines" / "rocketmq" / "settings.py").read_text().partition("KNOWN_NAMES = ")[2]
+    settings = (PROJECT / "pipelines/storage/rocketmq/settings.py").read_text().partition("KNOWN_NAMES = ")[2]
     for name in SETTINGS:
         assert f'["{name}"]' in code or f'"{name}"' in settings, name
 

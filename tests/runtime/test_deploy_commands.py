@@ -11,10 +11,10 @@ import pyspark
 import pytest
 
 from commitlake.jobs.launch.cli import JOBS
-from commitlake.pipelines.runtime import dag_files
-from commitlake.pipelines.runtime.bundle import required_packages, write_code, write_profile
-from commitlake.pipelines.runtime.profiles import parse_profile
-from commitlake.pipelines.runtime.sample import prepare_demo_directory
+from commitlake.pipelines.engine.runtime import dag_files
+from commitlake.pipelines.engine.runtime.bundle import required_packages, write_code, write_profile
+from commitlake.pipelines.engine.runtime.profiles import parse_profile
+from commitlake.pipelines.engine.runtime.sample import prepare_demo_directory
 from tests.conftest import PROJECT, run_job
 
 

@@ -9,10 +9,10 @@ from types import ModuleType
 
 import pytest
 
-from commitlake.pipelines.consume import Message
-from commitlake.pipelines.runtime.bundle import write_code
-from commitlake.pipelines.runtime.legacy_imports import compile_stored_source
-from commitlake.pipelines.store import Store
+from commitlake.pipelines.engine.runtime.bundle import write_code
+from commitlake.pipelines.engine.runtime.legacy_imports import compile_stored_source
+from commitlake.pipelines.messaging.consume import Message
+from commitlake.pipelines.storage.store import Store
 from tests.conftest import PROJECT
 
 CHECK_IMPORTS = Path(__file__).with_name("check_imports.py")
@@ -41,7 +41,10 @@ def test_old_paths_import_from_the_cluster_zip(tmp_path: Path) -> None:
     write_code(archive)
     code = "import pipelines.consume as old, commitlake.pipelines.consume as new; print(old.__file__, new.__file__)"
     files = output_of(sys.executable, "-c", code, cwd=tmp_path, PYTHONPATH=str(archive)).decode().split()
-    assert files == [f"{archive}/pipelines/consume.py", f"{archive}/commitlake/pipelines/consume/__init__.py"]
+    assert files == [
+        f"{archive}/pipelines/consume.py",
+        f"{archive}/commitlake/pipelines/messaging/consume/__init__.py",
+    ]
 
 
 @pytest.mark.slow

@@ -9,10 +9,14 @@ from pathlib import Path
 
 import pytest
 
+from commitlake.pipelines.engine.runtime.delta_jars import (
+    delta_artifact,
+    delta_jars,
+    installed_delta_artifact,
+)
+from commitlake.pipelines.engine.runtime.maven import Artifact, fetch_jars, jar_cache
+from commitlake.pipelines.engine.runtime.maven_settings import central_url, read_maven_settings
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.runtime.delta_jars import delta_artifact, delta_jars, installed_delta_artifact
-from commitlake.pipelines.runtime.maven import Artifact, fetch_jars, jar_cache
-from commitlake.pipelines.runtime.maven_settings import central_url, read_maven_settings
 from tests.conftest import run_job
 
 JAR = Artifact("org.example", "library", "1.0")

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.spark_internals.hadoop_runtime import HadoopRuntime
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
+from commitlake.pipelines.storage.store.store import Store
 from tests.life import Commitlake, Life
 from tests.s3.server import OFFLINE, FaultProxy, minio
 

@@ -8,11 +8,11 @@ from pyspark.sql import SparkSession
 
 from commitlake import Store
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.cycle.operation import run_cycle
-from commitlake.pipelines.spark_internals import delta_log
-from commitlake.pipelines.spark_internals.delta_files import forget_logs
-from commitlake.pipelines.spark_internals.delta_log import commit_file
-from commitlake.pipelines.spark_internals.hadoop_runtime import HadoopRuntime
+from commitlake.pipelines.engine.spark_internals import delta_log
+from commitlake.pipelines.engine.spark_internals.delta_files import forget_logs
+from commitlake.pipelines.engine.spark_internals.delta_log import commit_file
+from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
+from commitlake.pipelines.messaging.cycle.operation import run_cycle
 from commitlake.schemas import COMMITLOG, TOPICS
 from tests.conftest import write_jsonl
 from tests.life import B, Commitlake, Life

@@ -10,16 +10,19 @@ from py4j.protocol import Py4JJavaError
 from pyspark.sql import SparkSession
 
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.produce.operation import put_messages
-from commitlake.pipelines.spark_internals.conflicts import is_conflict
-from commitlake.pipelines.spark_internals.delta_log_stores import CONDITIONAL_LOG_STORE, SessionLogStore
-from commitlake.pipelines.spark_internals.hadoop_runtime import HadoopRuntime
-from commitlake.pipelines.spark_internals.hadoop_s3 import S3A_FILE_SYSTEM
-from commitlake.pipelines.spark_internals.sessions import make_active
-from commitlake.pipelines.store.commit_safety import SINGLE_WRITER_VARIABLE, unsafe_commit_reason
-from commitlake.pipelines.store.format_version import FORMAT_PROPERTY
-from commitlake.pipelines.store.s3 import AUTO_CONFIGURE, enable_s3
-from commitlake.pipelines.store.sql_text import delta_table
+from commitlake.pipelines.engine.spark_internals.conflicts import is_conflict
+from commitlake.pipelines.engine.spark_internals.delta_log_stores import (
+    CONDITIONAL_LOG_STORE,
+    SessionLogStore,
+)
+from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
+from commitlake.pipelines.engine.spark_internals.hadoop_s3 import S3A_FILE_SYSTEM
+from commitlake.pipelines.engine.spark_internals.sessions import make_active
+from commitlake.pipelines.messaging.produce.operation import put_messages
+from commitlake.pipelines.storage.store.commit_safety import SINGLE_WRITER_VARIABLE, unsafe_commit_reason
+from commitlake.pipelines.storage.store.format_version import FORMAT_PROPERTY
+from commitlake.pipelines.storage.store.s3 import AUTO_CONFIGURE, enable_s3
+from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.schemas import STORE_SETTINGS
 from tests.life import B, Life
 from tests.s3.server import FaultProxy, S3Reply, S3Request

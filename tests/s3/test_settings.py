@@ -5,10 +5,10 @@ import pickle
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.spark_internals.hadoop_runtime import HadoopRuntime
-from commitlake.pipelines.spark_internals.hadoop_s3 import s3_options
-from commitlake.pipelines.store.commit_safety import is_safe_log_store
-from commitlake.pipelines.store.s3 import enable_s3
+from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
+from commitlake.pipelines.engine.spark_internals.hadoop_s3 import s3_options
+from commitlake.pipelines.storage.store.commit_safety import is_safe_log_store
+from commitlake.pipelines.storage.store.s3 import enable_s3
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from pathlib import Path
 
 # What a scene changes of a job's own limits, so that small inputs go in as several appends.
 SMALL_APPENDS = (
-    "import commitlake.pipelines.produce.counted_input as put; "
+    "import commitlake.pipelines.messaging.produce.counted_input as put; "
     "put.APPEND_BYTES = 1; put.MAX_APPENDS_PER_FILE = 2**40"
 )
 
@@ -30,7 +30,7 @@ class Moment(Enum):
 # The run stops itself right before, or right after, its nth commit to a table.
 STOPS = """
 import os, signal
-import commitlake.pipelines.store.commit as commit
+import commitlake.pipelines.storage.store.commit as commit
 save, saves = commit.save, []
 def stopping(store, write, *arguments):
     is_of_table = write.table.name == "{table}"

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG
 from tests.consume.listeners import Listeners
 from tests.life import B, Life

@@ -15,7 +15,7 @@ MESSAGES = 12
 LISTENER = """
 import os, time
 from pathlib import Path
-from commitlake.pipelines.consume import ConsumeStatus
+from commitlake.pipelines.messaging.consume import ConsumeStatus
 
 DIRECTORY = Path({directory!r})
 

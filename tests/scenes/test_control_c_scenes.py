@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.store.lock import LOCK_FILE, under_lock
+from commitlake.pipelines.storage.store.lock import LOCK_FILE, under_lock
 from commitlake.schemas import COMMITLOG
 from tests.life import Life
 from tests.scenes.processes import end, start, wait_for
@@ -18,7 +18,7 @@ from tests.scenes.processes import end, start, wait_for
 # The JVM waits, in the middle of the commit to the log, for Delta's own lock of the table, which another thread has.
 SLOW_COMMIT = """
 import pathlib, threading, time
-import commitlake.pipelines.store.commit as module
+import commitlake.pipelines.storage.store.commit as module
 expect_head = module.expect_head
 def slow(store, write):
     newest = expect_head(store, write)

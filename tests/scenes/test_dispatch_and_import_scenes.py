@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import JobRun, write_jsonl
 from tests.scenes.processes import Moment, kill_at, kill_when, start
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pyspark
 import pytest
 
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import PROJECT, JobRun, write_jsonl
 from tests.life import Life
 from tests.scenes.processes import SMALL_APPENDS, end, start
@@ -29,7 +29,7 @@ pytestmark = [
 # Ends itself and its JVM, as if killed, when its first append is in the log and two are missing.
 DIES_AFTER_ITS_FIRST_APPEND = """
 import os, signal
-import commitlake.pipelines.store.commit as module
+import commitlake.pipelines.storage.store.commit as module
 find = module.find_commit
 def find_and_die(store, write, *more):
     found = find(store, write, *more)

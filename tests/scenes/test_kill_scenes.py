@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.admin.cut import is_append_only
-from commitlake.pipelines.produce import put
-from commitlake.pipelines.store import commit as committing
+from commitlake.pipelines.maintenance.recovery.cut import is_append_only
+from commitlake.pipelines.messaging.produce import put
+from commitlake.pipelines.storage.store import commit as committing
 from tests.life import B, Life
 from tests.scenes.processes import Moment, kill_at
 from tests.scenes.test_second_life_scenes import EACH_MOMENT, kill_in_the_middle

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import JobRun, write_jsonl
 from tests.races import in_threads
 from tests.scenes.processes import SMALL_APPENDS, Moment, end, kill_at, start, wait_for
@@ -105,7 +105,7 @@ def test_two_processes_put_at_once_and_both_are_in_the_log(
 
 def put_in_thread(store: Store, source: Path, batch_id: str | None = None) -> Callable[[], dict[str, Any]]:
     from commitlake.jobs.launch.run import Run
-    from commitlake.pipelines.produce.operation import put_messages
+    from commitlake.pipelines.messaging.produce.operation import put_messages
 
     return lambda: put_messages(
         Run("put_messages", store.uri, 1_000, quiet=True), source, batch_id=batch_id
@@ -135,7 +135,7 @@ def test_the_same_input_put_by_two_at_once_goes_in_once(
 def test_a_put_of_many_appends_ends_beside_small_ones_and_compaction(
     new_store: Callable[..., Store], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    import commitlake.pipelines.produce.counted_input as module
+    import commitlake.pipelines.messaging.produce.counted_input as module
 
     monkeypatch.setattr(module, "APPEND_BYTES", 1)
     monkeypatch.setattr(module, "MAX_APPENDS_PER_FILE", 2**40)

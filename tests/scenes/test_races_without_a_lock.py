@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-import commitlake.pipelines.store.commit as module
+import commitlake.pipelines.storage.store.commit as module
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.consume.offsets import OffsetAdvance, plan_commit, read_offsets
-from commitlake.pipelines.delay.operation import deliver
-from commitlake.pipelines.dispatch.operation import dispatch
-from commitlake.pipelines.metadata.topics import TopicConfig, plan_create_topic, read_topics
-from commitlake.pipelines.produce.operation import put_messages
-from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.messaging.consume.offsets import OffsetAdvance, plan_commit, read_offsets
+from commitlake.pipelines.messaging.delay.operation import deliver
+from commitlake.pipelines.messaging.produce.operation import put_messages
+from commitlake.pipelines.storage.dispatch.operation import dispatch
+from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_create_topic, read_topics
+from commitlake.pipelines.storage.store.commit import commit
 from tests.life import B, Life
 from tests.races import in_threads, meet_before_saving
 

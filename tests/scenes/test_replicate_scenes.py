@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.store import Store
 from tests.life import B, Life
 from tests.replicate.test_promote import epochs
 from tests.replicate.test_replicate import bounds_of, log_of, replicate, slave_of
 from tests.scenes.processes import Moment, kill_at
 
-IN_PARTS = "import commitlake.pipelines.replicate.copy_log as copying; copying.PART_BYTES = 1"
+IN_PARTS = "import commitlake.pipelines.replication.replicate.copy_log as copying; copying.PART_BYTES = 1"
 
 
 @pytest.mark.slow

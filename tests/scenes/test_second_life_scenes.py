@@ -122,7 +122,7 @@ def test_two_threads_send_back_the_same_failures_and_each_counts_once(life: Call
 
     def once(_: int) -> dict[str, int]:
         from commitlake.jobs.launch.run import Run
-        from commitlake.pipelines.retry.operation import send_back
+        from commitlake.pipelines.messaging.retry.operation import send_back
 
         return send_back(Run("send_back", store.store.uri, B, quiet=True), str(path), group="g").as_dict()
 
@@ -248,7 +248,7 @@ def test_a_deliver_that_wakes_up_late_adds_nothing_others_have_done(
 
 # Every task that writes rows of the log fails once, when it has given some of its rows.
 FIRST_ATTEMPTS_FAIL = """
-from commitlake.pipelines.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.snapshot import Snapshot
 append = Snapshot.append
 def first_attempt_fails(batches):
     from pyspark import TaskContext

@@ -2,7 +2,7 @@
 
 import pytest
 
-from commitlake.pipelines.search.activity import ActiveSearches
+from commitlake.pipelines.monitoring.ui.activity import ActiveSearches
 
 
 def test_idle_only_after_every_search_has_ended():

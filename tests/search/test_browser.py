@@ -9,9 +9,9 @@ from playwright.sync_api import Page, sync_playwright
 from commitlake import Store
 from commitlake.jobs.launch.live_page import LivePage
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.search.activity import ActiveSearches
-from commitlake.pipelines.search.results import PAGE_SIZE
-from commitlake.pipelines.search.routes import search_routes
+from commitlake.pipelines.monitoring.ui.activity import ActiveSearches
+from commitlake.pipelines.monitoring.ui.results import PAGE_SIZE
+from commitlake.pipelines.monitoring.ui.routes import search_routes
 from scripts.picture_report import chromium
 from tests.conftest import run_job
 from tests.life import SCHEDULE, B, Life, raw

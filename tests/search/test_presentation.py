@@ -6,9 +6,9 @@ import pytest
 from pyspark.sql import Row
 
 from commitlake import BadInput
-from commitlake.pipelines.search.details import MAX_TEXT_CHARS, display_body
-from commitlake.pipelines.search.request import SearchRequest
-from commitlake.pipelines.search.timeline import timeline
+from commitlake.pipelines.monitoring.ui.details import MAX_TEXT_CHARS, display_body
+from commitlake.pipelines.monitoring.ui.request import SearchRequest
+from commitlake.pipelines.monitoring.ui.timeline import timeline
 from tests.life import DISCARDED, HALF, OP, SCHEDULE, B
 
 pytestmark = pytest.mark.quick

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 from unittest.mock import patch
 
-from commitlake.pipelines.store import commit
+from commitlake.pipelines.storage.store import commit
 from tests.soak.journal import Journal
 from tests.soak.schedule import JOB_COMMITS, Step
 

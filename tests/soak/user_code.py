@@ -4,8 +4,8 @@ import os
 from pathlib import Path
 from typing import Any
 
-from commitlake.pipelines.consume import ConsumeStatus, Message
-from commitlake.pipelines.transaction import TransactionState
+from commitlake.pipelines.messaging.consume import ConsumeStatus, Message
+from commitlake.pipelines.messaging.transaction import TransactionState
 from tests.soak.journal import DIRECTORY_VARIABLE, Journal
 from tests.soak.workload import MAIN_GROUP
 

@@ -6,8 +6,8 @@ import pyarrow as pa
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.spark_internals import arrow
-from commitlake.pipelines.spark_internals.arrow import (
+from commitlake.pipelines.engine.spark_internals import arrow
+from commitlake.pipelines.engine.spark_internals.arrow import (
     BATCH_BYTES,
     MAX_BYTES_PER_BATCH,
     MAX_RECORDS_PER_BATCH,

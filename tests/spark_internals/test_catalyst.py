@@ -5,7 +5,7 @@ import pytest
 from pyspark.sql import Column, SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.spark_internals.catalyst import (
+from commitlake.pipelines.engine.spark_internals.catalyst import (
     counter_overflow,
     number_at,
     number_of,

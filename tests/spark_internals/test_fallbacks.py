@@ -5,7 +5,7 @@ import pytest
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.spark_internals import arrow, partitioning
+from commitlake.pipelines.engine.spark_internals import arrow, partitioning
 
 
 @pytest.mark.parametrize("partitions", [1, 13])

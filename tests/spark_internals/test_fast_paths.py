@@ -4,8 +4,8 @@ import pytest
 from pyspark.sql import SparkSession
 
 from commitlake.jobs.launch.session import session
-from commitlake.pipelines.spark_internals import fast_paths, snapshot_state
-from commitlake.pipelines.spark_internals.jvm import jvm
+from commitlake.pipelines.engine.spark_internals import fast_paths, snapshot_state
+from commitlake.pipelines.engine.spark_internals.jvm import jvm
 
 
 def test_switch_disables_fast_paths(spark: SparkSession, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -26,9 +26,8 @@ from pyspark.errors import PySparkTypeError, PySparkValueError
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines import spark_internals
-from commitlake.pipelines.errors import BadInput, StoreError
-from commitlake.pipelines.spark_internals import (
+from commitlake.pipelines.engine import spark_internals
+from commitlake.pipelines.engine.spark_internals import (
     arrow,
     catalyst,
     conflicts,
@@ -41,10 +40,11 @@ from commitlake.pipelines.spark_internals import (
     sessions,
     snapshot_state,
 )
-from commitlake.pipelines.spark_internals.delta_log import DeltaSnapshot, DeltaTable
-from commitlake.pipelines.spark_internals.java_properties import java_properties
-from commitlake.pipelines.spark_internals.python_workers import without_spark_archives
-from commitlake.pipelines.store.sql_text import text_literal
+from commitlake.pipelines.engine.spark_internals.delta_log import DeltaSnapshot, DeltaTable
+from commitlake.pipelines.engine.spark_internals.java_properties import java_properties
+from commitlake.pipelines.engine.spark_internals.python_workers import without_spark_archives
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.storage.store.sql_text import text_literal
 from tests.newest_of_log import newest_of_log
 
 pytestmark = pytest.mark.quick
@@ -458,7 +458,9 @@ def _(ground: Ground) -> None:
     other = Ground(ground.spark, f"{ground.path}-of-another-version")
     other.write()
     snapshot = other.snapshot
-    with mock.patch("commitlake.pipelines.spark_internals.snapshot_state._DELTA_JAR_SHA256", "another"):
+    with mock.patch(
+        "commitlake.pipelines.engine.spark_internals.snapshot_state._DELTA_JAR_SHA256", "another"
+    ):
         snapshot.load_state()
     inner = snapshot._snapshot
     assert (inner.transactions().apply("app"), inner._computedStateTriggered()) == (7, True)
@@ -504,7 +506,7 @@ def _(ground: Ground) -> None:
     own.replace()
     own.snapshot.load_state()
     with (
-        mock.patch("commitlake.pipelines.spark_internals.snapshot_state._DELTA_JAR_SHA256", "another"),
+        mock.patch("commitlake.pipelines.engine.spark_internals.snapshot_state._DELTA_JAR_SHA256", "another"),
         own.snapshot.with_files(ground.spark) as are_put,
     ):
         assert not are_put
@@ -581,7 +583,9 @@ def _(ground: Ground) -> None:
     own.replace()
     rows, before = ground.spark.range(5, 6).coalesce(1), own.snapshot
     before.load_state()
-    with mock.patch("commitlake.pipelines.spark_internals.snapshot_state._DELTA_JAR_SHA256", "another"):
+    with mock.patch(
+        "commitlake.pipelines.engine.spark_internals.snapshot_state._DELTA_JAR_SHA256", "another"
+    ):
         assert not before.replace_rows(rows, "token", ("app", 7), {}, "true")
     for others in (rows.withColumnRenamed("id", "n"), rows.selectExpr("CAST(id AS INT) AS id")):
         assert not before.replace_rows(others, "token", ("app", 7), {}, "true"), (
@@ -761,7 +765,7 @@ def _(ground: Ground) -> None:
 @check("jvm.is_running", "SparkContext._active_spark_context")
 def _(ground: Ground) -> None:
     assert jvm.is_running()
-    asked = "from commitlake.pipelines.spark_internals.jvm import is_running; print(is_running())"
+    asked = "from commitlake.pipelines.engine.spark_internals.jvm import is_running; print(is_running())"
     assert subprocess.run([sys.executable, "-c", asked], capture_output=True, text=True).stdout == "False\n"
 
 
@@ -954,7 +958,7 @@ def test_it_does_what_it_was_written_for(name: str, ground: Ground) -> None:
     except Exception as failure:
         here = ", ".join(f"{package} {version(package)} ({known})" for package, known in WRITTEN_FOR.items())
         pytest.fail(
-            f"pipelines/spark_internals/: {name} no longer does what it was written for. It uses {uses}. Installed, and in "
+            f"spark_internals: {name} no longer does what it was written for. It uses {uses}. Installed, and in "
             f"parentheses written for: {here}. It failed with {type(failure).__name__}: {failure}",
             pytrace=False,
         )

@@ -6,7 +6,7 @@ import pytest
 
 from tests.conftest import PROJECT
 
-INTERNALS = PROJECT / "pipelines" / "spark_internals"
+INTERNALS = PROJECT / "pipelines" / "engine" / "spark_internals"
 PRIVATE = re.compile(
     r"""\._(?:jvm|jsparkSession|jc|jdf|sc|gateway|active_spark_context)\b|\bpy4j\.\w+ import|\borg\.apache\.|\bio\.delta\."""
 )

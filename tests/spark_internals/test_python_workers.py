@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.spark_internals.python_workers import enable_quick_ack
+from commitlake.pipelines.engine.spark_internals.python_workers import enable_quick_ack
 
 
 @pytest.mark.quick

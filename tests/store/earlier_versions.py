@@ -4,9 +4,9 @@ import shutil
 
 from pyspark.sql.types import StructType
 
-from commitlake.pipelines.store.sql_text import delta_table
-from commitlake.pipelines.store.store import Store
-from commitlake.pipelines.store.tables import GENERATION
+from commitlake.pipelines.storage.store.sql_text import delta_table
+from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.tables import GENERATION
 from commitlake.schemas import PROGRESS, STORE_SETTINGS, TABLES
 
 

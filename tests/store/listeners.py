@@ -1,6 +1,6 @@
 """Listeners for store tests, in a module that workers can import cheaply."""
 
-from commitlake.pipelines.consume import ConsumeStatus
+from commitlake.pipelines.messaging.consume import ConsumeStatus
 
 
 def accept(_: object) -> ConsumeStatus:

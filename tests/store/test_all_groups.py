@@ -2,12 +2,12 @@
 
 import pytest
 
+from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.errors import CommitConflictError
-from commitlake.pipelines.spark_internals.arrow import frame_of
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.snapshot import ALL_GROUPS
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.snapshot import ALL_GROUPS
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import CONSUMER_OFFSETS
 
 

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.admin import backup as module
-from commitlake.pipelines.admin.backup import Backup
-from commitlake.pipelines.dispatch.follow import plan_dispatch
 from commitlake.pipelines.errors import BadInput, StoreError
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.store.store import BACKUP_FILE, Store
+from commitlake.pipelines.maintenance.recovery import backup as module
+from commitlake.pipelines.maintenance.recovery.backup import Backup
+from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.store import BACKUP_FILE, Store
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, PROGRESS, QUEUE_BOUNDS, TABLES, Table
 from tests.conftest import JobRun
 from tests.dispatch.log_rows import append

@@ -10,7 +10,7 @@ from threading import Event, Timer
 import pytest
 from pyspark.sql import DataFrame, SparkSession
 
-from commitlake.pipelines.store.threads import spark_thread_pool
+from commitlake.pipelines.storage.store.threads import spark_thread_pool
 
 
 def slow(spark: SparkSession, seconds: int) -> DataFrame:

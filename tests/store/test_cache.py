@@ -4,8 +4,8 @@ import threading
 
 import pytest
 
-from commitlake.pipelines.store.cache import StoreCache
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.cache import StoreCache
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import TOPICS
 
 pytestmark = pytest.mark.quick

@@ -10,13 +10,13 @@ from py4j.protocol import Py4JJavaError
 from pyspark.errors.exceptions import captured
 from pyspark.sql import DataFrame, DataFrameWriter, SparkSession
 
-import commitlake.pipelines.store.commit as module
+import commitlake.pipelines.storage.store.commit as module
+from commitlake.pipelines.engine.spark_internals.conflicts import CONFLICTS, is_conflict
 from commitlake.pipelines.errors import CommitConflictError, StoreError
-from commitlake.pipelines.spark_internals.conflicts import CONFLICTS, is_conflict
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.plan import Plan, Write
-from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.plan import Plan, Write
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import CONSUMER_OFFSETS, CUTS, EPOCHS, JOB_RUNS, PROGRESS, QUEUE_BOUNDS, Table
 from tests.races import in_threads, meet_before_saving
 

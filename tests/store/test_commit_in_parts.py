@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.store.commit import CommitResult
-from commitlake.pipelines.store.commit_in_parts import commit_in_parts
-from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.storage.store.commit import CommitResult
+from commitlake.pipelines.storage.store.commit_in_parts import commit_in_parts
+from commitlake.pipelines.storage.store.plan import Plan
 
 pytestmark = pytest.mark.quick
 

@@ -16,13 +16,13 @@ from deltalake import DeltaTable
 from pyspark.sql import SparkSession
 
 from commitlake.api.run import LibraryRun
-from commitlake.pipelines.admin import compact_log
-from commitlake.pipelines.admin.compact_log import FILE_BYTES, SORTED_TAG, plan_ranges
-from commitlake.pipelines.admin.cut import take_out
+from commitlake.pipelines.engine.spark_internals.delta_rewrite import AddAction, RewriteTransaction
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.spark_internals.delta_rewrite import AddAction, RewriteTransaction
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.maintenance.maintain import compact_log
+from commitlake.pipelines.maintenance.maintain.compact_log import FILE_BYTES, SORTED_TAG, plan_ranges
+from commitlake.pipelines.maintenance.recovery.cut import take_out
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG
 from tests.conftest import PROJECT, JobRun
 from tests.dispatch.log_rows import append
@@ -145,7 +145,7 @@ def test_export_and_replica_are_unchanged(
 def test_large_append_has_bounded_row_groups(
     life: Callable[..., Life], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("commitlake.pipelines.store.commit.ROW_GROUP_BYTES", 25_000)
+    monkeypatch.setattr("commitlake.pipelines.storage.store.commit.ROW_GROUP_BYTES", 25_000)
     one = life()
     one.put(B, *[{"topic": "T", "body": "x" * 10_000}] * 10)
     files = [pq.read_metadata(path) for path in data_files(one.store)]

@@ -6,22 +6,22 @@ from unittest import mock
 import pytest
 from pyspark.sql import DataFrame
 
-import commitlake.pipelines.quality.operation as validate_job
-import commitlake.pipelines.store.commit as committing
-import commitlake.pipelines.store.head as log_head
-from commitlake.pipelines.admin.cut import (
+import commitlake.pipelines.maintenance.validate.operation as validate_job
+import commitlake.pipelines.storage.store.commit as committing
+import commitlake.pipelines.storage.store.head as log_head
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.maintenance.recovery.cut import (
     cut_damaged_append,
     is_append_only,
     plan_cut,
     plan_record_cut,
     plan_save_cut_rows,
 )
-from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.produce import put
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.plan import Plan, PlannedContents
-from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.messaging.produce import put
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.plan import Plan, PlannedContents
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG, CUT_ROWS, CUTS
 from tests.dispatch.log_rows import log_rows
 from tests.life import B, Life
@@ -38,7 +38,7 @@ def test_a_cut_whose_rebuild_was_killed(life: Callable[..., Life]) -> None:
         with mock.patch.object(put.Put, "log_rows", lambda *a: has_every_row_twice(real(*a))):
             one.put(B, *[{"topic": "T", "queue_id": 0, "body": "v", "tags": "a"} for _ in range(2)])
         with mock.patch.object(log_head, "expect_whole"):
-            one.job("dispatch", B + 1)  # as pipelines/quality/repair.py foresees
+            one.job("dispatch", B + 1)  # as pipelines/maintenance/validate/repair.py foresees
     with mock.patch.object(validate_job, "dispatch", side_effect=RuntimeError("killed")):
         one.job("validate", B + 2, "--suite", "log", "--repair", exit_status=1)
     one.put(B + 3, *[{"topic": "T", "queue_id": 0, "body": "w", "tags": "a"} for _ in range(2)])
@@ -70,7 +70,9 @@ def test_an_append_is_cut_off_whatever_it_has_lost(store: Store) -> None:
     assert [store.snapshot().version(table) for table in (COMMITLOG, CUT_ROWS, CUTS)] == versions
 
     append(store, 300, 400, planned=PlannedContents(3, 200, 400, 500))  # its first row
-    fails = mock.patch("commitlake.pipelines.admin.cut.plan_cut", side_effect=RuntimeError("no room left"))
+    fails = mock.patch(
+        "commitlake.pipelines.maintenance.recovery.cut.plan_cut", side_effect=RuntimeError("no room left")
+    )
     with fails, pytest.raises(RuntimeError):
         cut_damaged_append(store)
     assert is_append_only(store.snapshot())
@@ -96,7 +98,7 @@ def test_rows_that_were_not_all_set_aside_stay_in_the_log(store: Store) -> None:
         return plan_record_cut(at, rows.limit(1), offset, planned)
 
     with (
-        mock.patch("commitlake.pipelines.admin.cut.plan_record_cut", loses_a_row),
+        mock.patch("commitlake.pipelines.maintenance.recovery.cut.plan_record_cut", loses_a_row),
         pytest.raises(StoreError, match="cut_rows"),
     ):
         cut_damaged_append(store)

@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.admin import cut_out
-from commitlake.pipelines.admin.cut_out import LostFiles
-from commitlake.pipelines.admin.damaged import damaged_tables
-from commitlake.pipelines.spark_internals.delta_files import DataFile, forget_logs
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.head import Queue
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.progress import NOTHING_SEEN, ClockProgress, seen_by, seen_write
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.engine.spark_internals.delta_files import DataFile, forget_logs
+from commitlake.pipelines.maintenance.recovery import cut_out
+from commitlake.pipelines.maintenance.recovery.cut_out import LostFiles
+from commitlake.pipelines.maintenance.recovery.damaged import damaged_tables
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.head import Queue
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.progress import NOTHING_SEEN, ClockProgress, seen_by, seen_write
+from commitlake.pipelines.storage.store.store import Store
 from tests.dispatch.log_rows import append
 from tests.quality.damages import data_files
 

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 from deltalake import DeltaTable
 
+from commitlake.pipelines.engine.spark_internals.delta_files import forget_logs
 from commitlake.pipelines.errors import BadInput, StoreError
-from commitlake.pipelines.spark_internals.delta_files import forget_logs
-from commitlake.pipelines.store.sql_text import delta_table
-from commitlake.pipelines.store.store import Store
-from commitlake.pipelines.store.transaction_versions import TRANSACTION_RETENTION
+from commitlake.pipelines.storage.store.sql_text import delta_table
+from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.transaction_versions import TRANSACTION_RETENTION
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, DERIVED, PROGRESS, TOPICS, Table
 from tests.life import B, Life
 

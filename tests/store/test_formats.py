@@ -10,9 +10,9 @@ import pytest
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.store.format_version import FORMAT_PROPERTY
-from commitlake.pipelines.store.sql_text import delta_table
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.format_version import FORMAT_PROPERTY
+from commitlake.pipelines.storage.store.sql_text import delta_table
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import STORE_SETTINGS
 from tests.life import Commitlake
 

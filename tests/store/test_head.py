@@ -9,15 +9,15 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.admin.upkeep import compact_table
 from commitlake.pipelines.errors import CommitConflictError, StoreError
-from commitlake.pipelines.quality.caches import plan_bounds
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.head import APPENDS_BETWEEN_BOUNDS, LogHead, bounds_write, read_head
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.store.sql_text import delta_table
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.maintenance.maintain.upkeep import compact_table
+from commitlake.pipelines.maintenance.validate.caches import plan_bounds
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.head import APPENDS_BETWEEN_BOUNDS, LogHead, bounds_write, read_head
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.sql_text import delta_table
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG, Table
 from tests.conftest import JobRun, write_jsonl
 from tests.dispatch.log_rows import append

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from deltalake import DeltaTable
 
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG, TABLES
 from tests.conftest import JobRun, write_jsonl
 

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-import commitlake.pipelines.store.lock as module
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.lock import under_lock
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.store import Store
+import commitlake.pipelines.storage.store.lock as module
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.lock import under_lock
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.pipelines.uris import local_path
 from commitlake.schemas import CUTS
 from tests.races import in_threads

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.spark_internals.delta_log import DeltaTable
-from commitlake.pipelines.spark_internals.delta_log_stores import FILE_LOG_STORES, log_store_class
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.engine.spark_internals.delta_log import DeltaTable
+from commitlake.pipelines.engine.spark_internals.delta_log_stores import FILE_LOG_STORES, log_store_class
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import CUTS
 
 

@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.admin.create import deleted_tables
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.small_tables import whole_table_write
-from commitlake.pipelines.store.store import Store
-from commitlake.pipelines.store.tables import CHECKPOINTS, NEWEST_GENERATION
+from commitlake.pipelines.storage.provisioning.create import deleted_tables
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.small_tables import whole_table_write
+from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.tables import CHECKPOINTS, NEWEST_GENERATION
 from commitlake.schemas.table import Table, columns
 
 NOTES = Table("notes", "One row per note.", columns(("text", "string", "the note")), ("text",), optional=True)

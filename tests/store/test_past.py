@@ -11,15 +11,15 @@ import pytest
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.admin.create import make_tables
-from commitlake.pipelines.consume.offsets import plan_reset
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.metadata.topics import TopicConfig, plan_create_topic
-from commitlake.pipelines.rocketmq.names import TRACE_TOPIC
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.store import Store
-from commitlake.pipelines.views.read import VIEWS
+from commitlake.pipelines.messaging.consume.offsets import plan_reset
+from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_create_topic
+from commitlake.pipelines.storage.provisioning.create import make_tables
+from commitlake.pipelines.storage.rocketmq.names import TRACE_TOPIC
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.views.read import VIEWS
 from commitlake.schemas import TOPICS
 from tests.life import B, Life, raw
 

@@ -8,14 +8,14 @@ import pytest
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.admin.cut import is_append_only, plan_save_cut_rows, set_append_only
-from commitlake.pipelines.broker_files import import_log
-from commitlake.pipelines.dispatch import follow
-from commitlake.pipelines.log import append, copies
-from commitlake.pipelines.produce import put
-from commitlake.pipelines.store import commit as committing
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.brokers.broker_files import import_log
+from commitlake.pipelines.maintenance.recovery.cut import is_append_only, plan_save_cut_rows, set_append_only
+from commitlake.pipelines.messaging.produce import put
+from commitlake.pipelines.storage.dispatch import follow
+from commitlake.pipelines.storage.log import append, copies
+from commitlake.pipelines.storage.store import commit as committing
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import QUEUE_BOUNDS
 from tests.conftest import JobRun
 from tests.life import B, Life

@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.admin.create import make_tables
-from commitlake.pipelines.admin.upkeep import compact_table
-from commitlake.pipelines.dispatch.follow import plan_dispatch
-from commitlake.pipelines.dispatch.runs import plan_merge
 from commitlake.pipelines.errors import StoreError, TableMissingError
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.progress import (
+from commitlake.pipelines.maintenance.maintain.upkeep import compact_table
+from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
+from commitlake.pipelines.storage.dispatch.runs import plan_merge
+from commitlake.pipelines.storage.provisioning.create import make_tables
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.progress import (
     NOTHING_SEEN,
     ClockProgress,
     DerivedProgress,
@@ -27,10 +27,10 @@ from commitlake.pipelines.store.progress import (
     seen_by,
     seen_write,
 )
-from commitlake.pipelines.store.small_tables import whole_table_write
-from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.store.sql_text import delta_table
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.small_tables import whole_table_write
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.sql_text import delta_table
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import (
     CLAIMS,
     COMMITLOG,

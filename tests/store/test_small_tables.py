@@ -2,12 +2,12 @@
 
 import pytest
 
-from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig, read_groups
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.small_tables import write_if_changed
-from commitlake.pipelines.store.snapshot import Snapshot
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig, read_groups
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.small_tables import write_if_changed
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import FILTER_CLASSES, FLOORS, SUBSCRIPTION_GROUPS
 
 pytestmark = pytest.mark.quick

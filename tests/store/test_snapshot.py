@@ -11,15 +11,15 @@ import pytest
 from pyspark.sql import DataFrame, Row, SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.consume.offsets import OffsetAdvance, plan_commit
+from commitlake.pipelines.engine.spark_internals.delta_files import forget_logs
+from commitlake.pipelines.engine.spark_internals.sessions import cloned
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.spark_internals.delta_files import forget_logs
-from commitlake.pipelines.spark_internals.sessions import cloned
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.progress import progress_write
-from commitlake.pipelines.store.snapshot import MAX_DIRECT_PARTITIONS, Snapshot
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.messaging.consume.offsets import OffsetAdvance, plan_commit
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.progress import progress_write
+from commitlake.pipelines.storage.store.snapshot import MAX_DIRECT_PARTITIONS, Snapshot
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import (
     COMMITLOG,
     CONSUMER_OFFSETS,

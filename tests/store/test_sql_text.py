@@ -3,10 +3,10 @@
 import pytest
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.sql_text import delta_table, quoted_name, text_literal
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.sql_text import delta_table, quoted_name, text_literal
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import CONSUMER_OFFSETS
 
 NAMES = (

@@ -3,7 +3,7 @@
 import pytest
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.metadata.groups import (
+from commitlake.pipelines.storage.metadata.groups import (
     SubscriptionGroupConfig,
     plan_create_group,
     plan_delete_group,
@@ -13,7 +13,7 @@ from commitlake.pipelines.metadata.groups import (
     with_group_deleted,
     with_group_updated,
 )
-from commitlake.pipelines.metadata.topics import (
+from commitlake.pipelines.storage.metadata.topics import (
     TopicConfig,
     altered_attributes,
     auto_created_topic,
@@ -28,9 +28,9 @@ from commitlake.pipelines.metadata.topics import (
     with_topic_deleted,
     with_topic_updated,
 )
-from commitlake.pipelines.rocketmq.names import FIRST_GROUPS
-from commitlake.pipelines.rocketmq.settings import Settings
-from commitlake.pipelines.store.commit import commit
+from commitlake.pipelines.storage.rocketmq.names import FIRST_GROUPS
+from commitlake.pipelines.storage.rocketmq.settings import Settings
+from commitlake.pipelines.storage.store.commit import commit
 from commitlake.schemas import TOPICS
 
 

@@ -10,17 +10,17 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.admin.upkeep import (
+from commitlake.pipelines.maintenance.maintain.upkeep import (
     MIN_COMMITS_PER_CHECKPOINT,
     VACUUM_RETENTION_HOURS,
     checkpoint,
     compact_table,
     vacuum,
 )
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.plan import Plan
-from commitlake.pipelines.store.progress import progress_write
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.progress import progress_write
+from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG, PROGRESS
 from tests.conftest import JobRun
 from tests.dispatch.log_rows import append

@@ -7,9 +7,9 @@ import pytest
 from pyspark.errors import StreamingQueryException
 
 from commitlake import BadInput, Store
-from commitlake.pipelines.admin.cut import plan_record_cut, take_out
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.plan import Plan
+from commitlake.pipelines.maintenance.recovery.cut import plan_record_cut, take_out
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.schemas import COMMITLOG
 from tests.life import B, raw
 

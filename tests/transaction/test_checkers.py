@@ -8,11 +8,11 @@ import pytest
 
 from commitlake.jobs.launch.put_options import parse_checkers
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.produce.operation import put_messages
-from commitlake.pipelines.rocketmq.message_ids import message_id_of
-from commitlake.pipelines.transaction import TransactionState
-from commitlake.pipelines.transaction.local import load_local_transaction
-from commitlake.pipelines.transaction.operation import check_transactions
+from commitlake.pipelines.messaging.produce.operation import put_messages
+from commitlake.pipelines.messaging.transaction import TransactionState
+from commitlake.pipelines.messaging.transaction.local import load_local_transaction
+from commitlake.pipelines.messaging.transaction.operation import check_transactions
+from commitlake.pipelines.storage.rocketmq.message_ids import message_id_of
 from tests.life import B, Life
 from tests.produce.puts import context_of, expire_first_segment
 

@@ -9,13 +9,17 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from commitlake.pipelines.inputs.requests import with_log_rows
-from commitlake.pipelines.store.commit import commit
-from commitlake.pipelines.store.progress import seen_by
-from commitlake.pipelines.transaction import operation
-from commitlake.pipelines.transaction.check import plan_check
-from commitlake.pipelines.transaction.end import plan_end
-from commitlake.pipelines.transaction.requests import read_end_requests, read_outcomes, requests_by_states
+from commitlake.pipelines.messaging.inputs.requests import with_log_rows
+from commitlake.pipelines.messaging.transaction import operation
+from commitlake.pipelines.messaging.transaction.check import plan_check
+from commitlake.pipelines.messaging.transaction.end import plan_end
+from commitlake.pipelines.messaging.transaction.requests import (
+    read_end_requests,
+    read_outcomes,
+    requests_by_states,
+)
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.progress import seen_by
 from commitlake.schemas import COMMITLOG, PROGRESS
 from tests.life import DISCARDED, HALF, OP, B, Life, lineage, place, raw
 from tests.model.log import read_properties
@@ -25,7 +29,7 @@ from tests.store.earlier_versions import keep_clocks_as_rows
 pytestmark = pytest.mark.usefixtures("engine_of_choice")
 
 ANSWERS = """
-from commitlake.pipelines.transaction import TransactionState
+from commitlake.pipelines.messaging.transaction import TransactionState
 
 def by_body(message):
     if message.body == b"raises":

@@ -8,9 +8,9 @@ import pytest
 import zstandard
 from pyspark import cloudpickle
 
-from commitlake.pipelines.rocketmq.flags import COMPRESSED, LZ4, ZLIB, ZSTD
-from commitlake.pipelines.views import bodies
-from commitlake.pipelines.views.read_only_sql import may_read_body_text
+from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED, LZ4, ZLIB, ZSTD
+from commitlake.pipelines.storage.views import bodies
+from commitlake.pipelines.storage.views.read_only_sql import may_read_body_text
 
 CODECS = {0: zlib.compress, ZLIB: zlib.compress, LZ4: lz4.frame.compress, ZSTD: zstandard.compress}
 TEXT = "订单 " * 30_000

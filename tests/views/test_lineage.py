@@ -2,8 +2,8 @@
 
 from collections.abc import Callable
 
-from commitlake.pipelines.rocketmq.message_ids import message_id_of
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.storage.rocketmq.message_ids import message_id_of
+from commitlake.pipelines.storage.store.store import Store
 from tests.life import HALF, SCHEDULE, Life, raw
 
 

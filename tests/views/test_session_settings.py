@@ -2,9 +2,9 @@
 
 import pytest
 
-from commitlake.pipelines.spark_internals.sessions import cloned
-from commitlake.pipelines.store.store import Store
-from commitlake.pipelines.views.read import VIEWS
+from commitlake.pipelines.engine.spark_internals.sessions import cloned
+from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.views.read import VIEWS
 
 UNUSUAL = {
     "spark.sql.ansi.enabled": "false",

@@ -2,8 +2,8 @@
 
 import pytest
 
-from commitlake.pipelines.spark_internals.arrow import frame_of
-from commitlake.pipelines.views.traces import MESSAGE_TRACES
+from commitlake.pipelines.engine.spark_internals.arrow import frame_of
+from commitlake.pipelines.storage.views.traces import MESSAGE_TRACES
 
 
 def test_each_record_type_is_decoded(spark):

@@ -2,12 +2,12 @@
 
 import pytest
 
-from commitlake.pipelines.rocketmq.compression import unpacked
-from commitlake.pipelines.rocketmq.properties import properties_map
-from commitlake.pipelines.store.store import Store
-from commitlake.pipelines.views.messages import properties_sql
-from commitlake.pipelines.views.read import VIEWS
-from commitlake.pipelines.views.view import View
+from commitlake.pipelines.storage.rocketmq.compression import unpacked
+from commitlake.pipelines.storage.rocketmq.properties import properties_map
+from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.views.messages import properties_sql
+from commitlake.pipelines.storage.views.read import VIEWS
+from commitlake.pipelines.storage.views.view import View
 from commitlake.schemas import COMMITLOG, TABLES
 from tests.reports.golden import cases
 

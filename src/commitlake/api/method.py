@@ -7,8 +7,8 @@ from functools import wraps
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
 
 from commitlake.api.run import LibraryRun, Result
-from commitlake.pipelines.execution.locations import enable_file_systems
-from commitlake.pipelines.store.context import JobContext
+from commitlake.pipelines.monitoring.execution.locations import enable_file_systems
+from commitlake.pipelines.storage.store.context import JobContext
 
 Arguments = ParamSpec("Arguments")
 Returned = TypeVar("Returned", covariant=True)

@@ -10,16 +10,16 @@ from typing import Any, TypeVar
 
 from pyspark.sql import DataFrame, SparkSession
 
+from commitlake.pipelines.engine.spark_internals.sessions import cloned, make_active, moved
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.execution.failures import as_store_error
-from commitlake.pipelines.execution.history import record_run
-from commitlake.pipelines.execution.result_line import result_line
-from commitlake.pipelines.execution.run import BaseRun, system_time_ms
-from commitlake.pipelines.execution.settings import configured_settings, engine_overrides
-from commitlake.pipelines.spark_internals.sessions import cloned, make_active, moved
-from commitlake.pipelines.store.connect import is_connect
-from commitlake.pipelines.store.context import JobContext
-from commitlake.pipelines.store.result import OperationResult
+from commitlake.pipelines.monitoring.execution.failures import as_store_error
+from commitlake.pipelines.monitoring.execution.history import record_run
+from commitlake.pipelines.monitoring.execution.result_line import result_line
+from commitlake.pipelines.monitoring.execution.run import BaseRun, system_time_ms
+from commitlake.pipelines.monitoring.execution.settings import configured_settings, engine_overrides
+from commitlake.pipelines.storage.store.connect import is_connect
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.result import OperationResult
 
 log = logging.getLogger("commitlake")
 

@@ -5,8 +5,8 @@ from functools import wraps
 
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.broker_files.data_source import register_data_source
-from commitlake.pipelines.runtime import session
+from commitlake.pipelines.brokers.broker_files.data_source import register_data_source
+from commitlake.pipelines.engine.runtime import session
 
 
 @wraps(session.spark_session, assigned=("__doc__",))

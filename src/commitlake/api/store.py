@@ -11,22 +11,38 @@ from pyspark.sql import DataFrame, SparkSession
 
 from commitlake.api.method import OperationMethod
 from commitlake.api.run import LibraryRun
-from commitlake.pipelines.admin.backup import backup
-from commitlake.pipelines.admin.catalog import register
-from commitlake.pipelines.admin.change_settings import change_settings, show_settings
-from commitlake.pipelines.admin.create import create_store
-from commitlake.pipelines.body_schemas.operation import delete_body_schema, infer_schema, set_body_schema
-from commitlake.pipelines.body_schemas.topic_views import TopicViews
-from commitlake.pipelines.consume.operation import consume
-from commitlake.pipelines.consume.reset import reset_offsets
-from commitlake.pipelines.consume.subscribe import subscribe
-from commitlake.pipelines.cycle.operation import run_cycle
-from commitlake.pipelines.delay.operation import deliver
-from commitlake.pipelines.dispatch.operation import dispatch
-from commitlake.pipelines.expiry.operation import maintain
-from commitlake.pipelines.export.operation import export_store
-from commitlake.pipelines.health.operation import doctor
-from commitlake.pipelines.metadata.operation import (
+from commitlake.pipelines.brokers.export_store.operation import export_store
+from commitlake.pipelines.brokers.import_store.operation import import_store
+from commitlake.pipelines.maintenance.maintain.operation import maintain
+from commitlake.pipelines.maintenance.recovery.backup import backup
+from commitlake.pipelines.maintenance.validate.operation import validate
+from commitlake.pipelines.messaging.consume.operation import consume
+from commitlake.pipelines.messaging.consume.reset import reset_offsets
+from commitlake.pipelines.messaging.consume.subscribe import subscribe
+from commitlake.pipelines.messaging.cycle.operation import run_cycle
+from commitlake.pipelines.messaging.delay.operation import deliver
+from commitlake.pipelines.messaging.produce.operation import put_messages
+from commitlake.pipelines.messaging.produce.send import send
+from commitlake.pipelines.messaging.retry.operation import send_back
+from commitlake.pipelines.messaging.retry.redrive_operation import redrive
+from commitlake.pipelines.messaging.transaction.operation import check_transactions, end_transactions
+from commitlake.pipelines.monitoring.doctor.operation import doctor
+from commitlake.pipelines.monitoring.metrics.operation import metrics
+from commitlake.pipelines.monitoring.report.operation import report
+from commitlake.pipelines.reading.query.catalog import register
+from commitlake.pipelines.reading.query.operation import query
+from commitlake.pipelines.reading.query.sql import sql
+from commitlake.pipelines.reading.query.stream import stream_topic
+from commitlake.pipelines.reading.query.tail import tail
+from commitlake.pipelines.replication.replicate.operation import promote, replicate
+from commitlake.pipelines.storage.body_schemas.operation import (
+    delete_body_schema,
+    infer_schema,
+    set_body_schema,
+)
+from commitlake.pipelines.storage.body_schemas.topic_views import TopicViews
+from commitlake.pipelines.storage.dispatch.operation import dispatch
+from commitlake.pipelines.storage.metadata.operation import (
     create_group,
     create_topic,
     delete_group,
@@ -36,22 +52,10 @@ from commitlake.pipelines.metadata.operation import (
     update_group,
     update_topic,
 )
-from commitlake.pipelines.metrics.operation import metrics
-from commitlake.pipelines.mirror.operation import import_store
-from commitlake.pipelines.produce.operation import put_messages
-from commitlake.pipelines.produce.send import send
-from commitlake.pipelines.quality.operation import validate
-from commitlake.pipelines.query.operation import query
-from commitlake.pipelines.query.sql import sql
-from commitlake.pipelines.query.tail import tail
-from commitlake.pipelines.replicate.operation import promote, replicate
-from commitlake.pipelines.reports.operation import report
-from commitlake.pipelines.retry.operation import send_back
-from commitlake.pipelines.retry.redrive_operation import redrive
-from commitlake.pipelines.store import store as tables
-from commitlake.pipelines.streaming.topic import stream_topic
-from commitlake.pipelines.transaction.operation import check_transactions, end_transactions
-from commitlake.pipelines.views.read import STANDALONE
+from commitlake.pipelines.storage.provisioning.change_settings import change_settings, show_settings
+from commitlake.pipelines.storage.provisioning.create import create_store
+from commitlake.pipelines.storage.store import store as tables
+from commitlake.pipelines.storage.views.read import STANDALONE
 
 
 class Store(tables.Store):

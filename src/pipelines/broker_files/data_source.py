@@ -1,5 +1,5 @@
-"""Version 0.1 import path. New code uses `commitlake.pipelines.broker_files.data_source`."""
+"""Version 0.1 import path. New code imports from `commitlake`."""
 
-from commitlake.pipelines.broker_files.data_source import RocketmqStore
+from commitlake.pipelines.brokers.broker_files.data_source import RocketmqStore
 
 __all__ = ["RocketmqStore"]

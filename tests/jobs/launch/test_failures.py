@@ -15,8 +15,8 @@ from pyspark.sql import SparkSession
 
 from commitlake.jobs.launch.cli import main
 from commitlake.jobs.launch.run import Run
-from commitlake.pipelines.execution.failures import classify, first_line
-from commitlake.pipelines.store.store import Store
+from commitlake.pipelines.monitoring.execution.failures import classify, first_line
+from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import PROJECT, write_jsonl
 from tests.life import B
 
@@ -46,9 +46,9 @@ def test_a_mistake_says_where_it_is() -> None:
     failure = raised(lambda: plural("x", "queue"))  # type: ignore[arg-type]
     assert isinstance(failure, ValueError), "a text of its own"
     assert first_line(failure) == str(failure)
-    from commitlake.pipelines.rocketmq.settings import Settings
+    from commitlake.pipelines.storage.rocketmq.settings import Settings
 
-    assert " at pipelines/rocketmq/settings.py line " in first_line(
+    assert " at pipelines/storage/rocketmq/settings.py line " in first_line(
         raised(lambda: Settings.of({})["nothing"])
     )
 
@@ -153,7 +153,7 @@ def test_a_control_c_once_the_work_has_ended_does_not_say_that_nothing_was_chang
     assert "nothing was changed" not in ended.stderr
     with monkeypatch.context() as patch:
         patch.setattr(
-            "commitlake.pipelines.execution.history.commit", interrupted
+            "commitlake.pipelines.monitoring.execution.history.commit", interrupted
         )  # of the run's row in job_runs
         again = commitlake(*put, "c")
     assert (again.exit_status, again.result["appended"]) == (0, 1)

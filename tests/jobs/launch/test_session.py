@@ -9,7 +9,7 @@ import pytest
 from pyspark.sql import SparkSession
 
 from commitlake.jobs.launch.session import SHORT_RUN, session
-from commitlake.pipelines.runtime.profiles import read_settings
+from commitlake.pipelines.engine.runtime.profiles import read_settings
 from tests.conftest import PROJECT
 
 SAID = """

@@ -5,10 +5,10 @@ import pytest
 from commitlake.jobs.launch.findings import show_findings
 from commitlake.jobs.launch.listings import list_groups, list_settings
 from commitlake.jobs.launch.output import Output
-from commitlake.pipelines.metadata.groups import SubscriptionGroupConfig
-from commitlake.pipelines.quality.expectations import Finding
-from commitlake.pipelines.quality.invariant import Invariant
-from commitlake.pipelines.rocketmq.settings import Settings
+from commitlake.pipelines.maintenance.validate.expectations import Finding
+from commitlake.pipelines.maintenance.validate.invariant import Invariant
+from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
+from commitlake.pipelines.storage.rocketmq.settings import Settings
 
 ODD, AS_SHOWN = "or\x1b[31mders\u202e[/a]", "or\\x1b[31mders\\u202e[/a]"
 

@@ -6,7 +6,7 @@ import sys
 from pipelines.orders import listen
 
 import commitlake
-from commitlake.pipelines.spark_internals.fast_paths import fast_paths_enabled
+from commitlake.pipelines.engine.spark_internals.fast_paths import fast_paths_enabled
 from schemas import TOPIC
 
 broker = sys.argv[1]

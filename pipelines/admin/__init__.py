@@ -1,1 +1,0 @@
-"""Store administration: creation, settings, catalog registration, backup, compaction and log repair."""

@@ -1,0 +1,1 @@
+"""Layer 6: the exchange of messages with RocketMQ brokers."""

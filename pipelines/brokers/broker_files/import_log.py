@@ -1,0 +1,349 @@
+"""Plan the commits of an import: first the broker's metadata, then its records in resumable batches."""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any
+
+import pyarrow as pa
+from pyspark.sql import DataFrame, Row, SparkSession
+from pyspark.sql import functions as F
+from pyspark.sql.pandas.types import from_arrow_schema
+
+from commitlake.pipelines.brokers.broker_files.broker_config import BrokerConfig, floor_queue
+from commitlake.pipelines.brokers.broker_files.broker_log import BrokerLog
+from commitlake.pipelines.brokers.broker_files.chain import RecordChecks
+from commitlake.pipelines.brokers.broker_files.columns import SCHEMA_WITH_DUE_TIMES, LogColumns
+from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.brokers.broker_files.due import DelaySettings, DueTimes
+from commitlake.pipelines.brokers.broker_files.recovery import first_record
+from commitlake.pipelines.brokers.broker_files.rows import SegmentSplit, piece_rows
+from commitlake.pipelines.brokers.broker_files.survey import fit_on_driver
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.storage.log.append import append_columns, head_after
+from commitlake.pipelines.storage.log.one_row import last_row
+from commitlake.pipelines.storage.log.whole_import import can_import
+from commitlake.pipelines.storage.metadata.groups import QueueOfGroup
+from commitlake.pipelines.storage.metadata.topics import first_topics
+from commitlake.pipelines.storage.rocketmq.settings import Settings
+from commitlake.pipelines.storage.store.commit import CommitResult
+from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX, LOG_END_WATERMARK
+from commitlake.pipelines.storage.store.head import LogHead, bounds_write, read_head
+from commitlake.pipelines.storage.store.plan import Plan, Write
+from commitlake.pipelines.storage.store.role import settings_now
+from commitlake.pipelines.storage.store.small_tables import write_if_changed
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import (
+    COMMITLOG,
+    FLOORS,
+    QUEUE_BOUNDS,
+    SUBSCRIPTION_GROUPS,
+    SUBSCRIPTIONS,
+    TOPICS,
+    Table,
+)
+
+# The size of one append, which bounds the work that a killed import repeats: about 15 seconds on two cores.
+APPEND_BYTES = 1024 * 1024 * 1024
+
+
+@dataclass(frozen=True)
+class BrokerStore:
+    """A broker's recovered log and its config, which must have been read before the log.
+
+    Consumer offsets and watermarks must never be ahead of the log, or rows appended below them would be skipped. They are
+    therefore capped at the queue ends if recovery truncates the log.
+
+    Attributes:
+        heads: Cache of the store's verified log and queue offset ranges, keyed by the log's transaction version and the
+            Delta version of `queue_bounds`. Retention changes only the latter.
+    """
+
+    log: BrokerLog
+    config: BrokerConfig
+    heads: dict[tuple[int, int], LogHead] = field(default_factory=dict)
+
+    @property
+    def gone_topics(self) -> set[str]:
+        """The topics that the broker deleted and has not recreated."""
+        return self.log.deleted.keys() - {
+            *(self.config.topics or ()),
+            *(queue.topic for queue in self.log.queues),
+        }
+
+    @property
+    def floors(self) -> dict[str, int]:
+        """The broker's progress in delivering scheduled messages and checking transactions, capped at the queue ends."""
+        ends = self.log.queue_ends()
+        return {
+            name: min(position, ends.get(queue, position)) if (queue := floor_queue(name)) else position
+            for name, position in self.config.floors.items()
+        }
+
+    @property
+    def consumer_offsets(self) -> dict[QueueOfGroup, int]:
+        """The next offset to consume per (group, topic, queue id), capped at the queue's end offset.
+
+        Omits topics that the broker deleted and has not recreated.
+        """
+        ends, gone = self.log.queue_ends(), self.gone_topics
+        # An unknown queue's messages may have expired, unless its topic was recreated.
+        return {
+            (group, topic, queue_id): min(
+                offset, ends.get((topic, queue_id), 0 if topic in self.log.deleted else offset)
+            )
+            for (group, topic, queue_id), offset in self.config.consumer_offsets.items()
+            if topic not in gone
+        }
+
+
+def waits(settings: Settings) -> DelaySettings:
+    return DelaySettings(
+        settings.delay_levels_ms, settings["timerPrecisionMs"], settings["transactionTimeOut"]
+    )
+
+
+def plan_broker_state(snapshot: Snapshot, broker: BrokerStore) -> Plan:
+    """Plan to merge the broker's topics, groups, subscriptions and delivery progress into the store.
+
+    Entries that exist only in the store are kept. The plan is empty if nothing changes.
+    """
+    checked_head(snapshot, broker)
+    config = broker.config
+    topics = config.topics
+    if topics is None and snapshot.number(TOPICS) < 0:
+        topics = {one.topic: one for one in first_topics(snapshot.store.settings)}
+    floors = {**broker.floors, "dispatch": broker.log.queues_end, LOG_END_WATERMARK: broker.log.end.offset}
+    writes = (
+        *_merged(snapshot, TOPICS, [asdict(one) for one in (topics or {}).values()]),
+        *_merged(snapshot, SUBSCRIPTION_GROUPS, [asdict(one) for one in (config.groups or {}).values()]),
+        *_merged(
+            snapshot,
+            SUBSCRIPTIONS,
+            [dict(zip(SUBSCRIPTIONS.names, one, strict=True)) for one in config.subscriptions],
+        ),
+        *_merged(
+            snapshot, FLOORS, [{"follower": name, "position": position} for name, position in floors.items()]
+        ),
+        *_first_bounds(snapshot, broker.log),
+    )
+    return Plan(writes, side_by_side=len(writes))
+
+
+def plan_import(snapshot: Snapshot, broker: BrokerStore, append_bytes: int) -> Plan:
+    """Plan to append the next batch of the broker's records and to update each queue's offset range.
+
+    The result has `to_offset` (the end of the imported range), `segments` (the start offsets of those with rows), `head`
+    (the new log and queue offset ranges) and `bounds_version` (the version of `queue_bounds` that the plan is based on).
+    """
+    log, head = broker.log, checked_head(snapshot, broker)
+    following = log.next_rows(head.next_offset, append_bytes)
+    if not following.pieces:
+        return _plan_end(snapshot, head, log)
+    surveys = log.surveyed(following.from_offset, following.to_offset)
+    clock = max([head.last_store_timestamp, *(survey.last_store_timestamp for survey in surveys)])
+    known = _with_queues(head, (queue[:4] for survey in surveys for queue in survey.queues))
+    after = head_after(known, following.to_offset, clock, known.next_queue_offsets)
+    after = replace(after, bounds_append_seq=after.append_seq)
+    if following.to_offset == log.end.offset:
+        after = _with_queues(after, _broker_queues(log))
+    append_id = f"{IMPORT_PREFIX}{following.from_offset}-{following.to_offset}"
+    rows = read_rows(
+        snapshot.store.spark, log.directory, following.pieces, waits(snapshot.store.settings)
+    ).withColumns(append_columns(after.append_seq, append_id))
+    result: dict[str, Any] = {"to_offset": following.to_offset, "segments": following.segments, "head": after}
+    result["bounds_version"] = snapshot.version(QUEUE_BOUNDS)
+    return Plan(
+        (snapshot.append(COMMITLOG, rows, planned=following.planned), bounds_write(snapshot, after)),
+        result,
+        is_import=True,
+    )
+
+
+def read_rows(
+    spark: SparkSession, directory: BrokerDirectory, pieces: Sequence[SegmentSplit], waits: DelaySettings
+) -> DataFrame:
+    """Read byte ranges of segment files as `commitlog` rows, with one Spark task per range unless they are small.
+
+    Columns that do not come from the record are null.
+    """
+    records = _records(spark, directory, pieces, waits)
+    absent = {
+        field.name: F.lit(None).cast(field.dataType)
+        for field in COMMITLOG.columns
+        if field.name not in records.columns
+    }
+    return records.withColumns(absent).select(*COMMITLOG.names)
+
+
+def _records(
+    spark: SparkSession, directory: BrokerDirectory, pieces: Sequence[SegmentSplit], waits: DelaySettings
+) -> DataFrame:
+    schema = from_arrow_schema(SCHEMA_WITH_DUE_TIMES)
+
+    def rows(numbers: Iterable[int]) -> Iterator[pa.RecordBatch]:
+        columns = LogColumns(DueTimes(directory, waits))
+        for number in numbers:
+            yield from piece_rows(directory, pieces[number], columns)
+
+    if fit_on_driver(pieces):
+        table: Any = pa.Table.from_batches([*rows(range(len(pieces)))], SCHEMA_WITH_DUE_TIMES)
+        return spark.createDataFrame(table.combine_chunks(), schema)
+
+    def rows_of_task(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        for batch in batches:
+            yield from rows(batch.column(0).to_pylist())
+
+    # A Python data source would start Python processes on the driver for its schema and splits, which costs 0.4 s per
+    # append and several seconds the first time.
+    return spark.range(0, len(pieces), 1, len(pieces)).mapInArrow(rows_of_task, schema)
+
+
+def _plan_end(snapshot: Snapshot, head: LogHead, log: BrokerLog) -> Plan:
+    """Plan to bring the stored log and queue end offsets up to the broker's once all records are imported.
+
+    They can lag behind after end-of-segment padding or an interrupted import.
+    """
+    at_end = replace(
+        _with_queues(head, _broker_queues(log)), next_offset=max(head.next_offset, log.end.offset)
+    )
+    is_known = at_end == head and head.bounds_append_seq == head.append_seq
+    # The log end moves past a gap only together with a row, which identifies the broker to the next import.
+    is_before_gap = head.next_offset < log.start_offset
+    writes = () if is_known or is_before_gap or not log.segments else (bounds_write(snapshot, at_end),)
+    after = replace(at_end, bounds_append_seq=head.append_seq) if writes else head
+    result: dict[str, Any] = {"to_offset": log.end.offset, "segments": set(), "head": after}
+    return Plan(writes, {**result, "bounds_version": snapshot.version(QUEUE_BOUNDS)})
+
+
+def _broker_queues(log: BrokerLog) -> list[tuple[str, int, int, int]]:
+    return [(queue.topic, queue.queue_id, queue.min_offset, queue.next_offset) for queue in log.queues]
+
+
+def _with_queues(head: LogHead, queues: Iterable[tuple[str, int, int, int]]) -> LogHead:
+    """Extend the known queue offset ranges with (topic, queue id, first, next) tuples, keeping known starts."""
+    least, following = dict(head.min_queue_offsets), dict(head.next_queue_offsets)
+    for topic, queue_id, first, next_offset in queues:
+        name = (topic, queue_id)
+        least.setdefault(name, first)
+        following[name] = max(next_offset, following.get(name, 0))
+    return replace(head, min_queue_offsets=least, next_queue_offsets=following)
+
+
+def checked_head(snapshot: Snapshot, broker: BrokerStore) -> LogHead:
+    """Return the store's log and queue end offsets, after verifying that the broker's log continues from there."""
+    # Pin the bounds first, so that they are never newer than the log.
+    bounds_version = snapshot.version(QUEUE_BOUNDS)
+    as_of = snapshot.number(COMMITLOG), bounds_version
+    if as_of not in broker.heads:
+        head = read_head(snapshot) if snapshot.number(COMMITLOG) >= 0 else first_head(broker.log)
+        expect_continuation(snapshot, head, broker.log)
+        broker.heads[as_of] = head
+    return broker.heads[as_of]
+
+
+def first_head(log: BrokerLog) -> LogHead:
+    """Return the log and queue offsets at which an empty store starts importing this broker."""
+    return LogHead(
+        append_seq=-1,
+        min_offset=log.start_offset,
+        next_offset=log.start_offset,
+        last_store_timestamp=0,
+        # A non-empty queue starts at its first offset and advances as its rows are appended.
+        next_queue_offsets={
+            (queue.topic, queue.queue_id): queue.next_offset if queue.is_empty else queue.min_offset
+            for queue in log.queues
+        },
+        min_queue_offsets={(queue.topic, queue.queue_id): queue.min_offset for queue in log.queues},
+    )
+
+
+def import_next(
+    commit: Callable[[Callable[[Snapshot], Plan]], CommitResult],
+    broker: BrokerStore,
+    append_bytes: int = APPEND_BYTES,
+) -> CommitResult:
+    """Import the broker's next batch of records, and cache the store's new end offsets for the following batch."""
+    appended = commit(lambda snapshot: plan_import(snapshot, broker, append_bytes))
+    if QUEUE_BOUNDS.name in appended.counts:  # otherwise a concurrent writer updated the bounds
+        head: LogHead = appended.result["head"]
+        broker.heads[head.append_seq, appended.result["bounds_version"] + 1] = head
+    return appended
+
+
+def expect_continuation(snapshot: Snapshot, head: LogHead, log: BrokerLog) -> None:
+    """Raise BadInput unless the broker's log continues the store's: the same broker, and no local appends."""
+    settings = snapshot.store.settings
+    if log.segments and settings.segment_bytes != log.segment_bytes:
+        raise _diverged(
+            f"the store's segments have {settings.segment_bytes} bytes (mappedFileSizeCommitLog), but the broker's have "
+            f"{log.segment_bytes}"
+        )
+    if snapshot.number(COMMITLOG) < 0:
+        return
+    if not can_import(snapshot, head.next_offset):
+        raise BadInput(
+            f"The store has local appends (up to append {head.append_seq}): messages that were written to it directly "
+            "already occupy the offsets that the broker's next records need. "
+            "Import into a new store, with --follow to prevent local appends.",
+            code="IMPORT_AFTER_LOCAL_APPEND",
+        )
+    if head.next_offset > log.end.offset:
+        ends = f"the store's log ends at {head.next_offset}, but the broker's at {log.end.offset}"
+        if log.end.left_out is not None:
+            raise BadInput(
+                f"{ends}: {log.end.left_out}. Retry when the broker has caught up.", code="BROKER_BEHIND"
+            )
+        raise _diverged(f"{ends}, so the broker's log was truncated by recovery or belongs to another broker")
+    last = last_row(snapshot, head.next_offset)
+    if last is None:
+        return
+    if head.next_offset < log.start_offset:
+        _expect_same_broker(snapshot, last, log)
+    elif last.physical_offset >= log.start_offset:
+        expected = (last.size_bytes, last.body_crc, last.queue_id, last.queue_offset, last.store_timestamp)
+        if log.record_at(last.physical_offset) != expected:
+            raise _diverged(
+                f"the store's last row, at {last.physical_offset}, differs from the broker's record there"
+            )
+
+
+def _expect_same_broker(snapshot: Snapshot, last: Row, log: BrokerLog) -> None:
+    """Raise BadInput if a log that does not overlap the imported one seems to belong to another broker.
+
+    No record can be compared, so the broker is recognized by its directory, or else by the address in its records.
+    """
+    first = first_record(log.directory, log.segments[0], RecordChecks())
+    settings = settings_now(snapshot)
+    if first is None or settings["mirrorOf"] == log.directory.uri:
+        return
+    last_rows = snapshot.read(COMMITLOG).where(F.col("physical_offset") == last.physical_offset)
+    host = last_rows.select("store_host").collect()[0].store_host
+    if first.store_host != host or first.store_timestamp < last.store_timestamp:
+        raise _diverged(
+            f"the broker's log starts at {log.start_offset}, beyond the end of the store's log, "
+            "and appears to be another broker's: "
+            f"its first record was stored by {first.store_host} at {first.store_timestamp}, the store's last by {host} at "
+            f"{last.store_timestamp}"
+        )
+
+
+def _diverged(difference: str) -> BadInput:
+    return BadInput(
+        f"Cannot continue the import: {difference}. Import into a new store.", code="BROKER_LOG_DIVERGED"
+    )
+
+
+def _merged(snapshot: Snapshot, table: Table, rows: Iterable[Mapping[str, Any]]) -> tuple[Write, ...]:
+    """Return the write that upserts rows by key, or none if the table already has them."""
+
+    def by_key(rows: Iterable[Mapping[str, Any]]) -> dict[tuple[Any, ...], Mapping[str, Any]]:
+        return {tuple(row[name] for name in table.key): row for row in rows}
+
+    known = by_key(row.asDict() for row in snapshot.rows(table))
+    return write_if_changed(snapshot, table, known, {**known, **by_key(rows)})
+
+
+def _first_bounds(snapshot: Snapshot, log: BrokerLog) -> tuple[Write, ...]:
+    """Return the write that records where the log and queues start, if nothing has been imported yet."""
+    is_first = snapshot.number(COMMITLOG) < 0 and log.segments and snapshot.number(QUEUE_BOUNDS) < 0
+    return (bounds_write(snapshot, first_head(log)),) if is_first else ()

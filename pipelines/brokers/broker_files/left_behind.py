@@ -1,0 +1,136 @@
+"""Warn about the parts of a broker's directory that an import cannot read."""
+
+import json
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
+from commitlake.pipelines.brokers.broker_files.export_note import STAGING_DIRECTORY
+from commitlake.pipelines.brokers.broker_files.queue_bounds import names_of_kind
+from commitlake.pipelines.brokers.broker_files.queue_files import CONSUME_QUEUE
+from commitlake.pipelines.brokers.broker_files.segments import (
+    COMMITLOG,
+    LOG_PATHS,
+    READ_ONLY_PATHS,
+    ignored_read_only_directories,
+    missing_log_directories,
+)
+
+CONFIG = "config"
+GROUPS = "subscriptionGroup.json"
+# Unsupported config files, with their contents and the consequence of skipping them.
+UNSUPPORTED_FILES = {
+    "topicQueueMapping.json": "It maps static topics across brokers; each queue has only this broker's messages.",
+    "messageRequestMode.json": "It selects POP mode for groups; here every group reads by queue offset.",
+    "consumerOrderInfo.json": "It lists unacknowledged orderly POP messages, which may be consumed again.",
+}
+# Keys that a broker writes even to an otherwise empty file.
+METADATA_KEYS = ("dataVersion", "orderedConsumptionLevel")
+# Holds the latest message per key for topics with cleanup.policy=COMPACTION.
+COMPACTION = "compaction/compactionLog"
+# Maps each RocksDB config directory to the equivalent JSON file.
+ROCKSDB = {
+    "topics": "topics.json",
+    "subscriptionGroups": GROUPS,
+    "consumerOffsets": "consumerOffset.json",
+}
+# The single database that replaces all three with configManagerVersion=v2.
+ROCKSDB_OF_ALL = "rdb"
+# Replaces the revive topic with popConsumerKVServiceEnable=true.
+POP_ROCKSDB = "kvStore"
+# Every RocksDB database has a file of this name.
+_CURRENT = "CURRENT"
+
+
+def left_behind(directory: BrokerDirectory, conf: Mapping[str, str]) -> Iterator[str]:
+    """Yield a warning for each non-empty part of the directory that is not imported, given the broker's settings."""
+    if directory.exists(STAGING_DIRECTORY):
+        yield (
+            f"{directory.uri} is an interrupted export. It may lack messages, and overdue timers count as delivered. Run "
+            "`commitlake export_store` again, then import into an empty store."
+        )
+    for path in ignored_read_only_directories(directory, conf):
+        yield (
+            f"{path} is not imported. The broker ignores it too: {READ_ONLY_PATHS} applies only if {LOG_PATHS} lists "
+            "several directories."
+        )
+    for path in missing_log_directories(directory, conf):
+        yield (
+            f"The log directory {path} does not exist, so its files are assumed to be in {COMMITLOG}. If they are not, "
+            "copy them there and import into an empty store."
+        )
+    if directory.exists(f"{CONSUME_QUEUE}/{_CURRENT}") and not names_of_kind(directory, CONSUME_QUEUE):
+        yield (
+            f"{CONSUME_QUEUE} is a RocksDB database (storeType) and is not imported. Queues are rebuilt from the log, so a "
+            "queue whose messages have all expired restarts at offset 0."
+        )
+    if directory.exists(f"{POP_ROCKSDB}/{_CURRENT}"):
+        yield (
+            f"{POP_ROCKSDB} is a RocksDB database of POP state (popConsumerKVServiceEnable) and is not imported. "
+            "Unacknowledged messages in it count as consumed. Drain POP consumers before the cutover, or rewind their "
+            "groups with `commitlake reset_offsets`."
+        )
+    for name, consequence in UNSUPPORTED_FILES.items():
+        if _is_filled(_parsed(directory.read(f"{CONFIG}/{name}"))):
+            yield f"{CONFIG}/{name} is not imported. {consequence}"
+    yield from _unsupported_group_fields(_parsed(directory.read(f"{CONFIG}/{GROUPS}")))
+    compacted = [topic.name for topic in directory.entries(COMPACTION) if _has_files(directory, topic.name)]
+    if compacted:
+        yield (
+            f"{COMPACTION} is not imported. It holds the newest message of each key of {', '.join(compacted)} "
+            "(cleanup.policy=COMPACTION), including messages that have expired from the log."
+        )
+    if directory.exists(f"{CONFIG}/{ROCKSDB_OF_ALL}/{_CURRENT}"):
+        yield (
+            f"{CONFIG}/{ROCKSDB_OF_ALL} is a RocksDB database of topics, groups and offsets (configManagerVersion=v2) and "
+            f"is not imported. {_fallback(directory, *ROCKSDB.values())} Convert it to {', '.join(ROCKSDB.values())}, then "
+            "import into an empty store."
+        )
+    for name, file in ROCKSDB.items():
+        if directory.exists(f"{CONFIG}/{name}/{_CURRENT}"):
+            yield (
+                f"{CONFIG}/{name} is a RocksDB database and is not imported. {_fallback(directory, file)} Convert it to "
+                f"{file} with `mqadmin rocksDBConfigToJson`, then import into an empty store."
+            )
+
+
+def _fallback(directory: BrokerDirectory, *files: str) -> str:
+    present = ", ".join(file for file in files if directory.exists(f"{CONFIG}/{file}"))
+    return f"Using {present} instead, which may be stale." if present else "There is no JSON fallback."
+
+
+def _unsupported_group_fields(content: Any) -> Iterator[str]:
+    """Yield a warning for each field of subscriptionGroup.json that no table can represent."""
+    if not isinstance(content, dict):
+        return  # BrokerConfig reports a malformed file
+    if _is_filled(content.get("forbiddenTable")):
+        yield f"forbiddenTable in {CONFIG}/{GROUPS} is not imported, so groups can read topics that the broker denied them."
+    groups = content.get("subscriptionGroupTable") or {}
+    subscribed = [name for name, group in groups.items() if (group or {}).get("subscriptionDataSet")]
+    if subscribed:
+        yield (
+            f"The subscriptionDataSet of groups {', '.join(subscribed)} in {CONFIG}/{GROUPS} is not imported. Record "
+            "their subscriptions with `commitlake subscribe`."
+        )
+
+
+def _has_files(directory: BrokerDirectory, topic: str) -> bool:
+    queues = directory.entries(f"{COMPACTION}/{topic}")
+    return any(directory.entries(f"{COMPACTION}/{topic}/{queue.name}") for queue in queues)
+
+
+def _parsed(content: bytes | None) -> Any:
+    """Parse a JSON file. Returns None for a missing file, and the raw bytes for invalid JSON."""
+    if content is None:
+        return None
+    try:
+        return json.loads(content)
+    except ValueError:
+        return content
+
+
+def _is_filled(value: Any) -> bool:
+    """Return whether a JSON value contains anything but empty values and METADATA_KEYS."""
+    if isinstance(value, dict):
+        return any(_is_filled(each) for name, each in value.items() if name not in METADATA_KEYS)
+    return bool(value)

@@ -1,0 +1,125 @@
+"""The export operation: write a store as a RocketMQ store directory, or selected messages as rows."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from enum import StrEnum
+
+from commitlake.pipelines.brokers.export_store.export import Export
+from commitlake.pipelines.brokers.export_store.rows import MessageSelection, write_rows
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.storage.rocketmq.names import LIGHT_PREFIX
+from commitlake.pipelines.storage.rocketmq.properties import LONGEST
+from commitlake.pipelines.storage.store.context import JobContext, resolve_time
+from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, OperationResult
+
+
+class ExportFormat(StrEnum):
+    """The output format of an export."""
+
+    BROKER = "broker"
+    JSONL = "jsonl"
+    PARQUET = "parquet"
+
+
+@dataclass(frozen=True)
+class ExportStoreResult(OperationResult):
+    """The outcome of an export.
+
+    Attributes:
+        messages: Messages written.
+        files: Files written.
+        segments: Commit log files written. None for the row formats.
+        next_offset: Log end offset of the export. None for the row formats.
+        properties_trimmed: Messages in a broker export that lack some properties, because those exceeded a broker's
+            size limit. None if there are none.
+    """
+
+    messages: int
+    files: int
+    segments: int | None = field(default=None, metadata=OMIT_IF_NONE)
+    next_offset: int | None = field(default=None, metadata=OMIT_IF_NONE)
+    properties_trimmed: int | None = field(default=None, metadata=OMIT_IF_NONE)
+
+
+def export_store(
+    context: JobContext,
+    to: str,
+    *,
+    format: str = "broker",
+    topics: str | Sequence[str] = (),
+    from_offset: int | None = None,
+    to_offset: int | None = None,
+    begin: int | str | datetime | None = None,
+    end: int | str | datetime | None = None,
+) -> ExportStoreResult:
+    """Export the store as a RocketMQ store directory, or selected messages as JSON Lines or Parquet.
+
+    The `broker` format is incremental and always covers the whole log. The filters apply only to the row formats.
+
+    Args:
+        to: An empty directory or, for the `broker` format, an earlier export of this store.
+        format: `broker` for files that RocketMQ opens; `jsonl` or `parquet` for rows that `put_messages` accepts.
+        topics: Export only these topics.
+        from_offset: First physical offset to export.
+        to_offset: Physical offset to stop at, exclusive.
+        begin: Earliest store time, inclusive.
+        end: Latest store time, inclusive.
+
+    Raises:
+        BadInput: If an argument is invalid, or the directory contains other data.
+        StoreError: If another export or a broker is using the directory.
+    """
+    if format not in tuple(ExportFormat):
+        raise BadInput(
+            f"Unknown export format {format!r}; expected one of {', '.join(ExportFormat)}.",
+            code="INVALID_OPTION",
+        )
+    selection = MessageSelection(
+        (topics,) if isinstance(topics, str) else tuple(topics),
+        from_offset,
+        to_offset,
+        resolve_time(context, "--begin", begin),
+        resolve_time(context, "--end", end),
+    )
+    if format != ExportFormat.BROKER:
+        return ExportStoreResult(*write_rows(context.store.snapshot(), selection, str(to), format))
+    if selection != MessageSelection():
+        raise BadInput(
+            "The broker format always exports the whole log. Use --topic, --from-offset, --to-offset, --begin and "
+            "--end with --format jsonl or parquet.",
+            code="CONFLICTING_OPTIONS",
+        )
+    return _export_broker_directory(context, str(to))
+
+
+def _export_broker_directory(context: JobContext, to: str) -> ExportStoreResult:
+    export = Export(context.store, to, context.now_ms)
+    with context.progress("exporting", export.size, "bytes") as advance:
+        exported = export.write(advance)
+    for name in export.topics_without_files:
+        context.warn(
+            f"topic {name!r} has no queue files, because its queue.type is BatchCQ, it is a light queue ({LIGHT_PREFIX}) "
+            "or its name is not a valid directory name. Its messages are in the log. To have the broker rebuild the "
+            "queues, delete the file `checkpoint` and create an empty file `abort` before starting it."
+        )
+    if exported.settled.sooner:
+        context.warn(
+            f"{exported.settled.sooner} waiting messages have a due time that differs from their delay level, because "
+            "of a level list or retryDelayLevel. A broker uses only the level and may deliver them earlier or later."
+        )
+    if exported.settled.again:
+        context.warn(
+            f"{exported.settled.again} messages that this store has delivered or settled follow a pending message in "
+            "their queue. A broker tracks one offset per queue, so it will process them again."
+        )
+    trimmed = export.trimmed
+    if trimmed.count:
+        context.warn(
+            f"{trimmed.count} messages, the first at byte {trimmed.first_offset}, have more properties than a broker can "
+            "read, so they were exported without their largest user properties. The store keeps them in full: "
+            f"SELECT * FROM commitlog WHERE octet_length(properties) > {LONGEST}"
+        )
+    return ExportStoreResult(
+        exported.messages, exported.files, exported.segments, exported.next_offset, trimmed.count or None
+    )

@@ -1,1 +1,0 @@
-"""Rank the replicas of a store for reading and for promotion."""

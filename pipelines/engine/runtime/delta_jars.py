@@ -1,0 +1,57 @@
+"""Find the Delta Lake jars that match the installed PySpark and delta-spark packages."""
+
+import os
+from importlib.metadata import version
+from pathlib import Path
+
+import pyspark
+from packaging.version import Version
+
+from commitlake.pipelines.engine.runtime.maven import (
+    CACHE_VARIABLE,
+    Artifact,
+    fetch_jars,
+    with_group_dependencies,
+)
+from commitlake.pipelines.engine.runtime.resources import CHECKOUT_JARS
+from commitlake.pipelines.errors import StoreError
+
+# Supported Spark releases, each with the oldest Delta release built for it.
+OLDEST_DELTA = {"4.0": "4.0.0", "4.1": "4.1.0"}
+
+
+def delta_artifact(spark_version: str, delta_version: str) -> Artifact:
+    """Return the Maven coordinates of a Delta release for a Spark release.
+
+    Raises:
+        StoreError: If the combination is not supported.
+    """
+    spark = ".".join(spark_version.split(".")[:2])
+    if spark not in OLDEST_DELTA:
+        raise StoreError(
+            f"PySpark {spark_version} is not supported. Install one of: {', '.join(OLDEST_DELTA)}.",
+            code="ENGINE_UNSUPPORTED",
+        )
+    if Version(delta_version) < Version(OLDEST_DELTA[spark]):
+        raise StoreError(
+            f"delta-spark {delta_version} does not run on PySpark {spark_version}. "
+            f"Install delta-spark {OLDEST_DELTA[spark]} or later.",
+            code="ENGINE_UNSUPPORTED",
+        )
+    # Since 4.1, Delta publishes one artifact per Spark release.
+    name = "delta-spark_2.13" if Version(delta_version) < Version("4.1") else f"delta-spark_{spark}_2.13"
+    return Artifact("io.delta", name, delta_version)
+
+
+def installed_delta_artifact() -> Artifact:
+    """Return the Delta artifact for this Python environment."""
+    return delta_artifact(pyspark.__version__, version("delta-spark"))
+
+
+def delta_jars() -> list[Path]:
+    """Return the Delta jars from the checkout or the cache, downloading them on first use."""
+    artifact = installed_delta_artifact()
+    if not os.environ.get(CACHE_VARIABLE) and (CHECKOUT_JARS / artifact.file_name).is_file():
+        return sorted(CHECKOUT_JARS.glob("*.jar"))
+    # Delta's dependencies outside its own group ship with Spark or serve only Unity Catalog.
+    return sorted(fetch_jars(with_group_dependencies(artifact)))

@@ -1,0 +1,69 @@
+"""Build or locate the jar of the Delta LogStore in java/.
+
+The wheel build imports this module, so it uses only the standard library.
+"""
+
+import hashlib
+import io
+import os
+import shutil
+import subprocess
+import tempfile
+import zipfile
+from importlib.resources import files
+from pathlib import Path
+
+from commitlake.pipelines.engine.runtime.maven import Artifact, add_to_cache, fetch_jars, jar_cache
+from commitlake.pipelines.engine.runtime.resources import JAVA_SOURCES
+from commitlake.pipelines.errors import StoreError
+
+BUNDLED_JAR = "lib/commitlake-logstore.jar"
+# The oldest supported APIs, so that one jar runs on every supported engine.
+COMPILE_CLASSPATH = (
+    Artifact("io.delta", "delta-storage", "4.0.0"),
+    Artifact("org.apache.hadoop", "hadoop-client-api", "3.4.1"),
+)
+
+
+def log_store_jar() -> Path | None:
+    """Return the jar of the S3 LogStore, compiling it if the wheel has none. None if compiling needs a missing JDK.
+
+    Raises:
+        StoreError: If compilation fails or its dependencies cannot be downloaded.
+    """
+    bundled = files("commitlake").joinpath(BUNDLED_JAR)
+    if bundled.is_file():
+        if isinstance(bundled, Path):
+            return bundled
+        content = bundled.read_bytes()  # The JVM cannot load a jar from inside commitlake.zip.
+        return add_to_cache(_cache_name(content), content)
+    sources = sorted(JAVA_SOURCES.rglob("*.java"))
+    cached = jar_cache() / _cache_name(b"".join(source.read_bytes() for source in sources))
+    if cached.is_file():
+        return cached
+    java_home = os.environ.get("JAVA_HOME")
+    javac = shutil.which(Path(java_home, "bin", "javac") if java_home else "javac")
+    if javac is None or not sources:
+        return None
+    return add_to_cache(cached.name, _compile(str(javac), sources))
+
+
+def _cache_name(content: bytes) -> str:
+    return f"commitlake-logstore-{hashlib.sha256(content).hexdigest()[:16]}.jar"
+
+
+def _compile(javac: str, sources: list[Path]) -> bytes:
+    classpath = os.pathsep.join(map(str, fetch_jars(COMPILE_CLASSPATH)))
+    content = io.BytesIO()
+    with tempfile.TemporaryDirectory() as classes, zipfile.ZipFile(content, "w") as jar:
+        options = ["--release", "17", "-encoding", "UTF-8", "-proc:none", "-cp", classpath, "-d", classes]
+        compiler = subprocess.run([javac, *options, *sources], capture_output=True, text=True)
+        if compiler.returncode:
+            raise StoreError(
+                f"{javac} could not compile the S3 log store, which needs JDK 17 or later: {compiler.stderr.strip()}",
+                code="LOG_STORE_BUILD_FAILED",
+            )
+        for path in sorted(Path(classes).rglob("*.class")):
+            # ZipInfo's default timestamp is constant, which keeps the build reproducible.
+            jar.writestr(zipfile.ZipInfo(path.relative_to(classes).as_posix()), path.read_bytes())
+    return content.getvalue()

@@ -1,0 +1,159 @@
+"""Download Maven artifacts into a per-user cache.
+
+Maven need not be installed. The wheel build imports this module, so it uses only the standard library.
+"""
+
+import base64
+import hashlib
+import logging
+import os
+import uuid
+from collections.abc import Iterable
+from dataclasses import dataclass
+from http.client import HTTPException
+from pathlib import Path
+from urllib.request import ProxyHandler, Request, build_opener
+from xml.etree import ElementTree
+
+from commitlake.pipelines.engine.runtime.maven_settings import (
+    REPOSITORY_VARIABLE,
+    MavenSettings,
+    read_maven_settings,
+)
+from commitlake.pipelines.errors import StoreError
+
+log = logging.getLogger("commitlake")
+
+CACHE_VARIABLE = "COMMITLAKE_JARS"
+TIMEOUT_SECONDS = 60
+
+
+@dataclass(frozen=True)
+class Artifact:
+    """A file in a Maven repository. Without a pinned `sha256`, a download is verified against the repository's SHA-1."""
+
+    group: str
+    name: str
+    version: str
+    sha256: str | None = None
+    extension: str = "jar"
+
+    @property
+    def file_name(self) -> str:
+        return f"{self.name}-{self.version}.{self.extension}"
+
+    @property
+    def repository_path(self) -> str:
+        return f"{self.group.replace('.', '/')}/{self.name}/{self.version}/{self.file_name}"
+
+
+def jar_cache() -> Path:
+    """Return the directory in COMMITLAKE_JARS, by default ~/.cache/commitlake/jars."""
+    if configured := os.environ.get(CACHE_VARIABLE):
+        return Path(configured).absolute()
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "commitlake", "jars")
+
+
+def fetch_jars(artifacts: Iterable[Artifact]) -> list[Path]:
+    """Return the cached path of each artifact, downloading missing ones. Dependencies are not followed.
+
+    Safe to call from concurrent processes.
+
+    Raises:
+        StoreError: If a download fails, its checksum is wrong or the cache is not writable.
+    """
+    return [_fetch(artifact) for artifact in artifacts]
+
+
+def with_group_dependencies(root: Artifact) -> list[Artifact]:
+    """List an artifact and its transitive runtime dependencies in the same group. The POMs must use literal versions."""
+    artifacts = [root]
+    for artifact in artifacts:  # The list grows during the loop.
+        pom = _fetch(Artifact(artifact.group, artifact.name, artifact.version, extension="pom"))
+        for entry in ElementTree.parse(pom).iterfind("{*}dependencies/{*}dependency"):
+            group, name, version, scope = (
+                entry.findtext(f"{{*}}{tag}", "") for tag in ("groupId", "artifactId", "version", "scope")
+            )
+            is_new = all(known.name != name for known in artifacts)
+            if group == root.group and scope in ("", "compile", "runtime") and is_new:
+                artifacts.append(Artifact(group, name, version))
+    return artifacts
+
+
+def add_to_cache(file_name: str, content: bytes) -> Path:
+    """Write a file to the cache atomically, so that no process reads a partial jar."""
+    cache = jar_cache()
+    partial = cache / f".{uuid.uuid4().hex}.part"
+    try:
+        cache.mkdir(parents=True, exist_ok=True)
+        try:
+            partial.write_bytes(content)
+            return partial.replace(cache / file_name)
+        finally:
+            partial.unlink(missing_ok=True)
+    except OSError as failure:
+        raise StoreError(
+            f"Cannot write {file_name} to the jar cache {cache}: {failure.strerror}. "
+            f"Set {CACHE_VARIABLE} to a writable directory.",
+            code="JAR_CACHE_NOT_WRITABLE",
+        ) from failure
+
+
+def _fetch(artifact: Artifact) -> Path:
+    cached = jar_cache() / artifact.file_name
+    if cached.is_file():
+        return cached
+    settings = read_maven_settings()
+    local = settings.local_repository / artifact.repository_path
+    if local.is_file():
+        source, content = str(settings.local_repository), local.read_bytes()
+    else:
+        source, content = settings.url, _download(artifact, settings)
+    if artifact.sha256 is not None:
+        _verify(artifact, source, hashlib.sha256(content).hexdigest(), artifact.sha256)
+    return add_to_cache(artifact.file_name, content)
+
+
+def _download(artifact: Artifact, settings: MavenSettings) -> bytes:
+    if settings.offline:
+        raise _download_error(artifact, settings, "Maven's settings.xml enables offline mode")
+    if artifact.extension == "jar":
+        log.warning("Downloading %s to %s", artifact.file_name, jar_cache())
+    try:
+        content = _get(settings, artifact.repository_path)
+        if artifact.sha256 is None:
+            # Some checksum files have a file name after the 40 digits.
+            published = _get(settings, f"{artifact.repository_path}.sha1").strip()[:40].decode().lower()
+            _verify(artifact, settings.url, hashlib.sha1(content).hexdigest(), published)
+    except (OSError, HTTPException, ValueError) as failure:
+        raise _download_error(artifact, settings, str(failure)) from failure
+    return content
+
+
+def _get(settings: MavenSettings, path: str) -> bytes:
+    request = Request(f"{settings.url}/{path}", headers={"User-Agent": "commitlake"})
+    if settings.login:
+        # Repositories redirect to object stores, which must not receive the credentials.
+        token = base64.b64encode(settings.login.encode()).decode()
+        request.add_unredirected_header("Authorization", f"Basic {token}")
+    proxies = dict.fromkeys(("http", "https"), settings.proxy) if settings.proxy else None
+    with build_opener(ProxyHandler(proxies)).open(request, timeout=TIMEOUT_SECONDS) as response:
+        return bytes(response.read())
+
+
+def _verify(artifact: Artifact, source: str, actual: str, expected: str) -> None:
+    if actual != expected:
+        raise StoreError(
+            f"{artifact.file_name} from {source} has checksum {actual}; expected {expected}. "
+            "The file was not used. Check that repository.",
+            code="JAR_CHECKSUM_MISMATCH",
+        )
+
+
+def _download_error(artifact: Artifact, settings: MavenSettings, reason: str) -> StoreError:
+    return StoreError(
+        f"Cannot download {artifact.file_name} from {settings.url}: {reason}. Set a mirror in ~/.m2/settings.xml or "
+        f"{REPOSITORY_VARIABLE}. To work offline, run `commitlake install_jars --to DIR` on a connected machine, "
+        f"copy DIR here and set {CACHE_VARIABLE}=DIR.",
+        code="JAR_DOWNLOAD_FAILED",
+    )

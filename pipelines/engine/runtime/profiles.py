@@ -1,0 +1,98 @@
+"""Read Spark profiles: properties files such as spark-conf/local.conf."""
+
+import os
+import re
+import shlex
+import sys
+import sysconfig
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+
+from commitlake.pipelines.engine.runtime.delta_jars import delta_jars
+from commitlake.pipelines.engine.runtime.resources import CLASS_ARCHIVE, HOME, PROFILES
+from commitlake.pipelines.errors import StoreError
+
+LOCAL_PROFILE = PROFILES / "local.conf"
+JAVA_OPTIONS = "spark.driver.extraJavaOptions"
+WAREHOUSE = "spark.sql.warehouse.dir"
+# The separators between a name and its value that spark-submit accepts.
+_SEPARATOR = re.compile(r"\s*[=:]\s*|\s+(?![=:\s])")
+
+
+def active_profile() -> Path:
+    """Return the profile in COMMITLAKE_SPARK_CONF, by default the bundled local.conf."""
+    return Path(os.environ.get("COMMITLAKE_SPARK_CONF") or LOCAL_PROFILE)
+
+
+def parse_profile(path: Path) -> dict[str, str]:
+    """Return a profile's settings as written. If a name is repeated, the last value wins."""
+    try:
+        lines = path.read_text(encoding="utf-8").splitlines()
+    except (OSError, UnicodeDecodeError) as failure:
+        raise StoreError(
+            f"Cannot read the Spark profile {path}: {failure}.", code="PROFILE_UNREADABLE"
+        ) from failure
+    settings = {}
+    for line in map(str.strip, lines):
+        if line and not line.startswith("#"):
+            name, value = [*_SEPARATOR.split(line, maxsplit=1), ""][:2]
+            settings[name] = value
+    return settings
+
+
+def resolve_paths(profile: Mapping[str, str]) -> dict[str, str]:
+    """Adapt Spark settings that name files of a source checkout, such as `jars/*`, to this installation.
+
+    Downloads the Delta jars if necessary.
+    """
+    settings = {
+        name: value.replace("=spark-conf/", f"={shlex.quote(str(PROFILES))}/")
+        for name, value in profile.items()
+    }
+    local_values = {
+        ".venv/bin/python": sys.executable,
+        "python3.11": f"python3.{sys.version_info.minor}",
+        "packages:.venv/lib/python3.11/site-packages": f"packages:{sysconfig.get_path('purelib')}",
+    }
+    settings = {name: local_values.get(value, value) for name, value in settings.items()}
+    if jars := settings.get("spark.jars"):
+        settings["spark.jars"] = ",".join(_resolve_jars(entry.strip()) for entry in jars.split(","))
+    if settings.get(WAREHOUSE) == "spark-warehouse":
+        # Otherwise the first catalog lookup creates it in the working directory.
+        settings[WAREHOUSE] = str(Path(tempfile.gettempdir(), f"commitlake-{os.getuid()}", "spark-warehouse"))
+    return settings
+
+
+def read_settings(path: Path) -> dict[str, str]:
+    """Load a Spark properties file for a new session, resolving its jar, Python and JVM paths on this machine."""
+    settings = resolve_paths(parse_profile(path))
+    if "spark.pyspark.python" in settings:
+        settings["spark.pyspark.python"] = sys.executable
+    if CLASS_ARCHIVE.exists():
+        # A JVM ignores an incompatible archive but logs that to stdout, which is reserved for results.
+        archive = shlex.quote(str(CLASS_ARCHIVE))
+        add_java_options(settings, f"-XX:SharedArchiveFile={archive} -Xlog:disable -Xlog:all=error:stderr")
+    return settings
+
+
+def add_java_options(settings: dict[str, str], options: str) -> None:
+    """Append options to those of the driver's JVM."""
+    settings[JAVA_OPTIONS] = f"{settings.get(JAVA_OPTIONS, '')} {options}".lstrip()
+
+
+def merge_settings(base: Mapping[str, str], overrides: Mapping[str, str]) -> dict[str, str]:
+    """Apply overrides. Lists of jars, Python files and SQL extensions are concatenated instead of replaced."""
+    merged = {**base, **overrides}
+    for name in ("spark.jars", "spark.submit.pyFiles", "spark.sql.extensions"):
+        if base.get(name) and overrides.get(name):
+            merged[name] = ",".join(dict.fromkeys(f"{base[name]},{overrides[name]}".split(",")))
+    return merged
+
+
+def _resolve_jars(entry: str) -> str:
+    if entry == "jars/*":
+        return ",".join(map(str, delta_jars()))
+    if entry.endswith("/*") and (jars := sorted((HOME / entry).parent.glob("*.jar"))):
+        return ",".join(map(str, jars))
+    return entry

@@ -1,0 +1,118 @@
+"""Build the spark-submit command line for a job of this installation."""
+
+import os
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import pyspark
+
+from commitlake.pipelines.engine.runtime.profiles import (
+    active_profile,
+    merge_settings,
+    parse_profile,
+    resolve_paths,
+)
+from commitlake.pipelines.engine.runtime.resources import JOB_SCRIPTS, PROFILES
+from commitlake.pipelines.errors import BadInput
+
+
+@dataclass(frozen=True)
+class Submission:
+    """A spark-submit invocation.
+
+    Attributes:
+        spark_submit: The executable.
+        properties_file: The Spark profile.
+        conf: Settings that override the profile, including its paths resolved for this installation.
+        env: Environment variables to set.
+        application: The job's script.
+        arguments: The job's arguments.
+    """
+
+    spark_submit: str
+    properties_file: str
+    conf: dict[str, str]
+    env: dict[str, str]
+    application: str
+    arguments: list[str]
+
+    @property
+    def command(self) -> list[str]:
+        options = [word for name, value in self.conf.items() for word in ("--conf", f"{name}={value}")]
+        return [
+            self.spark_submit,
+            "--properties-file",
+            self.properties_file,
+            *options,
+            self.application,
+            *self.arguments,
+        ]
+
+
+def plan_submission(
+    job: str,
+    arguments: Sequence[str],
+    profile: str | None,
+    overrides: Mapping[str, str],
+    spark_home: Path | None = None,
+) -> Submission:
+    """Resolve a job's script and profile, downloading the Delta jars if the profile needs them.
+
+    Args:
+        job: A command that operates on a store, such as `dispatch`.
+        arguments: The job's arguments.
+        profile: A properties file, or a bundled profile such as `ticks`. Default: the active profile.
+        overrides: Spark settings that take precedence over the profile.
+        spark_home: A Spark distribution to use instead of the installed PySpark.
+
+    Raises:
+        BadInput: If the job, the profile or the cluster bundle that the profile needs does not exist.
+    """
+    script = _job_script(job.replace("-", "_"))
+    path = _find_profile(profile) if profile else active_profile()
+    written = parse_profile(path)
+    settings = merge_settings(resolve_paths(written), overrides)
+    if (
+        written.get("spark.submit.pyFiles") == "dist/commitlake.zip"
+        and not Path("dist/commitlake.zip").exists()
+    ):
+        raise BadInput(
+            f"The profile {path} needs dist/commitlake.zip. Run `commitlake package` and use a profile that it writes.",
+            code="BUNDLE_NOT_FOUND",
+        )
+    home = (spark_home or Path(pyspark.__file__).parent).absolute()
+    env = {"SPARK_HOME": str(home)}
+    # In cluster mode, spark-submit would forward this machine's interpreter path to the remote driver.
+    if settings.get("spark.submit.deployMode") != "cluster":
+        env["PYSPARK_PYTHON"] = os.environ.get("PYSPARK_PYTHON", sys.executable)
+        env["PYSPARK_DRIVER_PYTHON"] = sys.executable
+    return Submission(
+        spark_submit=str(home / "bin" / "spark-submit"),
+        properties_file=str(path.absolute()),
+        conf={name: value for name, value in settings.items() if written.get(name) != value},
+        env=env,
+        application=str(script),
+        arguments=list(arguments),
+    )
+
+
+def _job_script(job: str) -> Path:
+    scripts = {
+        path.stem: path for path in sorted(JOB_SCRIPTS.glob("*.py")) if b'"__main__"' in path.read_bytes()
+    }
+    if job not in scripts:
+        raise BadInput(f"Cannot submit {job!r}; expected one of {', '.join(scripts)}.", code="JOB_NOT_FOUND")
+    return scripts[job]
+
+
+def _find_profile(profile: str) -> Path:
+    bundled = PROFILES / f"{profile.removeprefix('spark-conf/').removesuffix('.conf')}.conf"
+    for path in (Path(profile), bundled):
+        if path.is_file():
+            return path
+    raise BadInput(
+        f"The profile {profile!r} does not exist; expected a properties file, `local` or `ticks`.",
+        code="PROFILE_NOT_FOUND",
+    )

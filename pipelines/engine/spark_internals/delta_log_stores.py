@@ -1,0 +1,77 @@
+"""Identify, select and call the Delta LogStore that serves a path."""
+
+from collections.abc import Sequence
+from typing import Any
+
+from pyspark.sql import SparkSession
+
+from commitlake.pipelines.engine.spark_internals.jvm import java_session, jvm
+
+CONDITIONAL_LOG_STORE = "io.commitlake.storage.S3ConditionalLogStore"
+BUILT_IN_LOG_STORES = frozenset(
+    f"{package}.{name}LogStore"
+    for package in ("io.delta.storage", "org.apache.spark.sql.delta.storage")
+    for name in ("Azure", "GCS", "HDFS", "Local", "S3SingleDriver")
+)
+# LogStores that commit by creating a file. Others, such as S3DynamoDBLogStore, record the commit elsewhere first, and the
+# file may appear later.
+FILE_LOG_STORES = BUILT_IN_LOG_STORES | {CONDITIONAL_LOG_STORE}
+
+
+class SessionLogStore:
+    """Accesses one file through the session's Delta LogStore. It opens no table, so the table may be damaged or missing."""
+
+    def __init__(self, spark: SparkSession, path: str) -> None:
+        self._java = jvm(spark)
+        companion = getattr(getattr(self._java.org.apache.spark.sql.delta.storage, "LogStore$"), "MODULE$")
+        self._store = companion.apply(java_session(spark))
+        self._path = self._java.org.apache.hadoop.fs.Path(path)
+        self._conf = java_session(spark).sessionState().newHadoopConf()
+
+    @property
+    def class_name(self) -> str:
+        return log_store_class(self._store, self._path)
+
+    def create(self, lines: Sequence[str]) -> None:
+        """Write the file, failing if it exists."""
+        self._store.write(self._path, self._java.PythonUtils.toSeq(list(lines)).iterator(), False, self._conf)
+
+    def has_client_support(self) -> bool:
+        """Return whether Hadoop can send conditional writes. Only for CONDITIONAL_LOG_STORE."""
+        return bool(_implementation(self._store, self._path).hasClientSupport(self._path, self._conf))
+
+    def is_atomic(self) -> bool:
+        """Test, by writing this file, whether the S3 server enforces conditional writes. Requires CONDITIONAL_LOG_STORE."""
+        return bool(_implementation(self._store, self._path).isAtomic(self._path, self._conf))
+
+
+def select_conditional_log_store(spark: SparkSession, scheme: str) -> None:
+    """Make Delta commit with conditional writes (CONDITIONAL_LOG_STORE) for a URI scheme, such as s3a.
+
+    A LogStore that the user configured is kept, unless it is Delta's S3SingleDriverLogStore.
+    """
+    java = jvm(spark)
+    # Delta reads these settings from the application's SparkConf, with or without the `spark.` prefix.
+    conf = java.org.apache.spark.SparkEnv.get().conf()
+    keys = [
+        f"{prefix}delta.logStore.{name}" for name in (f"{scheme}.impl", "class") for prefix in ("spark.", "")
+    ]
+    configured = [key for key in keys if conf.contains(key)]
+    if all(conf.get(key).endswith(".S3SingleDriverLogStore") for key in configured):
+        for key in configured or keys[:1]:
+            conf.set(key, CONDITIONAL_LOG_STORE)
+        java.org.apache.spark.sql.delta.DeltaLog.clearCache()  # open tables keep their LogStore
+
+
+def log_store_class(log_store: Any, path: Any) -> str:
+    """Return the class name of the LogStore implementation that serves a Hadoop Path."""
+    return str(_implementation(log_store, path).getClass().getName())
+
+
+def _implementation(log_store: Any, path: Any) -> Any:
+    name = str(log_store.getClass().getName())
+    if name.endswith(".DelegatingLogStore"):  # selects by scheme
+        return _implementation(log_store.getDelegate(path), path)
+    if name.endswith(".LogStoreAdaptor"):  # adapts Delta's Java interface to its Scala one
+        return log_store.logStoreImpl()
+    return log_store

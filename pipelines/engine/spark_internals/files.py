@@ -1,0 +1,163 @@
+"""File access through Hadoop's FileSystem API, for which PySpark has no wrapper.
+
+FileSystem, Path and FileUtil are stable public Java APIs. The only private call is `sessionState().newHadoopConf()`, which
+applies the session's settings.
+"""
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlparse
+
+from py4j.protocol import Py4JJavaError
+from pyspark.errors import IllegalArgumentException
+from pyspark.sql import SparkSession
+
+from commitlake.pipelines.engine.spark_internals.jvm import innermost_text, is_java, java_session, jvm
+from commitlake.pipelines.errors import BadInput, StoreError
+
+# Lock polling interval. A commit takes tens of milliseconds, and a poll less than one.
+SECONDS_BETWEEN_TRIES = 0.01
+
+
+def hadoop_path(spark: SparkSession, path: str) -> tuple[Any, Any]:
+    """Return a Hadoop Path and its FileSystem. Raises BadInput for a malformed path or an unsupported scheme."""
+    try:
+        target = jvm(spark).org.apache.hadoop.fs.Path(path)
+    except IllegalArgumentException as failure:  # empty, or a relative path with a colon
+        raise _invalid_path(path, innermost_text(failure)) from failure
+    try:
+        return target, target.getFileSystem(java_session(spark).sessionState().newHadoopConf())
+    except Py4JJavaError as failure:
+        if "ClassNotFoundException" in str(failure):
+            raise BadInput(
+                f"{path!r} cannot be read: {innermost_text(failure)}. Add the Hadoop connector for this file system to "
+                "the Spark session. For s3a:, setting spark.commitlake.s3.autoConfigure=true does that",
+                code="CONNECTOR_MISSING",
+            ) from failure
+        if "UnsupportedFileSystemException" not in str(failure):
+            raise
+        raise _invalid_path(path, innermost_text(failure)) from failure
+
+
+def _invalid_path(path: str, reason: str) -> BadInput:
+    return BadInput(
+        f"{path!r} cannot be read: {reason}; expected a local path or a URI such as hdfs:, s3a:, abfss: or gs:",
+        code="INVALID_PATH",
+    )
+
+
+def existing_path(spark: SparkSession, path: str, expected: str) -> tuple[Any, Any]:
+    """Like `hadoop_path`, but raise BadInput if the path does not exist. `expected` describes it in the message."""
+    target, files = hadoop_path(spark, path)
+    if not files.exists(target):
+        raise BadInput(f"there is nothing at {path}; expected {expected}", code="PATH_NOT_FOUND")
+    return target, files
+
+
+def default_scheme(spark: SparkSession) -> str:
+    """Return the scheme that Hadoop assumes for a path without one."""
+    hadoop = java_session(spark).sparkContext().hadoopConfiguration()
+    return str(jvm(spark).org.apache.hadoop.fs.FileSystem.getDefaultUri(hadoop).getScheme())
+
+
+def read_text(spark: SparkSession, path: str) -> str | None:
+    """Read a small UTF-8 file. Return None if the read fails partway, as after an interrupted write."""
+    target, files = hadoop_path(spark, path)
+    stream = files.open(target)
+    try:
+        return str(jvm(spark).org.apache.commons.io.IOUtils.toString(stream, "UTF-8"))
+    except Py4JJavaError:
+        return None
+    finally:
+        stream.close()
+
+
+def read_bytes(spark: SparkSession, path: str, size_bytes: int | None = None) -> bytes:
+    """Read a small file on the driver, or raise OSError. A known size saves a HEAD request on object stores."""
+    target, files = hadoop_path(spark, path)
+    try:
+        builder = files.openFile(target)
+        if size_bytes is not None:
+            builder = builder.opt("fs.option.openfile.length", str(size_bytes))
+        stream = builder.build().get()
+        try:
+            return bytes(jvm(spark).org.apache.commons.io.IOUtils.toByteArray(stream))
+        finally:
+            stream.close()
+    except Py4JJavaError as failure:
+        raise OSError(f"{path} cannot be read") from failure
+
+
+def copy_file(spark: SparkSession, source: str, target: str) -> None:
+    """Copy a file, overwriting the target."""
+    (from_path, from_files), (to_path, to_files) = hadoop_path(spark, source), hadoop_path(spark, target)
+    util = jvm(spark).org.apache.hadoop.fs.FileUtil
+    util.copy(from_files, from_path, to_files, to_path, False, True, from_files.getConf())
+
+
+def move_path(spark: SparkSession, source: str, target: str) -> None:
+    """Rename a file or directory, creating the target's parent. Raises StoreError if the file system refuses."""
+    (from_path, files), (to_path, _) = hadoop_path(spark, source), hadoop_path(spark, target)
+    files.mkdirs(to_path.getParent())
+    # Most file systems report a failed rename only through the return value.
+    if not files.rename(from_path, to_path):
+        raise StoreError(
+            f"{source} could not be moved to {target}. Check that the source exists and that both locations are writable",
+            code="RENAME_FAILED",
+        )
+
+
+def is_not_found(failure: Py4JJavaError) -> bool:
+    """Return whether a Hadoop call failed because a path does not exist."""
+    return is_java(failure.java_exception, "java.io.FileNotFoundException")
+
+
+def length_of(spark: SparkSession, uri: str) -> int | None:
+    """Return a file's size in bytes, or None if it does not exist."""
+    path, files = hadoop_path(spark, uri)
+    return int(files.getFileStatus(path).getLen()) if files.exists(path) else None
+
+
+def sizes_and_times(spark: SparkSession, uris: Sequence[str]) -> Iterator[tuple[int, int] | None]:
+    """Yield each file's size in bytes and modification time in epoch milliseconds, or None if it does not exist."""
+    java, systems = jvm(spark), dict[str, Any]()
+    for uri in uris:
+        path = java.org.apache.hadoop.fs.Path(java.java.net.URI(uri))
+        mount = uri.removesuffix(urlparse(uri).path)
+        if mount not in systems:
+            systems[mount] = path.getFileSystem(java_session(spark).sessionState().newHadoopConf())
+        if systems[mount].exists(path):
+            status = systems[mount].getFileStatus(path)
+            yield int(status.getLen()), int(status.getModificationTime())
+        else:
+            yield None
+
+
+def _is_locked_within(channel: Any, seconds: float) -> bool:
+    deadline = time.monotonic() + seconds
+    while channel.tryLock() is None:
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(SECONDS_BETWEEN_TRIES)
+    return True
+
+
+@contextmanager
+def locked_by_jvm(
+    spark: SparkSession, file: Path, silent_seconds: float, on_long_wait: Callable[[], None]
+) -> Iterator[None]:
+    """Hold an exclusive lock on a local file. Calls `on_long_wait` once if acquiring it exceeds `silent_seconds`.
+
+    The JVM holds the lock, because it briefly outlives a killed Python process and may still commit.
+    """
+    opened = jvm(spark).java.io.RandomAccessFile(str(file), "rw")
+    try:
+        if not _is_locked_within(opened.getChannel(), silent_seconds):
+            on_long_wait()
+            opened.getChannel().lock()
+        yield
+    finally:
+        opened.close()  # releases the lock

@@ -1,0 +1,52 @@
+"""Add jars and Hadoop settings to a running Spark application.
+
+Under spark-submit the JVM starts before Python, so `spark.jars` can no longer extend the driver's class path.
+"""
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from pyspark.sql import SparkSession
+
+from commitlake.pipelines.engine.spark_internals.jvm import is_java, java_session, jvm
+from commitlake.pipelines.errors import StoreError
+
+
+class HadoopRuntime:
+    """The class path and Hadoop configuration shared by all sessions of an application."""
+
+    def __init__(self, spark: SparkSession) -> None:
+        self._java = jvm(spark)
+        self._context = java_session(spark).sparkContext()
+        self._conf = self._context.hadoopConfiguration()
+        # Sessions derive their Hadoop configuration from the context's on every use.
+        self._session_conf = java_session(spark).sessionState().newHadoopConf()
+
+    @property
+    def version(self) -> str:
+        return str(self._java.org.apache.hadoop.util.VersionInfo.getVersion())
+
+    def has_class(self, name: str) -> bool:
+        """Look for a class without loading it, because Hadoop caches failed loads."""
+        return self._conf.getResource(f"{name.replace('.', '/')}.class") is not None
+
+    def add_jars(self, jars: Sequence[Path]) -> None:
+        """Add local jars to the driver and ship them to the executors."""
+        loader = self._conf.getClassLoader()
+        if not is_java(loader, "org.apache.spark.util.MutableURLClassLoader"):
+            raise StoreError(
+                f"this Spark application cannot load jars while it runs. Start it with --jars {','.join(map(str, jars))}",
+                code="CONNECTOR_MISSING",
+            )
+        for jar in jars:
+            loader.addURL(self._java.java.net.URL(jar.as_uri()))
+            if not self._context.isLocal():
+                self._context.addJar(jar.as_uri())
+
+    def setting(self, name: str) -> str | None:
+        """Return a Hadoop setting as the session sees it, or None if it is empty."""
+        return self._session_conf.get(name) or None
+
+    def configure(self, settings: Mapping[str, str]) -> None:
+        for name, value in settings.items():
+            self._conf.set(name, value)

@@ -1,0 +1,61 @@
+"""Identify the session's JVM process through /proc, so that another process can check whether it exited. Linux only.
+
+Process ids are reused, so an identity consists of the boot id, PID namespace, process id and start time.
+"""
+
+import os
+import re
+from pathlib import Path
+
+from pyspark.sql import SparkSession
+
+from commitlake.pipelines.engine.spark_internals.jvm import jvm
+
+_PROC = Path("/proc")
+
+
+def process_of(spark: SparkSession) -> str | None:
+    """Return a unique id of the driver's JVM process, for `is_gone`. None outside local mode or without /proc."""
+    if not re.fullmatch(r"local(\[.*\])?", spark.sparkContext.master or ""):
+        return None
+    process_id = _process_id(spark)
+    started = _start_ticks(process_id)
+    namespace = _pid_namespace()
+    return None if started is None or namespace is None else f"{namespace}/{process_id}/{started}"
+
+
+def is_gone(process: str) -> bool:
+    """Return whether a process has exited. Always False for a process on another machine."""
+    namespace, process_id, started = process.rsplit("/", 2)
+    return namespace == _pid_namespace() and _start_ticks(process_id) != started
+
+
+def has_mapped(spark: SparkSession, file: Path) -> bool | None:
+    """Return whether the session's JVM has memory-mapped a file, or None if /proc is unavailable."""
+    try:
+        maps = (_PROC / _process_id(spark) / "maps").read_text(errors="replace")
+    except OSError:
+        return None
+    return any(line.endswith(f" {file.resolve()}") for line in maps.splitlines())
+
+
+def _process_id(spark: SparkSession) -> str:
+    return str(jvm(spark).org.apache.spark.util.Utils.getProcessName()).partition("@")[0]
+
+
+def _pid_namespace() -> str | None:
+    try:
+        boot = (_PROC / "sys/kernel/random/boot_id").read_text().strip()
+        return f"{boot}/{os.readlink(_PROC / 'self/ns/pid')}"
+    except OSError:
+        return None
+
+
+def _start_ticks(process_id: str) -> str | None:
+    """Return a process's start time in clock ticks since boot, or None if it is absent, a zombie or dead."""
+    try:
+        # The parenthesized name can contain any character. After it, the state is field 1 and the start time field 20.
+        fields = (_PROC / process_id / "stat").read_text().rpartition(")")[2].split()
+    except OSError:
+        return None
+    return None if fields[0] in "ZX" else fields[19]

@@ -1,0 +1,1 @@
+"""Layer 5: retention, compaction, validation and recovery."""

@@ -1,0 +1,1 @@
+"""The `maintain` operation: retention, compaction, checkpoints and vacuum."""

@@ -1,0 +1,162 @@
+"""The maintain operation: retention, compaction, vacuum and checkpoints."""
+
+import time
+from dataclasses import dataclass, field
+from functools import partial
+
+from commitlake.pipelines.engine.spark_internals.delta_log import is_delta_table
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.maintenance.maintain.compact_log import compact_log
+from commitlake.pipelines.maintenance.maintain.upkeep import checkpoint, compact_table, small_files, vacuum
+from commitlake.pipelines.maintenance.retention.expire import expire, would_expire
+from commitlake.pipelines.maintenance.retention.losses import GroupLosses
+from commitlake.pipelines.maintenance.retention.policy import HOUR_MS, is_delete_hour
+from commitlake.pipelines.storage.dispatch.runs import mergeable, plan_merge, runs_of
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.floors import read_floors
+from commitlake.pipelines.storage.store.replicas import plan_forget, read_slaves
+from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, OperationResult
+from commitlake.pipelines.storage.store.role import expect_master
+from commitlake.schemas import COMMITLOG, DERIVED, JOB_RUNS, TABLES, Table
+
+# A fixed clock further ahead than this is treated as a typo, because it would expire all but the last segment.
+MAX_CLOCK_AHEAD_MS = 31 * 24 * HOUR_MS
+
+
+@dataclass(frozen=True)
+class MaintainResult(OperationResult):
+    """The outcome of maintenance, or in a dry run the expected outcome.
+
+    Attributes:
+        segments_expired: Commit log segments deleted by retention.
+        rolled: Pending scheduled and half messages re-appended before their segment was deleted.
+        files_compacted: Data files replaced by merged or sorted ones.
+        bytes_freed: Bytes removed by VACUUM.
+        group_losses: For each affected consumer group, the `unread` messages, unread `retries` and `dead_letters` that
+            retention deleted. None if no group lost any.
+    """
+
+    segments_expired: int
+    rolled: int
+    files_compacted: int
+    bytes_freed: int
+    group_losses: GroupLosses | None = field(default=None, metadata=OMIT_IF_NONE)
+
+
+def maintain(
+    context: JobContext,
+    *,
+    retention_hours: int | None = None,
+    force: bool = False,
+    dry_run: bool = False,
+    forget_replica: str | None = None,
+    scheduled: bool = False,
+) -> MaintainResult:
+    """Apply retention, compact and sort files, vacuum and write Delta checkpoints.
+
+    Retention re-appends pending messages, then deletes whole segments, oldest first. It does not wait for lagging
+    consumer groups, but warns about their losses. Safe to run concurrently with other jobs; an interrupted run resumes.
+
+    Args:
+        retention_hours: Delete segments older than this now. Default: apply `fileReservedTime`, if it is set, during
+            the `deleteWhen` hours.
+        force: Apply `fileReservedTime` at any hour, and accept a clock far in the future. If the setting is unset,
+            72 hours apply, except in an imported store.
+        dry_run: Report what would be deleted and compacted, without writing.
+        forget_replica: Id of a decommissioned slave to unregister, so that it no longer blocks retention.
+        scheduled: Do no maintenance outside the `deleteWhen` hours, so that a scheduler can call this every hour.
+
+    Raises:
+        BadInput: If `retention_hours` is negative, the replica is unknown, or the clock is over 31 days ahead.
+    """
+    if retention_hours is not None and retention_hours < 0:
+        raise BadInput(f"--retention-hours is {retention_hours}; expected 0 or more", code="INVALID_OPTION")
+    store = context.store
+    if not force:
+        _expect_plausible_clock(context)
+    if forget_replica is not None:
+        _forget_replica(context, forget_replica, dry_run)
+    if scheduled and not is_delete_hour(store.settings, context.now_ms):
+        context.info(
+            f"maintenance skipped: deleteWhen is {store.settings['deleteWhen']} o'clock ({store.settings['timeZone']})"
+        )
+        return MaintainResult(0, 0, 0, 0)
+    hours = hours_kept(context, retention_hours, force)
+    expired = would_expire(context, hours) if dry_run else expire(context, hours)
+    compacted, freed = compact_log(context, dry_run), 0
+    tables = [table for table in TABLES if is_delta_table(context.spark, store.path(table))]
+    with context.progress("maintaining", len(tables), "tables") as advance:
+        for table in tables:
+            if table in DERIVED:
+                compacted += _compact_derived(context, table, dry_run)
+            elif table not in (COMMITLOG, JOB_RUNS):
+                compacted += compact_table(store, table, dry_run)
+            freed += vacuum(store, table, dry_run, context.now_ms)
+            if not dry_run:
+                checkpoint(store, table)
+            advance(1)
+    # A run that changes anything adds a file to job_runs. That file alone must not give the next run work to do.
+    if JOB_RUNS in tables and (compacted or freed or expired.segments or small_files(store, JOB_RUNS) > 2):
+        compacted += compact_table(store, JOB_RUNS, dry_run)
+    if dry_run:
+        context.info("dry run: nothing was changed")
+    context.wrote = context.wrote or (compacted + freed > 0 and not dry_run)
+    return MaintainResult(expired.segments, expired.rolled, compacted, freed, expired.losses or None)
+
+
+def _forget_replica(context: JobContext, replica_id: str, dry_run: bool) -> None:
+    snapshot = context.store.snapshot()
+    expect_master(snapshot)
+    slaves = read_slaves(snapshot)
+    if replica_id not in slaves:
+        raise BadInput(
+            f"--forget-replica: no slave has the id {replica_id}; registered slaves: {', '.join(sorted(slaves)) or 'none'}",
+            code="REPLICA_NOT_FOUND",
+        )
+    if not dry_run:
+        context.commit(partial(plan_forget, replica_id=replica_id))
+        context.info(f"unregistered slave {replica_id}; it registers again if it replicates")
+
+
+def _expect_plausible_clock(context: JobContext) -> None:
+    now_ms = context.fixed_now_ms
+    if now_ms is None or not context.store.settings["clockAheadMaxSec"]:
+        return
+    system_ms = time.time_ns() // 1_000_000
+    if now_ms - system_ms > MAX_CLOCK_AHEAD_MS:
+        raise BadInput(
+            f"--now is {now_ms}, more than 31 days ahead of the system clock ({system_ms}), so retention could delete "
+            "recent messages. Nothing was changed; correct --now, or add --force if it is intended",
+            code="CLOCK_AHEAD",
+        )
+
+
+def hours_kept(context: JobContext, retention_hours: int | None, force: bool) -> int | None:
+    """Return the retention period in hours, or None if this run deletes no segments.
+
+    Unlike a broker, which defaults to 72 hours, a store keeps everything until retention is requested. `force` requests
+    that default, except in an imported store, whose broker may have had a longer retention.
+    """
+    settings = context.store.settings
+    if retention_hours is not None:
+        return retention_hours
+    if "fileReservedTime" not in settings.given and (not force or read_floors(context.store.snapshot())):
+        context.info(
+            "retention is off because fileReservedTime is not set; use --retention-hours N to delete old segments"
+        )
+        return None
+    if force or is_delete_hour(settings, context.now_ms):
+        return int(settings["fileReservedTime"])
+    context.info(
+        f"retention skipped: deleteWhen is {settings['deleteWhen']} o'clock ({settings['timeZone']}); use --force or "
+        "--retention-hours to apply it now"
+    )
+    return None
+
+
+def _compact_derived(context: JobContext, table: Table, dry_run: bool) -> int:
+    """Merge the newest sorted runs of a derived table, and return the number of files merged."""
+    if dry_run:
+        return sum(run.files for run in mergeable(runs_of(context.store.snapshot(), table), fan_in=2))
+    committed = context.commit(lambda snapshot: plan_merge(snapshot, table, fan_in=2))
+    return int(committed.result.get("files_compacted", 0))

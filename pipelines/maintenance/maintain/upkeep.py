@@ -1,0 +1,103 @@
+"""Compact, checkpoint and vacuum a Delta table without changing its rows."""
+
+from pyspark.sql import Row, SparkSession
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.engine.spark_internals.conflicts import is_conflict
+from commitlake.pipelines.engine.spark_internals.files import hadoop_path
+from commitlake.pipelines.engine.spark_internals.sessions import cloned
+from commitlake.pipelines.storage.store.lock import under_lock
+from commitlake.pipelines.storage.store.sql_text import delta_table
+from commitlake.pipelines.storage.store.store import Store
+from commitlake.schemas import Table
+
+# Files below the first size are compacted into files of up to the second. Delta's defaults of 1 GB exceed the compressed
+# size of a whole segment.
+SMALL_FILE_BYTES = 64 * 1024**2
+COMPACTED_FILE_BYTES = 256 * 1024**2
+
+# Minimum number of commits since the last checkpoint to write a new one. Fewer are cheap to replay.
+MIN_COMMITS_PER_CHECKPOINT = 10
+
+# Delta's default retention, which allows seven days of time travel.
+VACUUM_RETENTION_HOURS = 168
+
+
+def small_files(store: Store, table: Table) -> int:
+    """Count the files that compaction would merge: small files that share a partition with another small file."""
+    snapshot = store.snapshot()
+    if snapshot.file_count(table) < 2:
+        return 0
+    small = snapshot.files(table).where(F.col("size") < SMALL_FILE_BYTES)
+    of_partition = small.groupBy(F.to_json("partitionValues").alias("partition")).count()
+    found = of_partition.where("count > 1").agg(F.sum("count")).first()
+    return int(found[0] or 0) if found is not None else 0
+
+
+def compact_table(store: Store, table: Table, dry_run: bool = False) -> int:
+    """Compact small files with OPTIMIZE, and return how many were (in a dry run: would be) merged."""
+    packed = small_files(store, table)
+    if dry_run or not packed:
+        return packed
+    store.expect_writable()
+    session = cloned(store.spark)
+    session.conf.set("spark.databricks.delta.optimize.minFileSize", str(SMALL_FILE_BYTES))
+    session.conf.set("spark.databricks.delta.optimize.maxFileSize", str(COMPACTED_FILE_BYTES))
+    try:
+        metrics = under_lock(store.spark, store.uri, lambda: _optimize(store, table, session))
+    except Exception as failure:
+        # A concurrent job has compacted or removed the same files.
+        if not is_conflict(failure):
+            raise
+        return 0
+    return int(metrics[0]) if metrics is not None else 0
+
+
+def _optimize(store: Store, table: Table, session: SparkSession) -> Row | None:
+    newest = store.delta(table).newest()
+    newest.load_state()
+    with newest.with_files(session):
+        done = session.sql(f"OPTIMIZE {delta_table(store.path(table))}")
+        return done.select("metrics.numFilesRemoved").first()
+
+
+def checkpoint(store: Store, table: Table) -> bool:
+    """Write a Delta checkpoint if enough commits have accumulated, and return whether one was written."""
+    return under_lock(store.spark, store.uri, lambda: _checkpoint(store, table))
+
+
+def _checkpoint(store: Store, table: Table) -> bool:
+    newest = store.delta(table).update()
+    if newest.version - max(newest.checkpoint()[0], 0) < MIN_COMMITS_PER_CHECKPOINT:
+        return False
+    store.expect_writable()
+    newest.write_checkpoint()
+    return True
+
+
+def vacuum(store: Store, table: Table, dry_run: bool, now_ms: int) -> int:
+    """Delete files that no version of the last seven days references, and return their size in bytes.
+
+    A dry run only measures them. Tables younger than seven days at `now_ms` are skipped.
+    """
+    path = store.path(table)
+    if now_ms - store.delta(table).first_commit_ms() < VACUUM_RETENTION_HOURS * 3_600_000:
+        return 0
+    statement = f"VACUUM {delta_table(path)} RETAIN {VACUUM_RETENTION_HOURS} HOURS"
+    if dry_run:
+        leftovers = store.spark.sql(f"{statement} DRY RUN").collect()
+        return sum(_length(store, row[0]) for row in leftovers)
+    store.expect_writable()
+    before = _data_length(store, path)
+    under_lock(store.spark, store.uri, lambda: store.spark.sql(statement))
+    return max(0, before - _data_length(store, path))
+
+
+def _data_length(store: Store, path: str) -> int:
+    """Return a table's size in bytes, excluding the Delta log, to which VACUUM itself adds commits."""
+    return _length(store, path) - _length(store, f"{path}/_delta_log")
+
+
+def _length(store: Store, path: str) -> int:
+    target, files = hadoop_path(store.spark, path)
+    return int(files.getContentSummary(target).getLength())

@@ -1,0 +1,1 @@
+"""Back up a store, and remove damaged appends and files from its log."""

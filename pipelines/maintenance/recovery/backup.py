@@ -1,0 +1,303 @@
+"""Online, incremental backups. A backup is itself a store.
+
+Each table is pinned to one version. Its immutable data files, latest checkpoint and later commits are then copied. A table
+is pinned before the tables it refers to: progress, then derived tables and consumer offsets, then the commit log, then
+topics, settings and the ingestion journal. The backup is therefore crash-consistent, and every job can resume from it. A
+local store is pinned under its lock, which gives a single point in time.
+
+Data files are copied before the Delta logs that refer to them. The log of `store_settings` comes last, so an incomplete
+backup cannot be opened as a store.
+"""
+
+import json
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict, dataclass
+from typing import Any
+from urllib.parse import unquote
+
+from commitlake.pipelines.engine.spark_internals.delta_log import has_commit
+from commitlake.pipelines.engine.spark_internals.files import copy_file, hadoop_path, length_of, read_text
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.lock import under_lock
+from commitlake.pipelines.storage.store.result import OperationResult
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.store import BACKUP_FILE, Store, absolute
+from commitlake.schemas import (
+    COMMITLOG,
+    CONSUMER_OFFSETS,
+    DERIVED,
+    IN_FLIGHT,
+    PROGRESS,
+    QUEUE_BOUNDS,
+    STORE_SETTINGS,
+    TABLES,
+    TABLES_BY_NAME,
+    Table,
+)
+
+# Tables that refer to commit log rows. Pinning them before the log ensures that the backup has those rows.
+REFER_TO_LOG = (PROGRESS, *DERIVED, CONSUMER_OFFSETS, IN_FLIGHT, QUEUE_BOUNDS)
+# Copying is I/O-bound, so this does not depend on the number of cores.
+COPY_THREADS = 8
+
+
+@dataclass(frozen=True)
+class BackupResult(OperationResult):
+    """The outcome of a backup.
+
+    Attributes:
+        tables: Tables in the backup.
+        files: Files copied by this run.
+        bytes: Bytes copied by this run.
+        already: Files that the destination already had.
+        append_seq: Last commit log append in the backup, or -1 if the log is empty.
+    """
+
+    tables: int
+    files: int
+    bytes: int
+    already: int
+    append_seq: int
+
+
+def backup(context: JobContext, to: str) -> BackupResult:
+    """Copy the store to a directory that can then be opened as a store.
+
+    Other jobs may write meanwhile. Running it again resumes an interrupted backup or updates a complete one.
+
+    Args:
+        to: Path or URI of an empty directory, or of an earlier backup of this store.
+
+    Raises:
+        BadInput: If the destination overlaps the store, holds other data, or has diverged from the store.
+        StoreError: If a file cannot be copied.
+    """
+    planned = Backup(context.store, str(to), context.now_ms)
+    with context.progress("copying", planned.size, "bytes") as advance:
+        copied = planned.copy(advance)
+    return BackupResult(len(planned.tables), copied.files, copied.bytes, copied.already, planned.append_seq)
+
+
+@dataclass(frozen=True)
+class BackupFile:
+    """A file to copy: its path relative to the store, and its size in bytes."""
+
+    name: str
+    size: int
+
+
+@dataclass(frozen=True)
+class PinnedVersion:
+    """One table's state in a backup: its Delta table `id`, its `version`, and that version's Delta txnId (`commit`)."""
+
+    id: str
+    version: int
+    commit: str
+
+
+@dataclass
+class CopyCounts:
+    """Files and bytes copied, and files that the destination already had."""
+
+    files: int = 0
+    bytes: int = 0
+    already: int = 0
+
+
+class Backup:
+    """A pinned snapshot of a store and the directory to copy it to.
+
+    Raises:
+        BadInput: If the directory holds anything other than an unmodified backup of this store.
+    """
+
+    def __init__(self, store: Store, to: str, now_ms: int) -> None:
+        self.store, self.to, self.now_ms = store, absolute(store.spark, to), now_ms
+        self._expect_no_overlap()
+        self.before = self._read_manifest()
+        self._snapshot = _pinned(store)
+        self._present = [table for table in TABLES if self._snapshot.version(table) >= 0]
+        self.tables = {table.name: _version_of(self._snapshot, table) for table in self._present}
+        self._expect_same_store()
+        self.data = [file for table in self._present for file in _data_files(self._snapshot, table)]
+
+    @property
+    def append_seq(self) -> int:
+        """The sequence number of the last commit log write in the backup, or -1 if the log is empty."""
+        return self._snapshot.number(COMMITLOG)
+
+    @property
+    def size(self) -> int:
+        """Total size of the data files in bytes."""
+        return sum(file.size for file in self.data)
+
+    def copy(self, advance: Callable[[int], None]) -> CopyCounts:
+        """Copy the files that the destination lacks. Calls `advance` with the size of each finished data file."""
+        copied = CopyCounts()
+        if self.before is None:
+            self._write_manifest("copying")
+        with ThreadPoolExecutor(COPY_THREADS) as pool:
+            self._copy_all(pool, self.data, copied, advance)
+            # The destination cannot be opened as a store until the last Delta log has been copied.
+            self._write_manifest("copying")
+            self.store.remove(f"{self.to}/{STORE_SETTINGS.name}/_delta_log")
+            for table in sorted(self._present, key=lambda table: table == STORE_SETTINGS):
+                self._copy_all(pool, list(self._log_files(table)), copied, lambda _: None)
+        self._write_manifest("complete")
+        return copied
+
+    def _copy_all(
+        self,
+        pool: ThreadPoolExecutor,
+        files: Sequence[BackupFile],
+        copied: CopyCounts,
+        advance: Callable[[int], None],
+    ) -> None:
+        for file, is_new in zip(files, pool.map(self.copy_one, files), strict=True):
+            copied.files += is_new
+            copied.bytes += file.size if is_new else 0
+            copied.already += not is_new
+            advance(file.size)
+
+    def copy_one(self, file: BackupFile) -> bool:
+        """Copy a file unless the destination has it at full size. Return whether it was copied."""
+        spark = self.store.spark
+        source, target = (f"{uri}/{file.name}" for uri in (self.store.uri, self.to))
+        try:
+            if length_of(spark, target) == file.size:
+                return False
+            copy_file(spark, source, target)
+            found = length_of(spark, target)
+        except Exception as failure:
+            raise StoreError(
+                f"{file.name} could not be copied to {self.to}: {failure}", code="BACKUP_COPY_FAILED"
+            ) from failure
+        if found != file.size:
+            raise StoreError(
+                f"{file.name} has {found} bytes in {self.to}, expected {file.size}. The backup is incomplete; run it again",
+                code="BACKUP_COPY_FAILED",
+            )
+        return True
+
+    def _log_files(self, table: Table) -> Iterator[BackupFile]:
+        """Yield the `_delta_log` files to copy for a table.
+
+        Older commits are included back to the previous backup's version. For the commit log, they also reach back to the
+        oldest version at which a reader listed in the `progress` table will resume.
+        """
+        versions = [self.tables[table.name].version]
+        if self.before is not None and table.name in self.before:
+            versions.append(self.before[table.name].version)
+        if table == COMMITLOG:
+            versions += [
+                row.log_version for row in self._snapshot.rows(PROGRESS) if row.log_version is not None
+            ]
+        for name, size in self._snapshot.log_files(table, min(versions)):
+            yield BackupFile(f"{table.name}/_delta_log/{name}", size)
+
+    def _expect_no_overlap(self) -> None:
+        source, target = self.store.uri, self.to
+        if f"{target}/".startswith(f"{source}/") or f"{source}/".startswith(f"{target}/"):
+            raise BadInput(
+                f"the backup destination {target} overlaps the store at {source}; choose a separate directory",
+                code="BACKUP_OVERLAPS_STORE",
+            )
+
+    def _read_manifest(self) -> dict[str, PinnedVersion] | None:
+        """Return the table versions of the previous backup, complete or not, or None without a readable manifest.
+
+        Raises:
+            BadInput: If the destination is neither empty nor a backup.
+        """
+        directory, files = hadoop_path(self.store.spark, self.to)
+        manifest, _ = hadoop_path(self.store.spark, f"{self.to}/{BACKUP_FILE}")
+        if files.exists(manifest):
+            try:
+                recorded = json.loads(read_text(self.store.spark, f"{self.to}/{BACKUP_FILE}") or "")
+            except ValueError:
+                return None  # partially written
+            return {name: PinnedVersion(**pinned) for name, pinned in recorded["tables"].items()}
+        if files.exists(directory) and not self._has_only_data_files():
+            raise BadInput(
+                f"{self.to} is not empty and holds no backup; choose an empty directory",
+                code="BACKUP_DESTINATION_NOT_EMPTY",
+            )
+        return None
+
+    def _has_only_data_files(self) -> bool:
+        """Return whether the destination is empty, or was seeded by another tool with data files but no Delta logs."""
+        directory, files = hadoop_path(self.store.spark, self.to)
+        names = [status.getPath().getName() for status in files.listStatus(directory)]
+        logs = (hadoop_path(self.store.spark, f"{self.to}/{name}/_delta_log")[0] for name in names)
+        are_known = all(name in TABLES_BY_NAME or name.startswith(("_", ".")) for name in names)
+        return are_known and not any(files.exists(log) for log in logs)
+
+    def _write_manifest(self, status: str) -> None:
+        path, files = hadoop_path(self.store.spark, f"{self.to}/{BACKUP_FILE}")
+        manifest: dict[str, Any] = {"status": status, "store": self.store.uri, "made_ms": self.now_ms}
+        manifest["tables"] = {name: asdict(pinned) for name, pinned in self.tables.items()}
+        stream = files.create(path, True)
+        stream.write(bytearray(json.dumps(manifest, indent=1).encode()))
+        stream.close()
+
+    def _expect_same_store(self) -> None:
+        """Raise BadInput unless the destination's existing backup is an unmodified, earlier state of this store."""
+        if self.before is None:
+            return
+        for name, before in self.before.items():
+            now = self.tables.get(name)
+            if now is None or now.id != before.id:
+                raise BadInput(
+                    f"{self.to} holds a backup of another store; choose an empty directory",
+                    code="BACKUP_OF_ANOTHER_STORE",
+                )
+        for table in self._present:
+            if self._has_diverged(table, self.before.get(table.name)):
+                raise BadInput(
+                    f"table {table.name} in {self.to} has diverged from the store: the backup was written to, or the "
+                    "store was restored to an earlier state. Back up to an empty directory",
+                    code="BACKUP_DIVERGED",
+                )
+
+    def _has_diverged(self, table: Table, before: PinnedVersion | None) -> bool:
+        target = f"{self.to}/{table.name}"
+        if before is None:
+            # Opening an older backup as a store may have created the table there, under a different id.
+            return has_commit(self.store.spark, target, 0)
+        return (
+            self.tables[table.name].version < before.version
+            or self._snapshot.commit_id(table, before.version) not in (before.commit, None)
+            or has_commit(self.store.spark, target, before.version + 1)
+        )
+
+
+def _pinned(store: Store) -> Snapshot:
+    """Choose the version of every table to back up, in an order that leaves no reference to missing rows."""
+    snapshot = store.snapshot()
+    in_order = (*REFER_TO_LOG, COMMITLOG, *TABLES)  # pinning a table again has no effect
+    under_lock(store.spark, store.uri, lambda: [snapshot.version(table) for table in in_order])
+    return snapshot
+
+
+def _version_of(snapshot: Snapshot, table: Table) -> PinnedVersion:
+    version = snapshot.version(table)
+    return PinnedVersion(snapshot.table_id(table), version, snapshot.commit_id(table, version) or "")
+
+
+def _data_files(snapshot: Snapshot, table: Table) -> Iterator[BackupFile]:
+    listed = snapshot.listed_files(table)
+    if listed is not None:
+        for each in listed:
+            yield BackupFile(f"{table.name}/{each.name}", each.size)
+        return
+    # Collects only a path and a size per file.
+    for row in snapshot.files(table).select("path", "size").collect():
+        name = unquote(row.path)
+        if name.startswith("/") or "://" in name:
+            raise StoreError(
+                f"{table.name} cannot be backed up because it refers to a file outside its directory: {name}",
+                code="EXTERNAL_DATA_FILE",
+            )
+        yield BackupFile(f"{table.name}/{name}", row["size"])

@@ -1,0 +1,118 @@
+"""Undo the last write to the commit log if its row count or offsets differ from what the writer declared.
+
+The rows are saved in `cut_rows`, then deleted in a commit with the next Delta txnVersion, so versions are never reused.
+`delta.appendOnly` is turned off only for such commits and for retention. An interrupted truncation can be repeated.
+"""
+
+from collections.abc import Callable
+from typing import TypeVar
+
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.engine.spark_internals.arrow import frame_of
+from commitlake.pipelines.storage.store.commit import CommitResult, commit
+from commitlake.pipelines.storage.store.lock import under_lock
+from commitlake.pipelines.storage.store.plan import Plan, PlannedContents
+from commitlake.pipelines.storage.store.planned import AppendMismatch, damage_of
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.sql_text import delta_table
+from commitlake.pipelines.storage.store.store import Store
+from commitlake.schemas import COMMITLOG, CUT_ROWS, CUTS
+
+APPEND_ONLY = "delta.appendOnly"
+
+T = TypeVar("T")
+
+
+def cut_damaged_append(store: Store) -> AppendMismatch | None:
+    """Undo the log's last append if its rows differ from what its writer intended. Return the mismatch, if any."""
+    damage = damage_of(store.snapshot())
+    if damage is None:
+        return None
+    commit(store, plan_save_cut_rows)
+    take_out(store, plan_cut)
+    return damage
+
+
+def take_out(store: Store, planner: Callable[[Snapshot], Plan]) -> CommitResult:
+    """Commit a plan that removes rows from the otherwise append-only log."""
+    return with_deletes_allowed(store, lambda: commit(store, planner))
+
+
+def with_deletes_allowed(store: Store, delete: Callable[[], T]) -> T:
+    """Run `delete`, which deletes commit log rows, with the store locked and `delta.appendOnly` temporarily off."""
+
+    def opened() -> T:
+        set_append_only(store, False)
+        try:
+            return delete()
+        finally:
+            set_append_only(store, True)
+
+    return under_lock(store.spark, store.uri, opened)
+
+
+def plan_save_cut_rows(snapshot: Snapshot) -> Plan:
+    """Compute the writes that save the rows of a faulty last append in `cut_rows` before they are deleted. Idempotent."""
+    damage = damage_of(snapshot)
+    if damage is None:
+        return Plan()
+    rows = snapshot.read(COMMITLOG).where(F.col("append_seq") == damage.append_seq)
+    offset = damage.planned.first_offset if damage.found.least is None else damage.found.least
+    return plan_record_cut(snapshot, rows, offset, PlannedContents(damage.found.rows))
+
+
+def plan_record_cut(
+    snapshot: Snapshot, rows: DataFrame, offset: int | None, planned: PlannedContents | None = None
+) -> Plan:
+    """Plan the preparation of a log truncation: save the affected rows in `cut_rows`, then record `offset` in `cuts`.
+
+    If `planned` is given, the commit verifies the number of saved rows against it.
+    """
+    cut_seq = snapshot.number(COMMITLOG) + 1
+    numbers = ", ".join(str(number) for number in sorted({cut_seq, *_earlier_tries(snapshot, rows)}))
+    copied = rows.withColumn("cut_seq", F.lit(cut_seq).cast("long"))
+    cut = frame_of(snapshot.store.spark, [(cut_seq, offset)], CUTS.columns)
+    return Plan(
+        (
+            snapshot.replace(CUT_ROWS, copied, where=f"cut_seq IN ({numbers})", planned=planned),
+            snapshot.replace(CUTS, cut, where=f"append_seq IN ({numbers})"),
+        )
+    )
+
+
+def _earlier_tries(snapshot: Snapshot, rows: DataFrame) -> list[int]:
+    """Return the `cut_seq` ids under which interrupted truncations already saved some of `rows` in `cut_rows`.
+
+    A retried truncation gets a new id if another commit has reached the log since the previous attempt.
+    """
+    if snapshot.is_empty(CUT_ROWS):
+        return []
+    copies = snapshot.read(CUT_ROWS)
+    same = copies.join(rows, ["physical_offset", "append_seq"], "left_semi")
+    return [row.cut_seq for row in same.select("cut_seq").distinct().collect()]  # one row per attempt
+
+
+def plan_cut(snapshot: Snapshot) -> Plan:
+    """Compute the write that deletes the commit log's last append, if its rows are not those its writer declared."""
+    damage = damage_of(snapshot)
+    if damage is None:
+        return Plan()
+    nothing = snapshot.read(COMMITLOG).limit(0)
+    return Plan((snapshot.replace(COMMITLOG, nothing, where=f"append_seq = {damage.append_seq}"),))
+
+
+def is_append_only(snapshot: Snapshot) -> bool:
+    """Return whether `delta.appendOnly` is set on the log."""
+    return snapshot.table_property(COMMITLOG, APPEND_ONLY) == "true"
+
+
+def set_append_only(store: Store, on: bool) -> None:
+    """Turn `delta.appendOnly` on or off for the commit log. Idempotent."""
+    if is_append_only(store.snapshot()) != on:
+        store.expect_writable()
+        value = "true" if on else "false"
+        table = delta_table(store.path(COMMITLOG))
+        change = f"ALTER TABLE {table} SET TBLPROPERTIES ('{APPEND_ONLY}' = '{value}')"
+        under_lock(store.spark, store.uri, lambda: store.spark.sql(change))

@@ -1,0 +1,267 @@
+"""Advance the log start offset and delete the expired segments.
+
+1. Re-append the segments' pending messages.
+2. Commit the new log and queue start offsets to `queue_bounds`. From here on the segments count as expired.
+3. Drop their partitions from the log, without reading or writing data files. The commit takes a transaction version, so
+   concurrently planned appends conflict.
+4. Delete their rows from each derived table.
+
+An interrupted run leaves rows below the log start offset. Consumers skip them, and the next run deletes them.
+"""
+
+from collections.abc import Collection
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.maintenance.recovery.cut import is_append_only, set_append_only, take_out
+from commitlake.pipelines.maintenance.retention.losses import GroupLosses, describe_losses, group_losses
+from commitlake.pipelines.maintenance.retention.pending import count_pending, next_pending, plan_rolls
+from commitlake.pipelines.maintenance.retention.policy import HOUR_MS, ExpiryCandidates, expiring
+from commitlake.pipelines.storage.dispatch.entries import consume_queue_entries
+from commitlake.pipelines.storage.dispatch.layout import arranged
+from commitlake.pipelines.storage.dispatch.runs import file_groups, joined_runs
+from commitlake.pipelines.storage.log.copies import MAX_COPIES_PER_APPEND
+from commitlake.pipelines.storage.log.ingestions import checkpoint_writes
+from commitlake.pipelines.storage.store.commit_in_parts import commit_in_parts
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.floors import in_deleted_queue
+from commitlake.pipelines.storage.store.head import LogHead, Queue, bounds_write, read_head
+from commitlake.pipelines.storage.store.plan import Plan, PlannedContents
+from commitlake.pipelines.storage.store.planned import expect_whole
+from commitlake.pipelines.storage.store.progress import covered, followed_rows
+from commitlake.pipelines.storage.store.role import is_mirror, is_slave
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.times import format_time
+from commitlake.schemas import (
+    COMMITLOG,
+    CONSUME_QUEUE,
+    DERIVED,
+    PROGRESS,
+    QUEUE_BOUNDS,
+    Table,
+)
+from commitlake.schemas.failures import FAILURES
+
+# A partly expired sorted run above this size is rewritten only once MIN_EXPIRED_SHARE of it has expired. Otherwise one that
+# spans many days would be rewritten daily. Readers skip the expired rows in the meantime.
+LARGE_RUN_ROWS = 32_000_000
+MIN_EXPIRED_SHARE = 0.25
+# A failure is recorded at about the store time of its retry or dead letter. This margin covers clock differences.
+FAILURE_MARGIN_MS = 24 * HOUR_MS
+
+
+@dataclass(frozen=True)
+class ExpiryOutcome:
+    """The counts of a retention run: segments deleted, pending messages re-appended, and messages each group lost."""
+
+    segments: int
+    rolled: int
+    losses: GroupLosses
+
+
+def expire(context: JobContext, retention_hours: int | None) -> ExpiryOutcome:
+    """Delete segments older than `retention_hours`, and complete any interrupted deletion.
+
+    If `retention_hours` is None, only the latter is done.
+    """
+    store, rolled = context.store, 0
+    if retention_hours is not None:
+        parts = commit_in_parts(
+            context.commit,
+            lambda snapshot, _: plan_expiry(snapshot, context.now_ms, retention_hours, context.run_id),
+            ("rolled",),
+        )
+        rolled = parts["rolled"]
+        if parts["kept_by"] is not None:
+            context.info(parts["kept_by"])
+    snapshot = store.snapshot()
+    segments, expired = 0, expired_segments(snapshot)
+    losses = _report_losses(context, snapshot, expired, dry_run=False)
+    if expired:
+        segments = take_out(store, plan_delete_segments).result["segments"]
+        context.wrote = True
+        context.commit(_plan_expire_failures)
+    elif not is_append_only(snapshot):
+        set_append_only(store, True)  # an interrupted run left it disabled
+    for table in DERIVED:
+        context.commit(partial(plan_delete_derived, table=table))
+    return ExpiryOutcome(segments, rolled, losses)
+
+
+def would_expire(context: JobContext, retention_hours: int | None) -> ExpiryOutcome:
+    """Report what retention would delete and re-append, counting at most MAX_COPIES_PER_APPEND scheduled messages."""
+    snapshot = context.store.snapshot()
+    found = None if retention_hours is None else _expiring(snapshot, context.now_ms, retention_hours)
+    segments, rolled = set(expired_segments(snapshot)), 0
+    if found is not None and found.segments:
+        segments |= {segment.start for segment in found.segments}
+        rolled = count_pending(snapshot, found.log_start, MAX_COPIES_PER_APPEND)
+    if found is not None and found.kept_by is not None:
+        context.info(found.kept_by)
+    if segments:
+        context.info(_describe_deletion(snapshot, max(segments)))
+    return ExpiryOutcome(len(segments), rolled, _report_losses(context, snapshot, segments, dry_run=True))
+
+
+def _describe_deletion(snapshot: Snapshot, last_segment: int) -> str:
+    """State how many messages the segments up to `last_segment` hold, and when they were stored."""
+    rows = snapshot.read(COMMITLOG).where(F.col("segment") <= last_segment)
+    ((count, first_ms, last_ms),) = rows.agg(
+        F.count("*"), F.min("store_timestamp"), F.max("store_timestamp")
+    ).collect()
+    period = f", stored from {format_time(first_ms)} to {format_time(last_ms)}" if count else ""
+    return f"retention would delete {plural(count, 'message')}{period}"
+
+
+def _report_losses(
+    context: JobContext, snapshot: Snapshot, segments: Collection[int], dry_run: bool
+) -> GroupLosses:
+    """Count and warn about the unread messages, retries and dead letters that each group loses with `segments`.
+
+    Call it before deleting the rows, so that a crash cannot suppress the warning.
+    """
+    losses = group_losses(snapshot, max(segments)) if segments else {}
+    for warning in describe_losses(losses, dry_run):
+        context.warn(warning)
+    return losses
+
+
+def _plan_expire_failures(snapshot: Snapshot) -> Plan:
+    """Plan deleting recorded consumer errors once retention has deleted both the message and its retry or dead letter."""
+    if snapshot.is_empty(FAILURES) or is_slave(snapshot):  # a slave receives its master's deletions
+        return Plan()
+    log_start = _log_start(snapshot)
+    first_segment = snapshot.read(COMMITLOG).where(F.col("segment") == log_start)
+    oldest_ms = first_segment.agg(F.min("store_timestamp")).collect()[0][0] or 0
+    is_expired = f"source_offset < {log_start} AND failed_ms < {oldest_ms - FAILURE_MARGIN_MS}"
+    failures = snapshot.read(FAILURES)
+    if failures.where(is_expired).isEmpty():
+        return Plan()
+    return Plan((snapshot.replace(FAILURES, failures.limit(0), is_expired),))
+
+
+def plan_expiry(snapshot: Snapshot, now_ms: int, retention_hours: int, run_id: str) -> Plan:
+    """Plan the next retention step: move undelivered messages out of the old segments, or else expire the segments.
+
+    Scheduled messages and open transactions are re-appended in batches. Then the log start offset advances.
+
+    The result has `rolled` (messages re-appended), `more` (whether to plan again) and `kept_by` (see ExpiryCandidates).
+    """
+    found = _expiring(snapshot, now_ms, retention_hours)
+    result: dict[str, Any] = {"rolled": 0, "more": False, "kept_by": found.kept_by}
+    head = read_head(snapshot)
+    if not found.segments or found.log_start <= head.min_offset:
+        return Plan((), result)
+    pending = next_pending(snapshot, found.log_start, MAX_COPIES_PER_APPEND)
+    if pending.num_rows:
+        # The log start never advances while a pending message remains below it.
+        rolls = plan_rolls(snapshot, pending, now_ms, run_id)
+        return Plan(rolls.writes, {**result, "rolled": sum(rolls.rows_by_purpose.values()), "more": True})
+    later = replace(
+        head, min_offset=found.log_start, min_queue_offsets=_queue_starts(snapshot, head, found.log_start)
+    )
+    # Unlike the cache update after an append, this write must be retried after a conflict.
+    return Plan(
+        (*checkpoint_writes(snapshot), replace(bounds_write(snapshot, later), may_lose=False)), result
+    )
+
+
+def _expiring(snapshot: Snapshot, now_ms: int, retention_hours: int) -> ExpiryCandidates:
+    # Pin these before the log, so that they are never ahead of it.
+    for table in (PROGRESS, *DERIVED, QUEUE_BOUNDS):
+        snapshot.version(table)
+    found = expiring(snapshot, now_ms, retention_hours)
+    if not (is_slave(snapshot) or is_mirror(snapshot)) or not found.segments:
+        return found
+    # Slaves and mirrors cannot append, so they wait until their source has settled the pending messages.
+    for segment in found.segments:
+        following = segment.start + snapshot.store.settings.segment_bytes
+        if next_pending(snapshot, following, 1).num_rows:
+            kept = tuple(each for each in found.segments if each.start < segment.start)
+            reason = f"segment {segment.start} is retained: a replica or mirror cannot re-append its pending messages"
+            return ExpiryCandidates(kept, segment.start, reason)
+    return found
+
+
+def _queue_starts(snapshot: Snapshot, head: LogHead, log_start: int) -> dict[Queue, int]:
+    """Return each queue's first remaining offset once the log starts at `log_start` (docs/rocketmq/store.md 4.3).
+
+    A queue that becomes empty starts at its end offset, so offsets are never reused.
+    """
+    followed = covered(snapshot, CONSUME_QUEUE)
+    entries = followed_rows(snapshot, CONSUME_QUEUE)
+    if followed < snapshot.number(COMMITLOG):
+        later = snapshot.read_after(COMMITLOG, followed).where(~in_deleted_queue(snapshot))
+        entries = entries.unionByName(consume_queue_entries(later, ()))
+    left = entries.where(F.col("segment") >= log_start).groupBy("topic", "queue_id")
+    # One row per queue.
+    first = {
+        (row.topic, row.queue_id): row["first"]
+        for row in left.agg(F.min("queue_offset").alias("first")).collect()
+    }
+    return {
+        queue: max(head.min_queue_offsets.get(queue, 0), min(first.get(queue, following), following))
+        for queue, following in head.next_queue_offsets.items()
+    }
+
+
+def expired_segments(snapshot: Snapshot) -> list[int]:
+    """Return the segments below the log start offset whose rows have not been deleted yet."""
+    log_start = _log_start(snapshot)
+    if not log_start:
+        return []
+    segment = F.col("partitionValues")["segment"].cast("long")
+    before = snapshot.files(COMMITLOG).where(segment < log_start).select(segment.alias("segment")).distinct()
+    return sorted(row.segment for row in before.collect())  # one row per segment
+
+
+def _log_start(snapshot: Snapshot) -> int:
+    """Return the first offset of the segment that contains the log start offset."""
+    start = read_head(snapshot).min_offset
+    return start - start % snapshot.store.settings.segment_bytes
+
+
+def plan_delete_segments(snapshot: Snapshot) -> Plan:
+    """Plan dropping the partitions of expired segments from the log."""
+    segments = expired_segments(snapshot)
+    if not segments:
+        return Plan(result={"segments": 0})
+    expect_whole(snapshot)  # only the last commit is verified, so this one would hide a damaged append
+    nothing = snapshot.read(COMMITLOG).limit(0)
+    write = snapshot.replace(COMMITLOG, nothing, where=f"segment < {_log_start(snapshot)}")
+    return Plan((write,), {"segments": len(segments)})
+
+
+def plan_delete_derived(snapshot: Snapshot, table: Table) -> Plan:
+    """Plan deleting the rows of expired segments from a derived table.
+
+    Its files form sorted sets in log order, so at most one set is partly expired. That set's other rows are rewritten.
+    """
+    snapshot.version(table)  # pinned before the log, so that it is never ahead of it
+    followed, log_start = covered(snapshot, table), _log_start(snapshot)
+    parts = [part for part in file_groups(snapshot, table) if part.run.last_append <= followed]
+    last_append, left = -1, None
+    for run in joined_runs([part.run for part in parts]):
+        mine = [part for part in parts if run.first_append <= part.run.first_append <= run.last_append]
+        if all(part.first_segment >= log_start for part in mine):
+            break
+        if any(part.last_segment >= log_start for part in mine):
+            in_run = F.col("append_seq").between(run.first_append, run.last_append)
+            rows = snapshot.read(table).where(in_run & (F.col("segment") >= log_start))
+            count = rows.count()
+            if run.rows > LARGE_RUN_ROWS and run.rows - count < run.rows * MIN_EXPIRED_SHARE:
+                break
+            left = (rows, count)
+        last_append = run.last_append
+    if last_append < 0:
+        return Plan()
+    rows, count = left or (snapshot.read(table).limit(0), 0)
+    sorted_again = arranged(table, rows, count) if count else rows.limit(0)
+    write = snapshot.replace(
+        table, sorted_again, f"append_seq <= {last_append}", planned=PlannedContents(count)
+    )
+    return Plan((write,))

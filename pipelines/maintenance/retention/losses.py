@@ -1,0 +1,70 @@
+"""Count the unread messages, retries and dead letters that each consumer group loses to retention."""
+
+from collections.abc import Iterator, Mapping
+
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
+from commitlake.pipelines.storage.rocketmq.names import RESERVED_GROUP_PREFIX, RETRY_PREFIX
+from commitlake.pipelines.storage.rocketmq.queue_slots import next_in_queue
+from commitlake.pipelines.storage.store.floors import in_deleted_queue
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.views.read import read_view
+from commitlake.schemas import COMMITLOG
+
+NOUNS = {
+    "unread": ("unread message", "unread messages"),
+    "retries": ("unread retry", "unread retries"),
+    "dead_letters": ("dead letter", "dead letters"),
+}
+
+# Group name -> key of NOUNS -> number of messages.
+GroupLosses = Mapping[str, Mapping[str, int]]
+
+
+def group_losses(snapshot: Snapshot, last_segment: int) -> GroupLosses:
+    """Count each group's unread messages, retries and dead letters in the segments up to and including `last_segment`.
+
+    Unread messages are counted like consumer lag, before any subscription filter. Redriven dead letters do not count.
+    """
+    expires = F.col("segment") <= last_segment
+    queues = (
+        snapshot.read(COMMITLOG)
+        .where(expires & has_queue_entry() & ~in_deleted_queue(snapshot))
+        .groupBy("topic", "queue_id")
+        .agg(F.min("queue_offset").alias("start"), F.max(next_in_queue()).alias("end"))
+    )
+    unread = (
+        read_view(snapshot, "consumer_progress")
+        # System groups hold a broker's bookkeeping positions, not unread messages.
+        .where(~F.col("group").startswith(RESERVED_GROUP_PREFIX))
+        .join(queues, ["topic", "queue_id"])
+        .select(
+            "group",
+            F.when(F.col("topic").startswith(RETRY_PREFIX), "retries").otherwise("unread").alias("kind"),
+            (F.col("end") - F.greatest("start", "next_offset")).alias("messages"),
+        )
+    )
+    dead_letters = (
+        read_view(snapshot, "dead_letters")
+        .where(expires & ~F.col("redriven"))
+        .select("group", F.lit("dead_letters").alias("kind"), F.lit(1).alias("messages"))
+    )
+    totals = unread.unionByName(dead_letters).where("messages > 0").groupBy("group", "kind").sum("messages")
+    losses: dict[str, dict[str, int]] = {}
+    for group, kind, messages in sorted(totals.collect()):  # at most three rows per group
+        losses.setdefault(group, dict.fromkeys(NOUNS, 0))[kind] = messages
+    return losses
+
+
+def describe_losses(losses: GroupLosses, dry_run: bool) -> Iterator[str]:
+    """Yield one warning per consumer group that loses messages to retention.
+
+    >>> list(describe_losses({"g": {"unread": 0, "retries": 2, "dead_letters": 1}}, dry_run=True))
+    ['retention would delete 2 unread retries, 1 dead letter of group g']
+    """
+    verb = "would delete" if dry_run else "deletes"
+    for group, counts in losses.items():
+        lost = ", ".join(plural(count, *NOUNS[kind]) for kind, count in counts.items() if count)
+        yield f"retention {verb} {lost} of group {group}"

@@ -1,0 +1,177 @@
+"""Re-append the pending scheduled and half messages of segments that are about to be deleted.
+
+This is called rolling: the new record keeps the due time and supersedes the original. A broker does the same for timers
+beyond the range of its timer wheel (docs/rocketmq/delay-retry-transaction.md 2.5).
+"""
+
+from collections.abc import Sequence
+from functools import partial
+
+import pyarrow as pa
+from pyspark.sql import Column, DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.messaging.delay.deliver import (
+    FOLLOWER,
+    WAITING_KINDS,
+    delivery_columns,
+    is_too_far,
+    log_time_ms,
+    with_settled_flag,
+)
+from commitlake.pipelines.messaging.delay.imported import roll_times
+from commitlake.pipelines.messaging.transaction.halves import ROLL, halves, has_imports, settled_before_import
+from commitlake.pipelines.storage.log.claims import (
+    SETTLE,
+    Span,
+    in_spans,
+    spans_of,
+    spans_of_offsets,
+    unclaimed,
+)
+from commitlake.pipelines.storage.log.copies import CopyPlan, copies_of, plan_copies
+from commitlake.pipelines.storage.log.park import parked_rows
+from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC
+from commitlake.pipelines.storage.rocketmq.properties import LONGEST, without
+from commitlake.pipelines.storage.rocketmq.record import property_pair
+from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.progress import seen_by
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG
+
+# Maximum number of scheduled messages evaluated per batch.
+BATCH_ROWS = 1_000_000
+
+
+def next_pending(snapshot: Snapshot, log_start: int, limit: int) -> pa.Table:
+    """Find up to `limit` undelivered scheduled messages or open transactions that retention is about to delete.
+
+    Returns their log offsets (`source_offset`), all below `log_start`, and the `order` in which to re-append them.
+    """
+    waiting = _next_waiting(snapshot, log_start, limit)
+    if waiting.num_rows:
+        return waiting
+    open_halves = _open_halves(snapshot, log_start)
+    return open_halves.withColumn("order", F.col("source_offset")).orderBy("order").limit(limit).toArrow()
+
+
+def count_pending(snapshot: Snapshot, log_start: int, limit: int) -> int:
+    """Count the undelivered scheduled messages (up to `limit`) and open transactions below offset `log_start`."""
+    return _next_waiting(snapshot, log_start, limit).num_rows + _open_halves(snapshot, log_start).count()
+
+
+def _next_waiting(snapshot: Snapshot, log_start: int, limit: int) -> pa.Table:
+    """Return the next batch of undelivered scheduled messages below offset `log_start`, earliest due time first."""
+    waits = F.col("kind").isin(*WAITING_KINDS)
+    waiting = (
+        parked_rows(snapshot, _expires(snapshot, log_start))
+        .where(waits)
+        .select(*delivery_columns(), "append_seq")
+    )
+    candidates = unclaimed(snapshot, waiting, [(0, log_start - 1)])
+    due, offset = F.col("due_ms"), F.col("source_offset")
+    after = F.lit(True)
+    while True:
+        batch = (
+            candidates.where(after).orderBy("due_ms", "source_offset").limit(min(BATCH_ROWS, limit)).toArrow()
+        )
+        if not batch.num_rows:
+            return batch
+        # The batch holds only some rows of its timer slots, so cancellations must be looked up outside it too.
+        left = with_settled_flag(snapshot, batch, is_whole=False)
+        pending = left.where(~F.col("is_settled")).select("source_offset", F.col("due_ms").alias("order"))
+        needed = pending.unionByName(_cancels_needed(snapshot, left, log_start))
+        spans = spans_of_offsets(batch.column("source_offset").to_numpy())
+        found = _in_log(snapshot, needed, spans).toArrow()
+        if found.num_rows:
+            return found
+        last = batch.slice(batch.num_rows - 1).to_pylist()[0]
+        is_later = (due == last["due_ms"]) & (offset > last["source_offset"])
+        after = (due > last["due_ms"]) | is_later
+
+
+def _cancels_needed(snapshot: Snapshot, rows: DataFrame, log_start: int) -> DataFrame:
+    """Select the timer cancellation records that must survive retention, so that cancelled messages stay cancelled.
+
+    One is needed if `deliver` has not processed it yet, or if the message that it cancels remains in the log.
+    """
+    seen = seen_by(snapshot, FOLLOWER)
+    cancels = rows.where(F.col("cancels").isNotNull())
+    is_to_come = (F.col("due_ms") > seen.clock_ms) | (F.col("append_seq") > seen.append_seq)
+    staying = (
+        parked_rows(snapshot, (F.col("kind") == "timer") & (F.col("segment") >= log_start))
+        .select(*delivery_columns())
+        .where(F.col("named").isNotNull())
+        .select("due_ms", F.col("named").alias("cancels"), F.lit(True).alias("is_named"))
+        .distinct()
+    )
+    marked = cancels.join(staying, ["due_ms", "cancels"], "left")
+    is_needed = is_to_come | F.coalesce("is_named", F.lit(False))
+    return marked.where(is_needed).select("source_offset", F.col("due_ms").alias("order"))
+
+
+def _open_halves(snapshot: Snapshot, log_start: int) -> DataFrame:
+    """Return the `source_offset` of the latest record of each open transaction before `log_start`."""
+    rows = halves(snapshot, _expires(snapshot, log_start)).select(
+        "segment", F.col("physical_offset").alias("source_offset"), F.lit(SETTLE).alias("claim")
+    )
+    left = unclaimed(snapshot, rows, [(0, log_start - 1)])
+    if has_imports(snapshot):
+        log = snapshot.read(COMMITLOG).where(in_spans("physical_offset", spans_of(rows)))
+        placed = log.select(F.col("physical_offset").alias("source_offset"), "queue_offset", "append_id")
+        ended = settled_before_import(snapshot, left.join(placed, "source_offset"))
+        left = left.join(ended, "source_offset", "left_anti")
+    return _in_log(snapshot, left.select("source_offset"), [(read_head(snapshot).min_offset, log_start - 1)])
+
+
+def _expires(snapshot: Snapshot, log_start: int) -> Column:
+    """Match the scheduled and half messages in the log segments that this retention run deletes.
+
+    Segments that expired earlier are excluded. Their messages can stay listed in the `parked` table after the records
+    of their delivery are deleted, and would then look undelivered.
+    """
+    start = read_head(snapshot).min_offset
+    return F.col("segment").between(start - start % snapshot.store.settings.segment_bytes, log_start - 1)
+
+
+def _in_log(snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span]) -> DataFrame:
+    """Drop candidates whose message is no longer in the commit log. Only the offset ranges in `spans` are searched.
+
+    A derived table that is ahead of the log lists records that cannot be re-appended. A batch of only such rows would
+    stop the re-appending early, and retention would delete the remaining pending messages.
+    """
+    log = snapshot.read(COMMITLOG).where(in_spans("physical_offset", spans))
+    return rows.join(
+        log.select(F.col("physical_offset").alias("source_offset")), "source_offset", "left_semi"
+    )
+
+
+def plan_rolls(snapshot: Snapshot, pending: pa.Table, now_ms: int, run_id: str) -> CopyPlan:
+    """Plan copying undelivered messages to the end of the log, in due-time order, so that they survive retention."""
+    log_ms = log_time_ms(snapshot, now_ms)
+    copies = partial(rolled_copies, log_ms=log_ms, is_far=is_too_far(snapshot, log_ms))
+    return plan_copies(snapshot, pending, copies, now_ms, run_id)
+
+
+def rolled_copies(rows: DataFrame, log_ms: int, is_far: Column) -> DataFrame:
+    """Build the copies of undelivered messages that are appended before retention deletes the originals.
+
+    Timers get TIMER_ROLL_TIMES incremented, as on a broker. Exported files do not link a copy to its original, so a later
+    import relies on that property to identify the latest record (docs/rocketmq/delay-retry-transaction.md 2.5).
+
+    Args:
+        rows: Log rows with an `order` column.
+        log_ms: The current time, from log_time_ms.
+        is_far: Marks imported rows with an implausibly distant due time (is_too_far). They are due immediately, and
+            because the new record no longer counts as imported, it gets `log_ms` as its due time.
+    """
+    rolled = rows.withColumns({"purpose": F.lit(ROLL), "claim": F.lit(SETTLE)})
+    due_ms = F.when(is_far, F.lit(log_ms)).otherwise(F.col("due_ms"))
+    properties = F.col("properties")
+    times = F.coalesce(F.try_add(roll_times(), F.lit(1)), roll_times())
+    again = F.concat(
+        without(properties, "TIMER_ROLL_TIMES"), property_pair("TIMER_ROLL_TIMES", times.cast("string"))
+    )
+    # Leave the properties unchanged if the counter would exceed their size limit.
+    of_timer = F.when((F.col("topic") == TIMER_TOPIC) & (F.octet_length(again) <= LONGEST), again)
+    return copies_of(rolled, {"due_ms": due_ms, "properties": of_timer.otherwise(properties)})

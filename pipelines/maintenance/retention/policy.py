@@ -1,0 +1,206 @@
+"""Select the segments that retention may delete (docs/rocketmq/store.md 7.6)."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from functools import reduce
+
+from pyspark.sql import Column, DataFrame, Row
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.storage.log.claims import claims_taken
+from commitlake.pipelines.storage.rocketmq.settings import Settings
+from commitlake.pipelines.storage.rocketmq.times import LAST_MS
+from commitlake.pipelines.storage.store.progress import covered, followed_rows
+from commitlake.pipelines.storage.store.replicas import read_slaves
+from commitlake.pipelines.storage.store.role import is_slave
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.times import time_zone
+from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, DERIVED
+
+HOUR_MS = 3_600_000
+
+
+@dataclass(frozen=True)
+class SegmentSummary:
+    """The position and age of one log segment.
+
+    Attributes:
+        start: Its first physical offset.
+        stored_ms: Store timestamp of its last record, the equivalent of a broker file's modification time.
+        last_append: The last append that wrote to it.
+    """
+
+    start: int
+    stored_ms: int
+    last_append: int
+
+
+@dataclass(frozen=True)
+class ExpiryCandidates:
+    """The segments that may be deleted, oldest first, and the resulting log start offset.
+
+    Attributes:
+        kept_by: The reason why the next segment is retained although it is old enough, if it is.
+    """
+
+    segments: tuple[SegmentSummary, ...]
+    log_start: int
+    kept_by: str | None = None
+
+
+def is_delete_hour(settings: Settings, now_ms: int) -> bool:
+    """Whether `now_ms` falls in one of the `deleteWhen` hours, in the store's time zone.
+
+    >>> is_delete_hour(Settings.of({"deleteWhen": "04;16", "timeZone": "+02:00"}), 2 * 3_600_000 + 59)
+    True
+    >>> is_delete_hour(Settings.of({}), 2 * 3_600_000)
+    False
+    """
+    hour = datetime.fromtimestamp(now_ms / 1_000, time_zone(settings["timeZone"])).hour
+    return hour in {int(each) for each in settings["deleteWhen"].split(";")}
+
+
+def expiring(snapshot: Snapshot, now_ms: int, retention_hours: int) -> ExpiryCandidates:
+    """Select the segments that are at least `retention_hours` old, stopping at the first that must be retained.
+
+    A segment is retained if it is the active one, is not fully dispatched or replicated, or holds a message whose topic
+    has a longer retention (`topicReservedTime`).
+    """
+    *older, last = segments_of(snapshot) or [SegmentSummary(0, 0, 0)]
+    followed = min(covered(snapshot, table) for table in DERIVED)
+    acked = _acked(snapshot)
+    old = [each for each in older if each.stored_ms <= now_ms - retention_hours * HOUR_MS]
+    needed = _first_kept_for_a_topic(snapshot, now_ms, old) if old else None
+    unknown = _first_unreplicated_claim(snapshot, acked, old) if old and acked is not None else None
+    chosen: list[SegmentSummary] = []
+    for segment, following in zip(older, [*older, last][1:], strict=True):
+        if segment.stored_ms > now_ms - retention_hours * HOUR_MS:
+            break
+        kept_by = None
+        if segment.last_append > followed:
+            kept_by = "it is not fully dispatched; run `commitlake dispatch`"
+        elif acked is not None and following.start > acked and not is_slave(snapshot):
+            kept_by = (
+                f"a slave has replicated only up to byte {acked} (see the replicas table); if it is decommissioned, "
+                "unregister it with --forget-replica ID"
+            )
+        elif unknown is not None and unknown.source_offset < following.start:
+            kept_by = (
+                f"a slave has not replicated the record at byte {unknown.physical_offset}, which settles or re-sends the "
+                f"message at byte {unknown.source_offset} (see the replicas table). Run `commitlake replicate` for it, or "
+                "`maintain --forget-replica ID` on the master if it is decommissioned"
+            )
+        elif needed is not None and segment.start == needed[0]:
+            hours = snapshot.store.settings.topic_hours[needed[1]]
+            kept_by = f"topic {needed[1]} keeps its messages for {hours} hours (topicReservedTime)"
+        if kept_by is not None:
+            return ExpiryCandidates(
+                tuple(chosen), segment.start, f"segment {segment.start} is retained: {kept_by}"
+            )
+        chosen.append(segment)
+    stays = [*older, last][len(chosen)]
+    return ExpiryCandidates(tuple(chosen), stays.start)
+
+
+def _first_kept_for_a_topic(
+    snapshot: Snapshot, now_ms: int, segments: Sequence[SegmentSummary]
+) -> tuple[int, str] | None:
+    """Return the first of `segments` that `topicReservedTime` protects, and the responsible topic, or None.
+
+    Uses the consume queue, which is sorted by topic. Undispatched segments are retained anyway.
+    """
+    topics = snapshot.store.settings.topic_hours
+    if not topics:
+        return None
+    is_kept = [
+        (F.col("topic") == topic) & (F.col("store_timestamp") > now_ms - hours * HOUR_MS)
+        for topic, hours in topics.items()
+    ]
+    entries = followed_rows(snapshot, CONSUME_QUEUE).where(
+        F.col("topic").isin(*topics)
+        & F.col("segment").between(segments[0].start, segments[-1].start)
+        & reduce(Column.__or__, is_kept)
+    )
+    found = entries.agg(F.min(F.struct("segment", "topic")).alias("first")).collect()[0]["first"]
+    return None if found is None else (found["segment"], found["topic"])
+
+
+def _first_unreplicated_claim(
+    snapshot: Snapshot, acked: int, segments: Sequence[SegmentSummary]
+) -> Row | None:
+    """Find the first message in `segments` whose delivery, commit or retry record has not reached every replica.
+
+    A failover would truncate that record and make the message pending again, so it must be kept.
+
+    Args:
+        acked: The lowest offset acknowledged by any replica.
+
+    Returns:
+        The message's `source_offset` and the unreplicated record's `physical_offset`, or None.
+    """
+    end = segments[-1].start + snapshot.store.settings.segment_bytes
+    source, claiming = F.col("source_offset"), F.col("physical_offset")
+    unknown = claims_taken(snapshot).where(
+        (source >= segments[0].start) & (source < end) & (claiming >= acked)
+    )
+    first = unknown.agg(F.min(F.struct(source, claiming)).alias("first")).first()
+    return None if first is None else first["first"]
+
+
+def _acked(snapshot: Snapshot) -> int | None:
+    """Return the lowest offset acknowledged by a slave, or None if there is none.
+
+    A slave that registered but never acknowledged is ignored, because its first run may have failed permanently.
+    """
+    reported = (
+        each.acked_offset for each in read_slaves(snapshot).values() if each.acked_offset or each.in_sync
+    )
+    return min(reported, default=None)
+
+
+def segments_of(snapshot: Snapshot) -> list[SegmentSummary]:
+    """Summarize the log's non-empty segments, oldest first, from file statistics if possible."""
+    found = _by_statistics(snapshot).collect()
+    if any(row.is_unknown for row in found):
+        found = _by_rows(snapshot).collect()
+    return sorted(_segments(found), key=lambda segment: segment.start)
+
+
+def _segments(found: list) -> Iterator[SegmentSummary]:
+    for row in found:
+        yield SegmentSummary(row.segment, row.stored_ms, row.last_append)
+
+
+def _by_statistics(snapshot: Snapshot) -> DataFrame:
+    values = "numRecords long, maxValues struct<store_timestamp: long, append_seq: long>"
+    stats = F.from_json("stats", values)
+    files = snapshot.files(COMMITLOG).select(
+        F.col("partitionValues")["segment"].cast("long").alias("segment"),
+        stats["numRecords"].alias("records"),
+        stats["maxValues"]["store_timestamp"].alias("stored_ms"),
+        stats["maxValues"]["append_seq"].alias("last_append"),
+    )
+    is_known = F.col("stored_ms").between(0, LAST_MS) & F.col("last_append").isNotNull()
+    return (
+        files.where(F.coalesce(F.col("records") > 0, F.lit(True)))
+        .groupBy("segment")
+        .agg(
+            F.max("stored_ms").alias("stored_ms"),
+            F.max("last_append").alias("last_append"),
+            F.bool_or(~F.coalesce(is_known, F.lit(False))).alias("is_unknown"),
+        )
+    )
+
+
+def _by_rows(snapshot: Snapshot) -> DataFrame:
+    """Summarize segments by scanning rows, for files without statistics or with out-of-range imported timestamps."""
+    stored = F.col("store_timestamp")
+    return (
+        snapshot.read(COMMITLOG)
+        .groupBy("segment")
+        .agg(
+            F.coalesce(F.max(F.when(stored.between(0, LAST_MS), stored)), F.lit(0)).alias("stored_ms"),
+            F.max("append_seq").alias("last_append"),
+        )
+    )

@@ -1,0 +1,432 @@
+"""Report missing or corrupt files, rebuild them (`--repair`), or discard their rows (`--cut-damaged`).
+
+The commit log is handled first, because the other tables are rebuilt from it. A repair writes only content that it can
+verify, and moves the files that it replaces to `_damaged`.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from pyspark.sql import DataFrame, Window
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.engine.spark_internals.arrow import frame_of
+from commitlake.pipelines.engine.spark_internals.delta_files import (
+    DataFile,
+    TableFiles,
+    forget_logs,
+    take_out,
+)
+from commitlake.pipelines.engine.spark_internals.delta_log import DeltaSnapshot
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.formatting import moment
+from commitlake.pipelines.maintenance.recovery.cut_out import LostFiles, cut_out, cut_out_last_append
+from commitlake.pipelines.maintenance.recovery.damaged import (
+    NEEDED,
+    QUARANTINE_DIRECTORY,
+    REBUILT,
+    DamagedTable,
+    damaged_tables,
+)
+from commitlake.pipelines.maintenance.validate.caches import plan_bounds
+from commitlake.pipelines.maintenance.validate.expectations import VIOLATIONS_KEPT, Finding
+from commitlake.pipelines.maintenance.validate.invariant import Invariant
+from commitlake.pipelines.storage.provisioning.create import make_tables, recreate_tables
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.epochs import LOG_BEGINS
+from commitlake.pipelines.storage.store.holes import holes_of_log, lost_ends
+from commitlake.pipelines.storage.store.lock import under_lock
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.snapshot import ALL_GROUPS, Snapshot, app_id
+from commitlake.pipelines.storage.store.sql_text import quoted_name, text_literal
+from commitlake.pipelines.storage.store.store import Store
+from commitlake.schemas import (
+    COMMITLOG,
+    CONSUME_QUEUE,
+    CONSUMER_OFFSETS,
+    CUT_ROWS,
+    DERIVED,
+    PROGRESS,
+    QUEUE_BOUNDS,
+    REJECTED_MESSAGES,
+    TABLES,
+    Table,
+)
+from commitlake.schemas.queue_bounds import LOG_BOUNDS_QUEUE, LOG_TOPIC
+
+SUITE = "files"
+FILES = Invariant("files", "every file in a Delta log exists with its recorded size", "critical")
+WOULD_LOSE = Invariant("would_lose", "--cut-damaged would discard nothing", "info")
+LOST = Invariant("lost", "no part of the log is lost", "info")
+
+# Append-only tables with independent rows, from which a damaged file can simply be dropped.
+INDEPENDENT_ROW_TABLES = (CUT_ROWS, REJECTED_MESSAGES)
+# Maximum number of affected queues listed in a report.
+QUEUES_NAMED = 20
+
+
+def findings_of(damaged: Sequence[DamagedTable]) -> list[Finding]:
+    """Return a finding that lists the damaged files, or an empty list if there are none."""
+    violations = [violation for each in damaged for violation in each.violations()]
+    if not violations:
+        return []
+    return [Finding(SUITE, FILES, len(violations), len(violations), tuple(violations[:VIOLATIONS_KEPT]))]
+
+
+def holes_found(snapshot: Snapshot) -> list[Finding]:
+    """Report the log ranges that are known to be lost as a validation finding. The list is empty if there are none."""
+    holes = holes_of_log(snapshot)
+    if not holes:
+        return []
+    violations = [
+        f"bytes {row.from_offset} to {row.to_offset} of the log: {row.reason}; recorded on {moment(row.cut_ms)} UTC"
+        for row in holes[:VIOLATIONS_KEPT]
+    ]
+    return [Finding(SUITE, LOST, len(holes), len(holes), tuple(violations))]
+
+
+def repair_files(
+    context: JobContext, store: Store, damaged: Sequence[DamagedTable], dispatch: Callable[..., Any]
+) -> None:
+    """Rebuild damaged Delta log files, derived tables and caches. Other damage is left unchanged.
+
+    Args:
+        store: Used instead of `context.store`, which cannot be opened while `store_settings` is damaged.
+    """
+    store.expect_writable()
+    for each in damaged:
+        if each.log:
+            fix = _quarantine_table if each.table in (*DERIVED, PROGRESS) else _repair_log
+            under_lock(store.spark, store.uri, partial(fix, context, store, each))
+    forget_logs(store.spark)
+    gone = [each for each in damaged if each.table in (*DERIVED, PROGRESS) and (each.log or each.is_gone)]
+    damaged = damaged_tables(store)  # the repaired Delta logs may reveal damaged data files
+    bounds = _bounds_of(damaged)
+    others = [each for each in damaged if each.table not in (*DERIVED, PROGRESS, QUEUE_BOUNDS)]
+    if any(each.log or each.is_gone for each in others) or (bounds is not None and bounds.log):
+        return
+    if bounds is not None and _log_of(damaged) is not None and _last_intact_version(store, bounds) is None:
+        # Rebuilding the bounds needs a readable log, so it has to wait for --cut-damaged.
+        recreate_tables(store, [table for table in TABLES if table != QUEUE_BOUNDS])
+    else:
+        if bounds is not None:
+            _repair_bounds(context, bounds, all(each.table != CONSUMER_OFFSETS for each in damaged))
+        make_tables(store)
+    if any(each.table == PROGRESS and each.data for each in damaged):
+        store_rows = frame_of(store.spark, [], PROGRESS.columns)
+        context.commit(lambda snapshot: Plan((snapshot.replace(PROGRESS, store_rows),)))
+        context.info("progress: reset; jobs recover their position from the log")
+    is_derived = any(each.table in (*DERIVED, PROGRESS) for each in (*gone, *damaged))
+    if is_derived and _log_of(damaged) is None:
+        dispatch(rebuild=True)
+        context.info("consume_queue, message_index, parked, claims: rebuilt from the log")
+
+
+def cut_damaged_files(
+    context: JobContext, damaged: Sequence[DamagedTable], dispatch: Callable[..., Any], now_ms: int
+) -> None:
+    """Discard unrecoverable data: log records in damaged files, and the latest changes of other damaged tables."""
+    store, log = context.store, _log_of(damaged)
+    for each in _tables_with_losses(damaged):
+        context.info(_discard_damaged(store, each, is_dry_run=False))
+        context.wrote = True
+    if log is not None and log.data:
+        damage = cut_out_last_append(store, log)
+        if damage is not None:
+            context.info(f"{damage}. Its rows were moved to cut_rows; rerun the job that wrote them")
+        for line in _loss(store, log, damaged):
+            context.info(line)
+        if _bounds_of(damaged) is not None:
+            _begin_bounds(context, _lost_files(store, log, damaged))
+        cut_out(store, log, _queues_are_whole(damaged), now_ms)
+        context.wrote = True
+        dispatch(rebuild=True)
+        context.info("the rest of the log is unchanged, and the derived tables were rebuilt")
+
+
+def losses_found(store: Store, damaged: Sequence[DamagedTable]) -> list[Finding]:
+    """Return a finding that lists the data `--cut-damaged` would discard, without writing."""
+    losses = _losses(store, damaged)
+    return [Finding(SUITE, WOULD_LOSE, len(losses), len(losses), tuple(losses))] if losses else []
+
+
+def _losses(store: Store, damaged: Sequence[DamagedTable]) -> list[str]:
+    log = _log_of(damaged)
+    losses = _loss(store, log, damaged) if log is not None and log.data else []
+    return losses + [_discard_damaged(store, each, is_dry_run=True) for each in _tables_with_losses(damaged)]
+
+
+def _tables_with_losses(damaged: Sequence[DamagedTable]) -> list[DamagedTable]:
+    """Return the tables other than the commit log in which `--cut-damaged` discards data."""
+    of_state = [each for each in damaged if each.table not in (*REBUILT, COMMITLOG)]
+    return [each for each in of_state if each.data or (each.is_gone and each.table not in NEEDED)]
+
+
+def _log_of(damaged: Sequence[DamagedTable]) -> DamagedTable | None:
+    return next((each for each in damaged if each.table == COMMITLOG), None)
+
+
+def _bounds_of(damaged: Sequence[DamagedTable]) -> DamagedTable | None:
+    return next((each for each in damaged if each.table == QUEUE_BOUNDS), None)
+
+
+def _lost_files(store: Store, log: DamagedTable, damaged: Sequence[DamagedTable]) -> LostFiles:
+    return LostFiles(store.snapshot(), log.data, _queues_are_whole(damaged), _bounds_of(damaged) is None)
+
+
+def _queues_are_whole(damaged: Sequence[DamagedTable]) -> bool:
+    return not any(each.table in (CONSUME_QUEUE, PROGRESS) for each in damaged)
+
+
+def _loss(store: Store, log: DamagedTable, damaged: Sequence[DamagedTable]) -> list[str]:
+    lost = _lost_files(store, log, damaged)
+    rows = "an unknown number of" if lost.rows is None else f"{lost.rows}"
+    losses = [f"commitlog: {rows} messages are lost: {lost.reason}"]
+    losses += [f"commitlog: bytes {begin} to {end} will have no record" for begin, end in lost.ranges]
+    queues = lost.holes(0).where(F.col("topic") != "").orderBy("topic", "queue_id", "from_queue_offset")
+    named = queues.limit(QUEUES_NAMED + 1).collect()
+    losses += [
+        f"queue {row.topic}:{row.queue_id}: offsets {row.from_queue_offset} to {row.to_queue_offset - 1} will have "
+        "no message"
+        for row in named[:QUEUES_NAMED]
+    ]
+    return losses + ["… and further queues"] * (len(named) > QUEUES_NAMED)
+
+
+def _repair_log(context: JobContext, store: Store, damaged: DamagedTable) -> None:
+    """Reconstruct damaged Delta commit files and quarantine damaged checkpoints. Reports any that cannot be fixed."""
+    name = damaged.name
+    files = TableFiles(store.spark, store.path(damaged.table))
+    aside = store.path_of(f"{QUARANTINE_DIRECTORY}/{name}")
+    for each in damaged.log:
+        if each.version is None:
+            if not files.can_do_without_checkpoint():
+                context.info(
+                    f"{name}: the commits before {each.name} are missing too; restore the table from a backup"
+                )
+                continue
+            files.set_aside(each.name, aside)
+            context.info(f"{name}: quarantined {each.name}; the table is read from the earlier commits")
+            context.wrote = True
+            continue
+        actions = files.commit_from_checksums(each.version)
+        if actions is None and damaged.table == COMMITLOG:  # its appends only add files
+            actions = files.append_from_data_files(each.version, COMMITLOG.statistics)
+        if actions is None:
+            context.info(
+                f"{name}: {each.name} {each.wrong} and cannot be reconstructed; restore it from a backup"
+            )
+            continue
+        files.set_aside(each.name, aside)
+        # On a local disk, a leftover Hadoop checksum of the lost file would make the new file's rename fail.
+        store.remove(f"{files.path}/_delta_log/.{each.name}.crc")
+        files.write_commit(each.version, actions)
+        context.info(f"{name}: {each.name} was reconstructed from the table's other files")
+        context.wrote = True
+
+
+def _quarantine_table(context: JobContext, store: Store, damaged: DamagedTable) -> None:
+    """Quarantine a derived table with an unreadable Delta log, so that it can be recreated."""
+    store.move(damaged.name, f"{QUARANTINE_DIRECTORY}/{damaged.name}")
+    context.info(
+        f"{damaged.name}: its Delta log cannot be read; the table was moved to {QUARANTINE_DIRECTORY} and will be rebuilt"
+    )
+    context.wrote = True
+
+
+def _repair_bounds(context: JobContext, damaged: DamagedTable, offsets_are_whole: bool) -> None:
+    """Repair the damaged table of queue start and end offsets, by reverting it or else recomputing it from the log.
+
+    An earlier version suffices, because readers add the appends made since.
+
+    Args:
+        offsets_are_whole: Whether `consumer_offsets` is readable.
+    """
+    store = context.store
+    before = _last_intact_version(store, damaged)
+    if before is not None:
+        rows = before.read(store.spark).select(*QUEUE_BOUNDS.names)
+    elif offsets_are_whole:
+        rows = _bounds_from_consumer_offsets(store.snapshot(), store.snapshot().read(COMMITLOG))
+    else:
+        rows = frame_of(store.spark, [], QUEUE_BOUNDS.columns)
+    _expect_no_expiry_since(store.snapshot(), rows)
+    recreate_tables(store, [QUEUE_BOUNDS])  # in case the table was deleted
+    context.commit(
+        lambda snapshot: Plan((snapshot.replace(QUEUE_BOUNDS, _with_lost_ends(snapshot, rows).coalesce(1)),))
+    )
+    if before is None:
+        context.commit(lambda snapshot: plan_bounds(snapshot, store.settings))
+        context.info("queue_bounds: recomputed from the log")
+    else:
+        context.info("queue_bounds: restored from an earlier version; later appends are read from the log")
+
+
+def _begin_bounds(context: JobContext, lost: LostFiles) -> None:
+    """Start rebuilding `queue_bounds`, the table of queue offsets, when the commit log is damaged too.
+
+    This step restores the queues without readable records. The others are added when the damaged log files are discarded.
+    """
+    _expect_not_after(lost.head.min_offset, LOG_BEGINS)
+    rows = _bounds_from_consumer_offsets(lost.snapshot, lost.left)
+    recreate_tables(context.store, [QUEUE_BOUNDS])
+    context.commit(
+        lambda snapshot: Plan((snapshot.replace(QUEUE_BOUNDS, _with_lost_ends(snapshot, rows).coalesce(1)),))
+    )
+    context.info("queue_bounds: recomputed from the log and the metadata of its lost records")
+
+
+def _bounds_from_consumer_offsets(snapshot: Snapshot, log: DataFrame) -> DataFrame:
+    """Recover the end offsets of empty queues from consumer offsets, so that consumed offsets are not assigned again.
+
+    Args:
+        log: The readable rows of the commit log.
+    """
+    read = snapshot.read(CONSUMER_OFFSETS).where(F.col("next_offset") > 0)
+    read_to = read.groupBy("topic", "queue_id").agg(F.max("next_offset").alias("end"))
+    of_log = log.select("topic", "queue_id").distinct()
+    return read_to.join(of_log, ["topic", "queue_id"], "left_anti").select(
+        "topic",
+        "queue_id",
+        F.col("end").alias("min_offset"),
+        F.col("end").alias("next_offset"),
+        F.lit(-1).cast("long").alias("append_seq"),
+    )
+
+
+def _with_lost_ends(snapshot: Snapshot, bounds: DataFrame) -> DataFrame:
+    """Raise the log and queue end offsets past all lost records, so that their offsets are not assigned again."""
+    if not holes_of_log(snapshot):
+        return bounds
+    as_of = F.max("append_seq").over(Window.partitionBy())  # one row per queue
+    both = bounds.join(lost_ends(snapshot), ["topic", "queue_id"], "full")
+    return both.select(
+        "topic",
+        "queue_id",
+        F.coalesce("min_offset", "lost_end").alias("min_offset"),
+        F.greatest("next_offset", "lost_end").alias("next_offset"),
+        F.coalesce(as_of, F.lit(-1)).alias("append_seq"),
+    )
+
+
+def _expect_no_expiry_since(snapshot: Snapshot, bounds: DataFrame) -> None:
+    """Raise StoreError if an earlier version of the queue offsets is too old to restore.
+
+    If retention has deleted messages written after that version, their offsets would be assigned again.
+    """
+    ends = bounds.where((F.col("topic") == LOG_TOPIC) & (F.col("queue_id") == LOG_BOUNDS_QUEUE)).first()
+    first = snapshot.read(COMMITLOG).agg(F.min("physical_offset")).collect()[0][0]
+    # This includes an imported log that starts after byte 0, whose earlier messages expired on the broker.
+    begins = LOG_BEGINS if ends is None else ends.next_offset
+    _expect_not_after(first or 0, begins)
+
+
+def _expect_not_after(first: int, begins: int) -> None:
+    """Raise StoreError if queue offsets cannot be rebuilt because the log from byte `begins` to `first` has expired."""
+    if first > begins:
+        raise StoreError(
+            "queue_bounds cannot be rebuilt: messages newer than its last intact version have expired, so their queues' "
+            "end offsets are unknown. Restore the table from a backup",
+            code="BACKUP_REQUIRED",
+        )
+
+
+def _discard_damaged(store: Store, damaged: DamagedTable, is_dry_run: bool) -> str:
+    """Make a table readable by dropping damaged files, reverting it or recreating it. Returns a description of the loss."""
+    table, names = damaged.table, [file.name for file in damaged.data]
+    will = "will be" if is_dry_run else "were" if len(names) > 1 else "was"
+    if damaged.is_gone:
+        if not is_dry_run:
+            recreate_tables(store, [table])
+        return f"{table.name}: the table {will} recreated empty, and its contents are lost: {table.comment}"
+    if table.numbered_by == "nothing" or table in INDEPENDENT_ROW_TABLES:
+        if not is_dry_run:
+            application = None if table.numbered_by == "nothing" else app_id(table)
+            _take_out(store, table, names, application)
+        return f"{table.name}: {', '.join(names)} {will} removed; the table's other rows are kept"
+    before = _last_intact_version(store, damaged)
+    if before is None and table.numbered_by == "group":
+        groups = sorted({_group_of(file) for file in damaged.data})
+        if not is_dry_run:
+            for group in groups:
+                own = [file.name for file in damaged.data if _group_of(file) == group]
+                _take_out(store, table, own, app_id(table, group))
+        return (
+            f"{table.name}: {', '.join(names)} {will} removed; the rows of {', '.join(groups)} in it are lost"
+        )
+    if before is None:
+        raise StoreError(
+            f"{table.name}: {', '.join(names)} cannot be discarded, because no earlier version of the table is intact. "
+            "Restore it from a backup",
+            code="BACKUP_REQUIRED",
+        )
+    if not is_dry_run:
+        _restore(store, damaged, before)
+    restored = "will be restored" if is_dry_run else "was restored"
+    return (
+        f"{table.name}: the version of {moment(before.last_commit_written_ms)} UTC {restored} because of damage to "
+        f"{', '.join(names)}; later changes are lost"
+    )
+
+
+def _group_of(file: DataFile) -> str:
+    """Return the consumer group whose rows a data file holds, or ALL_GROUPS if the file is in no group's partition."""
+    return file.partition.get("group") or ALL_GROUPS
+
+
+def _take_out(store: Store, table: Table, names: Sequence[str], application: str | None) -> None:
+    def once() -> bool:
+        last = None if application is None else store.delta(table).newest().number(application)
+        numbered = None if application is None or last is None else (application, last + 1)
+        return take_out(store.spark, store.path(table), names, numbered, "damaged files taken out")
+
+    store.expect_writable()
+    if not under_lock(store.spark, store.uri, once):
+        raise StoreError(
+            f"another job committed to {table.name} concurrently; it is safe to retry", code="COMMIT_CONFLICT"
+        )
+
+
+def _restore(store: Store, damaged: DamagedTable, before: DeltaSnapshot) -> None:
+    table = damaged.table
+    rows = before.read(store.spark).select(*table.names)
+    if not table.partition_by:
+        commit(store, lambda snapshot: Plan((snapshot.replace(table, rows),)))
+        return
+    for file in damaged.data:  # a few at most, one per partition
+        matches = (
+            " AND ".join(
+                f"{quoted_name(name)} = {text_literal(str(value))}" for name, value in file.partition.items()
+            )
+            or "true"
+        )
+        key = _group_of(file) if table.numbered_by == "group" else ""
+        write = partial(_replaced, table=table, rows=rows.where(matches), where=matches, key=key)
+        commit(store, write)
+
+
+def _replaced(snapshot: Snapshot, table: Table, rows: DataFrame, where: str, key: str) -> Plan:
+    return Plan((snapshot.replace(table, rows.coalesce(1), where, key=key),))
+
+
+def _last_intact_version(store: Store, damaged: DamagedTable) -> DeltaSnapshot | None:
+    """Return the latest earlier version in which the damaged partitions are intact, or None."""
+    table = damaged.table
+    files = TableFiles(store.spark, store.path(table))
+    partitions = [file.partition for file in damaged.data]
+    for version in reversed(range(max(files.newest, 0))):
+        found = store.delta(table).at_version(version)
+        if found is None:
+            return None
+        exists = any(file.partition in partitions for file in found.all_files(store.spark))
+        if exists and not any(file.partition in partitions for file in files.damaged_data(found)):
+            return found
+    return None
+
+
+def damage_summary(damaged: Sequence[DamagedTable]) -> str:
+    """Return the failure summary for a store that still has damaged files."""
+    names = ", ".join(each.name for each in damaged)
+    return f"files of {names} are missing or damaged, so no other invariant was checked. See each file's suggested fix"

@@ -1,0 +1,119 @@
+"""Acquire, renew and release the queue locks of one consumer run."""
+
+import logging
+import threading
+import time
+from collections.abc import Collection, Mapping
+from functools import partial
+
+from commitlake.pipelines.engine.spark_internals.process import process_of
+from commitlake.pipelines.messaging.consume.offsets import Queue
+from commitlake.pipelines.messaging.consume.queue_locks import (
+    LOCK_MS,
+    RENEWED_AFTER_SECONDS,
+    QueueLock,
+    forget_renewals,
+    is_held,
+    plan_lock,
+    plan_unlock,
+    renew,
+)
+from commitlake.pipelines.storage.provisioning.create import make_table
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.times import format_time
+from commitlake.schemas import QUEUE_LOCKS
+
+log = logging.getLogger("commitlake")
+
+# The maximum number of skipped queues to report by name.
+QUEUES_LISTED = 20
+
+
+class HeldQueues:
+    """The queues that a run has locked, and the thread that renews the locks.
+
+    Attributes:
+        left: Queues locked by other runs, with their locks.
+    """
+
+    def __init__(self, context: JobContext, group: str) -> None:
+        self.context = context
+        self.group = group
+        self.left: Mapping[Queue, QueueLock] = {}
+        self._held: frozenset[Queue] = frozenset()
+        # Renewals need an advancing clock even if --now fixes the run's, so elapsed time is added to it.
+        self._began_ms, self._began = context.now_ms, time.monotonic()
+        self._ends_ms = 0
+        self._is_over = threading.Event()
+        self._renewing = threading.Thread(target=self._renew, name="queue locks", daemon=True)
+
+    def lock(self, queues: Collection[Queue]) -> None:
+        """Lock the queues that are free, and keep renewing the locks until `unlock` or `stop_renewing`."""
+        store = self.context.store
+        make_table(store, QUEUE_LOCKS)
+        process = process_of(self.context.spark)
+        mine = QueueLock(self.context.run_id, process, self._now_ms + LOCK_MS)
+        result = self.context.commit(
+            lambda snapshot: plan_lock(
+                snapshot, self.group, queues, mine, lambda lock: is_held(store, lock, self._now_ms)
+            )
+        ).result
+        self._held, self.left, self._ends_ms = frozenset(result["held"]), result["left"], mine.expires_ms
+        for (topic, queue_id), lock in sorted(self.left.items())[:QUEUES_LISTED]:
+            self.context.info(
+                f"Skipping queue {queue_id} of {topic}: run {lock.holder} of group {self.group} has locked it until "
+                f"{format_time(lock.expires_ms)} or later."
+            )
+        if len(self.left) > QUEUES_LISTED:
+            self.context.info(f"… and {len(self.left) - QUEUES_LISTED:,} more queues")
+        if self._held:
+            self._renewing.start()
+
+    def holds(self, queue: Queue) -> bool:
+        """Return whether this run locked the queue and has renewed the lock in time."""
+        return queue in self._held and self._now_ms < self._ends_ms
+
+    def unlock(self) -> None:
+        """Release all locks. A failure is only logged, because the locks expire anyway."""
+        if not self._held:
+            return
+        self.stop_renewing()
+        try:
+            commit(self.context.store, partial(plan_unlock, group=self.group, holder=self.context.run_id))
+            forget_renewals(self.context.store, self.context.run_id)
+        except Exception as failure:  # the offsets are committed, so the run has succeeded
+            log.warning(
+                "Could not release the queue locks of group %s; they will expire: %s",
+                self.group,
+                _first_line(failure),
+            )
+
+    def stop_renewing(self) -> None:
+        """Let the locks expire. Use this instead of `unlock` if Spark tasks may still be calling the listener."""
+        self._is_over.set()
+        if self._renewing.is_alive():
+            self._renewing.join()
+
+    @property
+    def _now_ms(self) -> int:
+        return self._began_ms + int((time.monotonic() - self._began) * 1_000)
+
+    def _renew(self) -> None:
+        while not self._is_over.wait(RENEWED_AFTER_SECONDS):
+            until_ms = self._now_ms + LOCK_MS
+            if self._now_ms >= self._ends_ms:
+                return  # the locks have expired, so another run may hold the queues
+            try:
+                renew(self.context.store, self.context.run_id, until_ms)
+                self._ends_ms = until_ms
+            except Exception as failure:
+                log.warning(
+                    "Could not renew the queue locks of group %s: %s",
+                    self.group,
+                    _first_line(failure),
+                )
+
+
+def _first_line(failure: Exception) -> str:
+    return str(failure).strip().partition("\n")[0]

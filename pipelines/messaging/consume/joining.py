@@ -1,0 +1,105 @@
+"""Resolve the group and subscriptions of a consumer run, and create them if they are new."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.messaging.consume.class_filtering import find_class_filter
+from commitlake.pipelines.messaging.consume.options import SubscriptionOptions
+from commitlake.pipelines.messaging.consume.subscriptions import (
+    CLASS,
+    TAG,
+    Subscription,
+    expect_subscription,
+    plan_subscribe,
+    read_subscriptions,
+)
+from commitlake.pipelines.messaging.retry.send_back import expect_retries_writable, group_config, plan_group
+from commitlake.pipelines.reading.filter.class_filters import ClassFilter
+from commitlake.pipelines.reading.query.queues import expect_topic
+from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig, read_groups
+from commitlake.pipelines.storage.metadata.permissions import expect_readable
+from commitlake.pipelines.storage.rocketmq.names import retry_topic
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.role import is_slave
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+
+
+@dataclass(frozen=True)
+class GroupMembership:
+    """The group and subscriptions of a run. Nothing is written until `commit`.
+
+    Attributes:
+        new_subscription: The subscription that the run's options define, if any.
+    """
+
+    group: SubscriptionGroupConfig
+    subscriptions: Sequence[Subscription]
+    new_subscription: Subscription | None
+    class_filters: Mapping[Subscription, ClassFilter]
+
+    def commit(self, context: JobContext) -> None:
+        """Store the group and subscription if they are new. Does nothing on a slave, whose metadata is the master's."""
+        if is_slave(context.store.snapshot()):
+            return
+        if self.group.group not in read_groups(context.store.snapshot()):
+            context.commit(lambda snapshot: plan_group(snapshot, self.group.group))
+        if (subscription := self.new_subscription) is not None:
+            context.commit(lambda snapshot: plan_subscribe(snapshot, subscription))
+
+
+def join(
+    snapshot: Snapshot, group: str, options: SubscriptionOptions, is_broadcasting: bool, now_ms: int
+) -> GroupMembership:
+    """Work out what a group will consume: the topic and filter in `options`, or else its stored subscriptions.
+
+    Raises:
+        BadInput: If the group cannot be created or may not consume in this mode, if the subscription is invalid, or if
+            permissions deny reading the topics or writing retries.
+    """
+    config = _enabled_group(snapshot, group, is_broadcasting)
+    subscriptions = [
+        each
+        for each in read_subscriptions(snapshot)
+        if each.group == group and options.topic in (None, each.topic)
+    ]
+    new = None
+    if options.topic is not None:
+        expect_topic(snapshot, options.topic)
+        if options.filter is not None or not subscriptions:
+            expression = "*" if options.filter is None else options.filter
+            new = Subscription(group, options.topic, (options.filter_type or TAG).upper(), expression, now_ms)
+            expect_subscription(new, snapshot.store.settings)
+            subscriptions = [new]
+    elif not subscriptions:
+        raise BadInput(
+            f"Group {group} has no subscription. Pass --topic, or run `subscribe` first.",
+            code="SUBSCRIPTION_NOT_FOUND",
+        )
+    topics = [each.topic for each in subscriptions]
+    if is_broadcasting:
+        expect_readable(snapshot, topics)
+    else:
+        expect_readable(snapshot, [*topics, retry_topic(group)])
+        expect_retries_writable(snapshot, config)
+    filters = {
+        each: find_class_filter(snapshot, group, each.topic, each.expression)
+        for each in subscriptions
+        if each.expression_type == CLASS
+    }
+    return GroupMembership(config, subscriptions, new, filters)
+
+
+def _enabled_group(snapshot: Snapshot, group: str, is_broadcasting: bool) -> SubscriptionGroupConfig:
+    config = group_config(snapshot, group)
+    if not config.consume_enable:
+        raise BadInput(
+            f"Consumption is disabled for group {group}. Enable it with `topics update-group {group} --consume-enable`.",
+            code="CONSUME_DISABLED",
+        )
+    if is_broadcasting and not config.consume_broadcast_enable:
+        raise BadInput(
+            f"Broadcasting is disabled for group {group}. Enable it with `topics update-group {group} --broadcast-enable`.",
+            code="BROADCAST_DISABLED",
+        )
+    return config

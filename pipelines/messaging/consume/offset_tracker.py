@@ -1,0 +1,163 @@
+"""Commit the progress of one client, to `consumer_offsets` or to its offsets file."""
+
+from collections.abc import Callable, Mapping, Sequence
+
+from commitlake.pipelines.messaging.consume import offset_files
+from commitlake.pipelines.messaging.consume.offsets import (
+    BlockingMessages,
+    Offset,
+    OffsetAdvance,
+    Queue,
+    has_started,
+    plan_commit,
+    plan_in_flight,
+    read_offsets,
+)
+from commitlake.pipelines.messaging.consume.options import From
+from commitlake.pipelines.messaging.consume.position import SUSPEND_MS, ClientQueues, ConsumerPosition
+from commitlake.pipelines.messaging.consume.start_offsets import queues_started_together, start_offset
+from commitlake.pipelines.messaging.consume.truncations import KnownTruncations
+from commitlake.pipelines.reading.query.queues import read_queues
+from commitlake.pipelines.storage.store.commit import CommitResult
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import CONSUMER_OFFSETS
+
+
+class OffsetTracker:
+    """Reads and commits a client's offsets. `client_id` is empty if the group's clients share one set of offsets."""
+
+    def __init__(
+        self, context: JobContext, client: ClientQueues, client_id: str, offsets_file: str | None
+    ) -> None:
+        self._context, self._client, self._client_id, self._file = context, client, client_id, offsets_file
+        self._group = client.selection.subscription.group
+        # The committed offsets as this run last saw them, or the start offset of a queue without one.
+        self._expected: dict[Queue, int] = {}
+        # Start offsets to include in the next commit: of new queues, and of those whose offset was out of range.
+        self._uncommitted: dict[Queue, OffsetAdvance] = {}
+        self._beyond_end: set[Queue] = set()
+        self._truncations: KnownTruncations | None = None
+
+    def locate(self, snapshot: Snapshot) -> ConsumerPosition:
+        """Return the start and end offset of each of the client's queues, without writing anything."""
+        return self._client.locate(snapshot, self._read(snapshot), self._context.now_ms)
+
+    def start(self, queues: Sequence[Queue]) -> ConsumerPosition:
+        """Prepare to consume: determine where each queue resumes, and warn about offsets that are out of range."""
+        options = self._client.start
+        if options.from_ != From.first:
+            self._commit_first_offsets(self._context.store.snapshot())
+        snapshot = self._context.store.snapshot()
+        if self._file is None:
+            snapshot.preload(CONSUMER_OFFSETS)
+        self._truncations = KnownTruncations.before(snapshot)
+        position = self.locate(snapshot)
+        for warning in self._client.warnings(position, queues):
+            self._context.warn(warning)
+        for queue in queues:
+            start = position.starts[queue]
+            committed = position.committed.get(queue, Offset(start))
+            self._expected[queue] = committed.next_offset
+            if start < committed.next_offset and not options.ignores_offsets:
+                self._beyond_end.add(queue)
+            # A replay that ignores offsets must not decide where the group itself starts a new queue.
+            is_replay = options.ignores_offsets and has_started(queue[0], position.committed)
+            is_new = queue not in position.committed and not is_replay
+            if is_new or queue in self._beyond_end or start > committed.next_offset:
+                self._uncommitted[queue] = self.advance(queue, start, committed.generation, is_exclusive=True)
+        if options.from_ != From.first:
+            self.flush()  # if this run were killed, the next could compute a later start
+        return position
+
+    def advance(self, queue: Queue, next_offset: int, generation: int, is_exclusive: bool) -> OffsetAdvance:
+        """Build a request to commit an offset."""
+        may_decrease = self._client.orderly or queue in self._beyond_end
+        return OffsetAdvance(
+            queue, next_offset, generation, self._expected[queue], is_exclusive, may_decrease
+        )
+
+    def commit(self, advances: Sequence[OffsetAdvance]) -> set[Queue]:
+        """Commit consumer offsets, together with the initial offsets of queues that have none stored yet.
+
+        Returns the queues whose commit was accepted. A queue that was reset or taken over by another consumer is
+        rejected.
+        """
+        advances = list((self._uncommitted | {each.queue: each for each in advances}).values())
+        self._uncommitted = {}
+        if self._file is not None:
+            self._expect_not_truncated(self._context.store.snapshot())
+            offsets = {each.queue: each.next_offset for each in advances}
+            offset_files.write_broker_offsets(self._file, self._context.store.settings["brokerName"], offsets)
+            return set(offsets)
+        recorded: dict[Queue, int] = self._commit_unless_truncated(
+            lambda snapshot: plan_commit(
+                snapshot, self._group, self._client_id, advances, self._context.now_ms
+            )
+        ).result["recorded"]
+        self._expected |= recorded
+        return set(recorded)
+
+    def flush(self) -> None:
+        """Commit start offsets even if nothing was read, so that `--from` applies only once."""
+        if self._uncommitted:
+            self.commit(())
+
+    def commit_in_flight(
+        self,
+        advances: Sequence[OffsetAdvance],
+        suspended: Mapping[Queue, Sequence[int]],
+        before: Mapping[Queue, BlockingMessages],
+    ) -> None:
+        """Persist which failed messages now block their queues in ordered consumption, and their attempt counts.
+
+        `suspended` has the offsets that just failed. Messages that the consumer has moved past are removed.
+        """
+        due_ms = self._context.now_ms + SUSPEND_MS
+        changes: dict[Queue, BlockingMessages] = {}
+        for each in advances:
+            waits = before.get(each.queue, ())
+            tries = {offset: tried for offset, tried, _ in waits}
+            failed = tuple(
+                (offset, tries.get(offset, 0) + 1, due_ms) for offset in suspended.get(each.queue, ())
+            )
+            changes[each.queue] = failed or tuple(wait for wait in waits if wait[0] >= each.next_offset)
+        self._commit_unless_truncated(
+            lambda snapshot: plan_in_flight(snapshot, self._group, changes, advances)
+        )
+
+    def _commit_first_offsets(self, snapshot: Snapshot) -> None:
+        """Store the initial offsets of all queues atomically when a group consumes for the first time.
+
+        Later, a queue without an offset must therefore be newly created, and is read from its beginning.
+        """
+        self._truncations = KnownTruncations.before(snapshot)
+        start, selection, committed = self._client.start, self._client.selection, self._read(snapshot)
+        queues = queues_started_together(
+            snapshot, start, selection, committed, reads_retries=not self._client_id
+        )
+        if not queues:
+            return
+        advances = []
+        for queue, bounds in read_queues(snapshot, queues).items():
+            offset = max(start_offset(snapshot, start, selection, bounds, committed), bounds.min_offset)
+            advances.append(OffsetAdvance(queue, offset, was=offset, is_exclusive=True))
+        self.commit(advances)
+
+    def _commit_unless_truncated(self, planner: Callable[[Snapshot], Plan]) -> CommitResult:
+        def plan(snapshot: Snapshot) -> Plan:
+            self._expect_not_truncated(snapshot)
+            return planner(snapshot)
+
+        return self._context.commit(plan)
+
+    def _expect_not_truncated(self, snapshot: Snapshot) -> None:
+        assert self._truncations is not None, "start() has read them"
+        self._truncations.expect_no_other(snapshot, self._group)
+
+    def _read(self, snapshot: Snapshot) -> dict[Queue, Offset]:
+        if self._file is None:
+            return read_offsets(snapshot, self._group, self._client_id)
+        offsets = offset_files.read_broker_offsets(self._file, snapshot.store.settings["brokerName"])
+        return {queue: Offset(offset) for queue, offset in offsets.items()}

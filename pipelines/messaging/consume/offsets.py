@@ -1,0 +1,290 @@
+"""Read, commit and reset consumer offsets (docs/rocketmq/consume-filter-ha.md 2.2, 3).
+
+A group's offsets share one Delta transaction version, so a commit moves them atomically and concurrent writers conflict.
+Each reset increments a per-queue counter, the generation. A consumer that read the queue in an earlier generation cannot
+commit, and messages that failed before the reset are delivered again.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import groupby
+from typing import Any
+
+from pyspark.sql import Row
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.engine.spark_internals.arrow import frame_of
+from commitlake.pipelines.messaging.retry.send_back import claim_prefix
+from commitlake.pipelines.storage.log.claims import claims_taken
+from commitlake.pipelines.storage.metadata.topics import read_topics
+from commitlake.pipelines.storage.store.floors import read_floors
+from commitlake.pipelines.storage.store.plan import Plan, Write
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import CONSUMER_OFFSETS, IN_FLIGHT, Table
+
+Queue = tuple[str, int]  # (topic, queue_id)
+BlockingMessage = tuple[int, int, int]  # queue offset, failed attempts, time of the next attempt (epoch ms)
+# The messages of the failed listener call that blocks an orderly queue, in offset order. Each counts its own attempts.
+BlockingMessages = tuple[BlockingMessage, ...]
+
+
+@dataclass(frozen=True)
+class Offset:
+    """A committed offset.
+
+    Attributes:
+        generation: Increased by each reset.
+        is_preset: Set by a reset of only some queues before the group's first run. `--from` still applies to the others.
+    """
+
+    next_offset: int
+    generation: int = 0
+    is_preset: bool = False
+
+
+def has_started(topic: str, offsets: Mapping[Queue, Offset]) -> bool:
+    """Return whether a group's offsets show that it has already started consuming a topic.
+
+    If so, any queue without a committed offset must have been added to the topic since then.
+    """
+    return any(name == topic and not offset.is_preset for (name, _), offset in offsets.items())
+
+
+@dataclass(frozen=True)
+class OffsetAdvance:
+    """A request to commit one queue's offset, with the state needed to detect a concurrent reset or takeover.
+
+    Attributes:
+        was: The committed offset that the run read, or its start position if there was none.
+        is_exclusive: The run has exclusive access, so an offset other than `was` means that another run took the queue over.
+        may_decrease: The offset may decrease if it still equals `was`.
+    """
+
+    queue: Queue
+    next_offset: int
+    generation: int = 0
+    was: int = -1
+    is_exclusive: bool = False
+    may_decrease: bool = False
+
+    def is_reset(self, found: Offset | None) -> bool:
+        """Return whether the queue was reset after the run read it."""
+        return found is not None and found.generation != self.generation
+
+    def is_taken(self, found: Offset | None) -> bool:
+        """Return whether another run has moved the offset despite this run's exclusive access."""
+        return (
+            self.is_exclusive and found is not None and found.next_offset not in (self.was, self.next_offset)
+        )
+
+    def moves(self, found: Offset | None) -> bool:
+        """Return whether this request changes `found`, the offset currently committed for the queue."""
+        if found is None or self.next_offset > found.next_offset:
+            return True
+        return self.may_decrease and found.next_offset == self.was and self.next_offset < self.was
+
+
+def read_offsets(snapshot: Snapshot, group: str, client_id: str = "") -> dict[Queue, Offset]:
+    """Read the offsets of a group, or of one of its broadcasting clients."""
+    return _offsets_of(client_id, _read_rows(snapshot, group))
+
+
+def _read_rows(snapshot: Snapshot, group: str) -> Sequence[Row]:
+    """Read a group's offset rows, one per queue and client."""
+
+    def find() -> Sequence[Row]:
+        return snapshot.rows(CONSUMER_OFFSETS, group=group)
+
+    return snapshot.cached(f"offsets of {group}", (CONSUMER_OFFSETS,), find)
+
+
+def _offsets_of(client_id: str, rows: Sequence[Row]) -> dict[Queue, Offset]:
+    return {
+        (row.topic, row.queue_id): Offset(
+            row.next_offset, row.generation or 0, row.committed_timestamp is None
+        )
+        for row in rows
+        if row.client_id == client_id
+    }
+
+
+def plan_commit(
+    snapshot: Snapshot, group: str, client_id: str, reached: Iterable[OffsetAdvance], now_ms: int
+) -> Plan:
+    """Plan to commit a consumer's offsets, except for queues that were reset or taken over by another consumer.
+
+    The result lists those queues as `reset` and `taken`, and has the offsets of the others as `recorded`.
+    """
+    rows = _read_rows(snapshot, group)
+    known = _offsets_of(client_id, rows)
+    changed: dict[Queue, Offset] = {}
+    recorded: dict[Queue, int] = {}
+    reset, taken = [], []
+    for each in reached:
+        found = known.get(each.queue)
+        if each.is_reset(found):
+            reset.append(each.queue)
+        elif each.is_taken(found):
+            taken.append(each.queue)
+        else:
+            if each.moves(found):
+                changed[each.queue] = Offset(each.next_offset, each.generation)
+            now = changed.get(each.queue) or found
+            assert now is not None, "a queue without an offset gets one"
+            recorded[each.queue] = now.next_offset
+    writes = _offset_writes(snapshot, group, {client_id: changed}, rows, now_ms)
+    return Plan(writes, {"reset": reset, "taken": taken, "recorded": recorded})
+
+
+def clients_of(snapshot: Snapshot, group: str, topic: str) -> list[str]:
+    """Return the client ids under which a group reads a topic. The empty id stands for clustering mode, the default."""
+    return sorted({row.client_id for row in _read_rows(snapshot, group) if row.topic == topic}) or [""]
+
+
+def plan_reset(snapshot: Snapshot, group: str, targets: Mapping[Queue, int], now_ms: int) -> Plan:
+    """Plan an offset reset for a group and its broadcasting clients. Queues blocked by a failed message are released.
+
+    Each queue's reset counter (generation) is raised above any recorded on the group's retries, even if the offsets table
+    was restored to an older version. Reusing a value would skip the messages that failed under it.
+    """
+    rows = _read_rows(snapshot, group)
+    claimed = claimed_generation(snapshot, group) or 0
+    changed: dict[str, dict[Queue, Offset]] = {}
+    for topic, of_topic in groupby(sorted(targets), key=lambda queue: queue[0]):
+        queues, config = list(of_topic), read_topics(snapshot).get(topic)
+        others = {(topic, queue_id) for queue_id in range(config.read_queue_nums if config else 0)} - set(
+            queues
+        )
+        for client_id in clients_of(snapshot, group, topic):
+            known = _offsets_of(client_id, rows)
+            is_preset = not has_started(topic, known) and not others <= known.keys()
+            for queue in queues:
+                generation = max(known[queue].generation if queue in known else 0, claimed) + 1
+                changed.setdefault(client_id, {})[queue] = Offset(targets[queue], generation, is_preset)
+    writes = _offset_writes(snapshot, group, changed, rows, now_ms)
+    return Plan(
+        (*writes, *_in_flight_writes(snapshot, group, dict.fromkeys(targets, ()))), {"queues": len(targets)}
+    )
+
+
+def claimed_generation(snapshot: Snapshot, group: str) -> int | None:
+    """Return the highest offset-reset counter (generation) recorded on any of a group's retries or dead letters.
+
+    None if the group has none.
+    """
+    prefix, claim = claim_prefix(group), F.col("claim")
+    generation = F.substr(claim, F.lit(len(prefix) + 1)).try_cast("long")
+    found = (
+        claims_taken(snapshot).where(claim.startswith(prefix)).agg(F.max(generation).alias("last")).first()
+    )
+    assert found is not None, "an aggregate has one row"
+    last: int | None = found["last"]
+    return last
+
+
+def _offset_writes(
+    snapshot: Snapshot,
+    group: str,
+    changed: Mapping[str, Mapping[Queue, Offset]],
+    known: Sequence[Row],
+    now_ms: int,
+) -> tuple[Write, ...]:
+    """Build the write that replaces a group's `consumer_offsets` partitions for the topics whose offsets changed.
+
+    Args:
+        changed: The new offsets by client id.
+        known: All current rows of the group.
+    """
+    new = [
+        (
+            group,
+            topic,
+            queue_id,
+            client_id,
+            offset.next_offset,
+            offset.generation,
+            None if offset.is_preset else now_ms,
+        )
+        for client_id, offsets in changed.items()
+        for (topic, queue_id), offset in offsets.items()
+    ]
+    if not new:
+        return ()
+    topics = sorted({row[1] for row in new})
+    replaced = [row for row in known if row.topic in topics]
+    unchanged = [
+        tuple(row) for row in replaced if (row.topic, row.queue_id) not in changed.get(row.client_id, ())
+    ]
+    # An import writes all groups without their transaction versions, so an append could duplicate its rows.
+    is_first = not replaced and not read_floors(snapshot)
+    return (keyed_write(snapshot, CONSUMER_OFFSETS, unchanged + new, group, topics, is_first),)
+
+
+def read_in_flight(snapshot: Snapshot, group: str) -> dict[Queue, BlockingMessages]:
+    """Read the failed messages that block a group's orderly queues."""
+    # At most --batch-size rows per queue.
+    rows = sorted(
+        (row.topic, row.queue_id, row.queue_offset, row.tries, row.due_ms)
+        for row in snapshot.rows(IN_FLIGHT, group=group)
+    )
+    return {
+        queue: tuple(row[2:] for row in of_queue)
+        for queue, of_queue in groupby(rows, key=lambda row: row[:2])
+    }
+
+
+def plan_in_flight(
+    snapshot: Snapshot,
+    group: str,
+    changes: Mapping[Queue, BlockingMessages],
+    reached: Iterable[OffsetAdvance],
+) -> Plan:
+    """Plan to update `in_flight`, the table of failed messages that block their queues in ordered consumption.
+
+    Queues that were reset or taken over by another consumer are left unchanged.
+    """
+    known = read_offsets(snapshot, group)
+    lost = {
+        each.queue
+        for each in reached
+        if each.is_reset(known.get(each.queue)) or each.is_taken(known.get(each.queue))
+    }
+    kept = {queue: waits for queue, waits in changes.items() if queue not in lost}
+    return Plan(_in_flight_writes(snapshot, group, kept))
+
+
+def _in_flight_writes(
+    snapshot: Snapshot, group: str, changes: Mapping[Queue, BlockingMessages]
+) -> tuple[Write, ...]:
+    known = read_in_flight(snapshot, group)
+    changed = {queue: waits for queue, waits in changes.items() if known.get(queue, ()) != waits}
+    if not changed:
+        return ()
+    topics = sorted({topic for topic, _ in changed})
+    rows = [
+        (group, topic, queue_id, *message)
+        for (topic, queue_id), waits in sorted((known | changed).items())
+        if topic in topics
+        for message in waits
+    ]
+    return (keyed_write(snapshot, IN_FLIGHT, rows, group, topics, is_first=not known),)
+
+
+def keyed_write(
+    snapshot: Snapshot,
+    table: Table,
+    rows: Sequence[tuple[Any, ...]],
+    group: str,
+    topics: Sequence[str] | None,
+    is_first: bool,
+) -> Write:
+    """Build a write that replaces a group's rows, or only those of `topics`.
+
+    Args:
+        is_first: There are no rows to replace, so a faster append is used.
+    """
+    written = frame_of(snapshot.store.spark, rows, table.columns).coalesce(1)
+    if is_first:
+        return snapshot.append(table, written, key=group)
+    partitions = {"group": [group]} if topics is None else {"group": [group], "topic": topics}
+    return snapshot.replace_partitions(table, written, partitions, key=group)

@@ -1,0 +1,119 @@
+"""The results of delivering a fetch batch, and the totals of a run."""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from commitlake.pipelines.messaging.consume.fetch import POSITIONS, FetchBatch, QueueRange
+from commitlake.pipelines.messaging.consume.offsets import Queue
+
+# One row per failed message. `is_suspended` marks those that block an orderly queue instead of being sent back.
+FAILED = pa.schema(
+    [
+        *POSITIONS,
+        ("source_offset", pa.int64()),
+        ("segment", pa.int64()),
+        ("reconsume_times", pa.int32()),
+        ("delay_level", pa.int32()),
+        ("is_suspended", pa.bool_()),
+        ("return_type", pa.string()),
+        ("error", pa.string()),
+    ]
+)
+# A run's result lists this many distinct errors, each shortened to this length.
+ERRORS_LISTED, LISTED_ERROR_CHARS = 20, 300
+
+
+@dataclass(frozen=True)
+class BatchOutcome:
+    """The delivered, failed and undelivered messages of one batch, as Arrow tables.
+
+    Attributes:
+        delivered: Queue index and offset of each message passed to the listener, including those that failed.
+        failed: One row per failed message, with its error.
+        pending: Queue index and offset of some undelivered messages, always including the first of each queue.
+        size_bytes: Total record size of the delivered messages.
+        task_seconds: The time each task spent calling the listener.
+    """
+
+    delivered: pa.Table
+    failed: pa.Table
+    pending: pa.Table
+    size_bytes: int
+    task_seconds: Sequence[float]
+
+    @classmethod
+    def combine(cls, outcomes: Sequence["BatchOutcome"]) -> "BatchOutcome":
+        """Merge delivery results that cover different messages, such as those of a batch's Spark tasks."""
+        return cls(
+            pa.concat_tables([POSITIONS.empty_table(), *(each.delivered for each in outcomes)]),
+            pa.concat_tables([FAILED.empty_table(), *(each.failed for each in outcomes)]).combine_chunks(),
+            pa.concat_tables([POSITIONS.empty_table(), *(each.pending for each in outcomes)]),
+            sum(each.size_bytes for each in outcomes),
+            [seconds for each in outcomes for seconds in each.task_seconds],
+        )
+
+    def suspended(self, ranges: Sequence[QueueRange]) -> dict[Queue, list[int]]:
+        """Return, per queue, the sorted offsets of the failed messages that block it in ordered consumption."""
+        rows = (
+            self.failed.filter(pc.field("is_suspended"))
+            .group_by("queue")
+            .aggregate([("queue_offset", "list")])
+        )
+        return {ranges[row["queue"]].queue: sorted(row["queue_offset_list"]) for row in rows.to_pylist()}
+
+    def next_offsets(self, ranges: Sequence[QueueRange]) -> dict[Queue, int]:
+        """Return the offsets that are safe to commit: up to the first undelivered or blocking message of each queue."""
+        offsets = {each.queue: each.to_offset for each in ranges}
+        for row in self.pending.to_pylist():
+            queue = ranges[row["queue"]].queue
+            offsets[queue] = min(offsets[queue], row["queue_offset"])
+        for queue, blocking in self.suspended(ranges).items():
+            offsets[queue] = min(offsets[queue], blocking[0])
+        return offsets
+
+
+def uncommitted(
+    positions: pa.Table, ranges: Sequence[QueueRange], next_offsets: Mapping[Queue, int]
+) -> pa.Table:
+    """Select the messages that committing `next_offsets` would not cover, as (queue, queue_offset) rows."""
+    limits = np.array([next_offsets[each.queue] for each in ranges], np.int64)
+    return positions.filter(
+        positions.column("queue_offset").to_numpy() >= limits[positions.column("queue").to_numpy()]
+    )
+
+
+@dataclass
+class ConsumeCounts:
+    """The running totals of a consumer run.
+
+    Attributes:
+        delivered: Messages passed to the listener, including those that failed.
+        filter_errors: Messages on which a class filter raised.
+        sent_back: The number of failed messages that were retried, dead-lettered or dropped.
+        errors: Exceptions and timeouts, by text.
+    """
+
+    delivered: int = 0
+    size_bytes: int = 0
+    failed: int = 0
+    filtered: int = 0
+    filter_errors: int = 0
+    sent_back: Counter[str] = field(default_factory=Counter)
+    errors: Counter[str] = field(default_factory=Counter)
+
+    def add(self, batch: FetchBatch, outcome: BatchOutcome, next_offsets: Mapping[Queue, int]) -> None:
+        """Add a batch to the totals. A filtered-out message is counted once, when the committed offset passes it."""
+        self.delivered += outcome.delivered.num_rows
+        self.size_bytes += outcome.size_bytes
+        self.failed += outcome.failed.num_rows
+        self.filtered += sum(next_offsets[each.queue] - each.from_offset for each in batch.ranges)
+        for matched in (outcome.delivered, batch.already):
+            self.filtered -= matched.num_rows - uncommitted(matched, batch.ranges, next_offsets).num_rows
+        raised = outcome.failed.filter(pc.field("return_type").isin(["EXCEPTION", "TIME_OUT"]))
+        for error in raised.column("error").value_counts().to_pylist():
+            self.errors[error["values"][:LISTED_ERROR_CHARS]] += error["counts"]

@@ -1,0 +1,129 @@
+"""Determine where a client resumes each of its queues, and how far it can read."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.messaging.consume.offsets import BlockingMessages, Offset, Queue, read_in_flight
+from commitlake.pipelines.messaging.consume.options import StartOptions
+from commitlake.pipelines.messaging.consume.queue_locks import MAX_CLOCK_SKEW_MS
+from commitlake.pipelines.messaging.consume.start_offsets import start_offset
+from commitlake.pipelines.messaging.consume.subscriptions import Selection
+from commitlake.pipelines.reading.query.queues import QueueState, read_queues
+from commitlake.pipelines.reading.query.replicas import expect_follows
+from commitlake.pipelines.storage.store.floors import read_floors
+from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.holes import lost_in_queue
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.store import Store
+
+# How long an orderly queue is suspended before a failed message is delivered again.
+SUSPEND_MS = 1_000
+
+
+@dataclass(frozen=True)
+class ConsumerPosition:
+    """The readable range of each of a client's queues.
+
+    Attributes:
+        snapshot: The snapshot of the store that holds the offsets.
+        source: A snapshot of the replica that serves messages, no older than `snapshot`.
+        starts: The next offset to read.
+        ends: The end offset; equal to the start while an orderly queue is suspended.
+        committed: The committed offsets of the queues that have one.
+        in_flight: The failed messages that block orderly queues.
+    """
+
+    snapshot: Snapshot
+    source: Snapshot
+    starts: Mapping[Queue, int]
+    ends: Mapping[Queue, int]
+    committed: Mapping[Queue, Offset]
+    in_flight: Mapping[Queue, BlockingMessages]
+
+    @property
+    def unread(self) -> list[Queue]:
+        """The queues that have messages to read."""
+        return [queue for queue, start in self.starts.items() if start < self.ends[queue]]
+
+
+@dataclass(frozen=True)
+class ClientQueues:
+    """The queues that one client reads for one subscription, from the replica `source`."""
+
+    selection: Selection
+    queues: Sequence[Queue]
+    start: StartOptions
+    source: Store
+    orderly: bool
+
+    def locate(self, snapshot: Snapshot, committed: Mapping[Queue, Offset], now_ms: int) -> ConsumerPosition:
+        """Compute the offset at which each queue resumes, and the offset up to which it can be read.
+
+        Read `committed` before the commit log. Otherwise a concurrent commit could appear to be beyond the queue's end.
+        """
+        bounds = read_queues(snapshot, self.queues)
+        starts, ends = {}, {queue: each.max_offset for queue, each in bounds.items()}
+        for queue, each in bounds.items():
+            if self.start.ignores_offsets or queue not in committed:
+                offset = start_offset(snapshot, self.start, self.selection, each, committed)
+            else:
+                offset = _clamped_to_end(snapshot, queue, committed[queue].next_offset)
+            starts[queue] = max(offset, each.min_offset)
+        source = snapshot
+        if self.source.uri != snapshot.store.uri:
+            source = self.source.snapshot()
+            ends = self._replica_ends(source, starts, bounds)
+            # Checked after reading its queues: once promoted, a replica appends different messages.
+            expect_follows(self.source.snapshot(), snapshot.store.uri)
+        in_flight = read_in_flight(snapshot, self.selection.subscription.group) if self.orderly else {}
+        for queue, ((_, _, due_ms), *_) in in_flight.items():
+            # A later due time was written by a wrong clock and is ignored.
+            if queue in starts and 0 < due_ms - now_ms <= SUSPEND_MS + MAX_CLOCK_SKEW_MS:
+                ends[queue] = starts[queue]
+        return ConsumerPosition(snapshot, source, starts, ends, committed, in_flight)
+
+    def warnings(self, position: ConsumerPosition, queues: Sequence[Queue]) -> Iterator[str]:
+        """Describe committed offsets that are out of range, and lost messages that the run will skip."""
+        for queue in queues:
+            start, end = position.starts[queue], position.ends[queue]
+            if queue in position.committed and not self.start.ignores_offsets:
+                offset = position.committed[queue].next_offset
+                where = f"Group {self.selection.subscription.group} is at offset {offset} of queue {queue[1]} of {queue[0]}"
+                if start < offset:
+                    yield f"{where}, which ends at {start}; resuming from the end."
+                elif start > offset:
+                    yield f"{where}, which begins at {start}: {plural(start - offset, 'message')} expired unread."
+            if start < end and (lost := lost_in_queue(position.snapshot, *queue, start, end)) is not None:
+                yield lost
+
+    def _replica_ends(
+        self, source: Snapshot, starts: Mapping[Queue, int], bounds: Mapping[Queue, QueueState]
+    ) -> dict[Queue, int]:
+        """Return how far each queue can be read from the slave `source`: the lower of its and the master's end offset.
+
+        Raises BadInput if the group resumes a queue before the first message that the slave has.
+        """
+        ends = {}
+        for queue, replica in read_queues(source, self.queues).items():
+            ends[queue] = min(replica.max_offset, bounds[queue].max_offset)
+            if starts[queue] < min(replica.min_offset, bounds[queue].max_offset):
+                raise BadInput(
+                    f"The replica at {source.store.uri} has no messages before offset {replica.min_offset} in queue "
+                    f"{queue[1]} of topic {queue[0]}, but "
+                    f"group {self.selection.subscription.group} resumes at {starts[queue]}. Use --replica master.",
+                    code="REPLICA_LACKS_MESSAGES",
+                )
+        return ends
+
+
+def _clamped_to_end(snapshot: Snapshot, queue: Queue, offset: int) -> int:
+    """Move a committed offset back to the queue's log end offset if it is beyond it (docs/rocketmq/store.md 6.1).
+
+    An import writes offsets before messages, so the offset is kept while an import is incomplete.
+    """
+    head = read_head(snapshot)
+    end = head.next_of(*queue)
+    is_beyond = offset > end and read_floors(snapshot).get("dispatch", 0) <= head.next_offset
+    return end if is_beyond else offset

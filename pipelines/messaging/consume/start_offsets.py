@@ -1,0 +1,71 @@
+"""Choose the start offset of a queue that has no committed offset (docs/rocketmq/consume-filter-ha.md 2.2).
+
+`--from last` skips existing messages only in a group's first run. As in a broker, queues created later are read from the
+beginning.
+
+In a first run, `--from timestamp` skips the existing retries, unless the group wrote retries in this store before it had
+offsets. The timestamp then applies to them too, because the failed originals are not delivered again.
+"""
+
+from collections.abc import Mapping
+
+from commitlake.pipelines.messaging.consume.assignment import queues_of, retry_queues_of
+from commitlake.pipelines.messaging.consume.offsets import Offset, Queue, claimed_generation, has_started
+from commitlake.pipelines.messaging.consume.options import From, StartOptions
+from commitlake.pipelines.messaging.consume.subscriptions import Selection
+from commitlake.pipelines.reading.query.offset_by_time import offset_by_time
+from commitlake.pipelines.reading.query.queues import QueueState
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import CLAIMS, COMMITLOG, PROGRESS
+
+
+def start_offset(
+    snapshot: Snapshot,
+    start: StartOptions,
+    selection: Selection,
+    bounds: QueueState,
+    committed: Mapping[Queue, Offset],
+) -> int:
+    """Return where to start a queue whose committed offset is missing or ignored. It may be below `min_offset`."""
+    is_retry = bounds.topic in selection.retry_topics
+    if start.timestamp_ms is not None:
+        if is_retry and not start.ignores_offsets:
+            if not _is_first_run(committed):
+                return 0
+            if not _has_sent_back(snapshot, selection.subscription.group):
+                return bounds.max_offset
+        return offset_by_time(snapshot, bounds, start.timestamp_ms, "lower")
+    is_first = start.ignores_offsets or not has_started(bounds.topic, committed)
+    return bounds.max_offset if start.from_ == From.last and is_first and not is_retry else 0
+
+
+def queues_started_together(
+    snapshot: Snapshot,
+    start: StartOptions,
+    selection: Selection,
+    committed: Mapping[Queue, Offset],
+    reads_retries: bool,
+) -> list[Queue]:
+    """List the queues whose initial offsets must be stored together when a group consumes for the first time.
+
+    Includes the queues of other clients, so that `--from` refers to the same moment for the whole group.
+    """
+    topic, queues = selection.subscription.topic, []
+    if start.from_ == From.last and not has_started(topic, committed):
+        queues = queues_of(snapshot, topic)
+    elif start.from_ == From.timestamp and _is_first_run(committed) and reads_retries:
+        queues = [queue for name in selection.retry_topics for queue in retry_queues_of(snapshot, name)]
+    return [queue for queue in queues if queue not in committed]
+
+
+def _is_first_run(committed: Mapping[Queue, Offset]) -> bool:
+    return all(offset.is_preset for offset in committed.values())
+
+
+def _has_sent_back(snapshot: Snapshot, group: str) -> bool:
+    # Pinned in this order, so that a derived table is never newer than the log.
+    tables = (PROGRESS, CLAIMS, COMMITLOG)
+    return (
+        snapshot.cached(f"claimed by {group}", tables, lambda: claimed_generation(snapshot, group))
+        is not None
+    )

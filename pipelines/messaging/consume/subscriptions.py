@@ -1,0 +1,126 @@
+"""Store subscriptions and translate their filters to Spark conditions (docs/rocketmq/consume-filter-ha.md 2.1, 4)."""
+
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+from pyspark.sql import Column
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.reading.filter import FilterSyntaxError
+from commitlake.pipelines.reading.filter.sql92 import condition_of
+from commitlake.pipelines.reading.filter.sql92_parse import Node, parse
+from commitlake.pipelines.reading.filter.tags import TagFilter
+from commitlake.pipelines.storage.rocketmq.properties import property_value
+from commitlake.pipelines.storage.rocketmq.settings import Settings
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.small_tables import write_if_changed
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import SUBSCRIPTIONS
+
+TAG, SQL92, CLASS = "TAG", "SQL92", "CLASS"
+TYPES = (TAG, SQL92, CLASS)
+
+
+@dataclass(frozen=True)
+class Subscription:
+    """A row of `subscriptions`: one group's filter on one topic."""
+
+    group: str
+    topic: str
+    expression_type: str = TAG
+    expression: str = "*"
+    sub_version: int = 0
+
+
+def read_subscriptions(snapshot: Snapshot) -> list[Subscription]:
+    """Read all subscriptions. There is at most one per group and topic."""
+    return [
+        Subscription(*(row[name] for name in SUBSCRIPTIONS.names)) for row in snapshot.rows(SUBSCRIPTIONS)
+    ]
+
+
+def plan_subscribe(snapshot: Snapshot, subscription: Subscription) -> Plan:
+    """Plan to create or replace a subscription, unless it is unchanged. The result counts the group's `subscriptions`."""
+    known = {(one.group, one.topic): one for one in read_subscriptions(snapshot)}
+    before = known.get((subscription.group, subscription.topic))
+    if before is not None and replace(before, sub_version=subscription.sub_version) == subscription:
+        subscription = before
+    after = {**known, (subscription.group, subscription.topic): subscription}
+    count = sum(group == subscription.group for group, _ in after)
+    return Plan(write_if_changed(snapshot, SUBSCRIPTIONS, known, after), {"subscriptions": count})
+
+
+def expect_subscription(subscription: Subscription, settings: Settings) -> None:
+    """Raise BadInput if a broker with these settings would reject the subscription."""
+    kind = subscription.expression_type
+    if kind not in TYPES:
+        raise BadInput(f"--filter-type is {kind}; expected one of {', '.join(TYPES)}", code="INVALID_OPTION")
+    if kind == SQL92 and not settings["enablePropertyFilter"]:
+        raise BadInput(
+            "SQL92 filters are disabled (enablePropertyFilter is false). Filter by tag, or run "
+            "`commitlake settings set enablePropertyFilter=true`.",
+            code="SQL92_DISABLED",
+        )
+    Selection(subscription)
+
+
+@dataclass(frozen=True)
+class Selection:
+    """A subscription's tag or SQL92 filter, compiled to Spark conditions. Retries are never filtered.
+
+    A class filter selects everything here and is applied later, by `apply_class_filter`.
+
+    Raises:
+        BadInput: If RocketMQ would reject the expression.
+    """
+
+    subscription: Subscription
+    retry_topics: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        try:
+            _ = self._tags, self._parsed
+        except FilterSyntaxError as failure:
+            kind, expression = self.subscription.expression_type, self.subscription.expression
+            raise BadInput(
+                f"The {kind} filter {expression!r} is invalid: {failure}", code="INVALID_FILTER"
+            ) from failure
+
+    @cached_property
+    def _tags(self) -> TagFilter | None:
+        one = self.subscription
+        return TagFilter.parse(one.expression) if one.expression_type == TAG else None
+
+    @cached_property
+    def _parsed(self) -> Node | None:
+        one = self.subscription
+        return parse(one.expression) if one.expression_type == SQL92 else None
+
+    @property
+    def is_all(self) -> bool:
+        """Whether the filter is the tag wildcard `*`."""
+        return self._tags is not None and self._tags.matches_all
+
+    @property
+    def has_codes(self) -> bool:
+        """Whether the filter is a list of tags, so that the tag hashes in the consume queue can prefilter rows."""
+        return self._tags is not None and not self._tags.matches_all
+
+    def of_entry(self) -> Column:
+        """Build a cheap Spark filter on the tag hashes in `consume_queue`. Collisions can cause false positives."""
+        assert self._tags is not None, "the consume queue holds the hashes of tags only"
+        return self._is_retry() | self._tags.matches_code(F.col("tags_code"))
+
+    def of_row(self) -> Column:
+        """Build the Spark condition that is true for commit log rows that match the subscription."""
+        if self._parsed is not None:
+            condition = condition_of(self._parsed, lambda name: property_value(F.col("properties"), name))
+            return self._is_retry() | F.coalesce(condition, F.lit(False))
+        if self.has_codes:
+            assert self._tags is not None
+            return self._is_retry() | self._tags.matches_tags(property_value(F.col("properties"), "TAGS"))
+        return F.lit(True)
+
+    def _is_retry(self) -> Column:
+        return F.col("topic").isin(*self.retry_topics)

@@ -1,0 +1,42 @@
+"""Put RocketMQ trace messages for delivered messages."""
+
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.errors import describe_failure
+from commitlake.pipelines.messaging.consume.fetch import POSITIONS, FetchBatch
+from commitlake.pipelines.messaging.consume.outcomes import BatchOutcome
+from commitlake.pipelines.messaging.produce.put_traces import put_traces
+from commitlake.pipelines.messaging.produce.trace import traces_of_consumption
+from commitlake.pipelines.storage.log.append_ids import TRACE_PREFIX
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.views.read import as_messages
+
+
+def trace_deliveries(
+    context: JobContext, group: str, batch: FetchBatch, outcome: BatchOutcome, sequence: int
+) -> None:
+    """Append a record of each listener delivery to the trace topic.
+
+    `sequence` makes the append's id unique, so it must differ for each batch of a job.
+    """
+    if not outcome.delivered.num_rows:
+        return
+    spark, request_id = context.spark, f"{context.run_id}:{sequence}"
+    delivered = batch.rows.join(
+        F.broadcast(spark.createDataFrame(outcome.delivered.combine_chunks())), POSITIONS.names, "left_semi"
+    )
+    failed = outcome.failed.select(["source_offset", "return_type"]).rename_columns(
+        ["physical_offset", "return_type"]
+    )
+    messages = as_messages(delivered).join(
+        F.broadcast(spark.createDataFrame(failed.combine_chunks())), "physical_offset", "left"
+    )
+    cost_ms = round(sum(outcome.task_seconds) * 1_000 / outcome.delivered.num_rows)
+    traces = traces_of_consumption(messages, group, request_id, context.now_ms, cost_ms)
+    try:
+        put_traces(context, traces, f"{TRACE_PREFIX}{request_id}")
+    except Exception as failure:
+        if context.is_interruption(failure):
+            raise
+        # Failing here would redeliver the batch on every run.
+        context.warn(f"Delivered messages were not traced: {describe_failure(failure)}")

@@ -1,0 +1,406 @@
+"""Plan the exactly-once delivery of due delayed and timed messages to their target topics.
+
+Due messages come from `parked`, an index of scheduled messages by due time, and from log rows that are not indexed yet. A
+message is skipped if a later log row names it as its source, or if a broker delivered it before the import. See
+docs/rocketmq/delay-retry-transaction.md 1.3 to 1.5, 2.3, 2.4 and 3.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyspark.sql import Column, DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.messaging.delay.imported import settled_by_import
+from commitlake.pipelines.messaging.delay.level_lists import levels_of, rest_of
+from commitlake.pipelines.storage.log.claims import (
+    SETTLE,
+    in_spans,
+    spans_of_offsets,
+    unclaimed,
+    unclaimed_of_many,
+)
+from commitlake.pipelines.storage.log.copies import MAX_COPIES_PER_APPEND, copies_of, plan_copies
+from commitlake.pipelines.storage.log.park import (
+    LEVEL_LIST,
+    clamped_level,
+    delayed_properties,
+    level_delay_ms,
+    parked_messages,
+    parked_rows,
+    target_queue,
+)
+from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, REVIVE_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
+from commitlake.pipelines.storage.rocketmq.properties import LONGEST, NAME_END, property_value, without
+from commitlake.pipelines.storage.rocketmq.record import property_pair
+from commitlake.pipelines.storage.rocketmq.times import FARTHEST_MS, clamp_time
+from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX, OF_AN_EXPORT, read_floors
+from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.progress import ClockProgress, seen_by, seen_write
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG, PROGRESS
+
+# The job's row in `progress`: up to `append_seq`, every message due by `clock_ms` is settled.
+FOLLOWER = "deliver"
+
+# Values of `purpose`: delivery to the target topic, or a move to the next level of a level list.
+DELIVER, HOP = "deliver", "hop"
+WAITING_KINDS = ("schedule", "timer")
+# Above this many rows, a separate claim lookup is faster than a join in the main query.
+SEPARATE_CLAIM_LOOKUP_ROWS = 500_000
+# Pending rows to read per batch when searching for the next due time.
+NEXT_DUE_PAGE = 1_000
+# The maximum size of the properties TIMER_ENQUEUE_MS and TIMER_DEQUEUE_MS together.
+TIMER_STAMP_BYTES = 76
+
+
+@dataclass(frozen=True)
+class DeliveryCursor:
+    """Where a delivery that needs several commits resumes: messages up to (due_ms, physical_offset) are done.
+
+    Attributes:
+        first_append: The log's transaction version when the run started. Later commits may add messages due before
+            the cursor, which the next run delivers.
+    """
+
+    due_ms: int
+    physical_offset: int
+    first_append: int
+
+
+def plan_deliver(
+    snapshot: Snapshot,
+    now_ms: int,
+    run_id: str,
+    after: DeliveryCursor | None = None,
+    limit: int = MAX_COPIES_PER_APPEND,
+) -> Plan:
+    """Plan one commit that appends up to `limit` due messages to their target topics, earliest first.
+
+    Args:
+        after: The cursor from the run's previous append.
+
+    Returns:
+        A plan whose result has `delivered` (excluding POP checkpoints and acknowledgements), `hops` (messages that began
+        the next stage of a multi-level delay), `skipped` (such as cancelled timers), `too_large` (oversized messages,
+        left out so that they do not block others) and `stopped` (the next cursor, or None when done).
+    """
+    known = seen_by(snapshot, FOLLOWER)
+    candidates = due_messages(snapshot, now_ms, known)
+    if after is not None:
+        candidates = candidates.where(_follows(after.due_ms, after.physical_offset))
+    # About 40 bytes per row. The extra row shows whether another append is needed.
+    found = candidates.orderBy("due_ms", "source_offset").limit(limit + 1).toArrow()
+    is_last = found.num_rows <= limit
+    first_append = snapshot.number(COMMITLOG) if after is None else after.first_append
+    all_seen = partial(seen_write, job=FOLLOWER, seen=ClockProgress(first_append, now_ms))
+    chunk = found.slice(0, limit)
+    if not chunk.num_rows:
+        # An idle run does not update progress, because that would not make the next run cheaper.
+        writes = () if after is None else (all_seen(snapshot),)
+        return Plan(writes, {"delivered": 0, "hops": 0, "skipped": 0, "too_large": (), "stopped": None})
+    snapshot.preload(PROGRESS)
+    # Earlier runs read nothing due after their clock, so this run's only chunk contains its timer slots completely.
+    is_whole = after is None and is_last and chunk.column("due_ms")[0].as_py() > known.clock_ms
+    chosen, left = _delivery_order(chunk), None
+    if chunk.num_rows > SEPARATE_CLAIM_LOOKUP_ROWS and _only_claims_settle(snapshot, chunk, is_whole):
+        chosen = unclaimed_of_many(snapshot, chosen, SETTLE)
+    else:
+        left = with_settled_flag(snapshot, chunk, is_whole).select(
+            "source_offset", F.col("due_ms").alias("order"), "is_settled"
+        )
+    settings = snapshot.store.settings
+    levels = settings.delay_levels_ms if _has_level_lists(snapshot, chunk) else None
+    precision_ms = settings["timerPrecisionMs"]
+    planned = plan_copies(
+        snapshot,
+        chosen,
+        lambda rows: delivered_copies(rows, now_ms, levels, precision_ms),
+        now_ms,
+        run_id,
+        left,
+        leaves_out_too_large=True,
+    )
+    stopped = None
+    if not is_last:
+        last = chunk.slice(limit - 1).to_pylist()[0]
+        stopped = DeliveryCursor(last["due_ms"], last["source_offset"], first_append)
+    by_purpose, head = planned.rows_by_purpose, read_head(snapshot)
+    pop_bookkeeping = sum(
+        next_offset - head.next_of(topic, queue_id)
+        for (topic, queue_id), next_offset in planned.head.next_queue_offsets.items()
+        if topic.startswith(REVIVE_PREFIX)
+    )
+    return Plan(
+        planned.writes,
+        {
+            "delivered": by_purpose.get(DELIVER, 0) - pop_bookkeeping,
+            "hops": by_purpose.get(HOP, 0),
+            "skipped": planned.passed_over + len(planned.too_large),
+            "too_large": planned.too_large,
+            "stopped": stopped,
+        },
+        afterwards=all_seen if is_last else None,
+    )
+
+
+def due_messages(snapshot: Snapshot, now_ms: int, since: ClockProgress) -> DataFrame:
+    """Return the scheduled messages that became due, or arrived already due, since the last delivery job.
+
+    Some may have been delivered since, so the caller must check. The columns are those of `delivery_columns`.
+    """
+    waits = F.col("kind").isin(*WAITING_KINDS)
+    is_new = (F.col("due_ms") > since.clock_ms) | (F.col("append_seq") > since.append_seq)
+    due = parked_rows(snapshot, is_new & (F.col("due_ms") <= now_ms)).where(waits)
+    log_ms = log_time_ms(snapshot, now_ms)
+    if log_ms > now_ms:
+        due = due.unionByName(_due_by_log_time(snapshot, now_ms, log_ms))
+    if since.append_seq < snapshot.number(COMMITLOG) and read_floors(snapshot):
+        due = due.unionByName(_too_far(snapshot, log_ms, since))
+    return due.select(*delivery_columns())
+
+
+def log_time_ms(snapshot: Snapshot, now_ms: int) -> int:
+    """Return the timestamp for new log rows: the clock, or the log's latest timestamp if that is later."""
+    return max(now_ms, read_head(snapshot).last_store_timestamp)
+
+
+def _due_by_log_time(snapshot: Snapshot, now_ms: int, log_ms: int) -> DataFrame:
+    """Return delayed messages that are not due by this machine's clock, but are by the faster clock that wrote them.
+
+    This handles clock skew between machines. The log's last store time shows how far the faster clock has advanced.
+    """
+    is_ahead = (F.col("topic") == SCHEDULE_TOPIC) & (F.col("store_timestamp") > now_ms)
+    is_due = (F.col("due_ms") > now_ms) & (F.col("due_ms") <= log_ms)
+    return parked_messages(snapshot.read(COMMITLOG).where(is_ahead & is_due))
+
+
+def _too_far(snapshot: Snapshot, log_ms: int, since: ClockProgress) -> DataFrame:
+    """Return newly imported delayed messages whose due time is implausibly far away, which are delivered at once."""
+    is_new = F.col("append_seq") > since.append_seq
+    far = is_too_far(snapshot, log_ms)
+    return parked_messages(snapshot.read(COMMITLOG).where(is_new & far))
+
+
+def is_too_far(snapshot: Snapshot, log_ms: int) -> Column:
+    """Return whether an imported message would wait longer than its delay level allows. A broker delivers it at once.
+
+    This happens if the broker used different delay levels. Rows that a commitlake store appended or exported keep their
+    due times even if the levels change; an export has already applied this rule.
+
+    Args:
+        log_ms: The result of `log_time_ms`, because the broker's clock may have been ahead of this job's.
+    """
+    levels_ms = snapshot.store.settings.delay_levels_ms
+    is_scheduled = (F.col("topic") == SCHEDULE_TOPIC) & (F.col("due_ms") > log_ms)
+    delay = level_delay_ms(F.try_add("queue_id", F.lit(1)), levels_ms)
+    is_further = F.col("due_ms") > min(log_ms, FARTHEST_MS) + delay
+    is_of_a_broker = F.col("append_id").startswith(IMPORT_PREFIX) & (
+        F.col("physical_offset") >= read_floors(snapshot).get(OF_AN_EXPORT, 0)
+    )
+    return is_scheduled & is_of_a_broker & is_further
+
+
+def _delivery_order(chunk: pa.Table) -> pa.Table:
+    """Select the columns needed to plan the delivery of due messages.
+
+    `source_offset` locates a message in the log, and `order` is its due time. `is_settled` is true if it must be skipped
+    because it has no valid target topic.
+    """
+    columns = {"source_offset": "source_offset", "order": "due_ms", "is_settled": "has_no_target"}
+    return pa.table({name: chunk.column(column) for name, column in columns.items()})
+
+
+def _only_claims_settle(snapshot: Snapshot, chunk: pa.Table, is_whole: bool) -> bool:
+    """Return whether the checks for timer cancellations and for an imported broker's deliveries can be skipped."""
+    if read_floors(snapshot) or chunk.column("cancels").null_count < chunk.num_rows:
+        return False
+    return is_whole or _cancels_in_time_of(snapshot, chunk).isEmpty()
+
+
+def with_settled_flag(snapshot: Snapshot, chunk: pa.Table, is_whole: bool) -> DataFrame:
+    """Drop the messages that this store has already delivered, and flag with `is_settled` others that need no delivery.
+
+    These are cancelled timers, the cancellations themselves, messages without a valid target topic, and messages that a
+    broker delivered before the import.
+
+    Args:
+        chunk: Rows with the columns of `delivery_columns`.
+        is_whole: True if no timer record outside `chunk` shares a due time with one inside it. Otherwise
+            cancellations are also looked up outside `chunk`.
+    """
+    spans = spans_of_offsets(chunk.column("source_offset").to_numpy())
+    rows = unclaimed(snapshot, snapshot.store.spark.createDataFrame(chunk.combine_chunks()), spans)
+    settled = F.col("has_no_target")
+    is_cancel = F.col("cancels").isNotNull()
+    cancels = None
+    if not is_whole:
+        cancels = _cancels_in_time_of(snapshot, chunk)
+    elif chunk.column("cancels").null_count < chunk.num_rows:
+        cancels = rows.where(is_cancel)
+    if cancels is not None:
+        cancelled = cancels.select(
+            "due_ms", F.col("cancels").alias("named"), F.lit(True).alias("is_cancelled")
+        )
+        rows = rows.join(cancelled.distinct(), ["due_ms", "named"], "left")
+        settled = settled | is_cancel | F.coalesce("is_cancelled", F.lit(False))
+    floors = read_floors(snapshot)
+    if not floors:
+        return rows.withColumn("is_settled", settled)
+    delivered = settled_by_import(snapshot, rows, chunk, floors).select(
+        "source_offset", F.lit(True).alias("is_back")
+    )
+    return rows.join(delivered, "source_offset", "left").withColumn(
+        "is_settled", settled | F.coalesce("is_back", F.lit(False))
+    )
+
+
+def _cancels_in_time_of(snapshot: Snapshot, chunk: pa.Table) -> DataFrame:
+    """Return the timer cancellations due between the first and last message of `chunk`, which is sorted by due time.
+
+    A message and its cancellation have the same due time, but may be processed in different batches or runs.
+    """
+    times = chunk.column("due_ms")
+    is_near = F.col("due_ms").between(times[0].as_py(), times[-1].as_py())
+    is_cancel = (F.col("kind") == "timer") & F.col("cancels").isNotNull()
+    return parked_rows(snapshot, is_near & is_cancel).select(*delivery_columns())
+
+
+def _has_level_lists(snapshot: Snapshot, parked: pa.Table) -> bool:
+    """Return whether any of the messages waits through a sequence of delay levels (a level list).
+
+    Level lists are rare, and their expressions generate more code than the JVM compiles, so most plans omit them.
+    """
+    scheduled = parked.filter(pc.equal(parked.column("kind"), "schedule")).column("source_offset")
+    if not len(scheduled):
+        return False
+    spans = spans_of_offsets(scheduled.to_numpy())
+    log = snapshot.read(COMMITLOG).where(
+        in_spans("physical_offset", spans) & (F.col("topic") == SCHEDULE_TOPIC)
+    )
+    return not log.where(F.col("properties").contains(f"{LEVEL_LIST}{NAME_END}")).isEmpty()
+
+
+def delivered_copies(
+    rows: DataFrame, now_ms: int, levels_ms: Sequence[int] | None, precision_ms: int = 1_000
+) -> DataFrame:
+    """Build the log rows that deliver due messages, or that start the next stage of a multi-level delay.
+
+    Args:
+        rows: Log rows with `order` and `is_settled`. A row that needs no delivery (`is_settled`) or names no
+            target (REAL_TOPIC, REAL_QID) gets a null `purpose`, so that it is not appended.
+        levels_ms: The delay of each level, or None if no row has a multi-level delay.
+    """
+    properties = F.col("properties")
+    topic, queue_id = target_queue(properties)
+    returning = rows.withColumns({"real_topic": topic, "real_queue_id": queue_id, "claim": F.lit(SETTLE)})
+    has_target = F.col("real_topic").isNotNull() & F.col("real_queue_id").isNotNull()
+    is_deliverable = ~F.col("is_settled") & has_target
+    stored = clamp_time(F.col("store_timestamp"))
+    enqueued = stored - F.pmod(stored, F.lit(precision_ms))
+    timed = F.concat(
+        without(properties, "TIMER_ENQUEUE_MS", "TIMER_DEQUEUE_MS"),
+        property_pair("TIMER_ENQUEUE_MS", enqueued.cast("string")),
+        property_pair("TIMER_DEQUEUE_MS", F.lit(now_ms).cast("string")),
+    )
+    # The two timestamps are informational. Omit them rather than exceed the limit, which would block exports.
+    has_room = F.octet_length(properties) <= LONGEST - TIMER_STAMP_BYTES
+    back = F.when((F.col("topic") == TIMER_TOPIC) & has_room, timed)
+    if levels_ms is None:
+        return copies_of(
+            returning.withColumn("purpose", F.when(is_deliverable, DELIVER)),
+            {
+                "topic": F.col("real_topic"),
+                "queue_id": F.col("real_queue_id"),
+                "properties": back.otherwise(properties),
+                "due_ms": F.lit(None).cast("long"),
+            },
+        )
+    steps = _next_levels(returning, now_ms, levels_ms)
+    is_hop = F.col("hop") > 0
+    level = clamped_level(F.get("left_levels", F.col("hop") - 1), levels_ms)
+    rest = rest_of(F.col("left_levels"), F.col("hop"))
+    hopping = delayed_properties(properties, level, rest, F.col("real_topic"), F.col("real_queue_id"))
+    return copies_of(
+        steps.withColumn("purpose", F.when(is_deliverable, F.when(is_hop, HOP).otherwise(DELIVER))),
+        {
+            "topic": F.when(is_hop, SCHEDULE_TOPIC).otherwise(F.col("real_topic")),
+            "queue_id": F.when(is_hop, level - 1).otherwise(F.col("real_queue_id")),
+            "properties": F.when(is_hop, hopping).otherwise(
+                back.when(F.size("left_levels") > 0, without(properties, LEVEL_LIST)).otherwise(properties)
+            ),
+            "due_ms": F.when(is_hop, F.get("left_due_ms", F.col("hop") - 1)),
+        },
+    )
+
+
+def _next_levels(rows: DataFrame, now_ms: int, levels_ms: Sequence[int]) -> DataFrame:
+    """For messages that wait through several delay levels, work out which level comes next and when it ends.
+
+    Adds `left_levels` (the remaining levels), `left_due_ms` (their due times) and `hop` (the next one to wait for).
+
+    Each level starts at the previous level's due time, even if no job ran then, and elapsed levels are skipped. `hop` is
+    1-based, and 0 if no level remains.
+    """
+    of_list = levels_of(property_value(F.col("properties"), LEVEL_LIST))
+    left = F.coalesce(F.when(F.col("topic") == SCHEDULE_TOPIC, of_list), F.array().cast("array<int>"))
+    delays = F.transform(F.col("left_levels"), lambda level: level_delay_ms(level, levels_ms))
+    since = F.least(F.col("due_ms"), F.lit(now_ms))
+
+    def over_at(index: Column) -> Column:
+        waits = F.slice(delays, 1, index + 1)
+        return since + F.aggregate(waits, F.lit(0).cast("long"), lambda total, delay: total + delay)
+
+    is_ahead = F.transform(F.col("left_due_ms"), lambda due: due > now_ms)
+    return (
+        rows.withColumn("left_levels", left)
+        .withColumn("left_due_ms", F.transform(delays, lambda _, index: over_at(index)))
+        .withColumn("hop", F.array_position(is_ahead, F.lit(True)).cast("int"))
+    )
+
+
+def next_due_ms(snapshot: Snapshot, now_ms: int) -> int | None:
+    """Return the earliest future due time of a pending message, or None if there is none."""
+    after = (now_ms, 2**63 - 1)
+    while True:
+        waiting = parked_rows(snapshot, F.col("due_ms") >= after[0]).where(F.col("kind").isin(*WAITING_KINDS))
+        following = waiting.select(*delivery_columns()).where(_follows(*after))
+        page = following.orderBy("due_ms", "source_offset").limit(NEXT_DUE_PAGE).toArrow()
+        if not page.num_rows:
+            return None
+        left = with_settled_flag(snapshot, page, page.num_rows < NEXT_DUE_PAGE).where(~F.col("is_settled"))
+        found = left.agg(F.min("due_ms").alias("due_ms")).toArrow()
+        due_ms: int | None = found.column("due_ms")[0].as_py()
+        if due_ms is not None:
+            return due_ms
+        last = page.slice(page.num_rows - 1).to_pylist()[0]
+        after = (last["due_ms"], last["source_offset"])
+
+
+def _follows(due_ms: int, physical_offset: int) -> Column:
+    """Return whether a row comes after the given position in delivery order."""
+    due, offset = F.col("due_ms"), F.col("source_offset")
+    return (due > due_ms) | ((due == due_ms) & (offset > physical_offset))
+
+
+def delivery_columns() -> list[Column]:
+    """Return the few columns needed to decide whether a scheduled message still has to be delivered.
+
+    The columns are `source_offset`, `claim`, `due_ms`, `kind` and `has_no_target` (no valid target topic). Timers also have
+    `named` (the hash of their cancellation key) and `cancels` (the hash of the key that they cancel).
+    """
+    is_timer = F.col("kind") == "timer"
+    name = F.concat(F.col("real_topic"), F.lit("+"), F.col("unique_key"))
+    return [
+        F.col("physical_offset").alias("source_offset"),
+        F.lit(SETTLE).alias("claim"),
+        F.col("due_ms"),
+        F.col("kind"),
+        (F.col("real_topic").isNull() | (F.col("real_topic") == HALF_TOPIC)).alias("has_no_target"),
+        F.when(is_timer & name.isNotNull(), F.xxhash64(name)).alias("named"),
+        F.when(is_timer & F.col("cancels").isNotNull(), F.xxhash64("cancels")).alias("cancels"),
+    ]

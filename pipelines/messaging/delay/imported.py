@@ -1,0 +1,139 @@
+"""Find the scheduled messages that a broker delivered or cancelled before the import, so that they are not repeated."""
+
+from collections.abc import Mapping
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyspark.sql import Column, DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.storage.dispatch.entries import message_index_entries
+from commitlake.pipelines.storage.log.claims import (
+    in_spans,
+    spans_of,
+    spans_of_offsets,
+)
+from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC
+from commitlake.pipelines.storage.rocketmq.properties import property_value
+from commitlake.pipelines.storage.rocketmq.times import clamp_time
+from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
+from commitlake.pipelines.storage.store.progress import covered, followed_rows
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.views.waiting import RETURNED_BY_BROKER, RETURNED_COLUMNS, is_returned_sql
+from commitlake.schemas import COMMITLOG, MESSAGE_INDEX
+
+
+def settled_by_import(
+    snapshot: Snapshot, rows: DataFrame, chunk: pa.Table, floors: Mapping[str, int]
+) -> DataFrame:
+    """Return the offsets of scheduled messages that the broker delivered, rescheduled or cancelled before the import.
+
+    Args:
+        rows: A subset of `chunk`, with `source_offset`, `due_ms` and `kind`.
+    """
+    spans = spans_of_offsets(chunk.column("source_offset").to_numpy())
+    properties = F.col("properties")
+    log = snapshot.read(COMMITLOG).where(F.col("append_id").startswith(IMPORT_PREFIX))
+    imported = log.where(in_spans("physical_offset", spans)).select(
+        F.col("physical_offset").alias("source_offset"),
+        "queue_id",
+        "queue_offset",
+        property_value(properties, "REAL_TOPIC").alias("real_topic"),
+        property_value(properties, "UNIQ_KEY").alias("unique_key"),
+        "born_timestamp",
+        roll_times().alias("roll_times"),
+    )
+    of_import = rows.select("source_offset", "due_ms", "kind").join(imported, "source_offset")
+    below = F.lit(False)
+    for follower, position in floors.items():
+        if follower.startswith("schedule:"):
+            level = F.col("queue_id") == int(follower.removeprefix("schedule:")) - 1
+            below = below | ((F.col("kind") == "schedule") & level & (F.col("queue_offset") < position))
+    slot = clamp_time(F.col("due_ms")) - snapshot.store.settings["timerPrecisionMs"]
+    below = below | (
+        (F.col("kind") == "timer")
+        & (F.col("queue_offset") < floors.get("timer:queue_offset", 0))
+        & (slot < floors.get("timer:read_time_ms", 0))
+    )
+    beyond = of_import.where(~below)
+    settled = (
+        of_import.where(below).select("source_offset").unionByName(_delivered_by_broker(snapshot, beyond))
+    )
+    slots = chunk.filter(pc.equal(chunk.column("kind"), "timer")).column("due_ms")
+    if len(slots):
+        times = pc.min_max(slots).as_py()
+        timed = log.where(
+            (F.col("topic") == TIMER_TOPIC) & F.col("due_ms").between(times["min"], times["max"])
+        )
+        settled = settled.unionByName(_settled_in_the_timer(timed, beyond.where(F.col("kind") == "timer")))
+    return settled.distinct()
+
+
+def roll_times() -> Column:
+    """Return how often a broker re-appended a timed message that was due beyond its timer's two-day window."""
+    return F.coalesce(property_value(F.col("properties"), "TIMER_ROLL_TIMES").try_cast("int"), F.lit(0))
+
+
+def _settled_in_the_timer(timed: DataFrame, rows: DataFrame) -> DataFrame:
+    """Return the offsets of the timed messages that the broker had rescheduled or cancelled before the import.
+
+    A rescheduled message has a later record in the log. Only cancellations that name just the message's unique key are
+    matched here.
+
+    Args:
+        timed: All imported timer messages in the candidates' range of due times.
+        rows: Candidates with `source_offset`, `due_ms`, `real_topic`, `unique_key`, `born_timestamp` and `roll_times`.
+    """
+    properties = F.col("properties")
+    rolled = timed.where(roll_times() > 0).select(
+        F.col("due_ms"),
+        property_value(properties, "UNIQ_KEY").alias("unique_key"),
+        property_value(properties, "REAL_TOPIC").alias("topic_of_later"),
+        "born_timestamp",  # distinguishes messages that share a unique key
+        roll_times().alias("later_roll_times"),
+        F.col("physical_offset").alias("later_offset"),
+    )
+    is_replaced = (
+        (F.col("real_topic") == F.col("topic_of_later"))
+        & (F.col("later_roll_times") > F.col("roll_times"))
+        & (F.col("later_offset") > F.col("source_offset"))
+    )
+    cancels = timed.select(
+        "due_ms", property_value(properties, "TIMER_DEL_UNIQKEY").alias("unique_key")
+    ).where(F.col("unique_key").isNotNull())
+    is_rolled = rows.join(rolled, ["due_ms", "unique_key", "born_timestamp"]).where(is_replaced)
+    is_cancelled = rows.join(cancels, ["due_ms", "unique_key"], "left_semi")
+    return is_rolled.select("source_offset").unionByName(is_cancelled.select("source_offset"))
+
+
+def _delivered_by_broker(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
+    """Return the offsets of scheduled messages that the imported log already shows as delivered to their topic.
+
+    Deliveries are recognized as in the `scheduled_messages` view. A match in the key index is not proof and only narrows
+    the log scan, because the index also holds user-defined keys and messages appended after the import.
+
+    Args:
+        rows: Candidates with `source_offset`, `due_ms`, `real_topic` and `unique_key`.
+    """
+    followed = covered(snapshot, MESSAGE_INDEX)
+    entries = followed_rows(snapshot, MESSAGE_INDEX)
+    if followed < snapshot.number(COMMITLOG):
+        entries = entries.unionByName(message_index_entries(snapshot.read_after(COMMITLOG, followed)))
+    # The index splits a unique key at spaces.
+    first_word = F.regexp_extract("row.unique_key", "[^ ]+", 0)
+    entry, row = entries.alias("entry"), rows.alias("row")
+    may_be_back = (
+        (F.col("entry.topic") == F.col("row.real_topic"))
+        & (F.col("entry.key") == first_word)
+        & (F.col("entry.physical_offset") > F.col("row.source_offset"))
+    )
+    spans = spans_of(entry.join(row, may_be_back, "left_semi"), "physical_offset")
+    returned = (
+        snapshot.read(COMMITLOG)
+        .where(in_spans("physical_offset", spans))
+        .alias("log")
+        .where(RETURNED_BY_BROKER)
+        .selectExpr(*RETURNED_COLUMNS)
+    )
+    is_back = F.expr(is_returned_sql("real_topic", "unique_key", "source_offset", "due_ms"))
+    return rows.join(returned, is_back, "left_semi").select("source_offset")

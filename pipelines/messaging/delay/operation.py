@@ -1,0 +1,85 @@
+"""The deliver operation: append due scheduled messages to their target topics."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from commitlake.pipelines.messaging.delay.deliver import next_due_ms, plan_deliver
+from commitlake.pipelines.messaging.delay.revive import plan_revive, unread_revive_ranges
+from commitlake.pipelines.storage.log.copies import warn_of_oversized
+from commitlake.pipelines.storage.metadata.group_offsets import plan_advance_offsets
+from commitlake.pipelines.storage.store.commit_in_parts import commit_in_parts
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.result import OperationResult
+from commitlake.pipelines.storage.store.role import expect_master, is_mirror
+
+
+@dataclass(frozen=True)
+class DeliverResult(OperationResult):
+    """The outcome of a delivery run.
+
+    Attributes:
+        delivered: Messages appended to their target topics, including revived POP messages.
+        skipped: Due messages not delivered, such as cancelled timers and those a broker delivered before the import.
+        next_due_ms: When the next pending message is due; None if there is none.
+    """
+
+    delivered: int
+    skipped: int
+    next_due_ms: int | None
+
+
+def deliver(context: JobContext) -> DeliverResult:
+    """Append delayed, timed and retried messages that are due to their target topics.
+
+    Each message is delivered exactly once, even by concurrent or interrupted runs. Also revives the messages that an
+    imported broker's POP consumers did not acknowledge. Does nothing on a mirror, whose broker still delivers.
+
+    Raises:
+        BadInput: If the store is a slave.
+    """
+    snapshot = context.store.snapshot()
+    expect_master(snapshot)
+    if is_mirror(snapshot):
+        context.info("The store is a mirror, so its broker delivers scheduled messages until `promote`.")
+        return DeliverResult(0, 0, None)
+    with context.progress("delivering", None) as advance:
+
+        def after_each(part: Mapping[str, Any]) -> None:
+            advance(part["delivered"] + part["hops"])
+            warn_of_oversized(context, "a due message cannot be delivered and remains pending", part)
+
+        result = commit_in_parts(
+            context.commit,
+            lambda snapshot, stopped: plan_deliver(snapshot, context.now_ms, context.run_id, stopped),
+            ("delivered", "skipped", "hops"),
+            left="stopped",
+            after_each=after_each,
+        )
+    if result["hops"]:
+        context.info(f"{result['hops']:,} messages advanced to the next level of their list")
+    snapshot = context.store.snapshot()
+    revived, next_revive_ms = _revive(context) if unread_revive_ranges(snapshot) else (0, None)
+    due_times = (next_due_ms(snapshot, context.now_ms), next_revive_ms)
+    earliest = min((due_ms for due_ms in due_times if due_ms is not None), default=None)
+    return DeliverResult(result["delivered"] + revived, result["skipped"], earliest)
+
+
+def _revive(context: JobContext) -> tuple[int, int | None]:
+    """Redeliver unacknowledged POP messages, and return their number and the time at which the next ones are due."""
+    revived = 0
+    while True:
+        part = context.commit(lambda snapshot: plan_revive(snapshot, context.now_ms, context.run_id)).result
+        revived += part["revived"]
+        if not part["has_more"]:
+            break
+    warn_of_oversized(context, "an unacknowledged POP message cannot be revived", part)
+    if part["missing"]:
+        context.warn(
+            f"{part['missing']:,} unacknowledged POP messages cannot be revived, because they are no longer in the log or "
+            "their checkpoint is unreadable."
+        )
+    context.commit(lambda snapshot: plan_advance_offsets(snapshot, part["processed"], context.now_ms))
+    if revived:
+        context.info(f"{revived:,} unacknowledged POP messages were revived to their groups' retry topics")
+    return revived, part["next_due_ms"]

@@ -1,0 +1,145 @@
+"""Read CSV inputs. All files must have the same header, but each may have its own dialect."""
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+
+from pyspark.sql import Column, DataFrame, SparkSession
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.messaging.inputs.column_names import ColumnMapping, ColumnSpec, map_columns
+from commitlake.pipelines.messaging.inputs.csv_parser import CsvDialect, csv_records
+from commitlake.pipelines.messaging.inputs.decoding import NOT_UTF8, decode, to_bytes
+from commitlake.pipelines.messaging.inputs.files import InputFile
+from commitlake.pipelines.messaging.inputs.json_text import protect_decimals, restore_decimals
+from commitlake.pipelines.messaging.inputs.options import InputOptions
+from commitlake.pipelines.messaging.inputs.scan import SPLIT_COLUMNS, FileScan
+from commitlake.pipelines.messaging.inputs.values import ConvertedValue, row_as_json, single_tag
+
+# In these columns, as in the body, a quoted empty string is a value. Elsewhere it means null, like an empty field.
+_MAY_BE_EMPTY = ("properties_raw", "sharding_key")
+# A bracketed cell is a list if it is empty, starts with a quote or has a comma. `[urgent]` is plain text.
+_LIST = r"""(?s)\A\[(?:\s*|\s*['"].*|[^,]*+,.*)\]\z"""
+
+
+@dataclass(frozen=True)
+class CsvReader:
+    """Reads the rows of a CSV input."""
+
+    scan: FileScan
+    mapping: ColumnMapping
+    header: tuple[str, ...]
+    options: InputOptions
+    vocabulary: Collection[str]
+
+    def rows(self, spark: SparkSession, files: Sequence[InputFile]) -> DataFrame:
+        """Read CSV files into message or request columns, plus each row's file split, original text and parse error."""
+        cells = [f"cell_{index}" for index in range(len(self.header))]
+        parser = partial(_parse_file, self.options, self.vocabulary, self.header)
+        records = self.scan.parsed(spark, files, parser, ["problem", "text", *cells])
+        fields = {name: F.col(cell) for name, cell in zip(self.header, cells, strict=True) if name}
+        fields |= self.scan.partition_values()
+        used = self.mapping.used
+        garbled = F.concat_ws(
+            ", ", *[F.when(~F.is_valid_utf8(value), name) for name, value in fields.items() if name in used]
+        )
+        problems = [F.col("problem"), F.when(garbled != "", F.concat(garbled, F.lit(f": {NOT_UTF8}")))]
+        columns = {
+            target: fields[name] if target in _MAY_BE_EMPTY else F.when(fields[name] != "", fields[name])
+            for target, (name,) in self.mapping.sources.items()
+        }
+        for name in ("keys", "tags"):
+            if name in columns:
+                columns[name], problem = _list_cell(name, columns[name])
+                problems.append(problem)
+        if bodies := [name for name in ("body", "body_base64") if name in columns]:
+            is_empty = F.coalesce(*[columns[name] for name in bodies]).isNull()
+            columns[bodies[0]] = F.when(is_empty, "").otherwise(columns[bodies[0]])
+            # An unquoted empty field is how Spark and databases write null, and what a spreadsheet's totals row has.
+            is_missing = F.coalesce(*[fields[self.mapping.sources[name][0]] for name in bodies]).isNull()
+            problems.append(F.when(is_missing, 'body is missing; write "" for an empty body'))
+        if self.mapping.body_fields is not None:
+            columns["body"] = row_as_json({name: fields[name] for name in self.mapping.body_fields})
+        as_json = F.to_json(
+            F.struct(*[F.make_valid_utf8(value).alias(name) for name, value in fields.items()])
+        )
+        return records.select(
+            *SPLIT_COLUMNS,
+            F.coalesce(F.make_valid_utf8("text"), as_json).alias("raw"),
+            F.coalesce(*problems).alias("problem"),
+            *[value.alias(name) for name, value in columns.items()],
+        )
+
+
+def open_csv(
+    scan: FileScan, spec: ColumnSpec, options: InputOptions, name: str, dialect: CsvDialect
+) -> CsvReader:
+    """Create a CSV reader from the header detected in the file `name`. Raises BadInput if the header is unusable."""
+    names = [column for column in dialect.header if column]
+    if not names:
+        raise BadInput(
+            f"{name} has no readable header row; expected column names in its first row.",
+            code="INPUT_MALFORMED",
+        )
+    try:
+        "".join(names).encode()
+    except UnicodeError:
+        raise BadInput(f"The header of {name} is {NOT_UTF8}.", code="INPUT_ENCODING") from None
+    if not dialect.known_names and not options.row_as_body and not options.columns:
+        raise BadInput(
+            f"The first row of {name} ({', '.join(names)[:200]}) names no known column; expected a header with columns "
+            f"such as {', '.join(spec.names[:3])}. Add a header, or use --column or --delimiter.",
+            code="INPUT_MISSING_COLUMN",
+        )
+    mapping = map_columns(
+        [*names, *(column for column in scan.partitions if column not in names)], spec, options
+    )
+    skipped = tuple(
+        f"Skipped a title row above the header of {name}: {title[:100]!r}" for title in dialect.titles
+    )
+    return CsvReader(
+        scan, replace(mapping, warnings=skipped), dialect.header, options, spec.vocabulary(options)
+    )
+
+
+def _parse_file(
+    options: InputOptions,
+    vocabulary: Collection[str],
+    header: tuple[str, ...],
+    chunks: Iterable[bytes],
+    name: str,
+) -> Iterator[Sequence[bytes | None]]:
+    """Parse one CSV file on an executor. Yields the cells of valid records, and the error and text of invalid ones."""
+    unnamed = (
+        [] if options.ignore_extra_columns else [index for index, column in enumerate(header) if not column]
+    )
+    for fields, text, problem in csv_records(
+        decode(chunks, name, options.encoding), name, options, vocabulary, header
+    ):
+        for index in () if problem else unnamed:
+            # Row numbers in an unnamed first column are the index that pandas and R write.
+            if (value := fields[index]) and not (index == 0 and value.isdigit()):
+                problem = (
+                    f"column {index + 1} has a value but no name; name it, or pass --ignore-extra-columns"
+                )
+        if problem:
+            yield [to_bytes(problem), to_bytes(text), *[None] * len(header)]
+        else:
+            yield [None, None, *[None if field is None else to_bytes(field) for field in fields]]
+
+
+def _list_cell(name: str, cell: Column) -> ConvertedValue:
+    """Parse a `keys` or `tags` cell that holds a JSON or Python list. Any other cell is kept as plain text."""
+    is_list = cell.startswith("[") & cell.rlike(_LIST + (r"|\A\[\d+\]\z" if name == "keys" else ""))
+    items = F.from_json(protect_decimals(cell), "array<string>")
+    value, problem = single_tag(items) if name == "tags" else (F.array_join(items, " "), F.lit(None))
+    unreadable = F.format_string(
+        f'{name} is %s, which is not a valid list; expected ["a", "b"] or plain text', cell
+    )
+    # Spark would ignore text after the first closing bracket.
+    is_valid = items.isNotNull() & (F.json_array_length(F.concat(F.lit("["), cell, F.lit("]"))) == 1)
+    return ConvertedValue(
+        F.when(is_list, restore_decimals(value, is_id=name == "keys")).otherwise(cell),
+        F.when(is_list, F.when(is_valid, problem).otherwise(unreadable)),
+    )

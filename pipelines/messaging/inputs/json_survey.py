@@ -1,0 +1,85 @@
+"""Scan a JSON input once for field names and irregularities, so that later reads skip unneeded parsing and checks."""
+
+from dataclasses import dataclass
+
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.messaging.inputs import limits
+from commitlake.pipelines.messaging.inputs.json_text import has_decimals, has_text, is_garbled
+from commitlake.pipelines.messaging.inputs.scan import FileScan, translating_read_errors
+
+
+@dataclass(frozen=True)
+class JsonSurvey:
+    """The field names and irregularities that a preliminary scan found in a JSON input.
+
+    Attributes:
+        names: The top-level field names, sorted.
+        malformed_files: Indexes of the files with a line that is not a JSON object.
+        bytes_by_file: Per file index, the size of the lines that were read, including their newlines.
+        overlong_files: Indexes of the files in which a line over the limit was read.
+        has_garbled: Whether a line has invalid UTF-8 or an unpaired surrogate.
+        has_decimals: Whether a line has a number that Spark's parser would reformat, such as `1.50`.
+        has_repeated_names: Whether an object has the same name twice.
+    """
+
+    names: tuple[str, ...]
+    malformed_files: tuple[int, ...]
+    bytes_by_file: dict[int, int]
+    overlong_files: tuple[int, ...]
+    has_garbled: bool
+    has_decimals: bool
+    has_repeated_names: bool
+
+
+def survey_json(lines: DataFrame, scan: FileScan) -> JsonSurvey:
+    """Collect the field names and irregularities of JSON lines. Raises BadInput if there are too many distinct names."""
+    size_bytes, names = F.octet_length("value"), F.col("names")
+    line = F.when(size_bytes <= limits.MAX_LINE_BYTES, F.col("value"))
+    # Lines mostly share a few lists of names, so aggregating first leaves little to explode.
+    shapes = lines.groupBy("file_hash", F.json_object_keys(line).alias("names")).agg(
+        F.sum(size_bytes + 1).alias("bytes"),
+        F.max(size_bytes).alias("longest"),
+        F.max(has_text(line)).alias("has_text"),
+        F.max(is_garbled(line)).alias("garbled"),
+        F.max(has_decimals(line)).alias("decimals"),
+    )
+    # One row per name, and one per file, whose name is null.
+    name_or_file = F.array_append(
+        F.coalesce(names, F.array().cast("array<string>")), F.lit(None).cast("string")
+    )
+    summary = (
+        shapes.coalesce(1)
+        .withColumn("name", F.explode(name_or_file))
+        .groupBy("name", F.when(F.col("name").isNull(), F.col("file_hash")).alias("file"))
+        .agg(
+            F.sum("bytes").alias("bytes"),
+            *[F.max(column).alias(column) for column in ("longest", "garbled", "decimals")],
+            F.max(names.isNull() & F.col("has_text")).alias("malformed"),
+            F.max(F.when(F.col("name").isNull(), F.size(names) > F.size(F.array_distinct(names)))).alias(
+                "repeated"
+            ),
+        )
+    )
+    with translating_read_errors():
+        rows = summary.take(len(scan.files) + limits.MAX_FIELD_NAMES + 1)
+    files = {scan.hashes[row.file]: row for row in rows if row.name is None}
+    if len(rows) - len(files) > limits.MAX_FIELD_NAMES:
+        raise BadInput(
+            f"The input exceeds the limit of {limits.MAX_FIELD_NAMES:,} distinct top-level field names. "
+            "Move variable names into the body or into properties.",
+            code="INPUT_LIMIT_EXCEEDED",
+        )
+    return JsonSurvey(
+        names=tuple(sorted({row.name for row in rows if row.name is not None})),
+        malformed_files=tuple(sorted(index for index, row in files.items() if row.malformed)),
+        bytes_by_file={index: row.bytes for index, row in files.items()},
+        overlong_files=tuple(
+            sorted(index for index, row in files.items() if row.longest > limits.MAX_LINE_BYTES)
+        ),
+        has_garbled=any(row.garbled for row in rows),
+        has_decimals=any(row.decimals for row in rows),
+        has_repeated_names=any(row.repeated for row in rows),
+    )

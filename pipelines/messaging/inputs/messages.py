@@ -1,0 +1,205 @@
+"""The input of a put: a fixed list of files that yields the same rows in the same order on every read.
+
+A put reads its input twice, to count and to write. Offsets follow the order of the listing and the position within each
+file, whereas Spark schedules the largest file first.
+"""
+
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
+
+from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.engine.spark_internals.files import sizes_and_times
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.messaging.inputs.column_names import MESSAGE_COLUMNS
+from commitlake.pipelines.messaging.inputs.files import (
+    InputFile,
+    InputListing,
+    files_at,
+    input_digest,
+    uri_hashes,
+)
+from commitlake.pipelines.messaging.inputs.json_reader import JsonReader
+from commitlake.pipelines.messaging.inputs.json_text import has_text
+from commitlake.pipelines.messaging.inputs.options import InputOptions
+from commitlake.pipelines.messaging.inputs.reader import InputReader, open_reader
+from commitlake.pipelines.messaging.inputs.scan import (
+    ALL_FILES,
+    SPLIT_COLUMNS,
+    FileScan,
+    split_columns,
+    translating_read_errors,
+)
+
+# Uncompressed text up to this size has few enough rows to count on the driver.
+SHORT_BYTES = 1024**2
+_PLAIN_TEXT = (".jsonl", ".json", ".ndjson", ".csv", ".tsv", ".txt", "stdin")
+
+
+@dataclass(frozen=True)
+class MessageInput:
+    """The files that one put reads its messages from, with their detected format and columns.
+
+    Attributes:
+        files: The files, in the order in which their rows are put.
+        columns: The message columns that the input supplies.
+        hashes: Maps a row's `file_hash` to the index of its file.
+        version: The Delta table version; None for plain files.
+        reader: Parses the files; None if they are a put's temporary Parquet files, which need no parsing.
+        staged_from: For such temporary files, the format of the original input.
+    """
+
+    path: str
+    format: str
+    files: tuple[InputFile, ...]
+    columns: frozenset[str]
+    hashes: Mapping[int, int]
+    version: int | None = None
+    options: InputOptions = field(default_factory=InputOptions)
+    reader: InputReader | None = None
+    staged_from: str | None = None
+
+    @property
+    def given_format(self) -> str:
+        """The format of the user's original files, even if the put has since rewritten them as Parquet."""
+        return self.staged_from or self.format
+
+    @property
+    def has_problems(self) -> bool:
+        """Whether rows have a `problem` column, which reports malformed JSON or CSV."""
+        return self.given_format in ("jsonl", "csv")
+
+    @property
+    def has_lines(self) -> bool:
+        """Whether the input is plain JSON Lines, so that errors can cite line numbers."""
+        return isinstance(self.reader, JsonReader) and self.reader.is_splittable
+
+    @property
+    def is_staged(self) -> bool:
+        """Whether these are temporary Parquet files that the put wrote to sort its input or to select queues."""
+        return self.staged_from is not None
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """Notices for the user, such as skipped title rows."""
+        return self.reader.mapping.warnings if self.reader else ()
+
+    @property
+    def digest(self) -> str:
+        """A hash of the files' URIs, sizes and times. As the default batch id, it makes a repeated put idempotent."""
+        return input_digest(self.format, self.version, self.files, self.options.identity)
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(file.size_bytes for file in self.files)
+
+    @property
+    def is_short(self) -> bool:
+        """Whether the input is small enough to count on the driver. Only uncompressed text can be judged by its size."""
+        is_text = self.format in ("jsonl", "csv") and all(
+            file.name.endswith(_PLAIN_TEXT) for file in self.files
+        )
+        return is_text and self.size_bytes <= SHORT_BYTES
+
+    def stored_bytes(self, spark: SparkSession) -> int:
+        """Return the total file size. For a Delta table, whose listing has no sizes, this asks the file system."""
+        if self.version is None:
+            return self.size_bytes
+        statuses = sizes_and_times(spark, [file.uri for file in self.files])
+        return sum(status[0] for status in statuses if status is not None)
+
+    def expect_unchanged(self, spark: SparkSession, files: Sequence[int]) -> None:
+        """Raise StoreError if a file with one of these indexes was modified or deleted since it was listed.
+
+        Delta data files are immutable, and Spark itself fails if one is missing.
+        """
+        if self.version is not None:
+            return
+        chosen = [self.files[index] for index in files]
+        for file, status in zip(chosen, sizes_and_times(spark, [file.uri for file in chosen]), strict=True):
+            if status is None or not file.has_status(*status):
+                now = "is gone" if status is None else f"has {status[0]} bytes (modified at {status[1]})"
+                raise StoreError(
+                    f"The input changed during the put: {file.name} had {file.size_bytes} bytes (modified at "
+                    f"{file.modified_ms}) and now {now}. The current append was not written. "
+                    "Run the put again when nothing is writing to the input.",
+                    code="INPUT_CHANGED",
+                )
+
+    def read(self, spark: SparkSession, files: Sequence[int] | None = None) -> DataFrame:
+        """Read the message columns, plus each row's file split, original text (`raw`) and parse error (`problem`).
+
+        Args:
+            files: Indexes of the files to read. Default: all.
+        """
+        chosen = self.files if files is None else [self.files[index] for index in files]
+        if self.reader is None:
+            return (
+                spark.read.options(**ALL_FILES)
+                .parquet(*[file.path for file in chosen])
+                .select("*", *split_columns())
+            )
+        rows = self.reader.rows(spark, chosen)
+        constants = {"topic": self.options.topic, "body": None}
+        absent = sorted(self.columns.difference(rows.columns))
+        return (
+            rows.withColumns({name: F.lit(constants[name]).cast("string") for name in absent})
+            if absent
+            else rows
+        )
+
+    def lines(self, spark: SparkSession, files: Sequence[int]) -> DataFrame:
+        """Read one row per line of JSON Lines files, including blank lines, to find the line numbers of invalid rows."""
+        lines = FileScan(self.files, self.hashes).lines(spark, [self.files[index] for index in files])
+        return lines.select(*SPLIT_COLUMNS, has_text(F.col("value")).alias("is_row"))
+
+
+def open_input(
+    spark: SparkSession, listing: InputListing, options: InputOptions | None = None
+) -> MessageInput:
+    """Detect the format and columns of the listed files.
+
+    Raises:
+        BadInput: If there are no files, they are unreadable, a column is unknown, or the topic or body is missing.
+    """
+    options = options or InputOptions()
+    if not listing.files:
+        raise BadInput(f"There are no files at {listing.path}, or only empty ones.", code="INPUT_EMPTY")
+    format_, reader = open_reader(spark, listing, MESSAGE_COLUMNS, options)
+    columns = set(reader.mapping.sources)
+    # JSON has no schema, so a missing topic or body is reported per row.
+    if options.topic is not None or isinstance(reader, JsonReader):
+        columns.add("topic")
+    if options.row_as_body or isinstance(reader, JsonReader):
+        columns.add("body")
+    for names, option in ((("topic",), "--topic"), (("body", "body_base64"), "--row-as-body")):
+        if columns.isdisjoint(names):
+            raise BadInput(
+                f"The input has no column {' or '.join(names)}. Pass {option} or --column {names[0]}=SOURCE.",
+                code="INPUT_MISSING_COLUMN",
+            )
+    return MessageInput(
+        listing.path,
+        format_,
+        listing.files,
+        frozenset(columns),
+        reader.scan.hashes,
+        listing.version,
+        options,
+        reader,
+    )
+
+
+def reporting_read_errors(source: MessageInput) -> AbstractContextManager[None]:
+    """Return a context for reading `source`, in which a malformed text file raises BadInput instead of a Spark error."""
+    return translating_read_errors() if source.has_problems else nullcontext()
+
+
+def staged_input(spark: SparkSession, directory: str, source: MessageInput) -> MessageInput:
+    """Open the temporary Parquet files in `directory` to which a put has rewritten its input `source`."""
+    files = files_at(spark, directory)
+    return MessageInput(
+        directory, "parquet", files, source.columns, uri_hashes(spark, files), staged_from=source.format
+    )

@@ -1,0 +1,167 @@
+"""Read files of requests about stored messages, such as retrying a failed message or committing a transaction."""
+
+from collections.abc import Mapping
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyspark.sql import Column, DataFrame, SparkSession
+from pyspark.sql import functions as F
+from pyspark.sql.types import NullType
+
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.messaging.inputs.column_names import ColumnSpec, map_columns
+from commitlake.pipelines.messaging.inputs.files import InputPaths, list_input, path_list
+from commitlake.pipelines.messaging.inputs.options import InputOptions
+from commitlake.pipelines.messaging.inputs.reader import open_reader
+from commitlake.pipelines.messaging.inputs.scan import SPLIT_COLUMNS, translating_read_errors
+from commitlake.pipelines.messaging.inputs.table_reader import mapped_rows
+from commitlake.pipelines.messaging.inputs.values import identifier, whole_number
+from commitlake.pipelines.storage.log.claims import in_spans, spans_of_offsets
+from commitlake.pipelines.storage.log.park import is_parking_topic
+from commitlake.pipelines.storage.rocketmq.message_ids import message_id, offset_in_id
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG
+
+RequestSource = InputPaths | DataFrame
+
+BAD_REQUESTS_LISTED = 20
+
+# The names in RocketMQ's API. Its msgId is the producer's unique key, and offsetMsgId the id that the broker assigns.
+_ALIASES = {
+    "commitLogOffset": "physical_offset",
+    "offsetMsgId": "message_id",
+    "msgId": "unique_key",
+    "UNIQ_KEY": "unique_key",
+    "delayTimeLevel": "delay_level",
+    "tranStateTableOffset": "queue_offset",
+}
+_QUOTED_ROW_CHARS = 200
+
+
+def describe_source(source: RequestSource) -> str:
+    """Name a source of requests for error messages."""
+    return "the DataFrame" if isinstance(source, DataFrame) else ", ".join(path_list(source))
+
+
+def read_requests(
+    spark: SparkSession,
+    source: RequestSource,
+    columns: Mapping[str, str],
+    options: InputOptions | None = None,
+) -> DataFrame:
+    """Read and validate requests from files in any input format, or from a DataFrame.
+
+    The source is read once and collected (about 100 bytes per request), so a run executes exactly the requests that it
+    validated, even if the source changes.
+
+    Args:
+        columns: The type of each column. A column that the source lacks is null.
+
+    Returns:
+        `columns`, preceded by `request`, the position in the source.
+
+    Raises:
+        BadInput: If the source is missing, a column is unknown or a value is invalid.
+    """
+    spec, options = ColumnSpec(tuple(columns), _ALIASES), options or InputOptions()
+    if isinstance(source, DataFrame):
+        table = _collect(mapped_rows(source, map_columns(source.columns, spec, options)), columns)
+    elif (listing := list_input(spark, source, options)).files:
+        _, reader = open_reader(spark, listing, spec, options)
+        table = _collect(reader.rows(spark, listing.files), columns, *SPLIT_COLUMNS)
+        # Spark reads the largest file first. The sort is stable, so rows keep their order within a split.
+        files = [reader.scan.hashes[file_hash] for file_hash in table["file_hash"].to_pylist()]
+        table = table.take(np.lexsort((table["block_start"].to_numpy(), files)))
+    else:
+        table = _collect(spark.range(0), columns)
+    _refuse_listed(
+        pc.drop_null(table["problem"])[: BAD_REQUESTS_LISTED + 1].to_pylist(), describe_source(source)
+    )
+    numbered = table.select(list(columns)).add_column(0, "request", pa.array(np.arange(table.num_rows)))
+    # Spark stops reading an Arrow table at an empty chunk.
+    return spark.createDataFrame(numbered.combine_chunks())
+
+
+def _collect(rows: DataFrame, columns: Mapping[str, str], *others: str) -> pa.Table:
+    """Cast request rows to their types and collect them on the driver, each with its first validation error."""
+    kinds, values, problems = {field.name: field.dataType for field in rows.schema}, [], []
+    if "problem" in kinds:
+        problems.append(
+            F.concat(F.substring("raw", 1, _QUOTED_ROW_CHARS), F.lit(" is not a valid row: "), "problem")
+        )
+    for name, target in columns.items():
+        column, kind = (F.col(name), kinds[name]) if name in kinds else (F.lit(None), NullType())
+        value, problem = (
+            identifier(name, column, kind) if target == "string" else whole_number(name, column, kind, target)
+        )
+        values.append(value.alias(name))
+        problems.append(problem)
+    with translating_read_errors():
+        return rows.select(
+            *values, *others, F.make_valid_utf8(F.coalesce(*problems)).alias("problem")
+        ).toArrow()
+
+
+def refuse(problems: DataFrame, path: str) -> None:
+    """Raise BadInput if a DataFrame of validation errors is not empty, and quote the first few."""
+    _refuse_listed([row[0] for row in problems.limit(BAD_REQUESTS_LISTED + 1).collect()], path)
+
+
+def _refuse_listed(problems: list[str], path: str) -> None:
+    if problems:
+        listed = "".join(f"\n  {problem}" for problem in problems[:BAD_REQUESTS_LISTED])
+        more = "\n  …" if len(problems) > BAD_REQUESTS_LISTED else ""
+        raise BadInput(
+            f"Some requests in {path} are invalid, so none was executed. Correct or remove them:{listed}{more}",
+            code="INVALID_REQUESTS",
+        )
+
+
+def with_log_rows(snapshot: Snapshot, requests: DataFrame) -> DataFrame:
+    """Look up in the commit log the message that each request identifies by offset or message id.
+
+    Adds `asked_offset`, and the row's offset (`source_offset`) and other columns except the body, null if there is no row.
+
+    Args:
+        requests: Has `request`, `physical_offset` and `message_id`, and no other column of the log.
+    """
+    log = snapshot.read(COMMITLOG).select(
+        F.col("physical_offset").alias("row_offset"),
+        message_id().alias("row_id"),
+        *[name for name in COMMITLOG.names if name not in ("physical_offset", "body", "source_offset")],
+    )
+    located = requests.withColumn(
+        "asked_offset", F.coalesce("physical_offset", offset_in_id(F.col("message_id")))
+    )
+    # Collects eight bytes per request, to prune the scan of the log.
+    offsets = located.select("asked_offset").where(F.col("asked_offset").isNotNull()).toArrow()
+    log = log.where(in_spans("row_offset", spans_of_offsets(offsets.column("asked_offset").to_numpy())))
+    matches = (F.col("row_offset") == F.col("asked_offset")) & (
+        F.col("message_id").isNull() | (F.upper("message_id") == F.col("row_id"))
+    )
+    return located.join(log, matches, "left").withColumnRenamed("row_offset", "source_offset").drop("row_id")
+
+
+def refuse_parked(found: DataFrame, path: str) -> None:
+    """Raise BadInput if a request names a delayed or uncommitted message, which no consumer can have received."""
+    is_parked = is_parking_topic(F.col("topic"))
+    message = F.format_string(
+        "message %d is in the system topic %s, awaiting its due time or transaction, so no group has consumed it",
+        F.col("source_offset"),
+        F.col("topic"),
+    )
+    refuse(found.select(F.when(is_parked, message).alias("problem")).where(is_parked), path)
+
+
+def refuse_missing(found: DataFrame, path: str) -> None:
+    """Raise BadInput if a request does not identify a message in the log."""
+    refuse(found.select(missing_message().alias("problem")).where(F.col("problem").isNotNull()), path)
+
+
+def missing_message() -> Column:
+    """Build a column with the error text for requests whose message is not in the log; null for the others."""
+    name = F.coalesce(F.col("message_id"), F.col("physical_offset").cast("string"))
+    nameless = F.lit("a request names no message: give physical_offset or message_id")
+    missing = F.col("source_offset").isNull()
+    return F.when(name.isNull(), nameless).when(missing, F.format_string("no message %s is in the log", name))

@@ -1,0 +1,1 @@
+"""Put messages from files, Delta tables and DataFrames."""

@@ -1,0 +1,125 @@
+"""Read an input as validated messages, with the same file splits in the put's counting pass and in its write pass."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+
+from pyspark.sql import DataFrame, SparkSession
+
+from commitlake.pipelines.engine.spark_internals.arrow import MAX_BYTES_PER_BATCH, NO_LIMIT
+from commitlake.pipelines.engine.spark_internals.sessions import cloned
+from commitlake.pipelines.messaging.inputs.message_values import with_typed_columns
+from commitlake.pipelines.messaging.inputs.messages import MessageInput
+from commitlake.pipelines.messaging.inputs.scan import ALL_FILES
+from commitlake.pipelines.messaging.produce.accept import accepted
+from commitlake.pipelines.messaging.produce.divert import may_divert
+from commitlake.pipelines.messaging.produce.violations import AcceptRules
+
+# These columns are nearly unique, so Parquet would build a dictionary per file only to discard it.
+UNIQUE_COLUMNS = ("physical_offset", "properties", "body", "body_crc")
+
+_COUNTED = ("file_hash", "block_start", "topic", "size_bytes")
+_COUNTED_OPTIONAL = (
+    "queue_id",
+    "shard",
+    "batch",
+    "wire_bytes",
+    "arrival",
+    "parked_topic",
+    "parked_queue",
+    "reason",
+)
+
+_MIB = 1024**2
+_SMALL_FILE_TASKS, _MAX_FILES_PER_TASK = 16, 1_000
+
+
+def max_split_bytes(file_sizes: Sequence[int], whole_files: bool) -> int:
+    """Return the size at which Spark splits a file and up to which it packs files into a task.
+
+    Delta data files are listed with size 0, so reading them whole requires a size that no file reaches.
+    """
+    split_bytes = min(max(-(-sum(file_sizes) // 8), 8 * _MIB), 128 * _MIB)
+    return max(split_bytes, max(file_sizes) or 2**40) if whole_files else split_bytes
+
+
+def open_cost_bytes(file_count: int, split_bytes: int) -> int:
+    """Return the size that Spark should add to each file when it packs files into tasks. Splits do not depend on it.
+
+    Every task writes its own log file. Spark's default of 4 MiB would turn 10,000 small inputs into 5,000 log files,
+    which slow every later job until compaction.
+    """
+    files_per_task = min(-(-file_count // _SMALL_FILE_TASKS), _MAX_FILES_PER_TASK)
+    return min(4 * _MIB, split_bytes // files_per_task)
+
+
+@dataclass(frozen=True)
+class AcceptedInput:
+    """An input combined with the validation rules that turn its rows into messages.
+
+    Attributes:
+        whole_files: Whether to read each file as one split. A split boundary could divide a producer's message batch, and
+            in an input that was rewritten to temporary files only the file boundaries are deterministic.
+    """
+
+    spark: SparkSession
+    source: MessageInput
+    rules: AcceptRules
+    whole_files: bool = False
+
+    @cached_property
+    def _reader(self) -> SparkSession:
+        reader = self.session_with_splits()
+        if self.rules.compress_over is None and not self.rules.body_schemas:
+            # Only small columns reach Python, so batches stay small. Measuring each row would cost a tenth of the put.
+            reader.conf.set(MAX_BYTES_PER_BATCH, NO_LIMIT)
+        for name in UNIQUE_COLUMNS:
+            reader.conf.set(f"parquet.enable.dictionary#{name}", "false")
+        return reader
+
+    def session_with_splits(self) -> SparkSession:
+        """Return a session whose file splits depend only on the input, not on the cluster or on which files are read.
+
+        The session is a clone, because concurrent puts may share the original.
+        """
+        session = cloned(self.spark)
+        sizes = [file.size_bytes for file in self.source.files]
+        split_bytes = max_split_bytes(sizes, self.whole_files)
+        session.conf.set("spark.sql.files.maxPartitionBytes", str(split_bytes))
+        session.conf.set("spark.sql.files.openCostInBytes", str(open_cost_bytes(len(sizes), split_bytes)))
+        # Otherwise reading a subset of the files would use smaller splits.
+        session.conf.set("spark.sql.files.minPartitionNum", "1")
+        for name, value in ALL_FILES.items():
+            session.conf.set(f"spark.sql.files.{name}", value)
+        return session
+
+    def messages(self, files: Sequence[int] | None = None) -> DataFrame:
+        """Return the messages to store, without offsets, from the files with these indexes (default: all)."""
+        if files is not None and len(files) < len(self.source.files):
+            return self._accepted(files)
+        return self._all_messages
+
+    @cached_property
+    def _all_messages(self) -> DataFrame:
+        # Built once, then reused for counting and for every append.
+        return self._accepted(None)
+
+    def _accepted(self, files: Sequence[int] | None) -> DataFrame:
+        return self.source.read(self._reader, files).transform(accepted, self.source, self.rules)
+
+    def counted_columns(self, with_reasons: bool) -> list[str]:
+        """List the small columns, such as topic and size, that a put's first pass needs to compute offsets."""
+        has = {*self.source.columns, "wire_bytes" if "batch" in self.source.columns else ""}
+        if "sharding_key" in self.source.columns:
+            has.add("shard")
+        if with_reasons:
+            has.add("reason")
+        if may_divert(self.source):
+            has |= {"parked_topic", "parked_queue"}
+        return [*_COUNTED, *[name for name in _COUNTED_OPTIONAL if name in has]]
+
+    def given_rows(self) -> DataFrame:
+        """Return the input's rows with typed columns, before validation."""
+        rows = self.source.read(self.session_with_splits())
+        # An input that was rewritten to temporary files is already typed, and has no sharding_key.
+        return rows if self.source.is_staged else rows.transform(with_typed_columns, self.source)

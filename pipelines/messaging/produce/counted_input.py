@@ -1,0 +1,197 @@
+"""Run the first pass of a put, which validates and sizes the input, and divide the input into appends."""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import accumulate, pairwise
+
+from pyspark.sql import DataFrame
+
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.messaging.inputs.messages import MessageInput, reporting_read_errors
+from commitlake.pipelines.messaging.produce.accepted_input import AcceptedInput
+from commitlake.pipelines.messaging.produce.put_topics import PutTopics
+from commitlake.pipelines.storage.log.count import CountedSplit, CountRules, counted_splits
+from commitlake.pipelines.storage.log.place import Placement, is_placed, place, with_offsets
+from commitlake.pipelines.storage.rocketmq.record import BLANK_BYTES
+from commitlake.pipelines.storage.store.head import LogHead
+
+# Record bytes per append. This takes about ten seconds, which bounds both the lock time and the cost of a conflict.
+APPEND_BYTES = 2 * 1024**3
+# Approximate maximum number of appends per file, because each of them scans the file.
+MAX_APPENDS_PER_FILE = 8
+# Up to this input size, all record sizes are collected at once (four bytes per row); above it, per append.
+COUNT_AT_ONCE_BYTES = 8 * 1024**3
+
+
+@dataclass(frozen=True)
+class CountedInput:
+    """A put's input together with the row counts, record sizes and validation errors found in the first pass.
+
+    Attributes:
+        given: The input and its validation rules.
+        splits: The counts of each split, in input order.
+        rules: The counting settings, including the queue counts that were used to select queues.
+    """
+
+    given: AcceptedInput
+    splits: tuple[CountedSplit, ...]
+    rules: CountRules
+
+    @property
+    def source(self) -> MessageInput:
+        return self.given.source
+
+    @property
+    def rows(self) -> int:
+        return sum(split.rows for split in self.splits)
+
+    @property
+    def good_rows(self) -> int:
+        return sum(split.good_rows for split in self.splits)
+
+    @property
+    def bad_rows(self) -> int:
+        return sum(split.bad_rows for split in self.splits)
+
+    @property
+    def topics(self) -> frozenset[str]:
+        return frozenset(topic for split in self.splits for topic in split.topics)
+
+    @property
+    def queue_nums(self) -> dict[str, int]:
+        """The number of queues that each target topic had when the input was scanned."""
+        return {topic: self.rules.queue_nums.of(topic) for topic in self.topics}
+
+    def is_counted_for(self, topics: PutTopics) -> bool:
+        """Return whether each target topic still has as many write queues as when the input was scanned."""
+        return all(
+            topic not in topics.existing or topics.existing[topic].write_queue_nums == queues
+            for topic, queues in self.queue_nums.items()
+        )
+
+    def agrees_with(self, parts: Mapping[tuple[int, int], int]) -> bool:
+        """Return whether this input's valid row counts match what an earlier run of the same put appended.
+
+        `parts` maps each half-open range of input rows to the number of messages that the earlier run appended from it.
+        """
+        firsts = [0, *accumulate(split.rows for split in self.splits)]
+        good = [0, *accumulate(split.good_rows for split in self.splits)]
+        before = dict(zip(firsts, good, strict=True))
+        return all(
+            first in before and to in before and before[to] - before[first] == rows
+            for (first, to), rows in parts.items()
+        )
+
+    @property
+    def is_out_of_order(self) -> bool:
+        """Whether the valid rows are not sorted by `arrival`. Raises BadInput if only some of them have a value."""
+        arrivals = [split.arrival for split in self.splits if split.arrival is not None]
+        missing = sum(split.without_arrival for split in self.splits)
+        if arrivals and missing:
+            raise BadInput(
+                f"arrival is missing in {missing} rows but set in others; set it in all rows or in none.",
+                code="ARRIVAL_INCOMPLETE",
+            )
+        return any(not in_order for _, _, in_order in arrivals) or any(
+            before[1] > after[0] for before, after in pairwise(arrivals)
+        )
+
+    def appends(self) -> Iterator[tuple[int, list[CountedSplit]]]:
+        """Divide the input into commits of bounded size. Yield each one's first row number and file splits."""
+        bytes_of_file = Counter[int]()
+        for split in self.splits:
+            bytes_of_file[split.id[0]] += split.size_bytes
+        limit = max(APPEND_BYTES, max(bytes_of_file.values(), default=0) // MAX_APPENDS_PER_FILE)
+        part: list[CountedSplit] = []
+        first = following = part_bytes = 0
+        for split in self.splits:
+            if part and part_bytes + split.size_bytes > limit:
+                yield first, part
+                first, part, part_bytes = following, [], 0
+            part.append(split)
+            part_bytes += split.size_bytes
+            following += split.rows
+        if part:
+            yield first, part
+
+    def with_sizes(self, splits: Sequence[CountedSplit]) -> list[CountedSplit]:
+        """Return the file splits with each record's size, scanning them again if the first pass kept only totals."""
+        if all(split.sizes is not None or split.units is not None for split in splits):
+            return list(splits)
+        wanted = {split.id for split in splits}
+        rules = replace(self.rules, with_sizes=True)
+        again = _counted(self.given, rules, self.bad_rows > 0, self._files_of(splits))
+        return [split for split in again if split.id in wanted]
+
+    def _files_of(self, splits: Sequence[CountedSplit]) -> list[int]:
+        return sorted({self.source.hashes[split.id[0]] for split in splits})
+
+    def expect_unchanged(self, splits: Sequence[CountedSplit]) -> None:
+        """Raise StoreError if a file of these splits has changed since it was listed."""
+        self.source.expect_unchanged(self.given.spark, self._files_of(splits))
+
+    def place(
+        self, splits: Sequence[CountedSplit], first_row: int, head: LogHead, store_timestamp: int
+    ) -> Placement:
+        """Reserve offsets at the end of the log for these file splits, which begin at input row `first_row`."""
+        segment_bytes = self.given.rules.settings.segment_bytes
+        return place(splits, first_row, head, segment_bytes, self.queue_nums, store_timestamp)
+
+    def placed(self, placement: Placement) -> DataFrame:
+        """Read the input rows of one append and add their offsets. Invalid rows get a null `physical_offset`."""
+        files = sorted({self.source.hashes[file_hash] for file_hash, _ in placement.splits})
+        messages = self.given.messages(files)
+        if not self.bad_rows:
+            messages = messages.drop("reason")  # avoids validating the rows again
+        counted = {split.id for split in self.splits if self.source.hashes[split.id[0]] in set(files)}
+        if counted - set(placement.splits):
+            messages = messages.where(is_placed(placement))
+        return with_offsets(messages, placement)
+
+
+def count_input(given: AcceptedInput, topics: PutTopics, split_batches: bool) -> CountedInput:
+    """Validate an input and count its rows and bytes. Rows for unwritable topics or nonexistent queues are invalid."""
+    counted = count_for(given, topics, split_batches)
+    violations = topics.violations(counted.topics)
+    overrun = overrun_queues(counted, topics)
+    if not violations and not overrun:
+        return counted
+    # A second pass identifies the affected rows.
+    rules = replace(given.rules, topic_violations=violations, queues_by_topic=overrun)
+    return count_for(replace(counted.given, rules=rules), topics, split_batches)
+
+
+def count_for(given: AcceptedInput, topics: PutTopics, split_batches: bool) -> CountedInput:
+    """Validate an input and count its rows per queue, without checking topic permissions or that the queues exist."""
+    settings = given.rules.settings
+    rules = CountRules(
+        topics.queue_nums,
+        settings.max_message_bytes,
+        with_sizes=given.source.size_bytes <= COUNT_AT_ONCE_BYTES,
+        split_batches=split_batches,
+        max_unit_bytes=settings.segment_bytes - BLANK_BYTES,
+    )
+    splits = _counted(given, rules)
+    if any(split.units is not None for split in splits) and not given.whole_files:
+        # Read whole files, because a split boundary could fall inside a message batch.
+        given = replace(given, whole_files=True)
+        if len({split.id[0] for split in splits}) < len(splits):
+            splits = _counted(given, replace(rules, with_sizes=True))
+    return CountedInput(given, tuple(splits), rules)
+
+
+def overrun_queues(counted: CountedInput, topics: PutTopics) -> dict[str, int]:
+    """Return the queue count of each topic for which some row's `queue_id` is out of range."""
+    return topics.overrun(
+        queue for split in counted.splits for queue in (*split.rows_by_queue, *split.parked_for)
+    )
+
+
+def _counted(
+    given: AcceptedInput, rules: CountRules, with_reasons: bool = True, files: Sequence[int] | None = None
+) -> list[CountedSplit]:
+    with reporting_read_errors(given.source):
+        projected = given.messages(files).select(*given.counted_columns(with_reasons))
+        counted = counted_splits(projected, rules, given.source.is_short)
+    return sorted(counted, key=lambda split: (given.source.hashes[split.id[0]], split.id[1]))

@@ -1,0 +1,498 @@
+"""Redirect delayed, timed and transactional messages to system topics, where they wait ("parked") until released.
+
+A parked message keeps its real topic and queue as properties. Section numbers refer to
+docs/rocketmq/delay-retry-transaction.md; the rules for a put are 1.2, 2.2, 3.4 and 5.2.
+"""
+
+from collections.abc import Callable
+from functools import reduce
+
+from pyspark.sql import Column, DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.messaging.delay.level_lists import (
+    TIME_OF_DAY_PATTERN,
+    levels_of,
+    list_until,
+    rest_of,
+    seconds_until,
+)
+from commitlake.pipelines.messaging.inputs.messages import MessageInput
+from commitlake.pipelines.messaging.produce.windows import WINDOW_PROPERTY, is_valid_window, next_opening_ms
+from commitlake.pipelines.storage.log.park import (
+    LEVEL_LIST,
+    LEVEL_REPLACES,
+    TIME_OF_DAY,
+    clamped_level,
+    half_due_ms,
+    immunity_ms,
+    immunity_seconds,
+    level_delay_ms,
+    level_pairs,
+    timer_out_ms,
+)
+from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
+from commitlake.pipelines.storage.rocketmq.properties import PROPERTY_END, property_value, without
+from commitlake.pipelines.storage.rocketmq.record import property_pair
+from commitlake.pipelines.storage.rocketmq.settings import Settings
+from commitlake.pipelines.storage.rocketmq.times import FIRST_MS, LAST_MS, clamp_time
+
+DIVERTING_COLUMNS = (
+    "delay_level", "delay_ms", "deliver_at_ms", "deliver_at_time", "deliver_through", "cancel_unique_key", "transaction",
+    "producer_group", "deliver_window",
+)  # fmt: skip
+VALID_TIMES = "milliseconds since 1970, up to the year 9999"
+TIMER_REQUESTS = ("TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS")
+_HALF_REPLACES = ("TRAN_MSG", "PGROUP", "REAL_TOPIC", "REAL_QID", "__transactionId__")
+_TIMER_REPLACES = ("REAL_TOPIC", "REAL_QID", "TIMER_OUT_MS")
+
+
+# Properties that depend on the time of the put: the same message may later be parked differently, or not at all.
+PARKING_PROPERTIES = ("DELAY", LEVEL_LIST, "TIMER_OUT_MS", "REAL_TOPIC", "REAL_QID", "__transactionId__")
+
+
+def may_divert(source: MessageInput) -> bool:
+    """Return whether the input has a column that can make a message delayed, timed or transactional."""
+    return "properties_raw" in source.columns or any(name in source.columns for name in DIVERTING_COLUMNS)
+
+
+def with_diversion(
+    rows: DataFrame, source: MessageInput, settings: Settings, now_ms: int, has_begun: bool = False
+) -> DataFrame:
+    """Choose the system topic in which each scheduled or transactional message waits, and compute its due time.
+
+    Args:
+        rows: Typed input rows with `stored_properties`.
+        has_begun: Whether an interrupted put is being resumed. A request to cancel a scheduled message then goes to the
+            timer topic even if it is late, because consumers would otherwise receive it as an ordinary message.
+
+    Returns:
+        The rows, with superseded properties removed from `stored_properties` and these columns added:
+        - `parked_topic`, `parked_queue`: Where the message waits. The topic is null for an ordinary message.
+        - `due_at_ms`, `due_after_ms`: The due time, either in epoch milliseconds or relative to the append.
+        - `diverting_pairs`: The serialized properties to add, except REAL_QID and __transactionId__.
+        - `is_half`: Whether the message is transactional.
+        - `requested_level`, `requested_time`: The requested delay level and delivery time (epoch milliseconds).
+        - `level_list`: The delay levels to wait through in turn, from `deliver_through` or `deliver_at_time`.
+        - `list_seconds`: The seconds until `deliver_at_time`.
+    """
+    requested = _ScheduleRequest(source, settings, now_ms)
+    levels = settings.delay_levels_ms
+    topic = F.col("topic")
+    listed = rows.withColumns(
+        {"list_seconds": requested.list_seconds, "level_list": requested.level_list}
+    ).withColumns(
+        {"requested_level": requested.level, "requested_time": requested.time, "is_half": requested.is_half}
+    )
+    if "deliver_window" in source.columns:
+        listed = _with_window(listed, settings, now_ms)
+    is_delayed = ~F.col("is_half") & (F.coalesce("requested_level", F.lit(0)) > 0)
+    is_later = F.coalesce(F.col("requested_time") > now_ms, F.lit(False))
+    if has_begun:
+        is_later = is_later | (F.col("requested_time").isNotNull() & _cancels(source))
+    is_timed = ~F.col("is_half") & ~is_delayed & is_later & requested.may_be_timed
+    level = clamped_level(F.col("requested_level"), levels)
+    out_ms = timer_out_ms(F.col("requested_time"), settings["timerPrecisionMs"])
+    pairs = F.concat(
+        F.when(F.col("is_half") | (requested.level > 0), F.lit("")).otherwise(requested.timer_pairs),
+        requested.cancel_pair,
+        requested.time_of_day_pair,
+        requested.window_pair,
+        F.when(F.col("is_half"), F.concat(requested.half_pairs, property_pair("REAL_TOPIC", topic)))
+        .when(is_delayed, level_pairs(level, rest_of(F.col("level_list"), F.lit(1)), topic))
+        .when(
+            is_timed,
+            F.concat(
+                property_pair("TIMER_OUT_MS", out_ms.cast("string")), property_pair("REAL_TOPIC", topic)
+            ),
+        )
+        .otherwise(F.lit("")),
+    )
+    stored = F.col("stored_properties")
+    cleaned = stored
+    if "properties_raw" in source.columns:
+        cleaned = (
+            F.when(F.col("is_half"), without(stored, *_HALF_REPLACES))
+            .when(is_delayed, without(stored, *LEVEL_REPLACES))
+            .when(is_timed, without(stored, *_TIMER_REPLACES))
+            .when(pairs != "", _closed(stored))
+            .otherwise(stored)
+        )
+    born = (
+        F.coalesce("born_timestamp", F.lit(now_ms)) if "born_timestamp" in source.columns else F.lit(now_ms)
+    )
+    half_due = half_due_ms(born, immunity_seconds(stored), settings["transactionTimeOut"])
+    return listed.withColumns(
+        {
+            "parked_topic": F.when(F.col("is_half"), HALF_TOPIC)
+            .when(is_delayed, SCHEDULE_TOPIC)
+            .when(is_timed, TIMER_TOPIC),
+            "parked_queue": F.when(is_delayed, level - 1).otherwise(F.lit(0)),
+            "due_at_ms": F.when(F.col("is_half"), half_due).when(
+                is_timed, out_ms + F.lit(settings["timerPrecisionMs"])
+            ),
+            "due_after_ms": F.when(is_delayed, level_delay_ms(F.col("requested_level"), levels)),
+            "diverting_pairs": pairs,
+            "stored_properties": cleaned,
+        }
+    )
+
+
+def _with_window(rows: DataFrame, settings: Settings, now_ms: int) -> DataFrame:
+    """Postpone each message that would be due outside its daily `deliver_window` until the window next opens."""
+    level, time, precision_ms = (
+        F.col("requested_level"),
+        F.col("requested_time"),
+        settings["timerPrecisionMs"],
+    )
+    after_levels = F.aggregate(
+        F.coalesce("level_list", F.array(level)),
+        F.lit(now_ms).cast("long"),
+        lambda total, each: total + level_delay_ms(each, settings.delay_levels_ms),
+    )
+    # Null beyond the calendar, where time zone conversion would overflow. Validation rejects such a row.
+    after_timer = F.when(time <= LAST_MS, timer_out_ms(time, precision_ms) + precision_ms)
+    due_ms = F.when(level > 0, after_levels).when(time > now_ms, after_timer).otherwise(now_ms)
+    opening = F.col("opening_ms")
+    return (
+        rows.withColumn("scheduled_ms", due_ms)
+        .withColumn(
+            "opening_ms",
+            next_opening_ms(F.col("deliver_window"), F.col("scheduled_ms"), settings["timeZone"]),
+        )
+        .withColumns(
+            {"requested_level": F.when(opening.isNull(), level), "requested_time": F.coalesce(opening, time)}
+        )
+        .drop("scheduled_ms", "opening_ms")
+    )
+
+
+def _closed(properties: Column) -> Column:
+    """Add a missing final separator to a serialized properties string, so that more properties can be appended."""
+    is_open = (properties != "") & ~properties.endswith(PROPERTY_END)
+    return F.when(is_open, F.concat(properties, F.lit(PROPERTY_END))).otherwise(properties)
+
+
+class _ScheduleRequest:
+    """Column expressions for the schedule that each row requests, built from only the columns that the input has."""
+
+    def __init__(self, source: MessageInput, settings: Settings, now_ms: int) -> None:
+        self._has = source.columns.__contains__
+        self._settings = settings
+        self._now_ms = now_ms
+
+    def _raw(self, name: str) -> Column:
+        """Extract a property from `properties_raw`; null if absent."""
+        if not self._has("properties_raw"):
+            return F.lit(None).cast("string")
+        return property_value(F.col("properties_raw"), name)
+
+    @property
+    def list_seconds(self) -> Column:
+        """The seconds from now until the time of day in the row's `deliver_at_time` column; null if that is not set."""
+        if not self._has("deliver_at_time"):
+            return F.lit(None).cast("int")
+        return seconds_until(F.col("deliver_at_time"), self._now_ms, self._settings["timeZone"])
+
+    @property
+    def level_list(self) -> Column:
+        lists = []
+        if self._has("deliver_through"):
+            lists.append(levels_of(F.col("deliver_through")))
+        if self._has("deliver_at_time"):
+            lists.append(levels_of(list_until(F.col("list_seconds"), self._settings.delay_levels_ms)))
+        return F.coalesce(*lists) if lists else F.lit(None).cast("array<int>")
+
+    @property
+    def level(self) -> Column:
+        levels = [F.get(F.col("level_list"), F.lit(0)), self._raw("DELAY").try_cast("int")]
+        if self._has("delay_level"):
+            levels.append(F.col("delay_level"))
+        return F.coalesce(*levels)
+
+    @property
+    def time(self) -> Column:
+        """The requested delivery time in epoch milliseconds. As in RocketMQ, a delay overrides an absolute time."""
+        now = F.lit(self._now_ms)
+        times = [
+            now + clamp_time(self._raw("TIMER_DELAY_SEC").try_cast("long")) * 1000,
+            now + clamp_time(self._raw("TIMER_DELAY_MS").try_cast("long")),
+            self._raw("TIMER_DELIVER_MS").try_cast("long"),
+        ]
+        if self._has("delay_ms"):
+            times.append(now + clamp_time(F.col("delay_ms")))
+        if self._has("deliver_at_ms"):
+            times.append(F.col("deliver_at_ms"))
+        return clamp_time(F.coalesce(*times))
+
+    @property
+    def may_be_timed(self) -> Column:
+        """Whether the message can be scheduled for its requested delivery time.
+
+        It cannot if it has the TIMER_OUT_MS property, which RocketMQ takes to mean that it was scheduled once already.
+        """
+        return self._raw("TIMER_OUT_MS").isNull()
+
+    @property
+    def is_half(self) -> Column:
+        raw = F.coalesce(self._raw("TRAN_MSG") == "true", F.lit(False))
+        return (
+            F.coalesce(_is_true(F.col("transaction")), F.lit(False)) | raw
+            if self._has("transaction")
+            else raw
+        )
+
+    @property
+    def timer_pairs(self) -> Column:
+        pairs = []
+        if self._has("delay_ms"):
+            pairs.append(property_pair("TIMER_DELAY_MS", F.col("delay_ms").cast("string")))
+        if self._has("deliver_at_ms"):
+            pairs.append(property_pair("TIMER_DELIVER_MS", F.col("deliver_at_ms").cast("string")))
+        return _joined(pairs)
+
+    @property
+    def time_of_day_pair(self) -> Column:
+        return self._pair_of("deliver_at_time", lambda time: property_pair(TIME_OF_DAY, time))
+
+    @property
+    def window_pair(self) -> Column:
+        return self._pair_of("deliver_window", lambda window: property_pair(WINDOW_PROPERTY, window))
+
+    @property
+    def cancel_pair(self) -> Column:
+        return self._pair_of(
+            "cancel_unique_key",
+            lambda key: property_pair("TIMER_DEL_UNIQKEY", F.concat(F.col("topic"), F.lit("+"), key)),
+        )
+
+    @property
+    def half_pairs(self) -> Column:
+        raw_group = property_pair("PGROUP", self._raw("PGROUP"))
+        group = self._pair_of("producer_group", lambda group: property_pair("PGROUP", group))
+        return F.concat(F.lit("TRAN_MSG\x01true\x02"), group, F.coalesce(raw_group, F.lit("")))
+
+    def _pair_of(self, name: str, pair: Callable[[Column], Column]) -> Column:
+        return F.coalesce(pair(F.col(name)), F.lit("")) if self._has(name) else F.lit("")
+
+
+def _joined(pairs: list[Column]) -> Column:
+    return F.concat(*[F.coalesce(pair, F.lit("")) for pair in pairs]) if pairs else F.lit("")
+
+
+def _is_true(value: Column) -> Column:
+    return F.lower(value.cast("string")) == "true"
+
+
+def diversion_violations(
+    source: MessageInput, settings: Settings, now_ms: int, has_begun: bool = False, is_whole: bool = False
+) -> list[Column]:
+    """Validate the scheduling and transaction columns. Each returned column holds an error text, or null if valid.
+
+    Checks that depend on the clock are relaxed if an earlier run stored some (`has_begun`) or all (`is_whole`) rows.
+    """
+    has = source.columns.__contains__
+    violations = _window_violations(source) if has("deliver_window") else []
+    given = [name for name in ("delay_level", "deliver_through", "deliver_at_time") if has(name)]
+    if len(given) > 1:
+        count = sum((F.when(F.col(name).isNotNull(), 1).otherwise(0) for name in given), F.lit(0))
+        violations.append(F.when(count > 1, F.lit(f"{' and '.join(given)} are given together; use only one")))
+    if has("deliver_through"):
+        text = F.col("deliver_through")
+        violations.append(
+            F.when(
+                text.isNotNull() & levels_of(text).isNull(),
+                F.format_string(
+                    'deliver_through is "%s"; expected level numbers separated by commas: 8,7,12', text
+                ),
+            )
+        )
+    if has("deliver_at_time"):
+        violations += _time_of_day_violations(settings, is_whole)
+    violations += _timer_violations(source, settings, now_ms, has_begun)
+    violations += _due_time_violations(source, now_ms)
+    if has("cancel_unique_key"):
+        time = F.col("requested_time")
+        violations.append(
+            F.when(
+                F.col("cancel_unique_key").isNotNull() & time.isNull(),
+                F.lit("cancel_unique_key needs deliver_at_ms: the time of the message to cancel"),
+            )
+        )
+    if has("transaction"):
+        text = F.col("transaction").cast("string")
+        violations.append(
+            F.when(
+                text.isNotNull() & ~F.lower(text).isin("true", "false"),
+                F.format_string('transaction is "%s"; expected true or false', text),
+            )
+        )
+    violations += _half_violations(source)
+    if has("batch"):
+        waits = F.col("parked_topic").isNotNull()
+        violations.append(
+            F.when(
+                F.col("batch").isNotNull() & waits,
+                F.lit("a message of a batch cannot be delayed, timed or transactional; put it individually"),
+            )
+        )
+    return violations
+
+
+def _window_violations(source: MessageInput) -> list[Column]:
+    window = F.col("deliver_window")
+    malformed = F.format_string(
+        'deliver_window is "%s"; expected two different times of day, such as 09:00-18:00', window
+    )
+    # Rejected even while the window is open, so that a row's validity does not depend on the clock.
+    conflicts: dict[str, Column] = {
+        name: F.col(name).isNotNull() for name in ("batch", "properties_raw") if name in source.columns
+    }
+    conflicts["transaction"] = F.col("is_half")
+    checks = [
+        F.when(found, f"deliver_window cannot be combined with {name}") for name, found in conflicts.items()
+    ]
+    return [F.when(window.isNotNull(), F.coalesce(F.when(~is_valid_window(window), malformed), *checks))]
+
+
+def _time_of_day_violations(settings: Settings, is_whole: bool) -> list[Column]:
+    text = F.col("deliver_at_time")
+    is_wrong = text.isNotNull() & ~text.rlike(TIME_OF_DAY_PATTERN)
+    has_no_list = text.isNotNull() & F.col("level_list").isNull()
+    wrong = F.when(
+        is_wrong,
+        F.format_string('deliver_at_time is "%s"; expected a time from 00:00:00 to 23:59:59', text),
+    )
+    if is_whole:
+        return [wrong]  # the delay until that time of day has changed since the original put
+    return [
+        wrong,
+        F.when(
+            has_no_list,
+            F.format_string(
+                "deliver_at_time is %s, %d seconds from now, which no levels of messageDelayLevel add up to: "
+                + settings["messageDelayLevel"].replace("%", "%%"),
+                text,
+                F.col("list_seconds"),
+            ),
+        ),
+    ]
+
+
+def _cancels(source: MessageInput) -> Column:
+    """Test whether a row cancels a timed message."""
+    cancels = []
+    if "cancel_unique_key" in source.columns:
+        cancels.append(F.col("cancel_unique_key").isNotNull())
+    if "properties" in source.columns:
+        cancels.append(F.coalesce(F.col("properties")["TIMER_DEL_UNIQKEY"].isNotNull(), F.lit(False)))
+    if "properties_raw" in source.columns:
+        cancels.append(property_value(F.col("properties_raw"), "TIMER_DEL_UNIQKEY").isNotNull())
+    return reduce(Column.__or__, cancels, F.lit(False))
+
+
+def _timer_violations(source: MessageInput, settings: Settings, now_ms: int, has_begun: bool) -> list[Column]:
+    """Validate messages that have a delivery time: numeric properties, timely cancellation and maximum delay."""
+    violations = []
+    if "properties_raw" in source.columns:
+        for name in ("DELAY", *TIMER_REQUESTS):
+            value = property_value(F.col("properties_raw"), name)
+            is_wrong = value.isNotNull() & value.try_cast("int" if name == "DELAY" else "long").isNull()
+            violations.append(
+                F.when(is_wrong, F.format_string(f"property {name} is %s; expected a whole number", value))
+            )
+    time, now = F.col("requested_time"), F.lit(now_ms)
+    is_timed = ~F.col("is_half") & (F.coalesce("requested_level", F.lit(0)) <= 0) & time.isNotNull()
+    if not has_begun:
+        violations.append(
+            F.when(
+                is_timed & _cancels(source) & (time <= now),
+                F.format_string(
+                    f"cannot cancel a message scheduled for %d at {now_ms}; that message is due already",
+                    time,
+                ),
+            )
+        )
+    horizon = settings["timerMaxDelaySec"] * 1000
+    if horizon:
+        violations.append(
+            F.when(
+                is_timed & (time - now > horizon),
+                F.format_string(
+                    f"delivery time is %d, more than {horizon} ms (timerMaxDelaySec) after now ({now_ms})",
+                    time,
+                ),
+            )
+        )
+    return violations
+
+
+def time_range_violation(name: str) -> Column:
+    """Check that a time falls in the years 1970 to 9999. A value in nanoseconds, for example, does not."""
+    return F.when(
+        ~F.col(name).between(FIRST_MS, LAST_MS),
+        F.format_string(f"{name} is %d; expected {VALID_TIMES}", F.col(name)),
+    )
+
+
+def _due_time_violations(source: MessageInput, now_ms: int) -> list[Column]:
+    """Check that due times fall in the years 1970 to 9999. RocketMQ would store a later message and never deliver it."""
+    violations = []
+    if "deliver_at_ms" in source.columns:
+        violations.append(time_range_violation("deliver_at_ms"))
+    if "delay_ms" in source.columns:
+        delay = F.col("delay_ms")
+        violations.append(
+            F.when(
+                ~delay.between(FIRST_MS - now_ms, LAST_MS - now_ms),
+                F.format_string(
+                    f"delay_ms is %d, which from now ({now_ms}) ends outside the years 1970 to 9999", delay
+                ),
+            )
+        )
+    time = F.col("requested_time")
+    is_far = ~F.col("is_half") & (F.coalesce("requested_level", F.lit(0)) <= 0) & (time > LAST_MS)
+    violations.append(F.when(is_far, F.format_string(f"delivery time is %d; expected {VALID_TIMES}", time)))
+    # Applies only if the half message sets its own immunity. born_timestamp is checked separately.
+    immunity = immunity_seconds(F.col("stored_properties"))
+    due = F.col("due_at_ms")
+    violations.append(
+        F.when(
+            F.col("is_half") & immunity_ms(immunity).isNotNull() & ~due.between(FIRST_MS, LAST_MS),
+            F.format_string(
+                f"CHECK_IMMUNITY_TIME_IN_SECONDS is %s: its transaction would be checked at %d; expected {VALID_TIMES}",
+                immunity,
+                due,
+            ),
+        )
+    )
+    return violations
+
+
+def _half_violations(source: MessageInput) -> list[Column]:
+    """Check that a transactional message has a producer group and is not also scheduled."""
+    groups = []
+    if "producer_group" in source.columns:
+        groups.append(F.when(F.col("producer_group") != "", F.col("producer_group")))
+    if "properties_raw" in source.columns:
+        groups.append(property_value(F.col("properties_raw"), "PGROUP"))
+    group = F.coalesce(*groups) if groups else F.lit(None).cast("string")
+    waits = (F.coalesce("requested_level", F.lit(0)) > 0) | F.col("requested_time").isNotNull()
+    return [
+        F.when(
+            F.col("is_half") & waits,
+            F.lit(
+                "a transactional message cannot be delayed or timed; remove its schedule or set transaction to false"
+            ),
+        ),
+        F.when(
+            F.col("is_half") & group.isNull(),
+            F.lit(
+                "producer_group is missing; a transactional message needs the group that will commit or roll it back"
+            ),
+        ),
+        F.when(
+            F.col("is_half") & group.contains("\x02"),
+            F.lit("producer_group has a byte 0x02, which is the property separator"),
+        ),
+    ]

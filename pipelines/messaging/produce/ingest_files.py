@@ -1,0 +1,142 @@
+"""Incremental ingestion of files: put new files, skip ingested ones, and reject those that changed after ingestion."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+
+from commitlake.pipelines.engine.spark_internals.files import sizes_and_times
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.messaging.inputs.files import InputFile, InputListing
+from commitlake.pipelines.messaging.produce.fingerprints import fingerprints
+from commitlake.pipelines.messaging.produce.journaled_put import JournalChangedError, JournaledPut
+from commitlake.pipelines.messaging.produce.legacy_batches import legacy_file_batches
+from commitlake.pipelines.messaging.produce.put_input import BatchCounts, PutOptions
+from commitlake.pipelines.storage.log.ingestions import (
+    FILE,
+    Journal,
+    JournalBatch,
+    JournalInput,
+    input_name,
+    plan_abandon,
+)
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.threads import spark_thread_pool
+
+_FILES_NAMED = 5
+
+
+def ingest_files(
+    context: JobContext, snapshot: Snapshot, listing: InputListing, options: PutOptions
+) -> Iterator[BatchCounts]:
+    """Resume interrupted batches of the listed files, then put the new files as one batch."""
+    identity = options.input.identity
+    files = {input_name(file.uri, identity): file for file in listing.files}
+    puts = JournaledPut(context, options, snapshot, FILE, list(files))
+    journal, known = puts.journal, dict(puts.known)
+    touched, changed = _touched_and_changed(context, files, known)
+    pending = {batch.batch_id: batch for entry in known.values() if (batch := journal.pending(entry))}
+    resumable = [
+        (batch, _files_to_resume(context, journal, batch, files, changed)) for batch in pending.values()
+    ]
+    if changed:
+        raise BadInput(
+            f"Files changed after they were put: {_describe([files[name].name for name in changed])}. Nothing was "
+            "written. Restore or remove them and deliver new messages in new files. Renaming a changed file puts all of it "
+            "again, which duplicates its earlier rows.",
+            code="INGESTED_FILE_CHANGED",
+        )
+    if touched:
+        puts.record(touched)  # so that the next run need not read them again
+    yield from puts.completed(entry for entry in known.values() if entry.batch_id not in pending)
+    for batch, batch_files in resumable:
+        context.info(f"resuming batch {batch.batch_id}")
+        yield puts.put(listing.with_files(batch_files), resumes=batch)
+
+    def put_files(chosen: Sequence[InputFile], resumes: JournalBatch | None = None) -> BatchCounts:
+        with spark_thread_pool(context.spark) as thread:
+            entries = thread.submit(_entries, context, chosen, identity)
+            return puts.put(listing.with_files(chosen), entries.result, resumes=resumes)
+
+    def unknown() -> list[InputFile]:
+        return [file for name, file in files.items() if name not in puts.known]
+
+    legacy = {} if identity else journal.legacy
+    for batch, legacy_files in legacy_file_batches(listing.files, unknown(), legacy):
+        yield put_files(legacy_files, batch)
+    if new := unknown():
+        last_legacy_ms = max((batch.modified_ms or 0 for batch in legacy.values()), default=0)
+        if old := [file.name for file in new if file.modified_ms < last_legacy_ms]:
+            context.warn(
+                f"Treating as new: {_describe(old)}. These files predate the last put by an earlier release, but match "
+                "none of its batches. If it put them along with files that have since changed, they are now duplicated."
+            )
+        yield put_files(new)
+
+
+def _entries(context: JobContext, files: Sequence[InputFile], identity: str) -> list[JournalInput]:
+    checksums = fingerprints(context.spark, files)
+    return [
+        JournalInput(
+            FILE, input_name(file.uri, identity), None, file.size_bytes, file.modified_ms, checksum, position
+        )
+        for position, (file, checksum) in enumerate(zip(files, checksums, strict=True))
+    ]
+
+
+def _touched_and_changed(
+    context: JobContext, files: Mapping[str, InputFile], known: Mapping[str, JournalInput]
+) -> tuple[list[JournalInput], list[str]]:
+    """Compare ingested files with their recorded size, modification time and checksum.
+
+    Returns updated records for the files that were only touched, and the names of those whose content changed.
+    """
+    modified = [
+        entry
+        for name, entry in known.items()
+        if not files[name].has_status(entry.size_bytes or 0, entry.modified_ms or 0)
+    ]
+    same_size = [entry for entry in modified if entry.size_bytes == files[entry.name].size_bytes]
+    checksums = fingerprints(context.spark, [files[entry.name] for entry in same_size])
+    touched = {
+        entry.name: replace(entry, modified_ms=files[entry.name].modified_ms)
+        for entry, checksum in zip(same_size, checksums, strict=True)
+        if checksum is not None and checksum == entry.fingerprint
+    }
+    return list(touched.values()), [entry.name for entry in modified if entry.name not in touched]
+
+
+def _files_to_resume(
+    context: JobContext,
+    journal: Journal,
+    batch: JournalBatch,
+    files: Mapping[str, InputFile],
+    changed: Sequence[str],
+) -> list[InputFile]:
+    """Return the files of an interrupted put in their original order, so that it can resume.
+
+    Raises:
+        JournalChangedError: If files changed before anything was appended. The put is cancelled and must start over.
+        StoreError: If files are changed or missing and the put cannot be cancelled.
+    """
+    entries = sorted(journal.inputs_of(batch), key=lambda entry: entry.position or 0)
+    unlisted = [entry.uri for entry in entries if entry.name not in files]
+    modified = [entry.uri for entry in entries if entry.name in changed]
+    if not unlisted and not modified:
+        return [files[entry.name] for entry in entries]
+    if not batch.appends and (modified or None in sizes_and_times(context.spark, unlisted)):
+        context.commit(partial(plan_abandon, batch_id=batch.batch_id))
+        raise JournalChangedError
+    raise StoreError(
+        f"Batch {batch.batch_id} is incomplete, with {sum(append.messages for append in batch.appends):,} messages "
+        "appended. It cannot resume, because some of its files have changed or are not in this input: "
+        f"{_describe([*modified, *unlisted])}. Repeat the put with the original files. If they are gone, remove the "
+        "batch's other files from the input (the ingestions table lists them) and put the missing rows under a new "
+        "--batch-id.",
+        code="BATCH_NOT_RESUMABLE",
+    )
+
+
+def _describe(names: Sequence[str]) -> str:
+    more = len(names) - _FILES_NAMED
+    return ", ".join(names[:_FILES_NAMED]) + (f" and {more:,} more" if more > 0 else "")

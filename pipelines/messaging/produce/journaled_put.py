@@ -1,0 +1,142 @@
+"""Record a put's inputs in the `ingestions` table (the journal) before appending them, so that a retry can resume."""
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from itertools import accumulate
+
+from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.messaging.inputs.files import InputListing
+from commitlake.pipelines.messaging.produce.counted_input import CountedInput
+from commitlake.pipelines.messaging.produce.put import InputRows, Put
+from commitlake.pipelines.messaging.produce.put_input import BatchCounts, PutOptions, put_input
+from commitlake.pipelines.storage.log.ingestions import Journal, JournalBatch, JournalInput, read_journal
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas.ingestions import INGESTIONS
+
+
+class JournalChangedError(Exception):
+    """The record of ingested inputs changed after a put read it, so the put must work out again which inputs are new."""
+
+
+class JournaledPut:
+    """Puts inputs exactly once by recording them in the `ingestions` table before appending their messages.
+
+    Attributes:
+        journal: The relevant rows of `ingestions` when this object was created.
+        known: The current entry of each named input, including those written through this object.
+    """
+
+    def __init__(
+        self, context: JobContext, options: PutOptions, snapshot: Snapshot, kind: str, names: Sequence[str]
+    ) -> None:
+        self._context, self._options, self._kind, self._names = context, options, kind, names
+        self.journal = read_journal(snapshot, kind, names)
+        self.known = self.journal.current()
+
+    def put(
+        self,
+        listing: InputListing,
+        entries: Callable[[], Sequence[JournalInput]] = tuple,
+        *,
+        resumes: JournalBatch | None = None,
+        batch_id: str | None = None,
+    ) -> BatchCounts:
+        """Validate the listed files, record them in `ingestions`, and append their messages to the log.
+
+        Args:
+            entries: Returns the inputs to record: one per listed file, or one for all. A resumed batch needs none.
+            resumes: The batch under which some or all of the rows may already be appended.
+            batch_id: A user-chosen id for a new batch.
+
+        Raises:
+            JournalChangedError: If a concurrent put recorded one of the inputs first.
+        """
+
+        def journal_batch(put: Put) -> None:
+            batch = JournalBatch(put.batch_id, _end_row(put.counted), resumes.appends if resumes else ())
+            self.record(_with_counts(entries(), put), batch)
+
+        return put_input(
+            self._context,
+            listing,
+            self._options,
+            resumes.batch_id if resumes else batch_id,
+            journaled=_appended_rows(resumes) if resumes else None,
+            before_append=journal_batch,
+        )
+
+    def record(self, entries: Sequence[JournalInput], batch: JournalBatch | None = None) -> None:
+        """Commit inputs and their batch to `ingestions`. Raises JournalChangedError if a concurrent put did so first."""
+
+        def plan(snapshot: Snapshot) -> Plan:
+            journal = self._refreshed(snapshot)
+            if batch is None:
+                return Plan((journal.write(entries),))
+            appends = journal.batches.get(batch.batch_id, batch).appends
+            verified = replace(batch, appends=appends, verified_offset=read_head(snapshot).next_offset)
+            return Plan((journal.write(entries, verified),))
+
+        self._context.commit(plan)
+        new = [entry.uri for entry in entries if entry.batch_id and entry.name not in self.known]
+        if repeated := [uri for uri in new if uri in self.journal.other_uris]:
+            self._context.warn(
+                f"Putting {plural(len(repeated), 'input')} again (first: {repeated[0]}), because --topic was added, "
+                "removed or changed since the earlier put. If the target topic is the same, its messages are duplicated."
+            )
+        self.known |= {entry.name: entry for entry in entries}
+
+    def completed(self, entries: Iterable[JournalInput]) -> list[BatchCounts]:
+        """For inputs that were already ingested, sum the recorded numbers of stored and rejected messages per batch id.
+
+        The batches keep the order of `entries`.
+        """
+        counts: dict[str, BatchCounts] = {}
+        for entry in entries:
+            if entry.batch_id:
+                batch = counts.setdefault(entry.batch_id, BatchCounts(entry.batch_id, is_skipped=True))
+                batch.already += entry.messages
+                batch.rejected += entry.rejected
+        return list(counts.values())
+
+    def _refreshed(self, snapshot: Snapshot) -> Journal:
+        if snapshot.version(INGESTIONS) == self.journal.snapshot.version(INGESTIONS):
+            return self.journal
+        journal = read_journal(snapshot, self._kind, self._names)
+        if journal.current() != self.known:
+            raise JournalChangedError
+        return journal
+
+
+def _appended_rows(batch: JournalBatch) -> dict[InputRows, int]:
+    parts = {(append.first_row, append.end_row): append.messages for append in batch.appends}
+    # Appends are made in input order, so any rows before the first known one were invalid or have expired.
+    first_row = min((first for first, _ in parts), default=0)
+    return {(0, first_row): 0, **parts} if first_row else parts
+
+
+def _end_row(counted: CountedInput) -> int:
+    """Return the input row number that the appends must reach for the put to be complete.
+
+    Trailing file splits without valid rows are excluded, because they may never be appended.
+    """
+    ends = accumulate(split.rows for split in counted.splits)
+    return max((end for end, split in zip(ends, counted.splits, strict=True) if split.good_rows), default=0)
+
+
+def _with_counts(entries: Sequence[JournalInput], put: Put) -> list[JournalInput]:
+    valid, invalid = Counter[int](), Counter[int]()
+    if len(entries) == 1:
+        valid[0], invalid[0] = put.counted.good_rows, put.counted.bad_rows
+    else:
+        for split in put.listed.splits:
+            file = put.listed.source.hashes[split.id[0]]
+            valid[file] += split.good_rows
+            invalid[file] += split.bad_rows
+    return [
+        replace(entry, batch_id=put.batch_id, messages=valid[index], rejected=invalid[index])
+        for index, entry in enumerate(entries)
+    ]

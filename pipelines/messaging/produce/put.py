@@ -1,0 +1,296 @@
+"""Plan the commit log appends of a validated input, exactly once per batch id.
+
+Each append's id is `BATCH_ID:from-to` and covers input rows [from, to). From these ids, an interrupted put resumes after
+its last append, and a repeated put appends nothing.
+"""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.engine.spark_internals.catalyst import runtime_literal
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.messaging.produce.accept import final_properties
+from commitlake.pipelines.messaging.produce.counted_input import CountedInput
+from commitlake.pipelines.messaging.produce.divert import PARKING_PROPERTIES, may_divert
+from commitlake.pipelines.messaging.produce.put_topics import PutTopics
+from commitlake.pipelines.storage.log.append import append_writes, log_rows
+from commitlake.pipelines.storage.log.append_ids import is_put_by
+from commitlake.pipelines.storage.log.count import CountedSplit
+from commitlake.pipelines.storage.log.park import is_parking_topic, target_queue
+from commitlake.pipelines.storage.log.place import Placement
+from commitlake.pipelines.storage.log.whole_import import expect_whole_import
+from commitlake.pipelines.storage.metadata.topics import read_topics
+from commitlake.pipelines.storage.rocketmq.properties import without
+from commitlake.pipelines.storage.rocketmq.record import body_crc
+from commitlake.pipelines.storage.store.head import EMPTY_HEAD, LogHead, read_head
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG, QUEUE_BOUNDS
+
+# A half-open range of input rows.
+InputRows = tuple[int, int]
+
+
+class QueuesChangedError(Exception):
+    """A topic's number of write queues changed after the put scanned its input, so the scan must be repeated."""
+
+
+@dataclass(frozen=True)
+class BatchProgress:
+    """Which input rows of a put are already in the log, as of one log version. Used to resume and to deduplicate.
+
+    Attributes:
+        append_seq: The number of the log's last append.
+        bounds_version: The version of `queue_bounds` from which `head` was read. Retention raises the start offsets by
+            committing only to that table, so `head` can change while `append_seq` does not.
+        head: The start and end offsets of the log and its queues.
+        parts: Number of messages per appended range of input rows.
+        same: The ranges whose content is known to match the input.
+    """
+
+    append_seq: int
+    bounds_version: int
+    head: LogHead
+    parts: Mapping[InputRows, int]
+    same: Collection[InputRows] = ()
+
+    @property
+    def rows(self) -> int:
+        """The number of messages appended so far."""
+        return sum(self.parts.values())
+
+    def covers(self, rows: int) -> bool:
+        """Return whether all `rows` rows of the input have been appended."""
+        return sum(to - first for first, to in self.parts) == rows
+
+    @property
+    def is_compared(self) -> bool:
+        return self.parts.keys() <= set(self.same)
+
+    def after_append(self, placement: Placement, has_written_bounds: bool) -> "BatchProgress":
+        """Return the progress after this put's own append, without reading the log.
+
+        Args:
+            has_written_bounds: Whether the append also committed the next version of queue_bounds.
+        """
+        parts = {**self.parts, (placement.from_row, placement.to_row): placement.rows}
+        head, bounds_version = placement.head, self.bounds_version
+        if has_written_bounds:
+            head, bounds_version = replace(head, bounds_append_seq=head.append_seq), bounds_version + 1
+        return BatchProgress(head.append_seq, bounds_version, head, parts, parts.keys())
+
+
+def read_batch_progress(
+    snapshot: Snapshot, batch_id: str, journaled: Mapping[InputRows, int] | None = None
+) -> BatchProgress:
+    """Find which input rows are already stored under a batch id.
+
+    `journaled` adds the row ranges recorded in `ingestions`, because retention may have deleted them from the log.
+    """
+    head = read_head(snapshot)
+    parts = {**appended_ranges(snapshot, batch_id), **(journaled or {})}
+    return BatchProgress(snapshot.number(COMMITLOG), snapshot.version(QUEUE_BOUNDS), head, parts)
+
+
+@dataclass(frozen=True)
+class Put:
+    """Plans the appends of one validated input, skipping the rows that are already stored under its batch id.
+
+    Attributes:
+        listed: The counts of the original files. Differs from `counted` if the input was sorted or has a selector.
+        is_user_id: Whether the user chose the id, in which case existing appends must be compared with the input.
+        journaled: Appends of the batch according to the ingestion journal.
+    """
+
+    counted: CountedInput
+    listed: CountedInput
+    batch_id: str
+    is_user_id: bool
+    journaled: Mapping[InputRows, int] | None = None
+
+    def plan(
+        self,
+        snapshot: Snapshot,
+        found: BatchProgress,
+        first_row: int,
+        splits: Sequence[CountedSplit],
+        clock: Callable[[], int],
+    ) -> Plan:
+        """Plan the next append: the first consecutive file splits among `splits` that are not yet in the log.
+
+        The plan's result has `next_offset`. If there is anything to append, it also has `placement` and `found`, the
+        batch's progress before the append.
+
+        Args:
+            found: The last known progress, which is refreshed if the log has changed.
+            first_row: The input row at which `splits` start.
+            clock: Supplies the store timestamp in epoch milliseconds when offsets are assigned.
+
+        Raises:
+            QueuesChangedError: If the input must be counted again.
+            StoreError: If the input has changed.
+            BadInput: If the batch id was used for different content.
+        """
+        settings = self.counted.given.rules.settings
+        if not self.counted.is_counted_for(PutTopics(read_topics(snapshot), settings)):
+            raise QueuesChangedError
+        found = self.known(snapshot, found)
+        head = found.head
+        first_row, splits = self._next_splits(first_row, splits, found.parts)
+        if not any(split.good_rows for split in splits):
+            return Plan((), {"next_offset": head.next_offset})
+        expect_whole_import(snapshot, head.next_offset)
+        placement = self.counted.place(splits, first_row, head, max(clock(), head.last_store_timestamp))
+        if found.parts:
+            self.counted.expect_unchanged(splits)
+        else:
+            # Until its first append, another put may abandon this batch because any of its files has changed.
+            self.listed.source.expect_unchanged(snapshot.store.spark, range(len(self.listed.source.files)))
+        writes = append_writes(snapshot, self.log_rows(placement), placement.planned, placement.head)
+        result = {"next_offset": placement.head.next_offset, "placement": placement, "found": found}
+        return Plan(writes, result)
+
+    def known(self, snapshot: Snapshot, found: BatchProgress) -> BatchProgress:
+        """Return which input rows are already in the log: `found`, refreshed if another writer has committed since.
+
+        Raises BadInput if a user-chosen batch id was used for different content.
+        """
+        # Pin queue_bounds first, so that it cannot be newer than the log.
+        bounds_version = snapshot.version(QUEUE_BOUNDS)
+        if found.append_seq != snapshot.number(COMMITLOG):
+            found = replace(read_batch_progress(snapshot, self.batch_id, self.journaled), same=found.same)
+        elif found.bounds_version != bounds_version:
+            found = replace(found, head=read_head(snapshot), bounds_version=bounds_version)
+        if not self.is_user_id or found.is_compared:
+            return found
+        self._expect_same_content(snapshot, found.parts)
+        return replace(found, same=found.parts.keys())
+
+    def _next_splits(
+        self, first_row: int, splits: Sequence[CountedSplit], done: Collection[InputRows]
+    ) -> tuple[int, list[CountedSplit]]:
+        """Return the first contiguous run of splits that are not yet appended, as (first input row, splits)."""
+        left: list[CountedSplit] = []
+        row = first_row
+        for split in splits:
+            end = row + split.rows
+            overlapping = [part for part in done if part[0] < end and row < part[1]]
+            if overlapping and not any(first <= row and end <= to for first, to in overlapping):
+                raise _misaligned_batch_error(self.batch_id, done)
+            if overlapping and left:
+                break
+            if not overlapping and (left or split.good_rows):
+                first_row = first_row if left else row
+                left.append(split)
+            row = end
+        return first_row, left
+
+    def log_rows(self, placement: Placement) -> DataFrame:
+        """Convert the input rows of one append to commit log rows, with their offsets and default values."""
+        source, rules = self.counted.source, self.counted.given.rules
+        has = source.columns.__contains__
+        unique_key = F.upper(F.md5(F.concat(F.lit(f"{self.batch_id}:"), F.col("input_row").cast("string"))))
+        # The born timestamp and delays count from validation time; the store timestamp is the time of the append.
+        now = runtime_literal(rules.now_ms)
+        columns = {
+            "flag": F.coalesce(F.col("flag"), F.lit(0)) if has("flag") else F.lit(0),
+            "sys_flag": F.col("stored_sys_flag"),
+            "body_crc": body_crc(F.col("stored_body")),
+            "born_timestamp": F.coalesce(F.col("born_timestamp"), now) if has("born_timestamp") else now,
+            "born_host": F.col("stored_born_host"),
+            "store_host": F.lit(rules.settings.store_host),
+            "reconsume_times": F.lit(0),
+            "prepared_transaction_offset": F.lit(0),
+            "body": F.col("stored_body"),
+            "properties": final_properties(source, unique_key),
+            **{
+                name: F.lit(None) for name in ("due_ms", "source_offset", "origin_offset", "purpose", "claim")
+            },
+        }
+        if may_divert(source):
+            columns |= {
+                "topic": F.coalesce("parked_topic", "topic"),
+                "due_ms": F.col("due_at_ms"),
+                "due_after_ms": F.col("due_after_ms"),
+            }
+        placed = self.counted.placed(placement)
+        if self.counted.bad_rows:
+            placed = placed.where(F.col("physical_offset").isNotNull())
+        append_id = f"{self.batch_id}:{placement.from_row}-{placement.to_row}"
+        return log_rows(placed, columns, placement.head, append_id, rules.settings.segment_bytes)
+
+    def _expect_same_content(self, snapshot: Snapshot, parts: Collection[InputRows]) -> None:
+        """Raise BadInput if the batch's messages in the log differ from the input.
+
+        If the first messages have expired, the remaining ones are compared with the end of the input.
+        """
+        end = max(to for _, to in parts)
+        splits, rows = [], 0
+        for split in self.counted.splits:
+            if rows < end:
+                splits.append(split)
+                rows += split.rows
+        if rows != end:
+            raise _misaligned_batch_error(self.batch_id, parts)
+        placement = self.counted.place(self.counted.with_sizes(splits), 0, EMPTY_HEAD, 0)
+        is_mine = F.col("append_id").isin([f"{self.batch_id}:{first}-{to}" for first, to in parts])
+        planned, there = self.log_rows(placement), snapshot.read(COMMITLOG).where(is_mine)
+        expected, found = self._content(planned), self._content(there)
+        if found[0] < expected[0] and _begins_the_log(snapshot, there):
+            expected = self._content(planned.orderBy(F.desc("physical_offset")).limit(found[0]))
+        if found != expected:
+            raise BadInput(
+                f"Batch id {self.batch_id} was already used with a different input or different options. Nothing was "
+                "written. Use a new id for a new input, or repeat the put with its original options.",
+                code="BATCH_ID_REUSED",
+            )
+
+    def _content(self, rows: DataFrame) -> tuple:
+        """Return the row count and checksum of log rows, ignoring values that are assigned at append time."""
+        topic, size = F.col("topic"), F.col("size_bytes")
+        own = F.regexp_replace("properties", "UNIQ_KEY\x01[0-9A-F]{32}\x02\\z", "")
+        if may_divert(self.counted.source):
+            real_topic, _ = target_queue(F.col("properties"))
+            topic, size = F.when(is_parking_topic(topic), real_topic).otherwise(topic), F.lit(0)
+            own = without(F.col("properties"), *PARKING_PROPERTIES)
+        row_hash = F.xxhash64(topic, size, "body_crc", "flag", own)
+        found = rows.agg(F.count("*"), F.sum(row_hash.cast("decimal(38,0)"))).first()
+        assert found is not None
+        return tuple(found)
+
+
+def _begins_the_log(snapshot: Snapshot, rows: DataFrame) -> bool:
+    """Return whether these are the oldest retained rows, in which case earlier rows of their batch may have expired."""
+    first = rows.agg(F.min("physical_offset")).collect()[0][0]
+    return first is not None and 0 < first == read_head(snapshot).min_offset
+
+
+def appended_ranges(snapshot: Snapshot, batch_id: str) -> dict[InputRows, int]:
+    """Count the messages stored under a batch id, per range of input rows. Delta skips the files of other batches."""
+    # Collects one row per append.
+    found = snapshot.read(COMMITLOG).where(is_put_by(batch_id)).groupBy("append_id").count().collect()
+    parts = {}
+    for name, rows in found:
+        first, dash, end = name.removeprefix(f"{batch_id}:").partition("-")
+        if dash and first.isdigit() and end.isdigit():
+            parts[int(first), int(end)] = rows
+    return parts
+
+
+def end_of(snapshot: Snapshot, batch_id: str) -> int:
+    """Return the offset at which the batch's last message ends, or 0 if the log has none."""
+    ends = F.max(F.col("physical_offset") + F.col("size_bytes"))
+    return snapshot.read(COMMITLOG).where(is_put_by(batch_id)).agg(ends).collect()[0][0] or 0
+
+
+def _misaligned_batch_error(batch_id: str, parts: Collection[InputRows]) -> BadInput:
+    first, end = min(first for first, _ in parts), max(to for _, to in parts)
+    return BadInput(
+        f"Batch id {batch_id} already covers input rows {first} to {end}, which do not align with this input: either the "
+        "input differs or an older release put it. Nothing was written. Use a new id for a new input. To finish the same "
+        f"input without duplicates, put only the rows from {end} on under a new id.",
+        code="BATCH_ID_REUSED",
+    )

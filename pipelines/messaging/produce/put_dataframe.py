@@ -1,0 +1,182 @@
+"""Put a DataFrame. It is evaluated once into Parquet files, because a put needs two identical passes over its input."""
+
+import hashlib
+import uuid
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+from pyspark.sql.types import ArrayType, DataType, MapType, NullType, StringType, StructField, StructType
+
+from commitlake.pipelines.engine.spark_internals.files import hadoop_path, length_of
+from commitlake.pipelines.engine.spark_internals.jvm import Py4JJavaError
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.messaging.inputs.files import InputListing, list_input
+from commitlake.pipelines.messaging.produce.journaled_put import JournalChangedError, JournaledPut
+from commitlake.pipelines.messaging.produce.put_input import BatchCounts, PutOptions, put_input
+from commitlake.pipelines.storage.log.ingestions import DATAFRAME, JournalBatch, JournalInput, plan_abandon
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.sql_text import quoted_name
+
+# Staged files are short-lived, so favour speed. These options also override the settings of the DataFrame's session.
+_WRITE_OPTIONS = {
+    "compression": "snappy",
+    "maxRecordsPerFile": "0",
+    "parquet.enable.dictionary#body": "false",
+}
+
+
+def put_dataframe(
+    context: JobContext, rows: DataFrame, options: PutOptions, batch_id: str | None
+) -> BatchCounts:
+    """Put a DataFrame, exactly once if it has a batch id. An interrupted batch resumes from its staged files."""
+    if rows.isStreaming:
+        raise BadInput(
+            "A streaming DataFrame cannot be put directly. Use writeStream.foreachBatch(lambda rows, epoch: "
+            'store.put_messages(rows, batch_id=f"my-stream-{epoch}")).',
+            code="INVALID_OPTION",
+        )
+    options = replace(options, input=replace(options.input, format="parquet"))
+    if batch_id is None:
+        return put_unjournaled(context, rows, options, f"dataframe-{uuid.uuid4().hex}")
+    batch = _DataFrameBatch(context, options, batch_id)
+    while True:
+        with suppress(JournalChangedError):
+            counts = batch.put(rows)
+            context.store.remove(batch.directory)
+            return counts
+
+
+def put_unjournaled(context: JobContext, rows: DataFrame, options: PutOptions, batch_id: str) -> BatchCounts:
+    """Put a DataFrame through temporary files that are deleted even on failure. A retry must supply the same rows."""
+    directory = f"{context.store.path_of('_staging')}/{uuid.uuid4().hex}"
+    try:
+        _stage(rows, directory, options)
+        return put_input(context, _staged_files(context, directory, options), options, batch_id)
+    finally:
+        context.store.remove(directory)
+
+
+class _DataFrameBatch:
+    """Puts a DataFrame exactly once per batch id, despite retries and concurrent callers.
+
+    Each attempt writes the rows to its own staging directory. The first one recorded in `ingestions` is appended.
+    """
+
+    def __init__(self, context: JobContext, options: PutOptions, batch_id: str) -> None:
+        self._context, self._options, self._batch_id = context, options, batch_id
+        digest = hashlib.sha256(batch_id.encode()).hexdigest()[:32]
+        self.directory = f"{context.store.path_of('_staging')}/batch-{digest}"
+
+    def put(self, rows: DataFrame) -> BatchCounts:
+        puts = self._read_journal()
+        entry = puts.known.get(self._batch_id)
+        batch = None if entry is None else puts.journal.pending(entry)
+        if entry is not None and batch is None:
+            self._context.warn(f"Batch {self._batch_id} is already complete, so the DataFrame was not read.")
+            return puts.completed([entry])[0]
+        attempt = uuid.uuid4().hex if entry is None else entry.fingerprint
+        staged = f"{self.directory}/{attempt}"
+        try:
+            if entry is not None and batch is not None:
+                return self._resume(puts, entry, batch, staged)
+            _stage(rows, staged, self._options)
+            listing = _staged_files(self._context, staged, self._options)
+            new = JournalInput(
+                DATAFRAME, self._batch_id, size_bytes=_size_bytes(listing), fingerprint=attempt
+            )
+            return puts.put(listing, lambda: [new], batch_id=self._batch_id)
+        except Exception as failure:
+            if self._clean_up_failed(attempt):
+                raise JournalChangedError from failure
+            raise
+
+    def _resume(
+        self, puts: JournaledPut, entry: JournalInput, batch: JournalBatch, staged: str
+    ) -> BatchCounts:
+        if self._exists(staged):
+            listing = _staged_files(self._context, staged, self._options)
+            if _size_bytes(listing) == entry.size_bytes:
+                self._context.info(f"resuming batch {batch.batch_id} from its staged rows")
+                return puts.put(listing, resumes=batch)
+        if batch.appends:
+            raise StoreError(
+                f"Batch {batch.batch_id} was interrupted after {sum(each.messages for each in batch.appends):,} of "
+                f"{entry.messages:,} messages, and its staged files in {staged} are missing. Restore them, or put the "
+                "missing rows under a new batch id.",
+                code="BATCH_NOT_RESUMABLE",
+            )
+        self._context.commit(partial(plan_abandon, batch_id=batch.batch_id))
+        raise JournalChangedError
+
+    def _clean_up_failed(self, attempt: str | None) -> bool:
+        """Delete the staged files of a failed attempt, unless a retry needs them to resume.
+
+        Returns whether a concurrent put has taken over the batch.
+        """
+        puts, staged = self._read_journal(), f"{self.directory}/{attempt}"
+        entry = puts.known.get(self._batch_id)
+        if entry is not None and entry.fingerprint == attempt:
+            # The put that completes a batch deletes its files, even while another one is reading them.
+            return puts.journal.pending(entry) is None and not self._exists(staged)
+        self._context.store.remove(staged)
+        directory, system = hadoop_path(self._context.spark, self.directory)
+        with suppress(Py4JJavaError):  # not empty: another attempt is using it
+            system.delete(directory, False)
+        return entry is not None
+
+    def _exists(self, path: str) -> bool:
+        return length_of(self._context.spark, path) is not None
+
+    def _read_journal(self) -> JournaledPut:
+        snapshot = self._context.store.snapshot()
+        return JournaledPut(self._context, self._options, snapshot, DATAFRAME, [self._batch_id])
+
+
+def _stage(rows: DataFrame, directory: str, options: PutOptions) -> None:
+    """Write the DataFrame in its own session, so that the user's query runs with the user's settings."""
+    names = [name.lower() for name in rows.columns]
+    if not names or len(set(names)) < len(names):
+        raise BadInput(
+            f"The DataFrame has the columns {rows.columns}; expected at least one, and no name twice.",
+            code="INVALID_OPTION",
+        )
+    for column in rows.schema:
+        if (storable := _without_void(column.dataType)) != column.dataType:
+            rows = rows.withColumn(column.name, F.col(quoted_name(column.name)).cast(storable))
+    if "batch" in options.input.columns or ("batch" in names and not options.input.row_as_body):
+        rows = rows.coalesce(1)  # a message batch consists of adjacent rows in one file
+    rows.write.options(**_WRITE_OPTIONS).parquet(directory)
+
+
+def _without_void(data_type: DataType) -> DataType:
+    """Replace the type of untyped nulls, which Parquet cannot store, with string."""
+    match data_type:
+        case NullType():
+            return StringType()
+        case ArrayType():
+            return ArrayType(_without_void(data_type.elementType), data_type.containsNull)
+        case MapType():
+            key, value = _without_void(data_type.keyType), _without_void(data_type.valueType)
+            return MapType(key, value, data_type.valueContainsNull)
+        case StructType():
+            return StructType(
+                [StructField(each.name, _without_void(each.dataType), each.nullable) for each in data_type]
+            )
+    return data_type
+
+
+def _staged_files(context: JobContext, directory: str, options: PutOptions) -> InputListing:
+    """List staged files in partition order, with names that make sense in validation errors."""
+    listing = list_input(context.spark, directory, options.input)
+    by_partition = sorted(
+        ((int(file.name.split("-")[1]), file) for file in listing.files), key=lambda pair: pair[0]
+    )
+    files = tuple(replace(file, name=f"partition {partition}") for partition, file in by_partition)
+    return replace(listing, files=files)
+
+
+def _size_bytes(listing: InputListing) -> int:
+    return sum(file.size_bytes for file in listing.files)

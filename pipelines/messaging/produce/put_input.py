@@ -1,0 +1,319 @@
+"""Put one batch: validate and count its input, sort it if necessary, and append the rows that the log lacks."""
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any
+
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.messaging.inputs.files import InputListing
+from commitlake.pipelines.messaging.inputs.messages import open_input
+from commitlake.pipelines.messaging.inputs.options import InputOptions
+from commitlake.pipelines.messaging.produce.accepted_input import AcceptedInput
+from commitlake.pipelines.messaging.produce.arrange import arrange
+from commitlake.pipelines.messaging.produce.counted_input import (
+    CountedInput,
+    count_for,
+    count_input,
+    overrun_queues,
+)
+from commitlake.pipelines.messaging.produce.put import (
+    BatchProgress,
+    InputRows,
+    Put,
+    QueuesChangedError,
+    read_batch_progress,
+)
+from commitlake.pipelines.messaging.produce.put_topics import PutTopics
+from commitlake.pipelines.messaging.produce.quarantine import first_bad_rows, plan_quarantine
+from commitlake.pipelines.messaging.produce.selectors import Selector
+from commitlake.pipelines.messaging.produce.send_hooks import call_after_hook, call_before_hook
+from commitlake.pipelines.messaging.produce.violations import AcceptRules
+from commitlake.pipelines.messaging.retry.send_back import plan_group
+from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory
+from commitlake.pipelines.storage.log.append_ids import is_put_by
+from commitlake.pipelines.storage.log.place import describe_count_mismatch
+from commitlake.pipelines.storage.metadata.groups import read_groups
+from commitlake.pipelines.storage.metadata.permissions import expect_store_writable
+from commitlake.pipelines.storage.metadata.topics import plan_make_topics, read_topics
+from commitlake.pipelines.storage.rocketmq.compression import Codec
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.replicas import expect_enough_copies
+from commitlake.pipelines.storage.store.role import expect_master, expect_not_mirror
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.threads import spark_thread_pool
+from commitlake.schemas import COMMITLOG, QUEUE_BOUNDS
+
+BAD_ROWS_LISTED = 20
+
+
+@dataclass(frozen=True)
+class PutOptions:
+    """The validated options of `put_messages` that apply to each of its batches."""
+
+    input: InputOptions = field(default_factory=InputOptions)
+    on_bad: str = "reject"
+    selector: str | Selector = "round_robin"
+    compress_over: int | None = None
+    compression: Codec = Codec.zlib
+    split_batches: bool = False
+    hook: Any = None
+    body_schemas: Mapping[str, SchemaHistory] | None = None
+
+    @property
+    def selects(self) -> bool:
+        """Whether queues are chosen in Python, by the user's selector function or the random selector."""
+        return self.selector not in ("round_robin", "hash")
+
+
+@dataclass
+class BatchCounts:
+    """How many messages of one batch were appended, already stored or rejected. Offsets are None if none was appended.
+
+    Attributes:
+        is_skipped: Whether an earlier put completed the batch, so that the counts come from `ingestions`.
+    """
+
+    batch_id: str
+    appended: int = 0
+    already: int = 0
+    rejected: int = 0
+    first_offset: int | None = None
+    next_offset: int | None = None
+    is_skipped: bool = False
+
+
+class InvalidRowsError(BadInput):
+    """Some input rows are invalid. `reasons` holds the validation errors of the first ones."""
+
+    code = "INVALID_ROWS"
+
+    def __init__(self, message: str, reasons: tuple[str, ...] = ()) -> None:
+        super().__init__(message)
+        self.reasons = reasons
+
+
+def expect_accepts_puts(snapshot: Snapshot) -> None:
+    """Raise if the store is a replica, mirrors a live broker, is read-only, or has too few in-sync replicas."""
+    expect_master(snapshot)
+    expect_not_mirror(snapshot)
+    expect_store_writable(snapshot.store.settings)
+    expect_enough_copies(snapshot)
+
+
+def put_input(
+    context: JobContext,
+    listing: InputListing,
+    options: PutOptions,
+    batch_id: str | None = None,
+    *,
+    journaled: Mapping[InputRows, int] | None = None,
+    before_append: Callable[[Put], None] | None = None,
+) -> BatchCounts:
+    """Put the listed files as one batch. The caller must have checked `expect_accepts_puts`.
+
+    Args:
+        batch_id: Defaults to the digest of the files.
+        journaled: When resuming, the row ranges already appended. They are not compared with the input again.
+        before_append: Called after validation and before the first append.
+    """
+    store = context.store
+    snapshot = store.snapshot()
+    snapshot.preload(COMMITLOG)
+    source = open_input(context.spark, listing, options.input)
+    for warning in source.warnings:
+        context.warn(warning)
+    is_user_id = batch_id is not None and journaled is None
+    batch_id = batch_id or source.digest
+    topics = PutTopics(read_topics(snapshot), store.settings, read_groups(snapshot).keys())
+    rules = AcceptRules(
+        store.settings,
+        context.now_ms,
+        topics.existing,
+        options.compress_over,
+        options.compression,
+        needs_sharding_key=options.selector == "hash",
+        multi_tag_topics=topics.multi_tag,
+        new_are_multi_tag=topics.new_are_multi_tag,
+        body_schemas=options.body_schemas,
+    )
+    with ExitStack() as cleanup:
+        with spark_thread_pool(context.spark) as thread, context.progress("counting", None, "rows"):
+            lookup = thread.submit(read_batch_progress, store.snapshot(), batch_id, journaled)
+            counted = count_input(AcceptedInput(context.spark, source, rules), topics, options.split_batches)
+            progress = lookup.result()
+            if options.on_bad == "reject":
+                counted = _revalidate_started_batch(counted, progress, topics, options)
+            # Report errors before staging, which loses file names and line numbers. Message batches must wait for the
+            # selector, because it decides whether they have a single queue.
+            if not (options.selects and "batch" in source.columns):
+                _reject_invalid_rows(counted, options, progress)
+            listed = counted
+            if counted.rows and (options.selects or counted.is_out_of_order):
+                context.info(
+                    "sorting the input by arrival"
+                    if counted.is_out_of_order
+                    else "calling the selector for each row"
+                )
+                staging = f"{store.path_of('_staging')}/{context.run_id}"
+                cleanup.callback(store.remove, staging)
+                select = None if isinstance(options.selector, str) else options.selector
+                with _detecting_changed_input():
+                    arranged = arrange(counted, rules, staging, batch_id, options.selects, select)
+                counted = count_input(arranged, topics, options.split_batches)
+        counted = _revalidate_started_batch(counted, progress, topics, options)
+        _reject_invalid_rows(counted, options, progress)
+        put = Put(counted, listed, batch_id, is_user_id, journaled)
+        with _detecting_changed_input():
+            progress = put.known(store.snapshot(), progress)
+            if counted.bad_rows:
+                context.commit(lambda snapshot: plan_quarantine(snapshot, counted, put.batch_id))
+        if before_append is not None:
+            before_append(put)
+        return _put_counted(context, put, topics, progress, options)
+
+
+def _revalidate_started_batch(
+    counted: CountedInput, progress: BatchProgress, topics: PutTopics, options: PutOptions
+) -> CountedInput:
+    """When resuming or repeating a put, accept rows that became invalid only after its first append.
+
+    A cancellation may now be late, or a topic may have become read-only or lost queues. The batch was validated as a
+    whole, so a resumed put appends a late cancellation as if it had not been interrupted.
+    """
+    if not counted.bad_rows or not progress.parts:
+        return counted
+    rules = replace(counted.given.rules, has_begun=True)
+    if progress.covers(counted.rows):
+        whole = replace(rules, is_whole=True, topic_violations=None, queues_by_topic=None)
+        relaxed = count_for(replace(counted.given, rules=whole), topics, options.split_batches)
+    else:
+        relaxed = count_input(replace(counted.given, rules=rules), topics, options.split_batches)
+    if options.on_bad == "reject":
+        return relaxed
+    # Rows that the first run quarantined must stay invalid, so use the count that matches the log.
+    return (
+        relaxed
+        if relaxed.agrees_with(progress.parts) and not counted.agrees_with(progress.parts)
+        else counted
+    )
+
+
+def _put_counted(
+    context: JobContext, put: Put, topics: PutTopics, progress: BatchProgress, options: PutOptions
+) -> BatchCounts:
+    """Create missing topics and groups, then append the rows not yet stored. Calls the user's hook before and after."""
+    hook, counted = options.hook, put.counted
+    # Repeating a completed batch must not recreate topics that were deleted since.
+    targets = () if progress.covers(counted.rows) else counted.topics
+    for group in topics.missing_groups(targets):
+        context.commit(partial(plan_group, group=group))
+    if new := topics.missing(targets):
+        context.commit(lambda snapshot: plan_make_topics(snapshot, new))
+        created = ", ".join(f"{topic.topic} ({topic.write_queue_nums} queues)" for topic in new)
+        context.info(f"created topics: {created}")
+    if hook is not None and targets and progress.rows < counted.good_rows:
+        call_before_hook(counted.given.given_rows(), hook)
+    counts = BatchCounts(put.batch_id, rejected=counted.bad_rows)
+    with context.progress("appending", counted.good_rows) as advance:
+        while True:
+            try:
+                with _detecting_changed_input():
+                    _append_remaining(context, put, progress, counts, advance)
+                break
+            except QueuesChangedError:
+                put = replace(put, counted=_recount(context, put))
+    # This includes rows that a concurrent put of the same batch appended.
+    counts.already = counted.good_rows - counts.appended
+    if hook is not None and counts.first_offset is not None:
+        is_new = is_put_by(put.batch_id) & (F.col("physical_offset") >= counts.first_offset)
+        stored = context.store.snapshot().read(COMMITLOG).where(is_new)
+        call_after_hook(stored, hook, context.store.settings["maxUnpackedBytes"])
+    return counts
+
+
+@contextmanager
+def _detecting_changed_input() -> Iterator[None]:
+    """Raise INPUT_CHANGED instead of Spark's error if the input changed between a put's counting and writing passes."""
+    try:
+        yield
+    except Exception as failure:
+        if (difference := describe_count_mismatch(failure)) is None:
+            raise
+        raise StoreError(
+            f"The input changed during the put: its rows differ from those counted ({difference}). The current append "
+            "was not committed. Retry when the input is no longer being written.",
+            code="INPUT_CHANGED",
+        ) from failure
+
+
+def _append_remaining(
+    context: JobContext,
+    put: Put,
+    progress: BatchProgress,
+    counts: BatchCounts,
+    advance: Callable[[int], None],
+) -> None:
+    """Append the rows that are not yet in the log, updating `counts` after each commit."""
+    for first_row, splits in put.counted.appends():
+        sized, end = put.counted.with_sizes(splits), first_row + sum(split.rows for split in splits)
+        appended_to = first_row
+        while appended_to < end:
+            committed = context.commit(
+                partial(
+                    put.plan, found=progress, first_row=first_row, splits=sized, clock=lambda: context.now_ms
+                )
+            )
+            placement = committed.result.get("placement")
+            if placement is not None or counts.appended:
+                counts.next_offset = committed.result["next_offset"]
+            if placement is None:
+                break
+            progress = committed.result["found"].after_append(
+                placement, QUEUE_BOUNDS.name in committed.counts
+            )
+            appended_to = placement.to_row
+            counts.appended += placement.rows
+            if counts.first_offset is None:
+                counts.first_offset = placement.first_offset
+            advance(placement.rows)
+
+
+def _recount(context: JobContext, put: Put) -> CountedInput:
+    """Scan the input again after a topic's queue count changed. Raises StoreError if a topic now rejects its rows."""
+    context.info("a topic's queue count changed; counting the input again")
+    snapshot = context.store.snapshot()
+    topics = PutTopics(read_topics(snapshot), context.store.settings, read_groups(snapshot).keys())
+    counted = count_for(put.counted.given, topics, put.counted.rules.split_batches)
+    violations = [
+        *topics.violations(counted.topics).values(),
+        *(
+            f"topic {topic} now has {queues} queues"
+            for topic, queues in overrun_queues(counted, topics).items()
+        ),
+    ]
+    if violations:
+        raise StoreError(
+            f"Topics changed during the put: {'; '.join(violations)}. Completed appends are kept. Restore the topics, "
+            f"then repeat the put to resume batch {put.batch_id}.",
+            code="TOPIC_CHANGED",
+        )
+    return counted
+
+
+def _reject_invalid_rows(counted: CountedInput, options: PutOptions, progress: BatchProgress) -> None:
+    """Raise BadInput listing the first invalid rows, unless they are to be quarantined."""
+    if not counted.bad_rows or options.on_bad != "reject":
+        return
+    listed = first_bad_rows(counted, BAD_ROWS_LISTED)
+    lines = "".join(f"\n  {location}: {reason}" for location, reason in listed)
+    more = f"\n  … and {counted.bad_rows - len(listed)} more" if counted.bad_rows > len(listed) else ""
+    earlier = f" ({progress.rows} messages were appended earlier)" if progress.rows else ""
+    raise InvalidRowsError(
+        f"{counted.bad_rows} of {counted.rows} rows are invalid; nothing was written{earlier}. "
+        f"Fix them, or put the valid rows with --on-bad quarantine:{lines}{more}",
+        tuple(reason for _, reason in listed),
+    )

@@ -1,0 +1,61 @@
+"""Write and read the `failures` table, which records why a consumer failed on each message.
+
+Reasons cannot be message properties, because a retry must have the same bytes as RocketMQ's.
+"""
+
+import pyarrow as pa
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.storage.log.claims import in_spans, spans_of_offsets
+from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
+from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.plan import Write
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.views.retries import OVERSIZED
+from commitlake.schemas import COMMITLOG, FAILURES
+
+ERROR_CHARS = 2_000
+
+
+def failure_writes(snapshot: Snapshot, group: str, failures: pa.Table, now_ms: int) -> tuple[Write, ...]:
+    """Plan the write that stores why messages failed in the table `failures`, skipping those already stored.
+
+    It must precede the append of their retries, so that a crash cannot leave a retry without a reason.
+
+    Args:
+        failures: `source_offset`, `claim`, `reconsume_times`, `error` and `outcome`.
+    """
+    spans = spans_of_offsets(failures.column("source_offset").to_numpy())
+    new = snapshot.store.spark.createDataFrame(failures.combine_chunks())
+    if not snapshot.is_empty(FAILURES):
+        recorded = snapshot.read(FAILURES).where(in_spans("source_offset", spans))
+        new = new.join(recorded, list(FAILURES.key), "left_anti")
+        if new.isEmpty():
+            return ()
+    origins = (
+        snapshot.read(COMMITLOG)
+        .where(in_spans("physical_offset", spans))
+        .select(
+            F.col("physical_offset").alias("source_offset"),
+            F.coalesce("origin_offset", "physical_offset").alias("origin_offset"),
+        )
+    )
+    rows = origins.join(F.broadcast(new), "source_offset").withColumns(
+        {
+            "group": F.lit(group),
+            "attempt": F.least("reconsume_times", F.lit(INT_MAX - 1)) + 1,
+            # The log's clock, because the views compare it with store timestamps.
+            "failed_ms": F.lit(max(now_ms, read_head(snapshot).last_store_timestamp)).cast("long"),
+            "error": F.substring("error", 1, ERROR_CHARS),
+        }
+    )
+    return (snapshot.append(FAILURES, rows),)
+
+
+def oversized_failures(snapshot: Snapshot) -> DataFrame:
+    """Return the failures whose retry would have exceeded the record size limits.
+
+    Nothing was appended for them; the original message serves as the dead letter.
+    """
+    return snapshot.read(FAILURES).where(F.col("outcome") == OVERSIZED)

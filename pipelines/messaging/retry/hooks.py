@@ -1,0 +1,80 @@
+"""Notify a user's hook of failed messages that were scheduled for a retry or dead-lettered."""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+import pyarrow as pa
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.engine.plugins.loading import call_hook
+from commitlake.pipelines.messaging.retry.send_back import DROPPED, RETRY
+from commitlake.pipelines.storage.log.claims import in_spans, spans_of_offsets
+from commitlake.pipelines.storage.log.message import Message, message_columns, messages_of
+from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.views.retries import original_topic
+from commitlake.schemas import COMMITLOG
+
+SENT_BACK_METHOD = "consume_message_sent_back"
+
+
+@dataclass
+class SendBackContext:
+    """The argument of a hook's `consume_message_sent_back`. It has every field of `ConsumeMessageContext`.
+
+    Attributes:
+        topic: The topic that the message was originally consumed from.
+        messages: A list with the one message that failed.
+        status: SEND_BACK for a retry, SEND_BACK_TO_DLQ for a dead letter.
+        error: Why the message failed, if known.
+    """
+
+    group: str
+    topic: str
+    queue_id: int
+    messages: list[Message]
+    status: str
+    error: str | None
+    success: bool = False
+    return_type: str = "FAILED"
+    props: dict[str, Any] = field(default_factory=dict)
+
+
+def notify_sent_back(snapshot: Snapshot, group: str, outcomes: pa.Table, hook: Any, method: str) -> None:
+    """Call a hook method on the executors for each committed retry and dead letter, if the hook has that method.
+
+    Args:
+        outcomes: `source_offset`, `outcome` and `error`.
+    """
+    if not hasattr(hook, method):
+        return
+
+    def notify(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        for batch in batches:
+            for message, row in zip(
+                messages_of(batch), batch.select(["outcome", "error"]).to_pylist(), strict=True
+            ):
+                topic, queue_id = message.topic, message.queue_id or 0
+                if topic.startswith(RETRY_PREFIX):
+                    topic = original_topic(group, topic, message.properties)
+                status = "SEND_BACK" if row["outcome"] == RETRY else "SEND_BACK_TO_DLQ"
+                context = SendBackContext(
+                    group, topic, queue_id, [message.placed(topic, queue_id)], status, row["error"]
+                )
+                call_hook(getattr(hook, method), context)
+            yield pa.RecordBatch.from_pydict({"notified": [batch.num_rows]})
+
+    store = snapshot.store
+    sent = (
+        store.spark.createDataFrame(outcomes.combine_chunks())
+        .where(F.col("outcome") != DROPPED)
+        .select(F.col("source_offset").alias("physical_offset"), "outcome", "error")
+    )
+    rows = (
+        snapshot.read_in_tasks(COMMITLOG)
+        .where(in_spans("physical_offset", spans_of_offsets(outcomes.column("source_offset").to_numpy())))
+        .join(F.broadcast(sent), "physical_offset")
+        .select(*message_columns(store.settings["maxUnpackedBytes"]), "outcome", "error")
+    )
+    rows.mapInArrow(notify, "notified long").write.format("noop").mode("overwrite").save()

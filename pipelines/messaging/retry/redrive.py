@@ -1,0 +1,124 @@
+"""Plan a redrive: append selected messages to their target topics.
+
+Each appended row stores the original's offset and the key `redrive:ID`, so repeating a redrive skips the messages done.
+"""
+
+import hashlib
+from collections.abc import Mapping
+
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.messaging.retry.send_back import with_oversized_marked
+from commitlake.pipelines.storage.log.claims import spans_of, unclaimed
+from commitlake.pipelines.storage.log.copies import MAX_COPIES_PER_APPEND, copies_of, plan_copies
+from commitlake.pipelines.storage.log.park import LEVEL_LIST
+from commitlake.pipelines.storage.metadata.topics import TopicConfig
+from commitlake.pipelines.storage.rocketmq.flags import TRANSACTION_BITS
+from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX
+from commitlake.pipelines.storage.rocketmq.properties import property_value, without
+from commitlake.pipelines.storage.rocketmq.record import property_pair, with_store_host_bit
+from commitlake.pipelines.storage.rocketmq.settings import Settings
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+
+REDRIVE = "redrive"
+# Delay and transaction properties of the source, which must not take effect again.
+REMOVED_PROPERTIES = (
+    "DELAY", LEVEL_LIST, "REAL_TOPIC", "REAL_QID", "TRAN_MSG", "TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS",
+    "TIMER_DELAY_LEVEL", "TIMER_OUT_MS", "TIMER_ENQUEUE_MS", "TIMER_DEQUEUE_MS", "TIMER_ROLL_TIMES", "TIMER_DEL_UNIQKEY",
+)  # fmt: skip
+
+
+def default_redrive_id(where: str, to_topic: str | None, group_only: bool) -> str:
+    """Derive a redrive's idempotency key from its predicate and target.
+
+    The formula must not change, or repeating an earlier command would publish its messages again.
+    """
+    target = "(group only)" if group_only else to_topic or ""
+    return hashlib.sha256(f"{where}\n{target}".encode()).hexdigest()[:16]
+
+
+def plan_redrive(
+    snapshot: Snapshot,
+    rows: DataFrame,
+    topics: Mapping[str, TopicConfig],
+    now_ms: int,
+    append_id: str,
+    from_offset: int | None = None,
+    limit: int = MAX_COPIES_PER_APPEND,
+) -> Plan:
+    """Plan one append that republishes up to `limit` selected messages, oldest first, skipping those already done.
+
+    The result has the counts `redriven` and `oversized`, and `more`: the next `from_offset`, or None after the last append.
+    """
+    if from_offset is not None:
+        rows = rows.where(F.col("source_offset") >= from_offset)
+    spans = spans_of(rows)
+    if not spans:
+        return Plan((), {"redriven": 0, "oversized": 0, "more": None})
+    chosen = (
+        unclaimed(snapshot, rows, spans)
+        .select(
+            "source_offset",
+            "claim",
+            "target",
+            "original_topic",
+            F.col("source_offset").alias("order"),
+            F.lit(REDRIVE).alias("purpose"),
+        )
+        .orderBy("order")
+        .limit(limit)
+        .toArrow()
+    )
+    settings = snapshot.store.settings
+    planned = plan_copies(
+        snapshot,
+        chosen,
+        lambda log: with_oversized_marked(redriven_copies(log, topics, settings), settings),
+        now_ms,
+        append_id,
+        leaves_out_too_large=True,
+    )
+    return Plan(
+        planned.writes,
+        {
+            "redriven": planned.rows_by_purpose.get(REDRIVE, 0),
+            "oversized": len(planned.too_large),
+            "more": chosen.column("order")[-1].as_py() + 1 if chosen.num_rows == limit else None,
+        },
+    )
+
+
+def redriven_copies(rows: DataFrame, topics: Mapping[str, TopicConfig], settings: Settings) -> DataFrame:
+    """Build the log rows that republish messages, with the retry count, delay and transaction state cleared.
+
+    A row that stays in its topic keeps its queue; others are distributed by hash. In a retry topic, RETRY_TOPIC names the
+    original topic, which the listener sees. Elsewhere it is removed unless it equals the target, so that a later send-back
+    records the new topic (docs/rocketmq/delay-retry-transaction.md 4.3-9).
+    """
+    properties, target = F.col("properties"), F.col("target")
+    queues = F.create_map(
+        *[F.lit(part) for name, config in topics.items() for part in (name, config.write_queue_nums)]
+    )[target]
+    hashed = F.pmod(F.xxhash64("physical_offset", "claim"), queues.cast("long")).cast("int")
+    keeps_queue = (F.col("topic") == target) & (F.col("queue_id") < queues)
+    is_retry = target.startswith(RETRY_PREFIX)
+    consumed_as = F.when(is_retry, F.col("original_topic")).otherwise(target)
+    replacement = F.when(is_retry, property_pair("RETRY_TOPIC", F.col("original_topic"))).otherwise("")
+    return copies_of(
+        rows,
+        {
+            "topic": target,
+            "queue_id": F.when(keeps_queue, F.col("queue_id")).otherwise(hashed),
+            "properties": F.when(
+                consumed_as == property_value(properties, "RETRY_TOPIC"),
+                without(properties, *REMOVED_PROPERTIES),
+            ).otherwise(F.concat(without(properties, *REMOVED_PROPERTIES, "RETRY_TOPIC"), replacement)),
+            "reconsume_times": F.lit(0),
+            "store_host": F.lit(settings.store_host),
+            "sys_flag": with_store_host_bit(
+                F.col("sys_flag").bitwiseAND(~TRANSACTION_BITS), settings.store_host
+            ),
+        },
+    )

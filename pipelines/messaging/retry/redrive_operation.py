@@ -1,0 +1,212 @@
+"""The redrive operation: publish dead letters, or any other messages in the log, again."""
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from pyspark.sql import DataFrame, Row
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.messaging.retry.redrive import default_redrive_id, plan_redrive
+from commitlake.pipelines.messaging.retry.redrive_selection import (
+    ended_discards,
+    select_messages,
+    still_parked,
+)
+from commitlake.pipelines.messaging.retry.redrive_topics import target_topics
+from commitlake.pipelines.storage.log.claims import unclaimed
+from commitlake.pipelines.storage.metadata.topics import plan_make_topics
+from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC
+from commitlake.pipelines.storage.store.commit_in_parts import commit_in_parts
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.result import PYTHON_ONLY, OperationResult
+from commitlake.pipelines.storage.store.role import expect_master, expect_not_mirror
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.views.answer import MAX_ROWS
+from commitlake.pipelines.storage.views.read_only_sql import sql_errors
+from commitlake.schemas import CONSUMER_OFFSETS, SUBSCRIPTIONS
+
+ROUTES_LISTED = 50
+
+
+@dataclass(frozen=True)
+class RedriveResult(OperationResult):
+    """The outcome of a redrive.
+
+    Attributes:
+        matched: Messages selected, including those skipped or already redriven.
+        redriven: Messages appended; 0 in a dry run.
+        already: Messages that an earlier run with this id had redriven.
+        skipped: Discarded half messages whose transaction had in fact ended, and messages too large for their target.
+        redrive_id: The id. The appended rows have the claim `redrive:ID`.
+        other_groups: Consumer groups that did not fail on the messages but receive them too.
+        selection: `message_id`, `topic`, `queue_id` and `target` of the selected messages, in log order.
+    """
+
+    matched: int
+    redriven: int
+    already: int
+    skipped: int
+    redrive_id: str
+    other_groups: list[str]
+    selection: DataFrame = field(metadata=PYTHON_ONLY, repr=False, compare=False)
+
+
+def redrive(
+    context: JobContext,
+    where: str,
+    *,
+    group_only: bool = False,
+    to_topic: str | None = None,
+    redrive_id: str | None = None,
+    limit: int | None = None,
+    dry_run: bool = False,
+) -> RedriveResult:
+    """Publish dead letters, or any other messages in the log, again.
+
+    By default each message returns to its original topic, so every group that consumes the topic receives it again.
+    Idempotent: a message is redriven once per redrive id.
+
+    Args:
+        where: A SQL predicate over the view `messages`, such as `topic = '%DLQ%shipping'`.
+        group_only: Deliver each dead letter only to the group that failed on it, through that group's retry topic.
+        to_topic: Publish to this topic instead of the original one.
+        redrive_id: The idempotency key. Default: derived from `where`, `group_only` and `to_topic`.
+        limit: Redrive at most this many messages, oldest first. The next call resumes after them.
+        dry_run: Validate and report without writing.
+
+    Raises:
+        BadInput: If the predicate is invalid or matches pending messages, or if a target topic is not writable.
+    """
+    _validate(group_only, to_topic, redrive_id, limit)
+    name = redrive_id or default_redrive_id(where, to_topic, group_only)
+    snapshot = context.store.snapshot()
+    expect_master(snapshot)
+    expect_not_mirror(snapshot)
+    with sql_errors():  # the predicate may fail on a value
+        rows, ended = select_messages(snapshot, where, f"redrive:{name}", to_topic, group_only), 0
+        routes = _routes(rows)
+        if any(route.topic == DISCARD_TOPIC for route in routes):
+            rows, ended = _without_ended_transactions(context, snapshot, rows)
+        if limit is not None:
+            rows = unclaimed(snapshot, rows).orderBy("source_offset").limit(min(limit, MAX_ROWS))
+        if ended or limit is not None:
+            routes = _routes(rows)
+        _expect_redrivable(snapshot, rows, routes)
+    topics, missing = target_topics(context.store.snapshot(), {route.target for route in routes})
+    if redrive_id is None:
+        context.info(f"redrive id {name}")
+    selected = sum(route.messages for route in routes)
+    redriven = oversized = new = 0
+    if dry_run:
+        for route in routes[:ROUTES_LISTED]:
+            context.info(f"{plural(route.messages, 'message')} of {route.topic} would go to {route.target}")
+        new = unclaimed(snapshot, rows).count()
+    elif selected:
+        if missing:
+            context.commit(lambda snapshot: plan_make_topics(snapshot, missing))
+        totals = commit_in_parts(
+            context.commit,
+            lambda snapshot, start: plan_redrive(
+                snapshot, rows, topics, context.now_ms, context.run_id, start
+            ),
+            ("redriven", "oversized"),
+        )
+        redriven, oversized = totals["redriven"], totals["oversized"]
+        new = redriven + oversized
+    if oversized:
+        context.warn(
+            f"Skipped {plural(oversized, 'message')} that would exceed the segment size or the properties limit in the "
+            "target topic. Redrive them to their original topic, without --group-only or --to-topic."
+        )
+    others = _other_groups(snapshot, routes) if new > oversized and not group_only else []
+    if others:
+        context.warn(
+            f"Other groups {'would' if dry_run else 'will'} receive these messages too: {', '.join(others)}. "
+            "--group-only delivers dead letters only to the group that failed on them."
+        )
+    selection = rows.orderBy("source_offset").select("message_id", "topic", "queue_id", "target")
+    return RedriveResult(
+        selected + ended, redriven, selected - new, ended + oversized, name, others, selection
+    )
+
+
+def _validate(group_only: bool, to_topic: str | None, redrive_id: str | None, limit: int | None) -> None:
+    if group_only and to_topic is not None:
+        raise BadInput("--group-only and --to-topic cannot be combined.", code="CONFLICTING_OPTIONS")
+    if redrive_id is not None and not re.fullmatch(r"[\w.:@/+-]{1,200}", redrive_id):
+        raise BadInput(
+            f"--redrive-id is {redrive_id!r}; expected 1 to 200 letters, digits and _ . : @ / + -",
+            code="INVALID_OPTION",
+        )
+    if limit is not None and limit < 1:
+        raise BadInput(f"--limit is {limit}; expected at least 1.", code="INVALID_OPTION")
+
+
+def _routes(rows: DataFrame) -> list[Row]:
+    """Count the selected messages per source and target topic."""
+    counts = rows.groupBy("topic", "group", "target").agg(
+        F.count("*").alias("messages"), F.bool_or("is_parked").alias("has_parked")
+    )
+    return sorted(counts.collect(), key=lambda route: (route.topic, route.target or ""))
+
+
+def _without_ended_transactions(
+    context: JobContext, snapshot: Snapshot, rows: DataFrame
+) -> tuple[DataFrame, int]:
+    """Exclude transactional messages that a broker discarded although they were committed or rolled back.
+
+    Warns about them, and returns the remaining rows and the number excluded.
+    """
+    ended = ended_discards(snapshot)
+    counts: dict[bool, int] = dict(
+        rows.join(ended, "source_offset").groupBy("is_committed").count().collect()
+    )
+    if not counts:
+        return rows, 0
+    total = sum(counts.values())
+    context.warn(
+        f"Skipping {plural(total, 'message')} in {DISCARD_TOPIC} whose transaction ended although the broker discarded "
+        f"it: {counts.get(True, 0):,} committed and {counts.get(False, 0):,} rolled back."
+    )
+    return rows.join(ended, "source_offset", "left_anti"), total
+
+
+def _expect_redrivable(snapshot: Snapshot, rows: DataFrame, routes: Sequence[Row]) -> None:
+    if any(route.has_parked for route in routes) and (
+        pending := still_parked(snapshot, rows).limit(3).collect()
+    ):
+        raise BadInput(
+            "--where matches scheduled or half messages that are still pending, for example at physical offset "
+            f"{', '.join(str(row.source_offset) for row in pending)}. They would be delivered twice: by "
+            "this redrive, and again when they are due or committed. Change --where to exclude their topics.",
+            code="REDRIVE_MATCHES_PENDING",
+        )
+    for route in routes:
+        if route.target is None:
+            raise BadInput(
+                f"--group-only applies to dead letters and retries, but --where also matches messages in {route.topic}. "
+                "Add a condition such as topic = '%DLQ%GROUP'.",
+                code="REDRIVE_GROUP_UNKNOWN",
+            )
+
+
+def _other_groups(snapshot: Snapshot, routes: Sequence[Row]) -> list[str]:
+    """List the consumer groups that will receive redriven messages although they did not fail on them."""
+    failed = [route for route in routes if route.group is not None]
+    if not failed:
+        return []
+    # Imported groups have offsets but no subscriptions.
+    offsets, subscriptions = (
+        snapshot.read(table).select("group", "topic") for table in (CONSUMER_OFFSETS, SUBSCRIPTIONS)
+    )
+    consumers = offsets.union(subscriptions).where(F.col("topic").isin(*{route.target for route in failed}))
+    return sorted(
+        {
+            group
+            for group, topic in consumers.distinct().collect()
+            if any(route.target == topic and route.group != group for route in failed)
+        }
+    )

@@ -1,0 +1,309 @@
+"""Plan send-backs: append a failed message as a delayed retry or as a dead letter.
+
+See docs/rocketmq/delay-retry-transaction.md 4.3, and columns R and Q of 0.5. Each appended row has an idempotency key
+(`claim`) made of the group and the queue's offset-reset counter, so a message is sent back again only after a reset.
+
+The backoff comes from retryDelayLevel and is stored in `due_ms`, so a custom messageDelayLevel does not affect it (3.5,
+defect 7). The DELAY property and the schedule queue still follow messageDelayLevel, as in RocketMQ (1.2).
+"""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyspark.sql import Column, DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.messaging.retry.failures import failure_writes
+from commitlake.pipelines.storage.log.claims import spans_of, unclaimed
+from commitlake.pipelines.storage.log.copies import MAX_COPIES_PER_APPEND, copies_of, plan_copies
+from commitlake.pipelines.storage.log.park import clamped_level, delayed_properties, level_delay_ms
+from commitlake.pipelines.storage.metadata.groups import (
+    SubscriptionGroupConfig,
+    plan_create_group,
+    read_groups,
+    with_group_created,
+)
+from commitlake.pipelines.storage.metadata.permissions import store_writing_violation, topic_writing_violation
+from commitlake.pipelines.storage.metadata.topics import plan_retry_topics, read_topics
+from commitlake.pipelines.storage.rocketmq.message_ids import message_id
+from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC, dead_letter_topic, retry_topic
+from commitlake.pipelines.storage.rocketmq.properties import LONGEST, property_value, without
+from commitlake.pipelines.storage.rocketmq.record import BLANK_BYTES, property_pair, with_store_host_bit
+from commitlake.pipelines.storage.rocketmq.settings import INT_MAX, Settings
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.views.retries import OVERSIZED
+from commitlake.schemas import CONSUMER_OFFSETS
+
+RETRY, DEAD_LETTER, DROPPED = "retry", "dead_letter", "dropped"
+# The first retry uses level 3 of the backoff schedule, the second level 4, and so on (4.5).
+FIRST_RETRY_LEVEL = 3
+
+# The counts in the result of `plan_send_back`.
+SENT_BACK_COUNTS = ("sent_back", "dead_lettered", "dropped", "oversized")
+
+# The columns of a send-back request, with their types.
+REQUEST_COLUMNS: Mapping[str, str] = {
+    "physical_offset": "long",
+    "message_id": "string",
+    "delay_level": "int",
+    "max_reconsume_times": "int",
+    "error": "string",
+}
+
+
+def claim_prefix(group: str) -> str:
+    """Return the start of the idempotency key (`claim`) on a group's retries. The offset-reset counter completes it."""
+    return f"group:{group}#"
+
+
+def claim_of(group: str, generation: Column) -> Column:
+    return F.concat(F.lit(claim_prefix(group)), generation.cast("string"))
+
+
+def group_config(snapshot: Snapshot, group: str) -> SubscriptionGroupConfig:
+    """Return a group's configuration, or the default for a new group. Raises BadInput if it cannot be created."""
+    groups = read_groups(snapshot)
+    if group not in groups and not snapshot.store.settings["autoCreateSubscriptionGroup"]:
+        raise BadInput(
+            f"Group {group} does not exist and autoCreateSubscriptionGroup is false. Create it with `topics create-group`.",
+            code="GROUP_NOT_FOUND",
+        )
+    return groups.get(group) or with_group_created(groups, SubscriptionGroupConfig(group))[group]
+
+
+def plan_group(snapshot: Snapshot, group: str) -> Plan:
+    """Plan the automatic creation of a missing group. Raises BadInput if it cannot be created."""
+    return (
+        Plan()
+        if group in read_groups(snapshot)
+        else plan_create_group(snapshot, group_config(snapshot, group))
+    )
+
+
+def _retries_violation(snapshot: Snapshot, group: SubscriptionGroupConfig) -> str | None:
+    """Return an error message if the group has retry queues but its retry topic is not writable, otherwise None."""
+    return topic_writing_violation(snapshot, retry_topic(group.group)) if group.retry_queue_nums > 0 else None
+
+
+def _denied(error: type[StoreError], group: SubscriptionGroupConfig, violation: str) -> StoreError:
+    return error(
+        f"Failed messages of group {group.group} cannot be sent back: {violation}",
+        code="SEND_BACK_NOT_PERMITTED",
+    )
+
+
+def expect_sending_back(
+    snapshot: Snapshot, group: SubscriptionGroupConfig, error: type[StoreError] = BadInput
+) -> None:
+    """Check that the store and the group's retry topic are writable, and raise `error` if not.
+
+    Pass StoreError if the job may already have committed something, because BadInput implies that nothing was written.
+    """
+    violation = store_writing_violation(snapshot.store.settings) or _retries_violation(snapshot, group)
+    if violation is not None:
+        raise _denied(error, group, violation)
+
+
+def expect_retries_writable(snapshot: Snapshot, group: SubscriptionGroupConfig) -> None:
+    """Raise BadInput if the group's retry topic is not writable.
+
+    The store as a whole may be read-only: operators set that to let consumers drain a broker. Groups can then consume
+    until a message fails and needs a retry.
+    """
+    violation = _retries_violation(snapshot, group)
+    if violation is not None:
+        raise _denied(BadInput, group, violation)
+
+
+def plan_group_topics(snapshot: Snapshot, group: SubscriptionGroupConfig) -> Plan:
+    """Plan to create or extend a group's retry and dead-letter topics. Raises StoreError if permissions forbid retries."""
+    expect_sending_back(snapshot, group, StoreError)
+    return plan_retry_topics(snapshot, group.group, group.retry_queue_nums)
+
+
+def failures_of(snapshot: Snapshot, requests: DataFrame, group: SubscriptionGroupConfig) -> DataFrame:
+    """Decide the retry or dead letter for each failure that an external consumer reported.
+
+    `requests` are already joined to their log rows. If a message is reported twice, the first request applies.
+    """
+    first = (
+        requests.groupBy("source_offset")
+        .agg(F.min_by(F.struct("*"), "request").alias("first"))
+        .select("first.*")
+    )
+    generations = (
+        snapshot.read(CONSUMER_OFFSETS, group=group.group)
+        .where(F.col("client_id") == "")
+        .select("topic", "queue_id", "generation")
+    )
+    return decide_retries(
+        first.join(F.broadcast(generations), ["topic", "queue_id"], "left")
+        .withColumn("generation", F.coalesce("generation", F.lit(0)))
+        .withColumn("order", F.col("request")),
+        group,
+    )
+
+
+def _saturating_add(times: Column, increment: int) -> Column:
+    """Add without overflowing: an imported retry count may already be the largest int."""
+    return F.coalesce(F.try_add(times, F.lit(increment)), F.lit(INT_MAX))
+
+
+def decide_retries(failures: DataFrame, group: SubscriptionGroupConfig) -> DataFrame:
+    """Choose between a retry and a dead letter for each failed message, and choose the retry's backoff level.
+
+    Args:
+        failures: `segment`, `source_offset`, `reconsume_times` (including orderly attempts), `generation`, `delay_level`
+            and `max_reconsume_times` (null for the defaults), a unique `order`, and optionally `error`.
+
+    Returns:
+        `segment`, `source_offset`, `claim`, `purpose`, `level` (not clamped), `reconsume_times`, `order` and `error`.
+    """
+    times, requested = F.col("reconsume_times"), F.coalesce("delay_level", F.lit(0))
+    limit = F.coalesce("max_reconsume_times", F.lit(group.retry_max_times))
+    is_dead = (times >= limit) | (requested < 0)
+    return failures.select(
+        "segment",
+        "source_offset",
+        claim_of(group.group, F.col("generation")).alias("claim"),
+        F.when(is_dead, DEAD_LETTER).otherwise(RETRY).alias("purpose"),
+        F.when(requested > 0, requested).otherwise(_saturating_add(times, FIRST_RETRY_LEVEL)).alias("level"),
+        times.alias("reconsume_times"),
+        "order",
+        "error" if "error" in failures.columns else F.lit(None).cast("string").alias("error"),
+    )
+
+
+def plan_send_back(
+    snapshot: Snapshot,
+    failures: DataFrame,
+    group: SubscriptionGroupConfig,
+    now_ms: int,
+    append_id: str,
+    from_order: int | None = None,
+    limit: int = MAX_COPIES_PER_APPEND,
+) -> Plan:
+    """Plan one append of retries and dead letters for up to `limit` failed messages, and store why they failed.
+
+    Messages that already have a retry or dead letter are skipped.
+
+    A retry is larger than the failed message. If it exceeds the record size limits, nothing is appended, and the message
+    is marked in `failures` as an oversized dead letter.
+
+    Args:
+        failures: Rows from `decide_retries`.
+        from_order: Skip failures with a lower `order`, which this run's earlier appends handled.
+
+    Returns:
+        A plan whose result has the counts per outcome, `outcomes` (the chosen rows with an `outcome` column, or None) and
+        `more` (the next `from_order`, or None after the last append).
+
+    Raises:
+        StoreError: If permissions do not allow send-backs.
+    """
+    expect_sending_back(snapshot, group, StoreError)
+    if from_order is not None:
+        failures = failures.where(F.col("order") >= from_order)
+    spans = spans_of(failures)
+    chosen = (
+        unclaimed(snapshot, failures, spans).drop("segment").orderBy("order").limit(limit + 1).toArrow()
+        if spans
+        else None
+    )
+    result = {**dict.fromkeys(SENT_BACK_COUNTS, 0), "outcomes": None, "more": None}
+    if chosen is None or not chosen.num_rows:
+        return Plan((), result)
+    if chosen.num_rows > limit:
+        chosen = chosen.sort_by("order")
+        result["more"], chosen = chosen.column("order")[limit].as_py(), chosen.slice(0, limit)
+    if group.retry_queue_nums <= 0:  # RocketMQ reports success and stores nothing (4.3-4)
+        outcomes = chosen.append_column("outcome", pa.repeat(DROPPED, chosen.num_rows))
+        return Plan(
+            failure_writes(snapshot, group.group, outcomes, now_ms), {**result, "dropped": chosen.num_rows}
+        )
+    settings, topic = snapshot.store.settings, retry_topic(group.group)
+    topic_config = read_topics(snapshot).get(topic)
+    if topic_config is not None:
+        # No consumer would read a queue that the topic does not have.
+        group = replace(group, retry_queue_nums=min(group.retry_queue_nums, topic_config.write_queue_nums))
+    # On delivery the retry topic replaces the schedule topic, and that record must fit too.
+    growth_bytes = F.when(F.col("purpose") == RETRY, max(len(topic) - len(SCHEDULE_TOPIC), 0)).otherwise(0)
+    planned = plan_copies(
+        snapshot,
+        chosen.drop_columns("error"),
+        lambda rows: with_oversized_marked(sent_back_copies(rows, group, settings), settings, growth_bytes),
+        now_ms,
+        append_id,
+        leaves_out_too_large=True,
+    )
+    oversized = pa.array([offset for offset, _ in planned.too_large], pa.int64())
+    is_oversized = pc.is_in(chosen.column("source_offset"), oversized)
+    outcomes = chosen.append_column("outcome", pc.if_else(is_oversized, OVERSIZED, chosen.column("purpose")))
+    return Plan(
+        (*failure_writes(snapshot, group.group, outcomes, now_ms), *planned.writes),
+        {
+            **result,
+            "sent_back": planned.rows_by_purpose.get(RETRY, 0),
+            "dead_lettered": planned.rows_by_purpose.get(DEAD_LETTER, 0) + len(oversized),
+            "oversized": len(oversized),
+            "outcomes": outcomes,
+        },
+    )
+
+
+def with_oversized_marked(copies: DataFrame, settings: Settings, growth_bytes: Column | int = 0) -> DataFrame:
+    """Flag new log rows that exceed the segment size or RocketMQ's properties limit, so that they are not appended.
+
+    Their `size_bytes` is set to the largest int, which makes `plan_copies` omit and report them.
+    """
+    fits_segment = F.col("size_bytes") <= settings.segment_bytes - BLANK_BYTES - growth_bytes
+    fits = fits_segment & (F.octet_length("properties") <= LONGEST)
+    return copies.withColumn("size_bytes", F.when(fits, F.col("size_bytes")).otherwise(INT_MAX))
+
+
+def sent_back_copies(rows: DataFrame, group: SubscriptionGroupConfig, settings: Settings) -> DataFrame:
+    """Build the log row that retries or dead-letters each failed message, with the properties RocketMQ would set.
+
+    A retry goes to the schedule topic, and moves to the group's retry topic once its backoff has elapsed.
+    """
+    levels = settings.delay_levels_ms
+    is_dead = F.col("purpose") == DEAD_LETTER
+    properties = F.col("properties")
+    # A separate column: it is referenced 26 times below, and inlining it creates a plan with ten thousand nodes.
+    rows = rows.withColumn(
+        "named",
+        F.concat(
+            without(properties, "RETRY_TOPIC", "ORIGIN_MESSAGE_ID", "WAIT"),
+            property_pair(
+                "RETRY_TOPIC", F.coalesce(property_value(properties, "RETRY_TOPIC"), F.col("topic"))
+            ),
+            property_pair(
+                "ORIGIN_MESSAGE_ID", F.coalesce(property_value(properties, "ORIGIN_MESSAGE_ID"), message_id())
+            ),
+            F.lit("WAIT\x01false\x02"),
+        ),
+    )
+    named = F.col("named")
+    # A hash rather than a random number, so that planning again chooses the same queue.
+    retry_queue = F.pmod(F.xxhash64("physical_offset", "claim"), F.lit(max(group.retry_queue_nums, 1))).cast(
+        "int"
+    )
+    level = clamped_level(F.col("level"), levels)
+    dead = F.concat(without(named, "DELAY"), F.lit("DELAY\x010\x02"))
+    delayed = delayed_properties(named, level, None, F.lit(retry_topic(group.group)), retry_queue)
+    return copies_of(
+        rows,
+        {
+            "topic": F.when(is_dead, dead_letter_topic(group.group)).otherwise(F.lit(SCHEDULE_TOPIC)),
+            "queue_id": F.when(is_dead, F.lit(0)).otherwise(level - 1),
+            "properties": F.when(is_dead, dead).otherwise(delayed),
+            "reconsume_times": _saturating_add(F.col("reconsume_times"), 1),
+            "store_host": F.lit(settings.store_host),
+            "sys_flag": with_store_host_bit(F.col("sys_flag"), settings.store_host),
+            "due_after_ms": F.when(~is_dead, level_delay_ms(F.col("level"), settings.retry_levels_ms)),
+        },
+    )

@@ -1,0 +1,206 @@
+"""Select the timed-out transactions whose producers must be asked for the outcome, and discard those asked too often.
+
+As in RocketMQ, an uncommitted ("half") message is appended again with an incremented TRANSACTION_CHECK_TIMES before each
+such check. Unlike in RocketMQ, waiting for CHECK_IMMUNITY_TIME_IN_SECONDS uses up no checks, and a commit or rollback
+always applies to the message's newest record (docs/rocketmq/delay-retry-transaction.md 5.7, 5.8).
+
+A broker scans once per transactionCheckInterval (5.6). This job can run at any time, so it measures the interval from the
+store timestamp of each message's newest record.
+"""
+
+from collections.abc import Sequence
+from functools import partial
+
+import pyarrow as pa
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.messaging.transaction.halves import (
+    CHECK,
+    DISCARD,
+    halves,
+    has_imports,
+    settled_before_import,
+)
+from commitlake.pipelines.storage.log.claims import SETTLE, in_spans, spans_of, unclaimed
+from commitlake.pipelines.storage.log.copies import MAX_COPIES_PER_APPEND, copies_of, plan_copies
+from commitlake.pipelines.storage.log.park import immunity_seconds, parked_messages
+from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC, HALF_TOPIC
+from commitlake.pipelines.storage.rocketmq.properties import property_value, without
+from commitlake.pipelines.storage.rocketmq.record import property_pair
+from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.progress import ClockProgress, seen_by, seen_write
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG, PROGRESS
+
+CHECK_TIMES = "TRANSACTION_CHECK_TIMES"
+HOUR_MS = 3_600_000
+# Key of the watermark in `progress`: every half message up to `append_seq` that was due at `clock_ms` has been handled.
+FOLLOWER = "check_transactions"
+
+
+def plan_check(
+    snapshot: Snapshot,
+    now_ms: int,
+    run_id: str,
+    last_append: int,
+    limit: int = MAX_COPIES_PER_APPEND,
+    groups: Sequence[str] | None = None,
+) -> Plan:
+    """Plan to re-append each timed-out transactional message with its status check count incremented, or to discard it.
+
+    A message is checked if it was stored before `now_ms`, and its timeout has passed or its producer timestamp is in the
+    future. It is discarded after transactionCheckMax checks, or after at least one if it is older than fileReservedTime.
+    Both a further check and a discard wait for transactionCheckInterval. The plan's result has `checked`, `discarded`,
+    `groups` (the affected producer groups), `unchecked_groups` (excluded groups with a timed-out message that was never
+    checked), `too_large` and `more`.
+
+    Args:
+        last_append: Later appends are ignored, so that one step never checks a message twice.
+        groups: The producer groups to check; None for all.
+    """
+    settings = snapshot.store.settings
+    seen = seen_by(snapshot, FOLLOWER)
+    # A message due exactly at the watermark was not checked then, because the timeout must be exceeded.
+    is_new = (F.col("append_seq") > seen.append_seq) | (F.col("due_ms") >= seen.clock_ms)
+    due = halves(snapshot, is_new & (F.col("due_ms") < now_ms)).unionByName(
+        _born_in_the_future(snapshot, now_ms, seen.append_seq)
+    )
+    if read_head(snapshot).last_store_timestamp > now_ms or seen.clock_ms > now_ms:
+        due = halves(snapshot, F.lit(True))  # the clock went backwards, so any may now be born in the future
+    candidates = due.select(
+        "segment", F.col("physical_offset").alias("source_offset"), F.lit(SETTLE).alias("claim")
+    )
+    spans = spans_of(candidates)
+    nothing = {
+        "checked": 0,
+        "discarded": 0,
+        "groups": (),
+        "unchecked_groups": (),
+        "too_large": (),
+        "more": False,
+    }
+    if not spans:
+        return Plan((), nothing)
+    details = (
+        snapshot.read(COMMITLOG)
+        .where(in_spans("physical_offset", spans))
+        .select(
+            F.col("physical_offset").alias("source_offset"),
+            "queue_offset",
+            "append_id",
+            "append_seq",
+            "store_timestamp",
+            "born_timestamp",
+            "due_ms",
+            F.coalesce(property_value(F.col("properties"), "PGROUP"), F.lit("(none)")).alias("group"),
+            property_value(F.col("properties"), CHECK_TIMES).try_cast("int").alias("times"),
+            immunity_seconds(F.col("properties")).isNotNull().alias("is_immune"),
+        )
+    )
+    waiting = unclaimed(snapshot, candidates, spans).drop("segment").join(details, "source_offset")
+    if has_imports(snapshot):
+        waiting = waiting.join(settled_before_import(snapshot, waiting), "source_offset", "left_anti")
+    # Compare instead of subtracting: an imported born timestamp can be any 64-bit value and could overflow.
+    born = F.col("born_timestamp")
+    times = F.coalesce("times", F.lit(0))
+    is_old = (times >= settings["transactionCheckMax"]) | (
+        (times > 0) & (born < now_ms - settings["fileReservedTime"] * HOUR_MS)
+    )
+    is_due = (F.col("due_ms") < now_ms) | ((born > now_ms) & ~F.col("is_immune"))
+    # Exclude this step's own re-appends by number. The run id would not work: `run_cycle --every` keeps one for days.
+    is_eligible = (F.col("store_timestamp") < now_ms) & (F.col("append_seq") <= last_append)
+    if groups is not None:
+        is_eligible &= F.col("group").isin(*groups)
+    was_checked_lately = (times > 0) & (
+        F.col("store_timestamp") > now_ms - settings["transactionCheckInterval"]
+    )
+    is_ready = is_eligible & ~was_checked_lately & (is_old | is_due)
+    decided = waiting.select(
+        "source_offset",
+        "claim",
+        F.col("source_offset").alias("order"),
+        F.when(is_ready, F.when(is_old, DISCARD).otherwise(CHECK)).alias("purpose"),
+        times.alias("times"),
+        "append_seq",
+        "group",
+        is_due.alias("is_due"),
+    ).toArrow()
+    never_checked = decided.filter(pa.compute.field("is_due") & (pa.compute.field("times") == 0))
+    unchecked = (
+        () if groups is None else set(never_checked.column("group").unique().to_pylist()) - set(groups)
+    )
+    ready = decided.filter(decided.column("purpose").is_valid()).sort_by("order")
+    chosen = ready.slice(0, limit).drop_columns(["append_seq", "is_due", "group"])
+    planned = plan_copies(snapshot, chosen, checked_copies, now_ms, run_id, leaves_out_too_large=True)
+    if not planned.writes:
+        return Plan((), {**nothing, "unchecked_groups": unchecked, "too_large": planned.too_large})
+    snapshot.preload(PROGRESS)
+    all_seen = None
+    more = ready.num_rows > limit
+    if not more:
+        # Keep the watermark below due messages that were skipped, including those of other producer groups.
+        too_large = pa.array([offset for offset, _ in planned.too_large], pa.int64())
+        is_left = pa.compute.or_(
+            pa.compute.and_(decided.column("is_due"), decided.column("purpose").is_null()),
+            pa.compute.is_in(decided.column("source_offset"), too_large),
+        )
+        left = decided.filter(is_left)
+        first_left = pa.compute.min(left.column("append_seq")).as_py()
+        covered = (
+            snapshot.number(COMMITLOG)
+            if first_left is None
+            else min(snapshot.number(COMMITLOG), first_left - 1)
+        )
+        all_seen = partial(seen_write, job=FOLLOWER, seen=ClockProgress(covered, now_ms))
+    counts = planned.rows_by_purpose
+    return Plan(
+        planned.writes,
+        {
+            "checked": counts.get(CHECK, 0),
+            "discarded": counts.get(DISCARD, 0),
+            "groups": ready.column("group").unique().to_pylist(),
+            "unchecked_groups": unchecked,
+            "too_large": planned.too_large,
+            "more": more,
+        },
+        afterwards=all_seen,
+    )
+
+
+def _born_in_the_future(snapshot: Snapshot, now_ms: int, seen_appends: int) -> DataFrame:
+    """Return new uncommitted messages whose producer timestamp is in the future. RocketMQ checks these immediately."""
+    is_future = (
+        (F.col("topic") == HALF_TOPIC) & (F.col("born_timestamp") > now_ms) & (F.col("due_ms") >= now_ms)
+    )
+    log = snapshot.read(COMMITLOG).where(F.col("append_seq") > seen_appends)
+    return parked_messages(log.where(is_future))
+
+
+def checked_copies(rows: DataFrame) -> DataFrame:
+    """Build the log rows that record a status check of an uncommitted message, or that discard the message.
+
+    A check copies the message with its check count incremented. A discard copies it to the discard topic.
+
+    See columns C and X in docs/rocketmq/delay-retry-transaction.md 0.5.
+
+    Args:
+        rows: Half messages with `order`, `purpose`, `claim` and `times`, the number of checks so far.
+    """
+    is_discarded = F.col("purpose") == DISCARD
+    properties = F.col("properties")
+    checked = F.concat(
+        without(properties, CHECK_TIMES), property_pair(CHECK_TIMES, (F.col("times") + 1).cast("string"))
+    )
+    return copies_of(
+        rows,
+        {
+            "topic": F.when(is_discarded, DISCARD_TOPIC).otherwise(HALF_TOPIC),
+            "queue_id": F.when(is_discarded, 0).otherwise(F.col("queue_id")),
+            "flag": F.when(is_discarded, F.col("flag")).otherwise(0),
+            "reconsume_times": F.when(is_discarded, F.col("reconsume_times")).otherwise(0),
+            "properties": F.when(is_discarded, properties).otherwise(checked),
+            "due_ms": F.when(~is_discarded, F.col("due_ms")),
+        },
+    )

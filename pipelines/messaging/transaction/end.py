@@ -1,0 +1,274 @@
+"""Plan commits and rollbacks of transactions, exactly once each (docs/rocketmq/delay-retry-transaction.md 5.3 to 5.5).
+
+A commit atomically appends the message to its target topic and an end marker (RocketMQ's "op message"). A rollback appends
+only the marker. An uncommitted message can have several log records, and a request may name any of them.
+"""
+
+from collections.abc import Mapping
+
+import pyarrow.compute as pc
+from pyspark.sql import Column, DataFrame, Window, WindowSpec
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.messaging.inputs.requests import missing_message
+from commitlake.pipelines.messaging.transaction.halves import (
+    COMMIT,
+    ROLLBACK,
+    halves,
+    has_imports,
+    settled_before_import,
+    settling_claims,
+)
+from commitlake.pipelines.storage.log.claims import MARK, SETTLE, in_spans, spans_of
+from commitlake.pipelines.storage.log.copies import (
+    MAX_COPIES_PER_APPEND,
+    copies_of,
+    kept_body_bytes,
+    plan_copies,
+)
+from commitlake.pipelines.storage.log.park import immunity_ms, immunity_seconds, target_queue
+from commitlake.pipelines.storage.rocketmq.flags import (
+    BORN_HOST_IPV6,
+    COMMITTED,
+    STORE_HOST_IPV6,
+    TRANSACTION_BITS,
+)
+from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, OP_TOPIC
+from commitlake.pipelines.storage.rocketmq.properties import property_value
+from commitlake.pipelines.storage.rocketmq.settings import Settings
+from commitlake.pipelines.storage.rocketmq.times import FARTHEST_MS
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+
+# The columns of an end request and their types.
+REQUEST_COLUMNS: Mapping[str, str] = {
+    "producer_group": "string",
+    "physical_offset": "long",
+    "message_id": "string",
+    "queue_offset": "long",
+    "state": "string",
+}
+REASONS_SHOWN = 20
+
+
+def ends_of(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
+    """Decide whether each commit or rollback request is applied, ignored as a duplicate, or refused.
+
+    Args:
+        requests: Requests joined with their log rows. A null `producer_group` or `asked_queue_offset` is not verified.
+
+    Returns:
+        Rows with `source_offset` (null if the message is not in the log), `newest` (the offset of its newest record),
+        `outcome` (`do`, `same` if it already ended this way, or `refused`) and the `reason` for a refusal.
+    """
+    properties = F.col("properties")
+    limit_ms = F.greatest(
+        immunity_ms(immunity_seconds(properties)),
+        F.lit(min(snapshot.store.settings["transactionTimeOut"], FARTHEST_MS)).cast("long"),
+    )
+    is_late = (
+        ~F.col("from_check")
+        & immunity_seconds(properties).isNotNull()
+        & (F.col("born_timestamp") < now_ms - limit_ms)
+    )
+    group = property_value(properties, "PGROUP")
+    is_end = F.coalesce(F.col("state").isin("COMMIT", "ROLLBACK"), F.lit(False))
+    violation = F.coalesce(
+        # Request readers validate the state too, but an unrecognized one must never end a transaction.
+        F.when(
+            ~is_end,
+            F.format_string(
+                "its state is %s; expected COMMIT or ROLLBACK", F.coalesce("state", F.lit("missing"))
+            ),
+        ),
+        missing_message(),  # the remaining checks need the message's row
+        F.when(
+            F.col("topic") != HALF_TOPIC,
+            F.format_string("it is in topic %s and is not a half message", "topic"),
+        ),
+        F.when(
+            F.col("producer_group").isNotNull() & ~F.col("producer_group").eqNullSafe(group),
+            F.format_string(
+                "its producer group is %s, not %s", F.coalesce(group, F.lit("missing")), "producer_group"
+            ),
+        ),
+        F.when(
+            F.col("asked_queue_offset").isNotNull() & (F.col("asked_queue_offset") != F.col("queue_offset")),
+            F.format_string("its queue offset is %d, not %d", "queue_offset", "asked_queue_offset"),
+        ),
+    )
+    ends = (
+        requests.where(~F.col("state").eqNullSafe("UNKNOWN"))
+        .withColumn("violation", violation)
+        .withColumn("origin", F.coalesce("origin_offset", "source_offset"))
+        .select(
+            "request",
+            "state",
+            "source_offset",
+            "asked_offset",
+            "queue_offset",
+            "append_id",
+            "violation",
+            "origin",
+            "due_ms",
+            is_late.alias("is_late"),
+        )
+    )
+    # All records of a half message share its due time, so only that range of `parked` is read.
+    due = ends.agg(F.min("due_ms").alias("first"), F.max("due_ms").alias("last")).first()
+    assert due is not None, "an aggregate has one row"
+    is_near = F.lit(False) if due["first"] is None else F.col("due_ms").between(due["first"], due["last"])
+    near = halves(snapshot, is_near)
+    spans = spans_of(near, "physical_offset")
+    newest = (
+        near.join(
+            F.broadcast(ends.select(F.col("origin").alias("origin_offset")).distinct()),
+            "origin_offset",
+            "left_semi",
+        )
+        .groupBy(F.col("origin_offset").alias("origin"))
+        .agg(F.max("physical_offset").alias("newest"))
+    )
+    known = ends.join(newest, "origin", "left")
+    claims = settling_claims(snapshot).drop("origin_offset").where(in_spans("source_offset", spans))
+    claims = claims.withColumnsRenamed({"source_offset": "newest", "purpose": "settled_as"})
+    known = known.join(claims, "newest", "left")
+    if has_imports(snapshot):
+        imported = settled_before_import(snapshot, ends).withColumnRenamed("settled_as", "imported_as")
+        known = known.join(imported, "source_offset", "left").withColumn(
+            "settled_as", F.coalesce("settled_as", "imported_as")
+        )
+    wanted = F.when(F.col("state") == "COMMIT", COMMIT).when(F.col("state") == "ROLLBACK", ROLLBACK)
+    settled = F.col("settled_as")
+    # Only an open transaction can be ended too late. Repeating a request that was in time must stay a no-op.
+    too_late = F.when(
+        F.col("is_late") & settled.isNull(),
+        "its CHECK_IMMUNITY_TIME_IN_SECONDS has passed, so only check_transactions can commit or roll it back",
+    )
+    known = known.withColumn("violation", F.coalesce("violation", too_late))
+    # If several requests refer to one half message, the first valid one wins and the rest are compared with it.
+    good = known.withColumn("wanted", wanted).withColumn(
+        "first_wanted",
+        F.min_by(F.when(F.col("violation").isNull(), wanted), "request").over(_per_transaction()),
+    )
+    good = good.withColumn("is_first", F.col("request") == F.min("request").over(_per_transaction()))
+    ended = F.coalesce(settled, F.when(~F.col("is_first"), F.col("first_wanted")))
+    outcome = (
+        F.when(F.col("violation").isNotNull(), "refused")
+        .when(ended.isNull(), "do")
+        .when(ended == F.col("wanted"), "same")
+        .otherwise("refused")
+    )
+    reason = F.coalesce(
+        "violation", F.when(ended.isNotNull(), F.format_string("it already ended with a %s", ended))
+    )
+    return good.select(
+        "request",
+        "source_offset",
+        "asked_offset",
+        "newest",
+        "wanted",
+        outcome.alias("outcome"),
+        F.when(outcome == "refused", reason).alias("reason"),
+    )
+
+
+def _per_transaction() -> WindowSpec:
+    return Window.partitionBy("origin", F.col("violation").isNull())
+
+
+def plan_end(
+    snapshot: Snapshot,
+    requests: DataFrame,
+    now_ms: int,
+    append_id: str,
+    limit: int = MAX_COPIES_PER_APPEND // 2,
+) -> Plan:
+    """Plan the append that applies up to `limit` valid commit and rollback requests, in order.
+
+    The plan's result has the counts `committed`, `rolled_back` and `refused`, the first refusal `reasons`, and `more`.
+    """
+    ends = ends_of(snapshot, requests, now_ms)
+    refused = ends.where(F.col("outcome") == "refused")
+    reasons = [
+        row.reason if row.source_offset is None else f"message at {row.asked_offset}: {row.reason}"
+        for row in refused.orderBy("request").limit(REASONS_SHOWN).collect()
+    ]
+    settles, marks = _copy(0, SETTLE), _copy(1, MARK)
+    copies = F.when(F.col("wanted") == COMMIT, F.array(settles, marks)).otherwise(F.array(_copy(1, SETTLE)))
+    todo = ends.where(F.col("outcome") == "do").orderBy("request").limit(limit + 1)
+    chosen = (
+        todo.withColumn("copy", F.explode(copies))
+        .select(
+            F.col("newest").alias("source_offset"),
+            F.col("request").alias("order"),
+            F.col("wanted").alias("purpose"),
+            F.col("asked_offset"),
+            "copy.rank",
+            "copy.claim",
+        )
+        .toArrow()
+        .sort_by([("order", "ascending"), ("rank", "ascending")])
+    )
+    requests_left = chosen.column("order").unique()
+    more = len(requests_left) > limit
+    if more:
+        chosen = chosen.filter(pc.is_in(chosen.column("order"), requests_left[:limit]))
+    settings = snapshot.store.settings
+    planned = plan_copies(
+        snapshot, chosen, lambda rows: ending_rows(rows, now_ms, settings), now_ms, append_id
+    )
+    counts = planned.rows_by_purpose
+    return Plan(
+        planned.writes,
+        {
+            # A commit writes two rows: the message and its op message.
+            "committed": counts.get(COMMIT, 0) // 2,
+            "rolled_back": counts.get(ROLLBACK, 0),
+            "refused": refused.count() if reasons else 0,
+            "reasons": reasons,
+            "more": more,
+        },
+    )
+
+
+def _copy(rank: int, claim: str) -> Column:
+    return F.struct(F.lit(rank).alias("rank"), F.lit(claim).alias("claim"))
+
+
+def ending_rows(rows: DataFrame, now_ms: int, settings: Settings) -> DataFrame:
+    """Build the log rows that end transactions: the committed message, and RocketMQ's end marker (op message).
+
+    They have `rank` 0 and 1 respectively. See docs/rocketmq/delay-retry-transaction.md 0.5 and 5.5.
+
+    Args:
+        rows: Half messages with `order`, `purpose`, `claim`, `rank` and `asked_offset`, the offset in the request.
+    """
+    is_mark = F.col("rank") == 1
+    topic, queue_id = target_queue(F.col("properties"))
+    mark = F.encode(F.concat(F.col("queue_offset").cast("string"), F.lit(",")), "UTF-8")
+    hosts = (BORN_HOST_IPV6 | STORE_HOST_IPV6) if settings.store_host.startswith("[") else 0
+    own_host = F.lit(settings.store_host)
+
+    def of_mark(mark: Column, message: Column) -> Column:
+        return F.when(is_mark, mark).otherwise(message)
+
+    return copies_of(
+        rows,
+        {
+            "topic": of_mark(F.lit(OP_TOPIC), topic),
+            "queue_id": of_mark(F.col("queue_id"), queue_id),
+            "flag": of_mark(F.lit(0), F.col("flag")),
+            "sys_flag": of_mark(
+                F.lit(hosts), F.col("sys_flag").bitwiseAND(~TRANSACTION_BITS).bitwiseOR(F.lit(COMMITTED))
+            ),
+            "born_timestamp": of_mark(F.lit(now_ms), F.col("born_timestamp")),
+            "born_host": of_mark(own_host, F.col("born_host")),
+            "store_host": of_mark(own_host, F.col("store_host")),
+            "reconsume_times": of_mark(F.lit(0), F.col("reconsume_times")),
+            "prepared_transaction_offset": of_mark(F.lit(0), F.col("asked_offset")),
+            "properties": of_mark(F.lit("TAGS\x01d\x02WAIT\x01true\x02"), F.col("properties")),
+            "body": of_mark(mark, F.col("body")),
+            "body_bytes": of_mark(F.octet_length(mark), kept_body_bytes()),
+        },
+    )

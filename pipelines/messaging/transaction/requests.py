@@ -1,0 +1,180 @@
+"""Build commit and rollback requests ("end requests") from files, or from the states that user functions return.
+
+A request has REQUEST_COLUMNS, with `queue_offset` renamed to `asked_queue_offset`, plus its position `request` and the
+boolean `from_check`.
+"""
+
+import pyarrow as pa
+from pyspark.sql import Column, DataFrame, SparkSession
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.messaging.inputs.options import InputOptions
+from commitlake.pipelines.messaging.inputs.requests import (
+    RequestSource,
+    describe_source,
+    read_requests,
+    refuse,
+)
+from commitlake.pipelines.messaging.transaction.end import REQUEST_COLUMNS
+from commitlake.pipelines.messaging.transaction.halves import (
+    CHECK,
+    COMMIT,
+    DISCARD,
+    ROLL,
+    ROLLBACK,
+    halves,
+    settling_claims,
+)
+from commitlake.pipelines.messaging.transaction.state import TransactionState
+from commitlake.pipelines.storage.log.append_ids import is_put_by
+from commitlake.pipelines.storage.rocketmq.message_ids import OFFSET_DIGITS, message_id, offset_in_id
+from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC
+from commitlake.pipelines.storage.rocketmq.properties import property_value
+from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG
+
+STATES = tuple(state.value for state in TransactionState)
+OUTCOME_COLUMNS = {
+    "unique_key": "string",
+    "transaction_id": "string",
+    "message_id": "string",
+    "state": "string",
+}
+
+
+def read_end_requests(
+    spark: SparkSession, source: RequestSource, options: InputOptions | None = None
+) -> DataFrame:
+    """Read commit and rollback requests. Raise BadInput for an invalid state or a missing producer group."""
+    requests = read_requests(spark, source, REQUEST_COLUMNS, options)
+    requests = _validated(
+        requests, source, F.when(F.col("producer_group").isNull(), "producer_group is missing")
+    )
+    return requests.withColumnRenamed("queue_offset", "asked_queue_offset").withColumn(
+        "from_check", F.lit(False)
+    )
+
+
+def read_outcomes(
+    spark: SparkSession, source: RequestSource, options: InputOptions | None = None
+) -> DataFrame:
+    """Read transaction outcomes. Raise BadInput for an invalid state or a row that identifies no message."""
+    has_no_id = F.coalesce("unique_key", "transaction_id", "message_id").isNull()
+    violation = F.when(has_no_id, "an outcome needs one of unique_key, transaction_id or message_id")
+    return _validated(read_requests(spark, source, OUTCOME_COLUMNS, options), source, violation)
+
+
+def _validated(rows: DataFrame, source: RequestSource, violation: Column) -> DataFrame:
+    """Normalize `state`, and raise BadInput if it is invalid or `violation` is not null."""
+    rows = rows.withColumn("state", F.upper(F.trim("state")))
+    refuse(
+        rows.select(F.coalesce(_state_violation(), violation).alias("violation")).dropna(),
+        describe_source(source),
+    )
+    return rows
+
+
+def with_expired_redirected(snapshot: Snapshot, requests: DataFrame) -> DataFrame:
+    """Let producers end a transaction by its original message id after retention has moved the message to a new offset.
+
+    The original queue offset has expired too, so it is not verified for these requests.
+    """
+    log_start = read_head(snapshot).min_offset
+    if not log_start:
+        return requests
+    survivors = (
+        halves(snapshot, (F.col("origin_offset") < log_start) & (F.col("physical_offset") >= log_start))
+        .groupBy("origin_offset")
+        .agg(F.max("physical_offset").alias("survivor"))
+    )
+    origin, survivor, given_id = F.col("origin_offset"), F.col("survivor"), F.col("message_id")
+    redirected = {
+        "physical_offset": F.coalesce(survivor, "physical_offset"),
+        "message_id": F.when(offset_in_id(given_id) == origin, _with_offset(given_id, survivor)).otherwise(
+            given_id
+        ),
+        "asked_queue_offset": F.when(survivor.isNull(), F.col("asked_queue_offset")),
+    }
+    is_requested = F.coalesce("physical_offset", offset_in_id(given_id)) == origin
+    return requests.join(survivors, is_requested, "left").withColumns(redirected).select(*requests.columns)
+
+
+def _with_offset(id_text: Column, offset: Column) -> Column:
+    """Replace the physical offset in a message id."""
+    return F.concat(
+        F.left(id_text, F.length(id_text) - OFFSET_DIGITS), F.lpad(F.hex(offset), OFFSET_DIGITS, "0")
+    )
+
+
+def _state_violation() -> Column:
+    """Build a column with an error message if a row's `state` is not a valid transaction state, and null otherwise."""
+    is_known = F.coalesce(F.col("state").isin(*STATES), F.lit(False))
+    given = F.coalesce("state", F.lit("missing"))
+    return F.when(~is_known, F.format_string(f"state is %s; expected one of {', '.join(STATES)}", given))
+
+
+def states_by_outcomes(snapshot: Snapshot, checked: DataFrame, outcomes: DataFrame) -> DataFrame:
+    """Look up the uncommitted messages `checked` in the user's table of transaction outcomes.
+
+    Returns each message's `physical_offset` and the `state` of its first COMMIT or ROLLBACK row, if it has one.
+
+    Every check stores the message again under a new message id, so an outcome may use the id of any of its records.
+    """
+    earlier = (
+        settling_claims(snapshot)
+        .where(F.col("purpose").isin(CHECK, ROLL))
+        .groupBy("origin_offset")
+        .agg(F.collect_list("source_offset").alias("earlier_offsets"))
+    )
+    offsets = F.concat(F.array("physical_offset", "origin_offset"), F.coalesce("earlier_offsets", F.array()))
+    message_ids = _identifiers(
+        property_value(F.col("properties"), "UNIQ_KEY"),
+        property_value(F.col("properties"), "__transactionId__"),
+        F.transform(offsets, lambda offset: _with_offset(F.col("id"), offset)),
+    )
+    outcome_ids = _identifiers(F.col("unique_key"), F.col("transaction_id"), F.array(F.upper("message_id")))
+    decided = outcomes.where(F.col("state") != "UNKNOWN").select("request", "state", outcome_ids)
+    return (
+        checked.withColumn("id", message_id())
+        .join(earlier, "origin_offset", "left")
+        .select("physical_offset", message_ids)
+        .join(F.broadcast(decided), "identifier")
+        .groupBy("physical_offset")
+        .agg(F.min_by("state", "request").alias("state"))
+    )
+
+
+def _identifiers(unique_key: Column, transaction_id: Column, message_ids: Column) -> Column:
+    """Explode a message's ids into one join key, `identifier`. Joining on an OR of them would compare all row pairs."""
+    keys = F.array(F.concat(F.lit("key:"), unique_key), F.concat(F.lit("transaction:"), transaction_id))
+    ids = F.transform(message_ids, lambda each: F.concat(F.lit("id:"), each))
+    return F.explode(F.concat(keys, ids)).alias("identifier")
+
+
+def requests_by_states(spark: SparkSession, states: pa.Table, from_check: bool) -> DataFrame | None:
+    """Convert `physical_offset` and `state` pairs to commit and rollback requests. Return None if all are UNKNOWN."""
+    known = states.filter(pa.compute.not_equal(states.column("state"), TransactionState.UNKNOWN.value))
+    if not known.num_rows:
+        return None
+    return spark.createDataFrame(known.combine_chunks()).select(
+        F.col("physical_offset").alias("request"),
+        "physical_offset",
+        "state",
+        F.lit(None).cast("string").alias("message_id"),
+        F.lit(None).cast("string").alias("producer_group"),
+        F.lit(None).cast("long").alias("asked_queue_offset"),
+        F.lit(from_check).alias("from_check"),
+    )
+
+
+def open_halves_of(snapshot: Snapshot, batch_id: str) -> DataFrame:
+    """Return the original log rows of a put's transactional messages whose transactions are still open.
+
+    Status checks and retention append such a message again, so this looks for a commit, rollback or discard of any of
+    its records.
+    """
+    put = snapshot.read_in_tasks(COMMITLOG).where(is_put_by(batch_id) & (F.col("topic") == HALF_TOPIC))
+    is_end = F.col("purpose").isin(COMMIT, ROLLBACK, DISCARD)
+    ended = settling_claims(snapshot).where(is_end).select(F.col("origin_offset").alias("physical_offset"))
+    return put.join(ended, "physical_offset", "left_anti")

@@ -1,0 +1,1 @@
+"""Layer 8: job history, reports, metrics and health checks."""

@@ -1,0 +1,27 @@
+"""Record job runs in the `job_runs` table."""
+
+import json
+import logging
+from typing import Any
+
+from commitlake.pipelines.engine.spark_internals.arrow import frame_of
+from commitlake.pipelines.monitoring.execution.failures import first_line
+from commitlake.pipelines.monitoring.execution.run import BaseRun
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.schemas import JOB_RUNS
+
+log = logging.getLogger("commitlake")
+
+
+def record_run(run: BaseRun, started_ms: int, line: dict[str, Any]) -> None:
+    """Append a job's JSON result to `job_runs`. If that fails, only warn, because the job's own work is committed."""
+    try:
+        # File names in the result need not be valid UTF-8.
+        result = json.dumps(line, ensure_ascii=False).encode(errors="replace").decode()
+        row = (run.job, run.run_id, started_ms, line["seconds"], line["status"], result)
+        rows = frame_of(run.spark, [row], JOB_RUNS.columns).coalesce(1)
+        commit(run.store, lambda snapshot: Plan((snapshot.append_unnumbered(JOB_RUNS, rows),)))
+    except (Exception, KeyboardInterrupt) as failure:
+        cause = "it was interrupted" if run.is_interruption(failure) else first_line(failure)
+        log.warning("this run could not be recorded in job_runs: %s", cause)

@@ -1,0 +1,82 @@
+"""Open the store, keep the clock and commit for a job. Shared by the CLI and the Python API."""
+
+import time
+import uuid
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from pyspark.sql import SparkSession
+
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.monitoring.execution.settings import shrink_batches
+from commitlake.pipelines.storage.rocketmq.times import FIRST_MS, LAST_MS
+from commitlake.pipelines.storage.store.commit import CommitResult, commit
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.times import parse_time
+
+
+def system_time_ms() -> int:
+    """Read the system clock in epoch milliseconds."""
+    return time.time_ns() // 1_000_000
+
+
+@dataclass
+class BaseRun(ABC):
+    """One run of the command named `job`. `JobContext` documents the other members."""
+
+    job: str
+    store_uri: str
+    fixed_now_ms: int | None = None
+    run_id: str = field(default_factory=lambda: uuid.uuid4().hex, kw_only=True)
+    wrote: bool = field(default=False, kw_only=True)
+    _store: Store | None = field(default=None, init=False)
+
+    @property
+    @abstractmethod
+    def spark(self) -> SparkSession: ...
+
+    @property
+    def store(self) -> Store:
+        if self._store is None:
+            self._store = Store.open(self.spark, self.store_uri)
+            self._fit_batches(self._store)
+        return self._store
+
+    @store.setter
+    def store(self, store: Store) -> None:
+        self._store = store
+        self._fit_batches(store)
+
+    def _fit_batches(self, store: Store) -> None:
+        # `validate` must open stores whose settings are invalid or damaged. Other jobs fail when they first read them.
+        with suppress(Exception):
+            shrink_batches(self.spark, store.settings["maxMessageSize"])
+
+    @property
+    def now_ms(self) -> int:
+        return system_time_ms() if self.fixed_now_ms is None else self.fixed_now_ms
+
+    def fix_clock(self, name: str, value: int | str) -> None:
+        """Fix the clock at the time given as argument `name`. Raises BadInput outside the years 1970 to 9999."""
+        # Only mqadmin's format needs the store's time zone, and the store may not exist yet.
+        is_local = "#" in str(value) and self.store_uri and Store(self.spark, self.store_uri).exists()
+        zone = self.store.settings["timeZone"] if is_local else "UTC"
+        now_ms = parse_time(value, name=name, now_ms=system_time_ms(), zone=zone)
+        if not FIRST_MS <= now_ms <= LAST_MS:
+            raise BadInput(
+                f"{name} is {value}; expected epoch milliseconds of the years 1970 to 9999, such as {system_time_ms()}",
+                code="INVALID_TIME",
+            )
+        self.fixed_now_ms = now_ms
+
+    def commit(self, planner: Callable[[Snapshot], Plan]) -> CommitResult:
+        committed = commit(self.store, planner)
+        self.wrote = self.wrote or committed.wrote
+        return committed
+
+    def is_interruption(self, failure: BaseException) -> bool:
+        return isinstance(failure, KeyboardInterrupt)

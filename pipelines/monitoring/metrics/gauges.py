@@ -1,0 +1,71 @@
+"""Define the Prometheus gauges and fill them with the values measured in a store."""
+
+from collections.abc import Callable, Iterable, Iterator, Mapping
+
+from prometheus_client.core import GaugeMetricFamily
+from prometheus_client.registry import Collector, CollectorRegistry
+
+from commitlake.pipelines.monitoring.metrics.readings import Backlog, StoreReadings
+
+# Name -> (description, labels after `broker_name`). Prometheus reserves the label `job` for the scrape target.
+GAUGES: Mapping[str, tuple[str, tuple[str, ...]]] = {
+    "log_end_offset_bytes": ("Physical offset at which the commit log ends.", ()),
+    "dispatch_lag_messages": ("Messages that await dispatch.", ()),
+    "dispatch_lag_seconds": ("Age of the oldest message that awaits dispatch, or 0.", ()),
+    "consumer_lag_messages": ("Dispatched messages that a group has not consumed.", ("group", "topic")),
+    "scheduled_messages": ("Delayed and timed messages that await delivery.", ()),
+    "oldest_overdue_message_age_seconds": ("Time since the oldest undelivered message became due, or 0.", ()),
+    "open_transactions": ("Half messages that are not committed, rolled back or discarded.", ()),
+    "oldest_open_transaction_age_seconds": ("Age of the oldest open transaction, or 0.", ()),
+    "dead_letters": ("Dead letters that have not been redriven.", ("group",)),
+    "job_last_success_timestamp_seconds": (
+        "End of the last recorded successful run. Runs that write nothing are not recorded.",
+        ("job_name",),
+    ),
+    "job_last_failure_timestamp_seconds": ("End of the last failed run.", ("job_name",)),
+    "metrics_timestamp_seconds": ("When these metrics were read from the store.", ()),
+}
+
+
+def gauges(readings: Mapping[str, StoreReadings]) -> list[GaugeMetricFamily]:
+    """Convert each broker's measured values to Prometheus gauges labelled with its name."""
+    families = {
+        name: GaugeMetricFamily(f"commitlake_{name}", description, labels=("broker_name", *labels))
+        for name, (description, labels) in GAUGES.items()
+    }
+    for broker, store in readings.items():
+        for name, *labels, value in sorted(_samples(store)):
+            families[name].add_metric((broker, *labels), value)
+    return list(families.values())
+
+
+def registry_of(collect: Callable[[], Iterable[GaugeMetricFamily]]) -> CollectorRegistry:
+    """Create a private registry that calls `collect` on each scrape."""
+
+    class StoreCollector(Collector):
+        def collect(self) -> Iterable[GaugeMetricFamily]:
+            return collect()
+
+    registry = CollectorRegistry()
+    registry.register(StoreCollector())
+    return registry
+
+
+def _samples(store: StoreReadings) -> Iterator[tuple]:
+    """Flatten one store's measured values into samples of the form (gauge name, label values..., value)."""
+
+    def age_seconds(backlog: Backlog) -> float:
+        return 0 if backlog.earliest_ms is None else max(0, store.read_ms - backlog.earliest_ms) / 1000
+
+    yield "log_end_offset_bytes", store.log_end_offset
+    yield "dispatch_lag_messages", store.undispatched.messages
+    yield "dispatch_lag_seconds", age_seconds(store.undispatched)
+    yield "scheduled_messages", store.scheduled.messages
+    yield "oldest_overdue_message_age_seconds", age_seconds(store.scheduled)
+    yield "open_transactions", store.transactions.messages
+    yield "oldest_open_transaction_age_seconds", age_seconds(store.transactions)
+    yield "metrics_timestamp_seconds", store.read_ms / 1000
+    yield from (("consumer_lag_messages", *row) for row in store.consumer_lag)
+    yield from (("dead_letters", *row) for row in store.dead_letters)
+    for job, status, ended in store.jobs:
+        yield f"job_last_{'success' if status == 'ok' else 'failure'}_timestamp_seconds", job, ended

@@ -1,0 +1,85 @@
+"""Aggregate a store's tables into the values behind its metrics.
+
+Readings hold times rather than ages, so they stay valid, and cached, until a table changes.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from pyspark.sql import Row
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.reading.query.queues import coverage_if_behind
+from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
+from commitlake.pipelines.storage.store.head import head_as_found
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.views.read import VIEWS, ViewReader
+from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, TABLES_BY_NAME
+
+
+@dataclass(frozen=True)
+class Backlog:
+    """The number of waiting messages, and their earliest store, due or creation time in epoch milliseconds."""
+
+    messages: int = 0
+    earliest_ms: int | None = None
+
+
+@dataclass(frozen=True)
+class StoreReadings:
+    """The values behind one store's metrics, measured at the time `read_ms`.
+
+    Attributes:
+        undispatched: The number of messages that are not in their queues yet, and their earliest store time.
+        scheduled: The number of pending delayed and timed messages, and their earliest due time.
+        transactions: The number of open transactions, and the earliest time at which a producer created one.
+        consumer_lag: Rows of (group, topic, number of unconsumed messages).
+        dead_letters: Rows of (group, number of dead letters that have not been redriven).
+        jobs: Rows of (job, status, end time of the latest such run in epoch seconds).
+    """
+
+    read_ms: int
+    log_end_offset: int
+    undispatched: Backlog
+    scheduled: Backlog
+    transactions: Backlog
+    consumer_lag: Sequence[tuple]
+    dead_letters: Sequence[tuple]
+    jobs: Sequence[tuple]
+
+
+def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
+    """Read a store's metrics. The driver receives one row per time series."""
+    reader = ViewReader(snapshot)
+
+    def aggregate(name: str, keys: Sequence[str], *values: str) -> list[Row]:
+        tables = [TABLES_BY_NAME[table] for table in sorted(_tables_under(name))]
+        return snapshot.cached(
+            f"metrics of {name}",
+            tables,
+            lambda: reader.frame(name).groupBy(*keys).agg(*map(F.expr, values)).collect(),
+        )
+
+    snapshot.version(CONSUME_QUEUE)  # pinned before the log, so that it cannot be ahead of it
+    return StoreReadings(
+        read_ms=now_ms,
+        log_end_offset=head_as_found(snapshot).next_offset,
+        undispatched=_undispatched(snapshot),
+        scheduled=Backlog(*aggregate("scheduled_messages", (), "count(*)", "min(due_ms)")[0]),
+        transactions=Backlog(*aggregate("half_messages", (), "count(*)", "min(born_timestamp)")[0]),
+        consumer_lag=aggregate("consumer_progress", ("group", "topic"), "sum(CAST(lag AS DOUBLE))"),
+        dead_letters=aggregate("dead_letters", ("group",), "count_if(NOT redriven)"),
+        jobs=aggregate("job_runs", ("job", "status"), "max(started_ms / 1000 + seconds)"),
+    )
+
+
+def _undispatched(snapshot: Snapshot) -> Backlog:
+    dispatched = coverage_if_behind(snapshot, CONSUME_QUEUE)
+    if dispatched is None:
+        return Backlog()
+    pending = snapshot.read_after(COMMITLOG, dispatched).where(has_queue_entry())
+    return Backlog(*pending.agg(F.count("*"), F.min("store_timestamp")).collect()[0])
+
+
+def _tables_under(name: str) -> set[str]:
+    return {table for read in VIEWS[name].reads for table in _tables_under(read)} if name in VIEWS else {name}

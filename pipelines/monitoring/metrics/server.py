@@ -1,0 +1,94 @@
+"""Serve a store's metrics over HTTP from a long-running job."""
+
+import math
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Executor, Future
+from contextlib import contextmanager
+from dataclasses import replace
+
+from prometheus_client import start_http_server
+from prometheus_client.core import GaugeMetricFamily
+
+from commitlake.pipelines.errors import BadInput, describe_failure
+from commitlake.pipelines.monitoring.metrics.gauges import gauges, registry_of
+from commitlake.pipelines.monitoring.metrics.readings import StoreReadings, take_readings
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.threads import spark_thread_pool
+
+LOOPBACK = "127.0.0.1"
+# A refresh scans the log's metadata columns, so it does not follow every round.
+REFRESH_SECONDS = 60
+
+
+@contextmanager
+def serve_metrics(
+    context: JobContext, port: int | None, host: str = LOOPBACK, *, job: str = "run_cycle"
+) -> Iterator[Callable[[], None]]:
+    """Serve `/metrics` while the block runs. Yields a callback to invoke after each successful round.
+
+    The store is read in the background, so neither a round nor a scrape waits for it.
+
+    Args:
+        port: The TCP port. 0 picks a free one, and None disables the server.
+        host: The address to bind. There is no authentication.
+        job: The job whose last success the callback updates.
+
+    Raises:
+        BadInput: If the address cannot be bound.
+    """
+    if port is None:
+        yield lambda: None
+        return
+    live = _LiveMetrics(context, job)
+    try:
+        server, _ = start_http_server(port, host, registry_of(live.collect))
+    except (OSError, OverflowError) as failure:
+        raise BadInput(
+            f"cannot serve metrics on {host}:{port} ({failure}); choose another --metrics-port or --metrics-host",
+            code="PORT_UNAVAILABLE",
+        ) from failure
+    try:
+        context.info(f"serving metrics at http://{host}:{server.server_port}/metrics")
+        with spark_thread_pool(context.spark, 1) as pool:
+            yield lambda: live.round_succeeded(pool)
+    finally:
+        server.shutdown()
+        server.server_close()
+
+
+class _LiveMetrics:
+    """State behind the metrics endpoint: the last values read from the store, and the job's last successful iteration."""
+
+    def __init__(self, context: JobContext, job: str) -> None:
+        self._context, self._job = context, job
+        self._broker = context.store.settings["brokerName"]
+        self._store = Store(context.spark, context.store.uri)  # with its own cache, for the background thread
+        self._readings: StoreReadings | None = None
+        self._succeeded_ms = 0
+        self._refresh: Future[None] | None = None
+        self._refreshed = -math.inf
+
+    def round_succeeded(self, pool: Executor) -> None:
+        self._succeeded_ms = self._context.now_ms
+        is_idle = self._refresh is None or self._refresh.done()
+        if is_idle and time.monotonic() - self._refreshed >= REFRESH_SECONDS:
+            self._refreshed = time.monotonic()
+            self._refresh = pool.submit(self._read)
+
+    def collect(self) -> list[GaugeMetricFamily]:
+        if (readings := self._readings) is None:
+            return gauges({})
+        # A run is added to `job_runs` only when it ends.
+        recorded = [row for row in readings.jobs if row[:2] != (self._job, "ok")]
+        jobs = [*recorded, (self._job, "ok", self._succeeded_ms / 1000)]
+        return gauges({self._broker: replace(readings, jobs=jobs)})
+
+    def _read(self) -> None:
+        try:
+            self._readings = take_readings(self._store.snapshot(), self._context.now_ms)
+        except (
+            Exception
+        ) as failure:  # monitoring must not stop delivery; the stale timestamp triggers an alert
+            self._context.warn(f"the metrics could not be refreshed: {describe_failure(failure)}")

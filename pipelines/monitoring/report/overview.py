@@ -1,0 +1,81 @@
+"""Assemble the report: run its queries, order its sections and collect their warnings."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+from commitlake.pipelines.engine.spark_internals.delta_log import is_delta_table
+from commitlake.pipelines.monitoring.report import failures, log, readers, replicas, upkeep, waiting
+from commitlake.pipelines.monitoring.report.parts import Section
+from commitlake.pipelines.monitoring.report.queries import ReportRows, run_queries
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import EPOCHS, REPLICAS, TABLES
+
+
+@dataclass(frozen=True)
+class ReportWarning:
+    """A problem that needs action, and the anchor of the section with the details."""
+
+    text: str
+    anchor: str
+
+
+@dataclass(frozen=True)
+class Overview:
+    """The content of the report.
+
+    Attributes:
+        store: The store's URI.
+        now_ms: The reference time for ages and due times, in epoch milliseconds.
+    """
+
+    store: str
+    now_ms: int
+    sections: Sequence[Section]
+
+    @property
+    def warnings(self) -> list[ReportWarning]:
+        return [ReportWarning(text, section.anchor) for section in self.sections for text in section.warnings]
+
+
+def overview(snapshot: Snapshot, now_ms: int, pause: Callable[[], object] | None = None) -> Overview:
+    """Compute the report's content from one snapshot, calling `pause` before each query if it is given."""
+    found = run_queries(snapshot, [log.LOG], pause)
+    queries = [
+        log.HEAD, log.UNDISPATCHED, log.GROUPS, log.throughput(found["log"]),
+        readers.TOPICS, readers.LAG,
+        *waiting.queries(now_ms),
+        failures.DEAD_LETTERS, failures.NEWEST_DEAD_LETTERS, failures.SEND_BACKS,
+        failures.RETRIES, failures.REASONS, failures.REJECTED,
+        upkeep.SEGMENTS, upkeep.JOBS, upkeep.RUNS, upkeep.GIVEN_SETTINGS,
+    ]  # fmt: skip
+    if _is_validated(snapshot):
+        queries += [upkeep.NEWEST_VALIDATION, upkeep.VALIDATION_HISTORY]
+    if not (snapshot.is_empty(REPLICAS) and snapshot.is_empty(EPOCHS)):
+        queries += [replicas.REPLICAS, replicas.EPOCHS]
+    found |= run_queries(snapshot, queries, pause)
+    return Overview(snapshot.store.uri, now_ms, sections(found, now_ms))
+
+
+def sections(found: Mapping[str, ReportRows], now_ms: int) -> list[Section]:
+    """Build the sections from the query results, in display order."""
+    ordered = [
+        log.glance(found, now_ms),
+        log.growth(found),
+        readers.topics(found, now_ms),
+        readers.groups(found, now_ms),
+        waiting.delays(found, now_ms),
+        failures.failures(found, now_ms),
+        waiting.transactions(found, now_ms),
+    ]
+    ordered.append(upkeep.retention(found, now_ms))
+    if upkeep.NEWEST_VALIDATION.name in found:
+        ordered.append(upkeep.quality(found, now_ms))
+    if replicas.REPLICAS.name in found:
+        ordered.append(replicas.replicas(found, now_ms))
+    return [*ordered, upkeep.job_runs(found, now_ms), upkeep.settings(found, now_ms)]
+
+
+def _is_validated(snapshot: Snapshot) -> bool:
+    """Return whether the `validations` table exists. Older stores lack it."""
+    table = next((table for table in TABLES if table.name == "validations"), None)
+    return table is not None and is_delta_table(snapshot.store.spark, snapshot.store.path(table))

@@ -1,0 +1,78 @@
+"""The data model that the HTML template renders."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from commitlake.pipelines.monitoring.report.queries import ROWS_SHOWN, ReportQuery, ReportRows
+
+# Selects how the template formats a column's values.
+CellFormat = Literal["text", "count", "size", "moment", "seconds", "code", "lines"]
+
+
+@dataclass(frozen=True)
+class Tile:
+    """A headline number in the HTML report. `query` names the SQL query that produced it."""
+
+    label: str
+    value: str
+    note: str
+    query: str
+
+
+@dataclass(frozen=True)
+class Chart:
+    """A Vega-Lite chart, with alternative text for screen readers."""
+
+    title: str
+    spec: Mapping[str, Any]
+    query: str
+    alt_text: str
+
+
+@dataclass(frozen=True)
+class ReportColumn:
+    name: str
+    label: str
+    kind: CellFormat = "text"
+
+
+@dataclass(frozen=True)
+class ReportTable:
+    """A sortable, filterable table in the HTML report. `note` tells the reader if rows were left out."""
+
+    title: str
+    columns: Sequence[ReportColumn]
+    rows: Sequence[Mapping[str, Any]]
+    query: str
+    note: str = ""
+
+
+@dataclass(frozen=True)
+class Section:
+    """A section of the report.
+
+    Attributes:
+        lead: The summary sentence, which is all that an empty section shows.
+        queries: The SQL behind its numbers.
+        warnings: Problems to list at the top of the report.
+    """
+
+    anchor: str
+    title: str
+    lead: str
+    queries: Sequence[ReportQuery]
+    tiles: Sequence[Tile] = ()
+    charts: Sequence[Chart] = ()
+    tables: Sequence[ReportTable] = ()
+    warnings: Sequence[str] = ()
+
+
+def table(title: str, found: ReportRows, *columns: ReportColumn) -> ReportTable:
+    """Build a table from a query's rows, with a note if they were truncated."""
+    note = (
+        f"Only the first {ROWS_SHOWN} rows are shown. Run the SQL without LIMIT for all."
+        if found.is_truncated
+        else ""
+    )
+    return ReportTable(title, columns, found.rows, found.query.name, note)

@@ -1,0 +1,1 @@
+"""Layer 3: queries, streams and filters over a store."""

@@ -1,0 +1,164 @@
+"""Class filters: user code that selects messages by their full content (docs/rocketmq/consume-filter-ha.md 4.6).
+
+    class Large:
+        def match(self, message, context) -> bool:
+            return len(message.body) > 1_000
+
+The class comes from a user's module, or from source text uploaded to the store.
+"""
+
+import zlib
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Protocol
+
+import pyarrow as pa
+from pyspark.sql import DataFrame
+
+from commitlake.pipelines.engine.plugins.loading import describe_exception, load_object, reraise_interrupt
+from commitlake.pipelines.engine.plugins.module_sources import import_source
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.storage.log.message import Message, message_columns, messages_of
+from commitlake.pipelines.storage.rocketmq.compression import BodyTooLarge
+from commitlake.pipelines.storage.rocketmq.settings import MAX_UNPACKED_BYTES, Settings
+
+ERROR_CHARS = 300
+
+
+@dataclass(frozen=True)
+class FilterContext:
+    """The second argument of a class filter's `match` method."""
+
+    group: str
+
+
+class ClassFilter(Protocol):
+    """The interface that a user's filter class implements."""
+
+    def match(self, message: Message, context: FilterContext) -> bool: ...
+
+
+@dataclass(frozen=True)
+class UploadedClass:
+    """The source code of a filter class that a consumer group uploaded for a topic; a row of `filter_classes`."""
+
+    topic: str
+    group: str
+    class_name: str
+    source: str
+    crc: int
+
+    @classmethod
+    def of(cls, topic: str, group: str, class_name: str, source: str) -> "UploadedClass":
+        """Build the row for a new upload. Raises BadInput if the source does not define a valid filter."""
+        uploaded = cls(topic, group, class_name, source, source_crc(source))
+        uploaded.load()
+        return uploaded
+
+    def load(self) -> ClassFilter:
+        """Execute the source and instantiate the class.
+
+        Raises:
+            BadInput: If the source fails its CRC check, raises, or does not define the filter.
+        """
+        found = source_crc(self.source)
+        if found != self.crc:
+            raise BadInput(
+                f"The source of class filter {self.class_name} of group {self.group} was changed after upload (CRC "
+                f"{found}, expected {self.crc}). Upload it again with `subscribe --filter-class`.",
+                code="FILTER_CLASS_MODIFIED",
+            )
+        return load_class_filter("Class filter", self._class())
+
+    def _class(self) -> type:
+        try:
+            # The CRC in the name keeps different sources in different modules.
+            module = import_source(
+                f"uploaded_class_filter_{self.crc}", self.source, f"class filter {self.class_name}"
+            )
+        except Exception as failure:
+            raise BadInput(
+                f"The source of class filter {self.class_name} cannot be imported ({describe_exception(failure)}). "
+                "Fix it and upload it again.",
+                code="USER_CODE_IMPORT_FAILED",
+            ) from failure
+        found = getattr(module, self.class_name, None)
+        if not isinstance(found, type):
+            raise BadInput(
+                f"The uploaded source has no class {self.class_name}. Check the name and upload it again.",
+                code="USER_CODE_NOT_FOUND",
+            )
+        return found
+
+
+def load_class_filter(option: str, target: str | type) -> ClassFilter:
+    """Instantiate a filter from its class or `MODULE:NAME`. `option` names it in errors.
+
+    Raises:
+        BadInput: If it cannot be loaded or has no `match` method.
+    """
+    instance = load_object(option, target, calls_factories=True)
+    if not callable(getattr(instance, "match", None)):
+        raise BadInput(
+            f"{option} {getattr(target, '__name__', target)} has no method match(self, message, context).",
+            code="USER_CODE_INVALID",
+        )
+    return instance
+
+
+def expect_uploads(settings: Settings) -> None:
+    """Raise BadInput unless the store allows uploaded filter classes, which run with each consumer's permissions."""
+    if not settings["filterSupportUpload"]:
+        raise BadInput(
+            "Uploaded class filters are disabled (filterSupportUpload is false). Name a class as MODULE:NAME, or enable "
+            "uploads with `commitlake settings set filterSupportUpload=true`.",
+            code="FILTER_UPLOAD_DISABLED",
+        )
+
+
+def source_crc(source: str) -> int:
+    """Return the CRC-32 of the source with the top bit cleared, like every RocketMQ CRC (docs/rocketmq/store.md 1.7)."""
+    return zlib.crc32(source.encode()) & 0x7FFFFFFF
+
+
+def verdicts(
+    rows: DataFrame, class_filter: ClassFilter, group: str, max_unpacked_bytes: int = MAX_UNPACKED_BYTES
+) -> DataFrame:
+    """Evaluate a class filter on commit log rows, on the executors.
+
+    Returns `physical_offset`, `match` and `error`; exactly one of the last two is null. An error fails the whole pull, so
+    that no message is skipped silently. A body that decompresses to more than `max_unpacked_bytes` would block its queue
+    forever, so it counts as a match and fails in the listener instead.
+    """
+    context = FilterContext(group)
+
+    def match_rows(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        for batch in batches:
+            found = [_verdict(class_filter, message, context) for message in messages_of(batch)]
+            yield pa.RecordBatch.from_pydict(
+                {
+                    "physical_offset": batch.column("physical_offset"),
+                    "match": pa.array([match for match, _ in found], pa.bool_()),
+                    "error": pa.array([error for _, error in found], pa.string()),
+                }
+            )
+
+    return rows.select(*message_columns(max_unpacked_bytes)).mapInArrow(
+        match_rows, "physical_offset long, match boolean, error string"
+    )
+
+
+def _verdict(
+    class_filter: ClassFilter, message: Message, context: FilterContext
+) -> tuple[bool | None, str | None]:
+    try:
+        match = class_filter.match(message, context)
+    except BodyTooLarge:
+        return True, None
+    except BaseException as failure:
+        reraise_interrupt(failure)
+        return None, describe_exception(failure)[:ERROR_CHARS]
+    if not isinstance(match, bool):
+        # Usually a missing return statement. Treating it as False would skip messages.
+        return None, f"match returned {match!r}; expected True or False"[:ERROR_CHARS]
+    return match, None

@@ -1,0 +1,62 @@
+"""TAG filters: `TagA || TagB` (docs/rocketmq/consume-filter-ha.md 4.1).
+
+As in RocketMQ, filtering has two steps: compare the tag hashes in the consume queue, then compare the tags themselves.
+"""
+
+from dataclasses import dataclass
+
+from pyspark.sql import Column
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.reading.filter.errors import FilterSyntaxError
+from commitlake.pipelines.storage.rocketmq.hashing import java_hash_of
+
+ALL = "*"
+SEPARATOR = "||"
+# The characters that Java's trim() removes. Python's strip() would also remove Unicode spaces.
+BLANKS = "".join(map(chr, range(0x21)))
+INT_BITS = 0xFFFFFFFF
+
+
+@dataclass(frozen=True)
+class TagFilter:
+    """The tags that a group subscribes to. With no tags and `matches_all` false, nothing matches."""
+
+    tags: frozenset[str] = frozenset()
+    matches_all: bool = False
+
+    @classmethod
+    def parse(cls, expression: str | None) -> "TagFilter":
+        """Parse a tag expression. An empty one or exactly `*` matches everything; otherwise `*` is a literal tag.
+
+        Raises FilterSyntaxError if the expression consists only of separators.
+
+        >>> sorted(TagFilter.parse("TagA || *|B").tags)
+        ['*|B', 'TagA']
+        """
+        if not expression or expression == ALL:
+            return cls(matches_all=True)
+        parts = expression.split(SEPARATOR)
+        if not any(parts):
+            raise FilterSyntaxError(
+                f"expected tags with {SEPARATOR} between them, or {ALL} for all messages; found only {expression}"
+            )
+        return cls(frozenset(part.strip(BLANKS) for part in parts) - {""})
+
+    @property
+    def codes(self) -> frozenset[int]:
+        """The tags' hashes, as stored in the consume queue."""
+        return frozenset(map(java_hash_of, self.tags))
+
+    def matches_code(self, tags_code: Column) -> Column:
+        """Pre-filter queue index entries by tag hash. Hashes can collide, so matches still need `matches_tags`."""
+        if self.matches_all:
+            return F.lit(True)
+        # A cast to int would overflow in the schedule topic, whose tags_code holds the delivery time.
+        return tags_code.bitwiseAND(INT_BITS).isin([code & INT_BITS for code in sorted(self.codes)])
+
+    def matches_tags(self, tags: Column) -> Column:
+        """Test whether a message matches, given its TAGS property (null if absent)."""
+        if self.matches_all:
+            return F.lit(True)
+        return F.coalesce(tags.isin(sorted(self.tags)), F.lit(False))

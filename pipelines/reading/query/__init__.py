@@ -1,0 +1,1 @@
+"""Read-only access by SQL, lookup or stream, to one store, its replicas or a cluster."""

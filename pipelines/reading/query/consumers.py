@@ -1,0 +1,61 @@
+"""Per-client status of a consumer group: filters, offsets and blocked orderly queues."""
+
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.storage.rocketmq.names import retry_topic
+from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
+from commitlake.pipelines.storage.rocketmq.times import timestamp_sql
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.views.read import read_view
+from commitlake.schemas import CONSUMER_OFFSETS, IN_FLIGHT, SUBSCRIPTIONS
+
+
+def consumer_status(snapshot: Snapshot, group: str) -> DataFrame:
+    """Return one row per queue and client of a group, with its filter, offset and lag.
+
+    `client_id` is empty in clustering mode, and `generation` increases with each offset reset. `waits_at` (a queue
+    offset), `tries` and `due_time` describe the message that blocks an orderly queue, and are otherwise null.
+    """
+    queue = ["topic", "queue_id"]
+    ends = read_view(snapshot, "topic_status").select(*queue, "max_offset")
+    subscriptions = snapshot.read(SUBSCRIPTIONS).where(F.col("group") == group)
+    # A batch fails as a whole, so the queue is blocked at its first message.
+    waiting = (
+        snapshot.read(IN_FLIGHT)
+        .where(F.col("group") == group)
+        .groupBy(*queue)
+        .agg(
+            F.min("queue_offset").alias("waits_at"),
+            F.min_by("tries", "queue_offset").alias("tries"),
+            F.min_by("due_ms", "queue_offset").alias("due_ms"),
+        )
+    )
+    # The group's filter does not apply to retries (docs/rocketmq/consume-filter-ha.md 2.1).
+    is_retry = F.col("topic") == retry_topic(group)
+    behind = F.try_subtract(F.coalesce("max_offset", F.lit(0)), F.col("next_offset"))
+    # An imported offset can exceed the queue's end offset.
+    lag = F.greatest(F.coalesce(behind, F.lit(LONG_MAX)), F.lit(0))
+    return (
+        snapshot.read(CONSUMER_OFFSETS)
+        .where(F.col("group") == group)
+        .join(ends, queue, "left")
+        .join(subscriptions.select("topic", "expression_type", "expression"), "topic", "left")
+        .join(waiting, queue, "left")
+        .select(
+            "group",
+            "client_id",
+            *queue,
+            F.when(is_retry, "TAG").otherwise(F.col("expression_type")).alias("expression_type"),
+            F.when(is_retry, "*").otherwise(F.col("expression")).alias("expression"),
+            "next_offset",
+            "max_offset",
+            lag.alias("lag"),
+            "generation",
+            F.expr(timestamp_sql("committed_timestamp")).alias("committed_time"),
+            "waits_at",
+            "tries",
+            F.expr(timestamp_sql("due_ms")).alias("due_time"),
+        )
+        .orderBy("client_id", *queue)
+    )

@@ -1,0 +1,220 @@
+"""Look up messages by id, key and offset.
+
+Id and key lookups read the index and the appends that are not indexed yet, so they find a message as soon as it is in
+the log. Queue offset lookups find it only after dispatch.
+"""
+
+import re
+from collections.abc import Collection
+from functools import reduce
+from operator import or_
+
+from pyspark.sql import Column, DataFrame, Row, SparkSession
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.engine.spark_internals.files import existing_path
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.reading.query.queues import coverage_if_behind, expect_topic, read_queue
+from commitlake.pipelines.storage.dispatch.entries import is_indexed
+from commitlake.pipelines.storage.rocketmq.hashing import java_hash_of
+from commitlake.pipelines.storage.rocketmq.message_ids import is_message_id, offset_of_id
+from commitlake.pipelines.storage.store.progress import followed_rows
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.views.answer import LookupResult
+from commitlake.pipelines.storage.views.read import as_messages
+from commitlake.pipelines.uris import expect_no_secret, literal_path
+from commitlake.schemas import COMMITLOG, MESSAGE_INDEX
+
+# Up to this many offsets are inlined in a filter, so that Delta and Parquet can skip files and pages. More are joined.
+MAX_INLINE_OFFSETS = 500
+# Spark pushes a longer IN list down to Parquet only as a range.
+MAX_IN_VALUES = 10
+# The id that RocketMQ 5's gRPC clients generate. The proxy stores it as UNIQ_KEY.
+_GRPC_ID = re.compile(r"[0-9A-F]{34}")
+
+
+def message_by_id(snapshot: Snapshot, message_id: str) -> LookupResult:
+    """Find a message by the id that the store assigned or, failing that, by the id that its producer generated.
+
+    Both are accepted because they look alike, and because consumers see the producer's id (the unique key) as the message
+    id if there is one (docs/rocketmq/store.md 2).
+    """
+    text = message_id.strip().upper()
+    if _GRPC_ID.fullmatch(text):
+        as_typed = messages_by_unique_key(snapshot, message_id.strip())
+        is_other_case = text != message_id.strip() and as_typed.rows.isEmpty()
+        return messages_by_unique_key(snapshot, text) if is_other_case else as_typed
+    if not is_message_id(message_id):
+        raise BadInput(
+            f"{message_id!r} is not a valid message id: expected 32 hex digits (34 from a gRPC client, 56 with "
+            "IPv6). Use by-unique-key for other unique keys",
+            code="INVALID_MESSAGE_ID",
+        )
+    found = messages_at_offset(snapshot, offset_of_id(text)).where(F.col("message_id") == text)
+    if found.isEmpty():
+        return messages_by_unique_key(snapshot, message_id.strip())
+    return LookupResult(found)
+
+
+def messages_by_unique_key(snapshot: Snapshot, unique_key: str, topic: str | None = None) -> LookupResult:
+    """Find the messages with this producer-generated id (UNIQ_KEY), newest first. Searches all topics by default."""
+    if topic is not None:
+        expect_topic(snapshot, topic)
+    found = rows_with_key(snapshot, unique_key, topic).where(F.col("unique_key") == unique_key)
+    return LookupResult(found.orderBy(F.desc("physical_offset")))
+
+
+def messages_by_key(
+    snapshot: Snapshot, topic: str, key: str, begin: int | None = None, end: int | None = None
+) -> LookupResult:
+    """Find a topic's messages by one of their keys or by their producer-generated id, newest first.
+
+    `begin` and `end` are inclusive store times in epoch milliseconds.
+    """
+    expect_topic(snapshot, topic)
+    found = _between(rows_with_key(snapshot, key, topic), begin, end)
+    return LookupResult(found.orderBy(F.desc("physical_offset")))
+
+
+def read_keys(spark: SparkSession, path: str) -> DataFrame:
+    """Read the distinct non-empty lines of a text file or directory into the column `key`.
+
+    Raises:
+        BadInput: If the path does not exist.
+    """
+    existing_path(spark, expect_no_secret(path), "a file with one key per line")
+    lines = spark.read.text(literal_path(path)).select(F.col("value").alias("key"))
+    return lines.where(F.col("key") != "").distinct()
+
+
+def messages_by_keys(
+    snapshot: Snapshot, topic: str, keys: DataFrame, begin: int | None = None, end: int | None = None
+) -> LookupResult:
+    """Find a topic's messages by many keys at once. Sorted by the matched key (column `key`), then newest first."""
+    expect_topic(snapshot, topic)
+    words = F.array_distinct(F.concat(F.array("unique_key"), "keys"))
+    found = _between(rows_with_keys(snapshot, keys, topic, words), begin, end)
+    return LookupResult(found.orderBy("key", F.desc("physical_offset")))
+
+
+def messages_by_unique_keys(snapshot: Snapshot, keys: DataFrame, topic: str | None = None) -> LookupResult:
+    """Find messages by many producer-generated ids at once. Sorted by the matched id (column `key`), then newest first."""
+    if topic is not None:
+        expect_topic(snapshot, topic)
+    found = rows_with_keys(snapshot, keys, topic, F.array("unique_key"))
+    return LookupResult(found.orderBy("key", F.desc("physical_offset")))
+
+
+def _between(found: DataFrame, begin: int | None, end: int | None) -> DataFrame:
+    if begin is not None:
+        found = found.where(F.col("store_timestamp") >= begin)
+    if end is not None:
+        found = found.where(F.col("store_timestamp") <= end)
+    return found
+
+
+def message_at(snapshot: Snapshot, topic: str, queue_id: int, queue_offset: int) -> LookupResult:
+    """Find the message at a queue offset."""
+    queue = read_queue(snapshot, topic, queue_id)
+    entry = queue.entries(snapshot, queue_offset, queue_offset + 1)
+    return LookupResult(messages_of(snapshot, entry), complete=queue.is_up_to_date)
+
+
+def messages_at_offset(snapshot: Snapshot, physical_offset: int) -> DataFrame:
+    """Find the message that starts at a physical offset, if any."""
+    return messages_at_offsets(snapshot, [physical_offset])
+
+
+def rows_with_key(snapshot: Snapshot, key: str, topic: str | None) -> DataFrame:
+    """Find the messages with a key, in no particular order, including those that the key index does not cover yet."""
+    followed = coverage_if_behind(snapshot, MESSAGE_INDEX)
+    messages = as_messages(snapshot.read(COMMITLOG))
+    # The index may still point into a truncated part of the log, so check the key on the message too.
+    has_key = (F.col("unique_key") == key) | F.array_contains("keys", key)
+    if topic is not None:
+        has_key &= F.col("topic") == topic
+    found = messages_of(snapshot, index_entries(snapshot, key, topic)).where(has_key)
+    if followed is None:
+        return found
+    # Like the index, exclude rolled-back half messages.
+    return found.unionByName(messages.where((F.col("append_seq") > followed) & is_indexed() & has_key))
+
+
+def rows_with_keys(snapshot: Snapshot, keys: DataFrame, topic: str | None, words: Column) -> DataFrame:
+    """Look up many keys at once. Returns one row per key and matching message, unordered.
+
+    Reads the log once and the index at most three times, regardless of the number of keys.
+
+    Args:
+        keys: The keys to look up, without duplicates, in the column `key`.
+        words: An expression over a `messages` row that gives the array of keys under which that message can be found.
+    """
+    followed = coverage_if_behind(snapshot, MESSAGE_INDEX)
+    entries = followed_rows(snapshot, MESSAGE_INDEX).join(keys, "key")
+    messages = as_messages(snapshot.read(COMMITLOG))
+    if topic is not None:
+        entries = entries.where(F.col("topic") == topic)
+        messages = messages.where(F.col("topic") == topic)
+    found = messages_of(snapshot, entries.select("segment", "physical_offset").distinct())
+    if topic is not None:
+        found = found.where(F.col("topic") == topic)  # skips other topics' row groups
+    if followed is not None:
+        found = found.unionByName(messages.where((F.col("append_seq") > followed) & is_indexed()))
+    # Index entries may be stale, so match on the messages' own keys.
+    return found.select(F.explode(words).alias("key"), *found.columns).join(keys, "key")
+
+
+def index_entries(snapshot: Snapshot, key: str, topic: str | None) -> DataFrame:
+    """Look up a key in the index, and return the log positions (`segment`, `physical_offset`) of its messages."""
+    entries = followed_rows(snapshot, MESSAGE_INDEX).where(F.col("key") == key)
+    if topic is not None:
+        entries = entries.where((F.col("topic") == topic) & (F.col("key_hash") == key_hash(topic, key)))
+    return entries.select("segment", "physical_offset").distinct()
+
+
+def messages_of(snapshot: Snapshot, positions: DataFrame) -> DataFrame:
+    """Fetch the message at each log position (`segment`, `physical_offset`) in `positions`, unordered."""
+    messages = as_messages(snapshot.read(COMMITLOG))
+    named = few_rows(positions.select("segment", "physical_offset"))
+    if named is not None:
+        offsets = [row.physical_offset for row in named]
+        found = messages_at_offsets(snapshot, offsets)
+        if len(set(offsets)) == len(offsets):
+            return found
+        return found.join(positions.select("physical_offset"), "physical_offset").select(*messages.columns)
+    # Segments are 1 GiB by default, so the list is short even for a long log.
+    segments = [row.segment for row in positions.select("segment").distinct().collect()]
+    wanted = F.broadcast(positions.select("segment", "physical_offset"))
+    in_segments = messages.where(F.col("segment").isin(segments))
+    return in_segments.join(wanted, ["segment", "physical_offset"]).select(*messages.columns)
+
+
+def few_rows(positions: DataFrame) -> list[Row] | None:
+    """Collect log positions to the driver if they are few enough to inline in a filter; otherwise return None."""
+    rows = positions.limit(MAX_INLINE_OFFSETS + 1).collect()
+    return rows if len(rows) <= MAX_INLINE_OFFSETS else None
+
+
+def messages_at_offsets(snapshot: Snapshot, offsets: Collection[int]) -> DataFrame:
+    """Return the `messages` rows that start at these physical offsets, unordered and without duplicates."""
+    return as_messages(snapshot.read(COMMITLOG)).where(_is_at(snapshot, offsets))
+
+
+def _is_at(snapshot: Snapshot, offsets: Collection[int]) -> Column:
+    """Build a filter on physical offsets that lets the scan skip files and row groups."""
+    segment_bytes = snapshot.store.settings.segment_bytes
+    segments = sorted({offset - offset % segment_bytes for offset in offsets})
+    in_order = sorted(set(offsets))
+    groups = [in_order[i : i + MAX_IN_VALUES] for i in range(0, len(in_order), MAX_IN_VALUES)]
+    is_at = reduce(or_, (F.col("physical_offset").isin(group) for group in groups), F.lit(False))
+    return F.col("segment").isin(segments) & is_at
+
+
+def key_hash(topic: str, key: str) -> int:
+    """Return the index hash: abs(String.hashCode("topic#key")), or 0 on overflow (docs/rocketmq/store.md 5.2).
+
+    >>> key_hash("T", "k1")
+    2539445
+    """
+    code = java_hash_of(f"{topic}#{key}")
+    return 0 if code == -(1 << 31) else abs(code)

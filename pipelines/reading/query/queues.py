@@ -1,0 +1,146 @@
+"""The start and end offsets of queues as consumers see them, without the messages that await dispatch."""
+
+import difflib
+import shlex
+from collections.abc import Collection
+from dataclasses import dataclass
+
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
+from commitlake.pipelines.storage.metadata.topics import read_topics
+from commitlake.pipelines.storage.store.head import LogHead, head_as_found
+from commitlake.pipelines.storage.store.progress import covered, expect_intact, followed_rows
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.views.read import TableSource
+from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, Table
+
+
+@dataclass(frozen=True)
+class QueueState:
+    """One queue (partition) of a topic, in which consumers can read the offsets [min_offset, max_offset).
+
+    Attributes:
+        log_start: Log start offset in bytes. Entries that point below it refer to expired messages.
+        is_up_to_date: Whether every message in the log has been added to its queue.
+    """
+
+    topic: str
+    queue_id: int
+    min_offset: int
+    max_offset: int
+    log_start: int
+    is_up_to_date: bool
+
+    def entries(self, snapshot: Snapshot, from_offset: int, to_offset: int | None = None) -> DataFrame:
+        """Return the consume queue entries in [from_offset, to_offset), unordered."""
+        entries = followed_rows(snapshot, CONSUME_QUEUE).where(
+            (F.col("topic") == self.topic)
+            & (F.col("queue_id") == self.queue_id)
+            & (F.col("queue_offset") >= from_offset)
+        )
+        if to_offset is not None:
+            entries = entries.where(F.col("queue_offset") < to_offset)
+        return entries.select("segment", "physical_offset", "queue_offset", "store_timestamp")
+
+
+def read_queue(snapshot: Snapshot, topic: str, queue_id: int) -> QueueState:
+    """Read one queue's start and end offsets. Raises BadInput if the topic or queue does not exist."""
+    _expect_queue(snapshot, head_as_found(snapshot), topic, queue_id)
+    return read_queues(snapshot, [(topic, queue_id)])[topic, queue_id]
+
+
+def read_queues(snapshot: Snapshot, queues: Collection[tuple[str, int]]) -> dict[tuple[str, int], QueueState]:
+    """Read the start and end offsets of several queues. A queue that never had a message is empty.
+
+    Raises:
+        StoreError: If `consume_queue` has lost entries, which would otherwise make every queue look empty.
+    """
+    expect_intact(snapshot, CONSUME_QUEUE)
+    head = head_as_found(snapshot)
+    followed = coverage_if_behind(snapshot, CONSUME_QUEUE)
+    ends = {queue: head.next_of(*queue) for queue in queues}
+    if followed is not None:
+        # A queue is readable up to its first undispatched message.
+        is_of_topics = F.col("topic").isin(*sorted({topic for topic, _ in queues}))
+        waiting = snapshot.read(COMMITLOG).where(
+            (F.col("append_seq") > followed) & is_of_topics & has_queue_entry()
+        )
+        # Collects one row per queue.
+        for row in waiting.groupBy("topic", "queue_id").agg(F.min("queue_offset").alias("first")).collect():
+            ends[row.topic, row.queue_id] = row["first"]
+    found = {}
+    for topic, queue_id in queues:
+        end = ends[topic, queue_id]
+        start = max(head.min_queue_offsets.get((topic, queue_id), 0), 0)
+        found[topic, queue_id] = QueueState(
+            topic, queue_id, min(start, end), end, head.min_offset, followed is None
+        )
+    return found
+
+
+def coverage_if_behind(snapshot: Snapshot, derived: Table) -> int | None:
+    """Return how far the index table `derived` has been built if it lags the commit log, or None if it is up to date.
+
+    The position is the sequence number (`append_seq`) of the last log commit that the table includes.
+    """
+    followed = covered(snapshot, derived)
+    return followed if followed < snapshot.number(COMMITLOG) else None
+
+
+def is_up_to_date(snapshot: Snapshot) -> bool:
+    """Return whether the consume queues include every message in the commit log."""
+    return coverage_if_behind(snapshot, CONSUME_QUEUE) is None
+
+
+def awaiting_dispatch(snapshot: Snapshot, topics: Collection[str] | None = None) -> int:
+    """Count the messages of these topics (default: all) that are in the log but not yet visible to consumers."""
+    followed = coverage_if_behind(snapshot, CONSUME_QUEUE)
+    if followed is None:
+        return 0
+    pending = snapshot.read_after(COMMITLOG, followed).where(has_queue_entry())
+    return (pending if topics is None else pending.where(F.col("topic").isin(*topics))).count()
+
+
+def dispatch_hint(messages: int, store_uri: str) -> str:
+    """Build the notice that consumers cannot read some stored messages until the `dispatch` job runs."""
+    return (
+        f"{plural(messages, 'message awaits', 'messages await')} dispatch and cannot be read from a queue yet; "
+        f"run `commitlake dispatch --store {shlex.quote(store_uri)}`"
+    )
+
+
+def was_up_to_date(tables: TableSource) -> bool:
+    """For a time-travel read, return whether the consume queues included every message in the log at that time."""
+    last = tables.read(COMMITLOG).where(has_queue_entry()).agg(F.max("append_seq").alias("last"))
+    followed = tables.read(CONSUME_QUEUE).agg(F.max("append_seq").alias("followed"))
+    lags = last.crossJoin(followed).where(F.col("last") > F.coalesce("followed", F.lit(-1)))
+    return lags.isEmpty()
+
+
+def expect_topic(snapshot: Snapshot, topic: str, head: LogHead | None = None) -> None:
+    """Raise BadInput if the topic is not configured and never had a message."""
+    known = {*read_topics(snapshot)}
+    if topic in known:
+        return
+    known |= {name for name, _ in (head or head_as_found(snapshot)).next_queue_offsets}
+    if topic in known:
+        return
+    nearest = difflib.get_close_matches(topic, sorted(known), n=1, cutoff=0.5)
+    hint = f"did you mean {nearest[0]}?" if nearest else "list the topics with `commitlake topics list`"
+    raise BadInput(f"no topic {topic!r} in this store; {hint}", code="TOPIC_NOT_FOUND")
+
+
+def _expect_queue(snapshot: Snapshot, head: LogHead, topic: str, queue_id: int) -> None:
+    if (topic, queue_id) in head.next_queue_offsets:
+        return
+    expect_topic(snapshot, topic, head)
+    configured = read_topics(snapshot).get(topic)
+    queues = max(configured.read_queue_nums, configured.write_queue_nums) if configured is not None else 0
+    if not 0 <= queue_id < queues:
+        used = sorted(found for name, found in head.next_queue_offsets if name == topic)
+        have = f"queues 0 to {queues - 1}" if queues else f"queues {', '.join(map(str, used)) or 'none'}"
+        raise BadInput(f"topic {topic} has {have}, not {queue_id}", code="QUEUE_NOT_FOUND")

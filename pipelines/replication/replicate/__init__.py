@@ -1,0 +1,1 @@
+"""Copy a master's log to a slave, and promote a slave."""

@@ -1,0 +1,259 @@
+"""Run one round of replication: register with the master, truncate diverging records, copy new ones and acknowledge."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.replication.replicate import copy_log
+from commitlake.pipelines.replication.replicate.acks import (
+    plan_ack,
+    plan_first_ack,
+    plan_replica_list,
+    replica_id_of,
+)
+from commitlake.pipelines.replication.replicate.copy_log import (
+    corrupt_record_errors,
+    next_batch,
+    plan_copy,
+    plan_start,
+    start_of,
+)
+from commitlake.pipelines.replication.replicate.fence import plan_verified_fence
+from commitlake.pipelines.replication.replicate.join import expect_joins, plan_role, settings_of_slave
+from commitlake.pipelines.replication.replicate.journals import ingestion_writes, plan_failures
+from commitlake.pipelines.replication.replicate.master import Master, open_master
+from commitlake.pipelines.replication.replicate.metadata import offset_planners, plan_epochs, plan_metadata
+from commitlake.pipelines.replication.replicate.truncate import (
+    finish_truncation,
+    truncate,
+    unreported_truncation,
+)
+from commitlake.pipelines.storage.provisioning.create import make_store, make_tables
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.commit_in_parts import commit_in_parts
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.head import has_begun, head_as_found
+from commitlake.pipelines.storage.store.holes import holes_of_log, joined
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.replicas import has_followed
+from commitlake.pipelines.storage.store.role import follows, is_slave, master_of, settings_now
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.threads import spark_thread_pool
+
+
+@dataclass(frozen=True)
+class ReplicationOptions:
+    """The options of the `replicate` operation."""
+
+    master_uri: str | None
+    replica_id: str | None = None
+    from_last_file: bool = False
+
+
+def expect_named(slave: Store, master_uri: str | None) -> str:
+    """Return `master_uri`, defaulting to the slave's current master. Raises BadInput if there is neither."""
+    if master_uri is not None:
+        return master_uri
+    known = master_of(slave.snapshot()) if slave.exists() else None
+    if known is None:
+        raise BadInput(
+            f"--master is missing: {slave.uri} has no master yet, so give the URI of the store to replicate",
+            code="MISSING_OPTION",
+        )
+    return known
+
+
+@dataclass(frozen=True)
+class ReplicationLink:
+    """The master that a slave replicates from, and the id under which that master tracks the slave.
+
+    If an earlier run crashed while truncating the slave's log, connecting finishes that truncation. `cut_from` is then
+    the offset at which the log was truncated, so that it can be reported to the user.
+    """
+
+    master: Master
+    replica_id: str
+    cut_from: int | None = None
+
+
+def join_master(slave: Store, options: ReplicationOptions, now_ms: int) -> ReplicationLink:
+    """Create the store if needed, give it the slave role and register it with the master.
+
+    Raises:
+        BadInput: If the store cannot replicate from this master. Its log is then unchanged.
+    """
+    named, exists = open_master(slave, expect_named(slave, options.master_uri)), slave.exists()
+    if exists and is_slave(named.snapshot()):
+        _expect_no_half_promotion(slave.snapshot(), named.snapshot())
+    master = Master.read(named)
+    broker_id = slave.settings["brokerId"] if exists else 0
+    replica_id = replica_id_of(master.snapshot, slave, options.replica_id, broker_id)
+    first_ack = partial(plan_first_ack, replica_id=replica_id, uri=slave.uri, now_ms=now_ms)
+    if not exists:
+        make_store(slave, settings_of_slave(master, replica_id))
+        commit(master.store, partial(first_ack, has_log=False))
+        return ReplicationLink(master, replica_id)
+    make_tables(slave)  # some may be deleted, or absent in an earlier format
+    snapshot = slave.snapshot()
+    known = settings_now(snapshot)
+    known_master = master if follows(snapshot, master.uri) else None  # another store may be named by mistake
+    cuts = [finish_truncation(slave, known_master) if is_slave(snapshot) else None]
+    expect_joins(slave.snapshot(), master)
+    commit(master.store, partial(first_ack, has_log=has_begun(slave.snapshot())))
+    taken = commit(slave, lambda snapshot: plan_role(snapshot, master, replica_id, known, now_ms))
+    # Fence until one run has completed, because an interrupted run may have taken the role without fencing.
+    is_new = taken.plan.writes or not has_followed(slave.snapshot(), master.uri)
+    if is_new:
+        cuts.append(_fence(slave, master))
+    return ReplicationLink(master, replica_id, _first_of(cuts))
+
+
+def _expect_no_half_promotion(snapshot: Snapshot, other: Snapshot) -> None:
+    """Raise BadInput if an interrupted promotion has left both this store and `other` as slaves."""
+    for new, old in ((other, snapshot), (snapshot, other)):
+        # The store being promoted is the one that has actually replicated from the other.
+        if follows(old, new.store.uri) and has_followed(new, old.store.uri):
+            raise BadInput(
+                f"the stores at {snapshot.store.uri} and {other.store.uri} are both slaves because a promotion was "
+                f"interrupted. Complete it with `commitlake promote --store {new.store.uri} --old-master {old.store.uri}`, "
+                "then replicate again",
+                code="PROMOTION_INCOMPLETE",
+            )
+
+
+def _first_of(cuts: Iterable[int | None]) -> int | None:
+    return min((cut for cut in cuts if cut is not None), default=None)
+
+
+def _fence(slave: Store, master: Master) -> int | None:
+    """Commit an empty append, so that writes prepared before this store became a slave conflict and are rejected.
+
+    If a log truncation is pending, complete it afterwards and return its offset.
+    """
+    commit(slave, partial(plan_verified_fence, master_uri=master.uri))
+    return finish_truncation(slave, master)
+
+
+def follow(context: JobContext, joined: ReplicationLink, from_last_file: bool) -> dict[str, Any]:
+    """Copy everything in the master's snapshot and acknowledge it. Returns the fields of ReplicateResult."""
+    slave = context.store
+    master = joined.master.reaching(head_as_found(slave.snapshot()).next_offset)
+    truncated_from = _truncate_to_master(context, master, joined.cut_from)
+    part_bytes = copy_log.PART_BYTES
+    start = start_of(slave.snapshot(), master, from_last_file)
+    with spark_thread_pool(context.spark) as thread:
+        first_part = thread.submit(next_batch, master, start, part_bytes)
+        context.commit(lambda snapshot: _plan_before_rows(snapshot, master, from_last_file))
+    with (
+        context.progress("copying", max(0, master.end - start), "bytes") as advance,
+        corrupt_record_errors(master),
+    ):
+        ahead, reached = first_part.result(), start
+
+        def count(part: Any) -> None:
+            nonlocal reached
+            advance(part["reached"] - reached)
+            reached = part["reached"]
+
+        result = commit_in_parts(
+            context.commit,
+            lambda snapshot, _: _with_journal(
+                snapshot, master, plan_copy(snapshot, master, part_bytes, ahead)
+            ),
+            ("copied",),
+            after_each=count,
+        )
+    context.commit(partial(plan_failures, master=master))
+    for planner in offset_planners(slave.snapshot(), master):
+        context.commit(planner)
+    ack = partial(
+        plan_ack,
+        replica_id=joined.replica_id,
+        uri=slave.uri,
+        acked_offset=result["reached"],
+        now_ms=context.now_ms,
+        is_whole=not _has_local_hole(context, master),
+    )
+    commit(master.store, ack)
+    context.commit(partial(plan_replica_list, master=master.store.snapshot(), now_ms=context.now_ms))
+    return {
+        "copied": result["copied"],
+        "max_offset": result["reached"],
+        "truncated_from": truncated_from,
+    }
+
+
+def _with_journal(snapshot: Snapshot, master: Master, plan: Plan) -> Plan:
+    """Extend a log replication plan so that it first copies the master's record of already ingested input files."""
+    writes = ingestion_writes(snapshot, master)
+    return replace(plan, writes=(*writes, *plan.writes), follows_master=master.uri) if writes else plan
+
+
+def _has_local_hole(context: JobContext, master: Master) -> bool:
+    """Warn and return True if the slave has lost records to damaged files that the master still has."""
+    masters = joined([(row.from_offset, row.to_offset) for row in holes_of_log(master.snapshot)])
+    own = [
+        (row.from_offset, row.to_offset)
+        for row in holes_of_log(context.store.snapshot())
+        if row.to_offset > master.head.min_offset
+        and not any(begin <= row.from_offset and row.to_offset <= end for begin, end in masters)
+    ]
+    if own:
+        begin, end = own[0]
+        context.warn(
+            f"this slave has lost bytes {begin} to {end} of its log (see the holes table), so it is not an in-sync "
+            f"replica. Create a complete one with `commitlake replicate --store NEW --master {master.uri}`"
+        )
+    return bool(own)
+
+
+def _plan_before_rows(snapshot: Snapshot, master: Master, from_last_file: bool) -> Plan:
+    """Plan the writes that must precede copied records: metadata, the log start offset and epochs.
+
+    Writing epochs first ensures that an interrupted copy leaves no records of an unknown epoch.
+    """
+    parts = (
+        plan_metadata(snapshot, master),
+        plan_start(snapshot, master, from_last_file),
+        plan_epochs(snapshot, master),
+    )
+    writes = tuple(write for part in parts for write in part.writes)
+    return Plan(writes, side_by_side=len(writes), follows_master=master.uri)
+
+
+def _truncate_to_master(context: JobContext, master: Master, made_before: int | None) -> int | None:
+    """Remove the slave's records that the master never had, as after a failover, and warn about it.
+
+    Returns the offset at which this run or an interrupted earlier one truncated the log, or None.
+
+    Args:
+        made_before: Offset of an interrupted truncation that this run completed while connecting to the master.
+    """
+    # A concurrent run may have recorded a truncation since this one joined.
+    cuts = [made_before, finish_truncation(context.store, master)]
+    snapshot = context.store.snapshot()
+    if has_begun(snapshot) and expect_joins(snapshot, master) < head_as_found(snapshot).next_offset:
+        point = partial(expect_joins, master=master)
+        cuts.append(truncate(context.store, point, master.uri, master))
+    cut_from = _first_of(cuts)
+    if cut_from is None:
+        cut_from = unreported_truncation(context.store.snapshot())
+    if cut_from is not None:
+        context.wrote = True
+        context.warn(
+            f"truncated the log from byte {cut_from} on, because the master never had those records. They are kept in "
+            "cut_rows"
+        )
+    return cut_from
+
+
+def setting_differences(slave: Store, master: Master) -> list[str]:
+    """Describe the settings that differ between slave and master, except those that identify a broker."""
+    own = settings_now(slave.snapshot())
+    of_a_broker = ("broker", "haMasterAddress", "storeHost", "listenPort")
+    return [
+        each for each in own.differences(settings_now(master.snapshot)) if not each.startswith(of_a_broker)
+    ]

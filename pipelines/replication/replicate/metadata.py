@@ -1,0 +1,99 @@
+"""Replicate a master's metadata and consumer offsets (docs/rocketmq/consume-filter-ha.md 5.3).
+
+Topics, groups, subscriptions, filter classes, body schemas and import watermarks (`floors`) are replaced by the master's,
+including deletions. Consumer offsets are overwritten but never deleted, as in RocketMQ, so a group that reads from both
+stores is reset to its position on the master. Delivery progress is part of the log. Settings are not replicated.
+"""
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from pyspark.sql import Row
+
+from commitlake.pipelines.messaging.consume.offsets import keyed_write
+from commitlake.pipelines.replication.replicate.master import Master
+from commitlake.pipelines.storage.store.epochs import read_epochs
+from commitlake.pipelines.storage.store.plan import Plan, Write
+from commitlake.pipelines.storage.store.small_tables import whole_table_write, write_if_changed
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import (
+    BODY_SCHEMAS,
+    CONSUMER_OFFSETS,
+    EPOCHS,
+    FILTER_CLASSES,
+    FLOORS,
+    SUBSCRIPTION_GROUPS,
+    SUBSCRIPTIONS,
+    TOPICS,
+    Table,
+)
+
+METADATA_TABLES = (TOPICS, SUBSCRIPTION_GROUPS, SUBSCRIPTIONS, FILTER_CLASSES, BODY_SCHEMAS, FLOORS)
+
+
+def plan_metadata(snapshot: Snapshot, master: Master) -> Plan:
+    """Plan replacing each metadata table that differs from the master's.
+
+    The master's snapshot pins these tables after its log, so the topic of every copied message is known.
+    """
+    writes: list[Write] = []
+    for table in METADATA_TABLES:
+        writes += write_if_changed(snapshot, table, _by_key(snapshot, table), _by_key(master.snapshot, table))
+    return Plan(tuple(writes), follows_master=master.uri)
+
+
+def _by_key(snapshot: Snapshot, table: Table) -> dict[tuple[Any, ...], Mapping[str, Any]]:
+    return {tuple(row[name] for name in table.key): row.asDict() for row in snapshot.rows(table)}
+
+
+def plan_epochs(snapshot: Snapshot, master: Master) -> Plan:
+    """Plan copying the master's epoch history, including epochs whose records are not copied yet."""
+    if list(read_epochs(snapshot)) == list(master.epochs):
+        return Plan()
+    rows = [(epoch.epoch, epoch.start_offset) for epoch in master.epochs]
+    return Plan((whole_table_write(snapshot, EPOCHS, rows),), follows_master=master.uri)
+
+
+Key = tuple[str, int, str]  # topic, queue, client
+Offsets = Mapping[Key, Row]
+
+
+def groups_behind(snapshot: Snapshot, master: Master) -> dict[str, Offsets]:
+    """Return the master's offsets of each group whose offsets differ on the slave."""
+    own = _offsets_by_group(snapshot.read(CONSUMER_OFFSETS).collect())  # one row per group, queue and client
+    masters = _offsets_by_group(master.snapshot.read(CONSUMER_OFFSETS).collect())
+    return {
+        group: offsets for group, offsets in sorted(masters.items()) if _differ(own.get(group, {}), offsets)
+    }
+
+
+def _offsets_by_group(rows: Sequence[Row]) -> dict[str, dict[Key, Row]]:
+    groups: dict[str, dict[Key, Row]] = {}
+    for row in rows:
+        groups.setdefault(row.group, {})[row.topic, row.queue_id, row.client_id] = row
+    return groups
+
+
+def _differ(own: Offsets, masters: Offsets) -> bool:
+    return any(own.get(key) != row for key, row in masters.items())
+
+
+def plan_offsets(snapshot: Snapshot, master: Master, group: str, masters: Offsets) -> Plan:
+    """Plan overwriting a group's offsets with the master's, keeping those that exist only on the slave."""
+    own = _offsets_by_group(snapshot.rows(CONSUMER_OFFSETS, group=group)).get(group, {})
+    if not _differ(own, masters):
+        return Plan()
+    rows = [tuple(row[name] for name in CONSUMER_OFFSETS.names) for row in {**own, **masters}.values()]
+    return Plan(
+        (keyed_write(snapshot, CONSUMER_OFFSETS, rows, group, None, is_first=not own),),
+        follows_master=master.uri,
+    )
+
+
+def offset_planners(snapshot: Snapshot, master: Master) -> list[Any]:
+    """Return one planner per group whose offsets differ from the master's."""
+    return [
+        partial(plan_offsets, master=master, group=group, masters=offsets)
+        for group, offsets in groups_behind(snapshot, master).items()
+    ]

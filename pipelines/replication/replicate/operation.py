@@ -1,0 +1,115 @@
+"""The replicate and promote operations."""
+
+from dataclasses import dataclass
+
+from commitlake.pipelines.brokers.import_store.cutover import cut_over
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.replication.replicate.follow import (
+    ReplicationOptions,
+    follow,
+    join_master,
+    setting_differences,
+)
+from commitlake.pipelines.replication.replicate.promote import promote_slave
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.epochs import read_epochs
+from commitlake.pipelines.storage.store.result import OperationResult
+from commitlake.pipelines.storage.store.role import is_mirror
+from commitlake.pipelines.storage.store.store import Store
+
+
+@dataclass(frozen=True)
+class ReplicateResult(OperationResult):
+    """The outcome of a replication run.
+
+    Attributes:
+        copied: Messages copied from the master.
+        max_offset: The slave's log end offset, in bytes.
+        truncated_from: Offset at which the slave's diverging log was truncated, or None.
+    """
+
+    copied: int
+    max_offset: int
+    truncated_from: int | None
+
+
+@dataclass(frozen=True)
+class PromoteResult(OperationResult):
+    """The outcome of a promotion.
+
+    Attributes:
+        epoch: The new master's epoch.
+        max_offset: Log end offset at the time of the promotion, in bytes.
+    """
+
+    epoch: int
+    max_offset: int
+
+
+def replicate(
+    context: JobContext,
+    *,
+    master: str | None = None,
+    replica_id: str | None = None,
+    from_last_file: bool = False,
+) -> ReplicateResult:
+    """Copy a master's new messages, topics, groups and offsets to this store, as its slave.
+
+    Creates the store if it does not exist. After a failover, records that the new master never received are moved
+    from the log to `cut_rows`. Idempotent; an interrupted run resumes.
+
+    Args:
+        master: URI of the store to replicate. Default: the current master.
+        replica_id: Id under which the master tracks this slave. Default: its current id, or the next free number.
+        from_last_file: Start a new slave at the master's last segment.
+
+    Raises:
+        BadInput: If the master is missing, the logs are unrelated, or the master has deleted segments that the slave needs.
+    """
+    slave = Store(context.spark, context.store_uri)
+    link = join_master(slave, ReplicationOptions(master, replica_id, from_last_file), context.now_ms)
+    for difference in setting_differences(slave, link.master):
+        context.info(f"the slave keeps its own settings: {difference} at the master")
+    return ReplicateResult(**follow(context, link, from_last_file))
+
+
+def promote(context: JobContext, *, epoch: int | None = None, old_master: str | None = None) -> PromoteResult:
+    """Promote a slave to master, or cut over from a broker to its mirror.
+
+    A mirror imports the broker's last records and then accepts puts. An interrupted promotion resumes when repeated.
+
+    Args:
+        epoch: Number of the new epoch, greater than all earlier ones. Default: the next one.
+        old_master: URI of the current master, to fence and demote. Omit it only if that store is unreachable.
+
+    Raises:
+        BadInput: If the store is already a master, `old_master` is not its master, or another slave was promoted first.
+    """
+    if is_mirror(context.store.snapshot()):
+        if epoch is not None or old_master is not None:
+            raise BadInput(
+                "--epoch and --old-master do not apply to a mirror of a broker", code="CONFLICTING_OPTIONS"
+            )
+        return PromoteResult(max(read_epochs(context.store.snapshot())).epoch, cut_over(context))
+    if epoch is not None and epoch < 1:
+        raise BadInput(f"--epoch is {epoch}; expected 1 or more", code="INVALID_EPOCH")
+    started = promote_slave(
+        context, epoch, None if old_master is None else _open_old_master(context, old_master)
+    )
+    context.info("run `commitlake dispatch` to make the most recently copied messages consumable")
+    return PromoteResult(started.epoch, started.start_offset)
+
+
+def _open_old_master(context: JobContext, uri: str) -> Store:
+    if not uri.strip():
+        raise BadInput(
+            "--old-master is empty; give the current master's URI, or omit it if that store is lost",
+            code="INVALID_OPTION",
+        )
+    old = Store(context.spark, uri)
+    if not old.exists():
+        raise BadInput(
+            f"--old-master: there is no store at {old.uri}; omit the option if that store is lost",
+            code="STORE_NOT_FOUND",
+        )
+    return old

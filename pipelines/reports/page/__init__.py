@@ -1,1 +1,0 @@
-"""The report's sections and rendering. Spark computes the aggregates and the browser draws the charts."""

@@ -1,0 +1,226 @@
+"""Plan the incremental update of the derived tables from new commit log appends.
+
+Each table's row in `progress` is its watermark: the last append that it fully covers. Data is committed before the
+watermark, so the next run replaces any rows that an interrupted run left above it.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.errors import CommitConflictError
+from commitlake.pipelines.storage.dispatch.entries import (
+    consume_queue_entries,
+    has_queue_entry,
+    is_indexed,
+    message_index_entries,
+)
+from commitlake.pipelines.storage.dispatch.layout import (
+    compile_for,
+    in_format_for,
+    in_hash_order,
+    in_order_of,
+    in_queue_order,
+)
+from commitlake.pipelines.storage.log.claims import claims_of
+from commitlake.pipelines.storage.log.park import parked_messages
+from commitlake.pipelines.storage.store.floors import in_deleted_queue
+from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.plan import Plan, PlannedContents, Write
+from commitlake.pipelines.storage.store.progress import (
+    DerivedProgress,
+    followed_by,
+    greatest_append,
+    progress_write,
+)
+from commitlake.pipelines.storage.store.replicas import confirm_offset
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.threads import spark_thread_pool
+from commitlake.schemas import (
+    COMMITLOG,
+    CONSUME_QUEUE,
+    DERIVED,
+    FLOORS,
+    MESSAGE_INDEX,
+    PARKED,
+    PROGRESS,
+    QUEUE_BOUNDS,
+    Table,
+)
+
+# The unique key plus about one user key. This estimate only affects file sizes.
+KEYS_OF_A_MESSAGE = 2
+
+
+@dataclass(frozen=True)
+class NewRows:
+    """Counts of the log rows to dispatch, used to size the files of each index table and to verify its write."""
+
+    entries: int
+    indexed: int
+    parked: int
+    claims: int
+
+
+def plan_dispatch(snapshot: Snapshot, rebuild: bool = False) -> Plan:
+    """Plan updating every derived table, or with `rebuild` recomputing it from the whole log.
+
+    The result's `dispatched_to` is the log end offset as of the last dispatched append.
+    """
+    # Pin these before the log, so that they are never ahead of it. A rebuild then conflicts with a concurrent dispatch
+    # instead of overwriting its newer rows.
+    for table in (PROGRESS, *DERIVED, QUEUE_BOUNDS):
+        snapshot.version(table)
+    followed = {table.name: followed_by(snapshot, table) for table in DERIVED}
+    reached = confirmed(snapshot)
+    if read_head(snapshot).bounds_append_seq > snapshot.number(COMMITLOG):
+        # A truncation in progress may remove rows that this plan would dispatch.
+        raise CommitConflictError("the commit log changed while the dispatch was being planned")
+    last_append = reached.append_seq
+    if rebuild:
+        writes = [
+            snapshot.replace(table, rows if count else rows.limit(0), planned=_planned(table, count))
+            for table, rows, count in derived_rows(
+                snapshot, DERIVED, _up_to(snapshot, snapshot.read(COMMITLOG), last_append)
+            )
+        ]
+        lagging: Sequence[Table] = DERIVED
+    else:
+        lagging = [
+            table
+            for table in DERIVED
+            if followed[table.name].append_seq < last_append
+            or _has_more(snapshot, table, followed[table.name])
+        ]
+        snapshot.preload(*lagging[:1])  # commit preloads the others
+        writes = _new_rows_of(snapshot, lagging, followed, last_append)
+    result = {"dispatched_to": reached.log_end}
+    if not lagging:
+        return Plan((), result)
+    # Watermarks never decrease, even if a changed setting has lowered the confirm offset.
+    reached_by = {
+        table.name: last_append if rebuild else max(last_append, followed[table.name].append_seq)
+        for table in lagging
+    }
+    progress = progress_write(snapshot, reached_by, writes)
+    return Plan((*writes, progress), result, side_by_side=len(writes))
+
+
+@dataclass(frozen=True)
+class HighWatermark:
+    """The last append that consumers may see, and the log end offset as of that append."""
+
+    append_seq: int
+    log_end: int
+
+
+def confirmed(snapshot: Snapshot) -> HighWatermark:
+    """Return the last append that is entirely below the confirm offset, RocketMQ's high watermark.
+
+    Dispatching no further hides unreplicated messages from consumers (docs/rocketmq/consume-filter-ha.md 5.5).
+    """
+    last_append, log_end = snapshot.number(COMMITLOG), read_head(snapshot).next_offset
+    confirm = confirm_offset(snapshot, log_end)
+    if confirm >= log_end:
+        return HighWatermark(last_append, log_end)
+    first_segment = confirm - confirm % snapshot.store.settings.segment_bytes
+    log = snapshot.read(COMMITLOG)
+    beyond = log.where((F.col("segment") >= first_segment) & (F.col("physical_offset") >= confirm))
+    first_append = beyond.agg(F.min("append_seq")).collect()[0][0]
+    if first_append is None:  # only segment padding is unconfirmed
+        return HighWatermark(last_append, log_end)
+    rest = log.where(F.col("append_seq") >= first_append).agg(F.min("physical_offset")).collect()[0][0]
+    return HighWatermark(first_append - 1, rest)
+
+
+def _up_to(snapshot: Snapshot, log: DataFrame, last_append: int) -> DataFrame:
+    """Filter log rows to appends up to and including `last_append`."""
+    return log if last_append >= snapshot.number(COMMITLOG) else log.where(F.col("append_seq") <= last_append)
+
+
+def survey(snapshot: Snapshot, log: DataFrame) -> NewRows:
+    """Count the log rows that feed each derived table, without reading properties."""
+    found = log.select(
+        F.count_if(has_queue_entry() & ~in_deleted_queue(snapshot)).alias("entries"),
+        F.count_if(is_indexed()).alias("indexed"),
+        F.count("due_ms").alias("parked"),
+        F.count("claim").alias("claims"),
+    ).collect()[0]
+    return NewRows(found.entries, found.indexed, found.parked, found.claims)
+
+
+def _has_more(snapshot: Snapshot, table: Table, followed: DerivedProgress) -> bool:
+    """Whether an interrupted dispatch left rows in a derived table beyond the last append recorded as dispatched."""
+    return not followed.is_exact and greatest_append(snapshot, table) > followed.append_seq
+
+
+def _new_rows_of(
+    snapshot: Snapshot, lagging: Sequence[Table], followed: Mapping[str, DerivedProgress], last_append: int
+) -> list[Write]:
+    """Return the writes that bring derived tables up to date, replacing rows left by an interrupted dispatch."""
+    writes: list[Write] = []
+    # The tables share one watermark, unless one was recreated.
+    for after_append in sorted({followed[table.name].append_seq for table in lagging}):
+        tables = [table for table in lagging if followed[table.name].append_seq == after_append]
+        log = _up_to(snapshot, snapshot.read_after(COMMITLOG, after_append), last_append)
+        for table, rows, count in derived_rows(snapshot, tables, log):
+            if _has_more(snapshot, table, followed[table.name]):
+                new, planned = rows if count else rows.limit(0), _planned(table, count)
+                if after_append < 0:
+                    writes.append(snapshot.replace(table, new, planned=planned))
+                else:  # Delta rewrites partly matching files, so the number of added rows is unknown
+                    writes.append(snapshot.replace(table, new, f"append_seq > {after_append}"))
+            elif count:
+                writes.append(snapshot.append(table, rows, planned=_planned(table, count)))
+    return writes
+
+
+def _planned(table: Table, count: int) -> PlannedContents | None:
+    """Return the row count to verify a write against; None for `message_index`, whose count is not known in advance."""
+    return None if table is MESSAGE_INDEX else PlannedContents(count)
+
+
+def derived_rows(
+    snapshot: Snapshot, tables: Sequence[Table], log: DataFrame
+) -> list[tuple[Table, DataFrame, int]]:
+    """Compute the rows that `log` adds to each derived table, as (table, sorted rows, number of source log rows)."""
+    snapshot.version(FLOORS)  # pinned here, so that both threads see the same deleted queues
+    with spark_thread_pool(log.sparkSession) as thread:
+        # Counting while the driver builds the plans saves about 0.1 s.
+        counted = thread.submit(survey, snapshot, log)
+        entries = {table.name: _entries(snapshot, table, log) for table in tables}
+        new = counted.result()
+    compile_for(new.entries, log)
+    return [(table, *_sorted(table, entries[table.name], new)) for table in tables]
+
+
+def _entries(snapshot: Snapshot, table: Table, log: DataFrame) -> DataFrame:
+    """Derive one table's rows from log rows."""
+    match table.name:
+        case CONSUME_QUEUE.name:
+            return consume_queue_entries(
+                log.where(~in_deleted_queue(snapshot)), snapshot.store.settings.delay_levels_ms
+            )
+        case MESSAGE_INDEX.name:
+            return message_index_entries(log)
+        case PARKED.name:
+            return parked_messages(log)
+        case _:
+            return claims_of(log)
+
+
+def _sorted(table: Table, entries: DataFrame, new: NewRows) -> tuple[DataFrame, int]:
+    """Sort a derived table's new rows by its lookup columns, and return them with the number of source log rows."""
+    match table.name:
+        case CONSUME_QUEUE.name:
+            count, rows = new.entries, in_queue_order(entries, new.entries, are_new=True)
+        case MESSAGE_INDEX.name:
+            count = new.indexed
+            rows = in_hash_order(entries, count * KEYS_OF_A_MESSAGE, are_new=True)
+        case PARKED.name:
+            count, rows = new.parked, in_order_of(entries, new.parked, "kind", "due_ms", are_new=True)
+        case _:
+            count, rows = new.claims, in_order_of(entries, new.claims, "source_offset", are_new=True)
+    return in_format_for(count, rows), count

@@ -1,0 +1,53 @@
+"""The dispatch operation: bring the derived tables up to date with the commit log."""
+
+from dataclasses import dataclass
+from functools import partial
+
+from commitlake.pipelines.errors import TableMissingError
+from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
+from commitlake.pipelines.storage.dispatch.runs import FAN_IN, plan_merge
+from commitlake.pipelines.storage.provisioning.create import make_tables
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.result import OperationResult
+from commitlake.schemas import CONSUME_QUEUE, DERIVED, MESSAGE_INDEX
+
+
+@dataclass(frozen=True)
+class DispatchResult(OperationResult):
+    """The outcome of a dispatch.
+
+    Attributes:
+        queue_entries: Rows added to `consume_queue`.
+        index_entries: Rows added to `message_index`.
+        dispatched_to: Physical offset up to which the log is dispatched.
+    """
+
+    queue_entries: int
+    index_entries: int
+    dispatched_to: int
+
+
+def dispatch(context: JobContext, *, rebuild: bool = False) -> DispatchResult:
+    """Update the consume queues and key index from new commit log appends.
+
+    Idempotent, and safe to run concurrently with other jobs.
+
+    Args:
+        rebuild: Recompute the derived tables from the whole log.
+
+    Raises:
+        CommitConflictError: If every retry conflicted with another writer.
+    """
+    try:
+        committed = context.commit(lambda snapshot: plan_dispatch(snapshot, rebuild))
+    except TableMissingError:
+        make_tables(context.store)  # derived tables may have been deleted
+        committed = context.commit(lambda snapshot: plan_dispatch(snapshot, rebuild))
+    for table in DERIVED:
+        if committed.counts.get(table.name) and context.store.snapshot().number(table) % FAN_IN == 0:
+            context.commit(partial(plan_merge, table=table))
+    return DispatchResult(
+        queue_entries=committed.counts.get(CONSUME_QUEUE.name, 0),
+        index_entries=committed.counts.get(MESSAGE_INDEX.name, 0),
+        dispatched_to=committed.result["dispatched_to"],
+    )

@@ -1,0 +1,1 @@
+"""Assign offsets and append to the commit log exactly once."""

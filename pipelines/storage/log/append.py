@@ -1,0 +1,89 @@
+"""Build the rows and Delta writes of an append to the commit log, and compute the new end offsets.
+
+Puts, re-appends and imports all use this module.
+"""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from pyspark.sql import Column, DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.engine.spark_internals.catalyst import runtime_literal
+from commitlake.pipelines.storage.rocketmq.times import FARTHEST_MS
+from commitlake.pipelines.storage.store.head import APPENDS_BETWEEN_BOUNDS, LogHead, Queue, bounds_write
+from commitlake.pipelines.storage.store.plan import PlannedContents, Write
+from commitlake.pipelines.storage.store.replicas import acks_within_log
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG
+
+# An append of at least this many rows also checkpoints the end offsets in queue_bounds, so that readers need not scan it.
+ROWS_BETWEEN_BOUNDS = 100_000
+
+
+def head_after(
+    head: LogHead, next_offset: int, store_timestamp: int, next_queue_offsets: Mapping[Queue, int]
+) -> LogHead:
+    """Return the end offsets of the log and its queues after one more append. New queues start at offset 0."""
+    return replace(
+        head,
+        append_seq=head.append_seq + 1,
+        next_offset=next_offset,
+        last_store_timestamp=store_timestamp,
+        next_queue_offsets=dict(next_queue_offsets),
+        min_queue_offsets={**dict.fromkeys(next_queue_offsets, 0), **head.min_queue_offsets},
+    )
+
+
+def append_writes(
+    snapshot: Snapshot, rows: DataFrame, planned: PlannedContents, after: LogHead
+) -> tuple[Write, ...]:
+    """Return the Delta writes that append `rows` to the commit log. `after` holds the resulting end offsets.
+
+    Replica acknowledgements beyond the log end are reset first, so that they do not count for the new rows. The end
+    offsets are then checkpointed in `queue_bounds` if recomputing them would need a long scan.
+    """
+    append = snapshot.append(COMMITLOG, rows, planned=planned)
+    many_appends = after.append_seq - after.bounds_append_seq >= APPENDS_BETWEEN_BOUNDS
+    many_rows = planned.rows is not None and planned.rows >= ROWS_BETWEEN_BOUNDS
+    bounds = (bounds_write(snapshot, after),) if many_appends or many_rows else ()
+    return (*acks_within_log(snapshot), append, *bounds)
+
+
+def append_columns(append_seq: int, append_id: str) -> dict[str, Column]:
+    """Return the `append_seq` and `append_id` columns that identify an append."""
+    return {"append_seq": runtime_literal(append_seq), "append_id": F.lit(append_id)}
+
+
+def log_rows(
+    placed: DataFrame, columns: Mapping[str, Column], after: LogHead, append_id: str, segment_bytes: int
+) -> DataFrame:
+    """Project rows onto the commit log schema.
+
+    Args:
+        placed: Rows with `physical_offset` and every log column that is neither in `columns` nor set here.
+        columns: Overrides. If `due_ms` is null, an optional `due_after_ms` is added to the store timestamp instead.
+        after: The log's state after the append, which supplies its number and store timestamp.
+    """
+    given = dict(columns)
+    due_after_ms = given.pop("due_after_ms", None)
+    if due_after_ms is not None:
+        waits_from = runtime_literal(min(after.last_store_timestamp, FARTHEST_MS))
+        given["due_ms"] = F.coalesce(given["due_ms"], waits_from + due_after_ms)
+    physical_offset = given.get("physical_offset", F.col("physical_offset"))
+    given |= {
+        "segment": segment_of(physical_offset, segment_bytes),
+        "store_timestamp": runtime_literal(after.last_store_timestamp),
+        **append_columns(after.append_seq, append_id),
+    }
+    return placed.select(
+        *[
+            given.get(column.name, F.col(column.name)).cast(column.dataType).alias(column.name)
+            for column in COMMITLOG.columns
+        ]
+    )
+
+
+def segment_of(physical_offset: Column, segment_bytes: int) -> Column:
+    """Return the start offset of the segment that contains a record."""
+    return physical_offset - physical_offset % F.lit(segment_bytes)

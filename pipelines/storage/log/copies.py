@@ -1,0 +1,326 @@
+"""Append an existing message to the log again with changes, such as a new topic, and record which row it came from.
+
+The log is immutable, so delayed delivery, retries, redrives and transaction commits all work this way
+(docs/rocketmq/delay-retry-transaction.md 0). Offsets are planned from a few narrow columns, so bodies are read only once,
+during the write.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import reduce
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+from pyspark.sql import Column, DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.engine.spark_internals.partitioning import repartition_by_id
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.storage.log.append import append_writes, head_after, log_rows
+from commitlake.pipelines.storage.log.claims import Span, in_spans, spans_of_offsets
+from commitlake.pipelines.storage.log.decisions import joined, with_decisions
+from commitlake.pipelines.storage.log.place import relative_queue_offsets, rolls, running_offsets
+from commitlake.pipelines.storage.log.whole_import import expect_whole_import
+from commitlake.pipelines.storage.rocketmq.flags import BORN_HOST_IPV6, STORE_HOST_IPV6
+from commitlake.pipelines.storage.rocketmq.queue_slots import slots_taken
+from commitlake.pipelines.storage.rocketmq.record import (
+    BLANK_BYTES,
+    FIXED_BYTES,
+    IPV6_EXTRA_BYTES,
+    body_crc,
+    v2_bytes,
+)
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.head import LogHead, read_head
+from commitlake.pipelines.storage.store.plan import PlannedContents, Write
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG
+
+# Maximum messages per re-append. The driver holds a few bytes for each, and a commit conflict replans all of them.
+MAX_COPIES_PER_APPEND = 1_000_000
+# Target file size when re-appended messages are shuffled.
+TARGET_FILE_BYTES = 128 * 1024 * 1024
+# The shuffle is skipped only if more than this fraction of the scanned bytes is re-appended.
+MIN_SELECTED_FRACTION = 0.5
+
+# Maximum number of oversized messages to report individually per append.
+MAX_OVERSIZED_REPORTED = 20
+
+# Columns inherited from the source message unless overridden in `copies_of`.
+INHERITED_COLUMNS = (
+    "flag",
+    "sys_flag",
+    "born_timestamp",
+    "born_host",
+    "store_host",
+    "reconsume_times",
+    "properties",
+    "topic",
+    "queue_id",
+)
+
+# Columns with the assigned physical offset and queue offset.
+NEW_OFFSET_COLUMNS = ("copy_offset", "copy_queue_offset")
+
+
+@dataclass(frozen=True)
+class CopyPlan:
+    """The planned writes that append existing messages again, for example to deliver or retry them.
+
+    Attributes:
+        rows_by_purpose: Number of new rows per action, such as `deliver` or `retry`.
+        head: The end offsets of the log and its queues after the append.
+        passed_over: Number of selected messages for which the caller chose no action, so that nothing is appended.
+        too_large: (source_offset, size_bytes) of messages that are skipped because they would not fit a segment.
+    """
+
+    writes: tuple[Write, ...]
+    rows_by_purpose: Mapping[str, int]
+    head: LogHead
+    passed_over: int = 0
+    too_large: tuple[tuple[int, int], ...] = ()
+
+
+def copies_of(chosen: DataFrame, columns: Mapping[str, Column]) -> DataFrame:
+    """Derive new log rows from existing messages, applying overrides and recording each row's source message.
+
+    The new offsets are included only if `chosen` already has them.
+
+    Args:
+        chosen: Log rows with `claim` (idempotency key), `purpose` (action) and `order` (sort key), plus an integer
+            `rank` that orders the new rows if one message yields several.
+        columns: Overrides for any of INHERITED_COLUMNS, `due_ms`, `due_after_ms` (relative to the append),
+            `prepared_transaction_offset`, `body` and `body_bytes`.
+    """
+    if "properties" in columns:
+        # The value and its length are both needed. A separate column makes Spark evaluate the expression once.
+        chosen = chosen.withColumn("properties_of_copy", columns["properties"])
+        columns = {**columns, "properties": F.col("properties_of_copy")}
+    topic = columns.get("topic", F.col("topic"))
+    properties = columns.get("properties", F.col("properties"))
+    body = columns.get("body", F.col("body"))
+    body_bytes = columns.get("body_bytes", kept_body_bytes())
+    sys_flag = columns.get("sys_flag", F.col("sys_flag"))
+    given = {
+        **{name: columns.get(name, F.col(name)).alias(name) for name in INHERITED_COLUMNS},
+        "prepared_transaction_offset": columns.get("prepared_transaction_offset", F.lit(0)).cast("long"),
+        "body": body,
+        "due_ms": columns.get("due_ms", F.lit(None)).cast("long"),
+        "due_after_ms": columns.get("due_after_ms", F.lit(None)).cast("long"),
+        "size_bytes": record_bytes(sys_flag, topic, body_bytes, F.octet_length(properties)),
+        "source_offset": F.col("physical_offset"),
+        "origin_offset": F.coalesce("origin_offset", "physical_offset"),
+        "purpose": F.col("purpose"),
+        "claim": F.col("claim"),
+        "order": F.col("order"),
+        "rank": F.col("rank") if "rank" in chosen.columns else F.lit(0),
+        # Queue slots. Re-appending never changes the number of messages in a batch record.
+        "places": slots_taken(),
+        **{name: F.col(name) for name in NEW_OFFSET_COLUMNS if name in chosen.columns},
+    }
+    return chosen.select(*[column.alias(name) for name, column in given.items()])
+
+
+def record_bytes(sys_flag: Column, topic: Column, body_bytes: Column, properties_bytes: Column) -> Column:
+    """Compute a record's size. `sys_flag` indicates which hosts are IPv6 (docs/rocketmq/store.md 1.3, 1.4, 1.6)."""
+    hosts = reduce(
+        lambda total, bit: total + F.when(sys_flag.bitwiseAND(bit) != 0, IPV6_EXTRA_BYTES).otherwise(0),
+        (BORN_HOST_IPV6, STORE_HOST_IPV6),
+        F.lit(FIXED_BYTES),
+    )
+    return (hosts + v2_bytes(topic) + F.octet_length(topic) + body_bytes + properties_bytes).cast("int")
+
+
+def kept_body_bytes() -> Column:
+    """Derive a log row's body size from its record size, without reading the body."""
+    without = record_bytes(F.col("sys_flag"), F.col("topic"), F.lit(0), F.octet_length("properties"))
+    return F.col("size_bytes") - without
+
+
+def plan_copies(
+    snapshot: Snapshot,
+    chosen: pa.Table,
+    copy: Callable[[DataFrame], DataFrame],
+    now_ms: int,
+    append_id: str,
+    left: DataFrame | None = None,
+    leaves_out_too_large: bool = False,
+) -> CopyPlan:
+    """Plan one commit that appends existing messages again, for example to deliver or retry them.
+
+    Messages that are no longer in the log are skipped.
+
+    Args:
+        chosen: One row per new message, at most MAX_COPIES_PER_APPEND: the existing message's offset (`source_offset`),
+            the sort key `order`, and any values that `copy` needs.
+        copy: Builds the new rows through `copies_of`, from log rows joined with `chosen`. Rows with a null `purpose` are
+            not appended.
+        left: If given, only this subset of `chosen` is appended. It lets the caller filter without a separate query.
+        leaves_out_too_large: Skip and report messages that would not fit a segment, instead of failing. A re-appended
+            message can outgrow its source through a longer topic and additional properties.
+    """
+    head = read_head(snapshot)
+    spans = spans_of_offsets(chosen.column("source_offset").to_numpy())
+    if not spans:
+        return CopyPlan((), {}, head)
+    expect_whole_import(snapshot, head.next_offset)
+    snapshot.preload(COMMITLOG)
+    spark = snapshot.store.spark
+    segment_bytes = snapshot.store.settings.segment_bytes
+    log = snapshot.read(COMMITLOG).where(in_spans("physical_offset", spans)).drop(*chosen.column_names)
+
+    candidates = (
+        copy(with_decisions(log, chosen) if left is None else joined(log, left))
+        .select(
+            "source_offset", "rank", "order", "topic", "queue_id", "size_bytes", "purpose", "claim", "places"
+        )
+        .toArrow()
+    )
+    projected = candidates.filter(candidates.column("purpose").is_valid())
+    passed_over = candidates.num_rows - projected.num_rows
+    too_large: tuple[tuple[int, int], ...] = ()
+    if leaves_out_too_large:
+        is_too_large = pa.compute.greater(projected.column("size_bytes"), segment_bytes - BLANK_BYTES)
+        sizes = projected.filter(is_too_large).sort_by("order").select(["source_offset", "size_bytes"])
+        too_large = tuple((row["source_offset"], row["size_bytes"]) for row in sizes.to_pylist())
+        projected = projected.filter(pa.compute.invert(is_too_large)) if too_large else projected
+    if not projected.num_rows:
+        return CopyPlan((), {}, head, passed_over, too_large)
+    _expect_once(projected)
+    placed, after = assign_offsets(projected, head, segment_bytes, max(now_ms, head.last_store_timestamp))
+    copies_bytes = int(pa.compute.sum(projected.column("size_bytes")).as_py())
+    keys = ["source_offset", "rank"] if "rank" in chosen.column_names else ["source_offset"]
+    found = chosen.join(placed.select([*keys, *NEW_OFFSET_COLUMNS]), keys, join_type="inner")
+    placed_copies = copy(with_decisions(log, found))
+    if not _can_skip_shuffle(placed, spans, copies_bytes):
+        files = _files_of(copies_bytes, spark.sparkContext.defaultParallelism)
+        placed_copies = partition_by_offset(placed_copies, head.next_offset, after.next_offset, files)
+    rows = log_rows_of(placed_copies, after, segment_bytes, append_id)
+    offsets = placed.column("copy_offset")
+    planned = PlannedContents(projected.num_rows, offsets[0].as_py(), offsets[-1].as_py(), after.next_offset)
+    writes = append_writes(snapshot, rows, planned, after)
+    counts = projected.column("purpose").value_counts().to_pylist()
+    rows_by_purpose = {count["values"]: count["counts"] for count in counts}
+    return CopyPlan(writes, rows_by_purpose, after, passed_over, too_large)
+
+
+def warn_of_oversized(context: JobContext, consequence: str, part: Mapping[str, Any]) -> None:
+    """Warn about messages that were not re-appended because they would not fit a segment.
+
+    Args:
+        consequence: The start of the warning, which says what happens to such a message.
+        part: The result of one commit. Its `too_large` lists the (offset, size in bytes) of these messages.
+    """
+    for message in _describe_oversized(context.store.snapshot(), part["too_large"]):
+        context.warn(f"{consequence}: {message}")
+
+
+def _describe_oversized(snapshot: Snapshot, too_large: Sequence[tuple[int, int]]) -> list[str]:
+    """Describe the first MAX_OVERSIZED_REPORTED oversized messages, one per line, and count the rest."""
+    named = dict(too_large[:MAX_OVERSIZED_REPORTED])
+    if not named:
+        return []
+    room = snapshot.store.settings.segment_bytes - BLANK_BYTES
+    rows = snapshot.read(COMMITLOG).where(F.col("physical_offset").isin(*named)).orderBy("physical_offset")
+    lines = [
+        f"the message at offset {row.queue_offset} of queue {row.queue_id} of {row.topic} (byte {row.physical_offset}): "
+        f"re-appending it needs a record of {named[row.physical_offset]} bytes; at most {room} fit a segment "
+        "(mappedFileSizeCommitLog minus 8)"
+        for row in rows.select("queue_offset", "queue_id", "topic", "physical_offset").collect()
+    ]
+    more = len(too_large) - len(named)
+    return [*lines, f"{more:,} more messages are also too large"] if more else lines
+
+
+def _expect_once(projected: pa.Table) -> None:
+    """Raise StoreError if the plan would perform the same action twice on one message, which would duplicate it."""
+    sources = np.sort(projected.column("source_offset").to_numpy())
+    if not (sources[1:] == sources[:-1]).any():
+        return
+    claiming = projected.filter(projected.column("claim").is_valid())
+    for copies, names in ((projected, ["source_offset", "rank"]), (claiming, ["source_offset", "claim"])):
+        counts = copies.group_by(names).aggregate([([], "count_all")])
+        twice = counts.filter(pa.compute.greater(counts.column("count_all"), 1)).slice(0, 1).to_pylist()
+        if twice:
+            source, what = (twice[0][name] for name in names)
+            raise StoreError(
+                f"Internal error: the message at offset {source} was selected {twice[0]['count_all']} times for "
+                f"{names[1]} {what}; expected once. Nothing was written. Please report this with the output of --debug.",
+                code="DUPLICATE_CLAIM",
+            )
+
+
+def assign_offsets(
+    projected: pa.Table, head: LogHead, segment_bytes: int, store_timestamp: int
+) -> tuple[pa.Table, LogHead]:
+    """Assign log and queue offsets to the messages being re-appended. Also return the new end offsets."""
+    last_key_first = ("rank", "source_offset", "order")
+    ordered = projected.take(np.lexsort([projected.column(name).to_numpy() for name in last_key_first]))
+    sizes = ordered.column("size_bytes").to_numpy().astype(np.int64)
+    roll_rows, roll_offsets, next_offset = rolls(sizes, head.next_offset, segment_bytes)
+    offsets = running_offsets(sizes, roll_rows, roll_offsets)
+    topics = ordered.column("topic").combine_chunks().dictionary_encode()
+    names = topics.dictionary.to_pylist()
+    # Pack as unsigned, because an imported message may have a negative queue id.
+    queue_ids = ordered.column("queue_id").to_numpy().astype(np.int64) & 0xFFFFFFFF
+    pairs, codes = np.unique(
+        topics.indices.to_numpy().astype(np.int64) << 32 | queue_ids, return_inverse=True
+    )
+    taken, before = relative_queue_offsets(codes, ordered.column("places").to_numpy())
+    following = dict(head.next_queue_offsets)
+    starts = np.zeros(len(pairs), np.int64)
+    for code, pair in enumerate(pairs.tolist()):
+        key = (names[pair >> 32], (pair & 0xFFFFFFFF ^ 0x80000000) - 0x80000000)
+        starts[code] = following.get(key, 0)
+        following[key] = following.get(key, 0) + taken[code]
+    table = pa.table(
+        {
+            "source_offset": ordered.column("source_offset"),
+            "rank": ordered.column("rank"),
+            "copy_offset": offsets,
+            "copy_queue_offset": starts[codes] + before,
+        }
+    )
+    after = head_after(head, next_offset, store_timestamp, following)
+    return table, after
+
+
+def _can_skip_shuffle(placed: pa.Table, spans: Sequence[Span], copies_bytes: int) -> bool:
+    """Return whether messages can be re-appended in the order they are scanned, without a shuffle.
+
+    Skipping the shuffle saves a third of a large append's time. The messages must already be in order and fill more than
+    one output file. They must also make up most of the scanned bytes, or each task would write a small file.
+    """
+    read_bytes = sum(last - first for first, last in spans)
+    is_much = copies_bytes > TARGET_FILE_BYTES and copies_bytes > read_bytes * MIN_SELECTED_FRACTION
+    return is_much and bool(np.all(np.diff(placed.column("source_offset").to_numpy()) > 0))
+
+
+def _files_of(copies_bytes: int, cores: int) -> int:
+    """Return the number of output files, rounded up to a multiple of `cores` if there is work for every core.
+
+    >>> _files_of(5 * TARGET_FILE_BYTES, 2), _files_of(5 * TARGET_FILE_BYTES, 100), _files_of(1, 2)
+    (6, 5, 1)
+    """
+    files = max(1, -(-copies_bytes // TARGET_FILE_BYTES))
+    return files if files < cores else -(-files // cores) * cores
+
+
+def partition_by_offset(copies: DataFrame, first_offset: int, next_offset: int, files: int) -> DataFrame:
+    """Range-partition rows by their new offset into `files` sorted partitions."""
+    part = -(-(next_offset - first_offset) // files)
+    file = F.floor((F.col("copy_offset") - first_offset) / part).cast("int")
+    return repartition_by_id(copies, files, file).sortWithinPartitions("copy_offset")
+
+
+def log_rows_of(copies: DataFrame, after: LogHead, segment_bytes: int, append_id: str) -> DataFrame:
+    """Project re-appended messages with assigned offsets onto the commit log schema."""
+    columns = {
+        "physical_offset": F.col("copy_offset"),
+        "queue_offset": F.col("copy_queue_offset"),
+        "body_crc": body_crc(F.col("body")),
+        "due_ms": F.col("due_ms"),
+        "due_after_ms": F.col("due_after_ms"),
+    }
+    return log_rows(copies, columns, after, append_id, segment_bytes)

@@ -1,0 +1,370 @@
+"""The first pass of a put: collect the per-split counts and sizes needed to assign offsets.
+
+A split is a part of an input file that one task reads sequentially. Spark packs splits into tasks by size, whereas offsets
+follow input order, so counts are kept per split. A row's *turn* is its index among the round-robin rows of its topic.
+"""
+
+import pickle
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyspark.sql import DataFrame
+
+from commitlake.pipelines.storage.log.batches import SendUnit, units_of
+from commitlake.pipelines.storage.rocketmq.names import belongs_to_group
+from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
+
+SplitId = tuple[int, int]  # (hash of the file's URI, start position in bytes)
+Queue = tuple[str, int]
+
+# Sampling interval for `arrival`, in rows. Each sample takes 8 bytes on the driver.
+SAMPLE_INTERVAL_ROWS = 100
+# Sort key of an invalid row that has no `arrival`.
+DEFAULT_ARRIVAL = 0
+# Invalid rows kept per split for error messages.
+BAD_ROWS_SHOWN = 20
+
+
+@dataclass
+class CountedSplit:
+    """Row counts and record sizes of one Spark file split, from which the driver computes its messages' offsets.
+
+    Attributes:
+        rows: Number of rows.
+        good_rows: Number of valid rows.
+        size_bytes: Total record size of the valid rows.
+        sizes: Record size (int32) of each valid row; None unless `CountRules.with_sizes` is set.
+        rows_by_queue: Rows with an explicit or hashed queue, per queue.
+        turns: Rows whose queue is chosen by round robin, per topic.
+        parked: Delayed and transactional ("parked") rows, per system queue in which they wait.
+        parked_for: Parked rows with an explicit or hashed target queue, per target queue.
+        parked_turns: Parked round-robin rows per (topic, round-robin position modulo queue count).
+        wide: For topics with over ten queues, the valid-row indexes and round-robin positions of parked rows. These
+            store their target queue id as text, so their size depends on the queue.
+        bad: (row, reason) of the first BAD_ROWS_SHOWN invalid rows.
+        bad_rows: Number of invalid rows.
+        arrival: (first, last, is sorted) for the valid rows' `arrival`; None if none has a value.
+        without_arrival: Number of valid rows with a null `arrival`.
+        arrivals: Sampled `arrival` values (int64), used to range-partition unsorted input.
+        units: If the split has producer batches, its batches and single messages in order. Replaces `sizes`.
+    """
+
+    id: SplitId
+    rows: int = 0
+    good_rows: int = 0
+    size_bytes: int = 0
+    sizes: np.ndarray | None = None
+    rows_by_queue: Counter[Queue] = field(default_factory=Counter)
+    turns: Counter[str] = field(default_factory=Counter)
+    parked: Counter[Queue] = field(default_factory=Counter)
+    parked_for: Counter[Queue] = field(default_factory=Counter)
+    parked_turns: Counter[Queue] = field(default_factory=Counter)
+    wide: dict[str, tuple[np.ndarray, np.ndarray]] = field(default_factory=dict)
+    bad: list[tuple[int, str]] = field(default_factory=list)
+    bad_rows: int = 0
+    arrival: tuple[int, int, bool] | None = None
+    without_arrival: int = 0
+    arrivals: list[np.ndarray] = field(default_factory=list)
+    units: list[SendUnit] | None = None
+
+    @property
+    def topics(self) -> set[str]:
+        return set(self.turns) | {topic for topic, _ in (*self.rows_by_queue, *self.parked_for)}
+
+
+class QueueNums(NamedTuple):
+    """The write queue count of each existing topic, and the default for auto-created topics."""
+
+    by_topic: Mapping[str, int]
+    auto_created: int
+
+    def of(self, topic: str) -> int:
+        new = 1 if belongs_to_group(topic) else self.auto_created
+        return self.by_topic.get(topic, new)
+
+
+@dataclass(frozen=True)
+class CountRules:
+    """Settings for the first pass of a put, which counts and sizes the input rows before offsets are assigned.
+
+    Attributes:
+        max_message_bytes: Maximum wire size of a message batch.
+        with_sizes: Collect every record size on the driver, at 4 bytes per row.
+        split_batches: Split oversized message batches instead of rejecting them.
+        max_unit_bytes: Maximum stored size of a message batch, which cannot span segments.
+    """
+
+    queue_nums: QueueNums
+    max_message_bytes: int
+    with_sizes: bool = True
+    split_batches: bool = False
+    max_unit_bytes: int = LONG_MAX
+
+
+def counted_splits(projected: DataFrame, rules: CountRules, is_short: bool = False) -> list[CountedSplit]:
+    """Count the rows and bytes of each Spark file split, so that offsets can be assigned without a shuffle.
+
+    Collects one small row per split, plus 4 bytes per message if sizes are requested.
+
+    Args:
+        projected: Rows with `file_hash`, `block_start`, `topic` and `size_bytes`, and optionally `queue_id`, `shard`
+            (hash of the sharding key), `batch`, `wire_bytes`, `arrival` and `reason` (the validation error).
+        is_short: Count on the driver, which saves more than a second of Python worker startup for small inputs.
+    """
+    count = split_counter(rules)
+    if is_short:
+        batches = (batch for batch in projected.toArrow().to_batches() if batch.num_rows)
+        pickled = [one for counted in count(batches) for one in counted.column(0).to_pylist()]
+    else:
+        pickled = [row.counted for row in projected.mapInArrow(count, "counted binary").collect()]
+    return [pickle.loads(one) for one in pickled]  # trusted: produced by split_counter
+
+
+def split_counter(rules: CountRules) -> Callable[[Iterable[pa.RecordBatch]], Iterator[pa.RecordBatch]]:
+    """Return a `mapInArrow` function that emits one pickled CountedSplit per split, in the column `counted`."""
+
+    def count(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        for split, runs in runs_by_split(batches):
+            counted = CountedSplit(split)
+            sizes: list[np.ndarray] = []
+            kept: list[pa.RecordBatch] = []
+            for run in runs:
+                first_good_row = counted.good_rows
+                good = _count_rows(counted, run)
+                if "batch" in run.schema.names:
+                    kept.append(run)
+                good_rows = run.filter(good) if good is not None else run
+                digits = _count_queues(counted, good_rows, rules, first_good_row)
+                if rules.with_sizes:
+                    sizes.append(good_rows.column("size_bytes").to_numpy(zero_copy_only=False) + digits)
+            if any(run.column("batch").null_count < run.num_rows for run in kept):
+                _count_units(counted, pa.Table.from_batches(kept), rules)
+            elif rules.with_sizes:
+                counted.sizes = np.concatenate(sizes).astype(np.int32) if sizes else np.zeros(0, np.int32)
+            yield pa.RecordBatch.from_pydict({"counted": pa.array([pickle.dumps(counted)], pa.binary())})
+
+    return count
+
+
+def runs_by_split(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[SplitId, Iterator[pa.RecordBatch]]]:
+    """Group a task's record batches by split. Consume each group before advancing to the next."""
+    pending: list[tuple[SplitId, pa.RecordBatch]] = []
+
+    def cut() -> Iterator[tuple[SplitId, pa.RecordBatch]]:
+        for batch in batches:
+            for start, end, split in split_runs(batch.column(0), batch.column(1)):
+                yield split, batch.slice(start, end - start)
+
+    source = cut()
+
+    def runs(split: SplitId, first: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
+        yield first
+        for next_split, run in source:
+            if next_split != split:
+                pending.append((next_split, run))
+                return
+            yield run
+
+    while True:
+        if not pending:
+            try:
+                pending.append(next(source))
+            except StopIteration:
+                return
+        split, first = pending.pop()
+        yield split, runs(split, first)
+
+
+def split_runs(file_hash: pa.Array, block_start: pa.Array) -> Iterator[tuple[int, int, SplitId]]:
+    """Yield (first row, end row, split) for each run of consecutive rows from the same split."""
+    rows = len(file_hash)
+    if rows == 0:
+        return
+    hashes, starts = file_hash.to_numpy(zero_copy_only=False), block_start.to_numpy(zero_copy_only=False)
+    changes = np.flatnonzero((hashes[1:] != hashes[:-1]) | (starts[1:] != starts[:-1])) + 1
+    edges = [0, *changes.tolist(), rows]
+    for start, end in pairwise(edges):
+        yield start, end, (int(hashes[start]), int(starts[start]))
+
+
+def _count_rows(counted: CountedSplit, run: pa.RecordBatch) -> pa.Array | None:
+    """Add an Arrow batch to its file split's statistics. Return a mask of the valid rows, or None if all are valid."""
+    first_row = counted.rows
+    counted.rows += run.num_rows
+    good = None
+    reasons = run.column("reason") if "reason" in run.schema.names else None
+    if reasons is not None and reasons.null_count < len(reasons):
+        good = pc.is_null(reasons)
+        bad = np.flatnonzero(~good.to_numpy(zero_copy_only=False))
+        counted.bad_rows += len(bad)
+        for row in bad[: BAD_ROWS_SHOWN - len(counted.bad)].tolist():
+            counted.bad.append((first_row + row, reasons[row].as_py()))
+    counted.good_rows = counted.rows - counted.bad_rows
+    if "arrival" in run.schema.names:
+        _count_arrival(counted, run.column("arrival"), first_row, good)
+    sizes = run.column("size_bytes")
+    counted.size_bytes += pc.sum(sizes.filter(good) if good is not None else sizes).as_py() or 0
+    return good
+
+
+def _count_arrival(
+    counted: CountedSplit, column: pa.Array, first_row: int, good: pa.BooleanArray | None
+) -> None:
+    """Track whether the input is already sorted by its `arrival` column, and sample values for sorting it if not.
+
+    Invalid rows may be unparsable, so they do not affect the order.
+    """
+    given = column.fill_null(DEFAULT_ARRIVAL).to_numpy(zero_copy_only=False)
+    counted.arrivals.append(given[-first_row % SAMPLE_INTERVAL_ROWS :: SAMPLE_INTERVAL_ROWS].copy())
+    if good is not None:
+        column = column.filter(good)
+    counted.without_arrival += column.null_count
+    arrival = column.drop_null().to_numpy(zero_copy_only=False)
+    if not len(arrival):
+        return
+    in_order = bool(np.all(arrival[1:] >= arrival[:-1]))
+    first, last = int(arrival[0]), int(arrival[-1])
+    if counted.arrival is not None:
+        in_order = in_order and counted.arrival[2] and counted.arrival[1] <= first
+        first = counted.arrival[0]
+    counted.arrival = (first, last, in_order)
+
+
+def _count_queues(
+    counted: CountedSplit, run: pa.RecordBatch, rules: CountRules, first_row: int
+) -> np.ndarray | int:
+    """Add an Arrow batch to the per-queue message counts, and return the bytes to add to each row's record size.
+
+    Delayed and transactional messages store their target queue id as text. Their size was computed for a one-digit id, so
+    each further digit adds a byte.
+    """
+    codes, topics = topic_codes(run.column("topic"))
+    queue = chosen_queues(run, codes, topics, rules.queue_nums.of)
+    parked = is_parked(run)
+    if queue is None and parked is None:
+        for code, rows in enumerate(np.bincount(codes, minlength=len(topics)).tolist()):
+            counted.turns[topics[code]] += rows
+        return 0
+    queue = np.full(len(codes), -1, np.int64) if queue is None else queue
+    turning = queue < 0
+    if parked is not None:
+        explicit = parked & ~turning
+        counted.parked_for.update(rows_by_queue(codes[explicit], queue[explicit], topics))
+        _count_parked(counted, run, codes, topics, turning, parked, rules, first_row)
+    for code, rows in enumerate(np.bincount(codes[turning], minlength=len(topics)).tolist()):
+        if rows:
+            counted.turns[topics[code]] += rows
+    own = ~turning if parked is None else ~turning & ~parked
+    counted.rows_by_queue.update(rows_by_queue(codes[own], queue[own], topics))
+    return 0 if parked is None else np.where(parked, extra_digits(queue), 0)
+
+
+def _count_parked(
+    counted: CountedSplit,
+    run: pa.RecordBatch,
+    codes: np.ndarray,
+    topics: list[str],
+    turning: np.ndarray,
+    parked: np.ndarray,
+    rules: CountRules,
+    first_row: int,
+) -> None:
+    parked_codes, parked_topics = topic_codes(run.column("parked_topic").filter(pa.array(parked)))
+    parked_queues = run.column("parked_queue").to_numpy(zero_copy_only=False)[parked].astype(np.int64)
+    counted.parked.update(rows_by_queue(parked_codes, parked_queues, parked_topics))
+    for code, topic in enumerate(topics):
+        takes_turn = turning & (codes == code)
+        turns = counted.turns[topic] + np.arange(int(takes_turn.sum()))
+        parked_turns = turns[parked[takes_turn]]
+        if not len(parked_turns):
+            continue
+        queues = rules.queue_nums.of(topic)
+        counted.parked_turns.update(
+            {(topic, r): n for r, n in Counter((parked_turns % queues).tolist()).items()}
+        )
+        if queues > 10:
+            rows = first_row + np.flatnonzero(takes_turn & parked)
+            before = counted.wide.get(topic, (np.zeros(0, np.int64), np.zeros(0, np.int64)))
+            counted.wide[topic] = (np.r_[before[0], rows], np.r_[before[1], parked_turns])
+
+
+def is_parked(run: pa.RecordBatch) -> np.ndarray | None:
+    """Return a mask of the scheduled and transactional messages, or None if there are none."""
+    if "parked_topic" not in run.schema.names or run.column("parked_topic").null_count == run.num_rows:
+        return None
+    return pc.is_valid(run.column("parked_topic")).to_numpy(zero_copy_only=False)
+
+
+def rows_by_queue(codes: np.ndarray, queue: np.ndarray, topics: list[str]) -> dict[Queue, int]:
+    """Count rows per (topic, queue id), given dictionary-encoded topics."""
+    pairs, counts = np.unique(codes.astype(np.int64) << 32 | queue, return_counts=True)
+    return {
+        (topics[pair >> 32], pair & 0xFFFFFFFF): rows
+        for pair, rows in zip(pairs.tolist(), counts.tolist(), strict=True)
+    }
+
+
+def extra_digits(queue: np.ndarray) -> np.ndarray:
+    """Return each queue id's number of decimal digits minus one, or 0 for an unknown queue (-1)."""
+    return (np.floor(np.log10(np.maximum(queue, 1)) + 1e-9)).astype(np.int64)
+
+
+def _count_units(counted: CountedSplit, rows: pa.Table, rules: CountRules) -> None:
+    """Recount a file that contains producer batches, treating each batch as one item with one queue.
+
+    `rows` must be the whole file, so that no batch is incomplete.
+    """
+    counted.turns.clear()
+    for queues in (counted.rows_by_queue, counted.parked, counted.parked_for, counted.parked_turns):
+        queues.clear()
+    counted.units, bad = units_of(
+        rows, rules.queue_nums.of, rules.max_message_bytes, rules.split_batches, rules.max_unit_bytes
+    )
+    counted.bad_rows += sum(end - start for start, end, _ in bad)
+    for start, end, reason in bad:
+        counted.bad.extend((row, reason) for row in range(start, end))
+    counted.bad = sorted(counted.bad)[:BAD_ROWS_SHOWN]
+    counted.good_rows = sum(unit.rows for unit in counted.units)
+    counted.size_bytes = sum(unit.size_bytes for unit in counted.units)
+    for unit in counted.units:
+        if unit.queue_id is None:
+            counted.turns[unit.topic] += 1
+        else:
+            explicit = counted.rows_by_queue if unit.parked is None else counted.parked_for
+            explicit[unit.topic, unit.queue_id] += unit.rows
+
+
+def topic_codes(topics: pa.Array) -> tuple[np.ndarray, list[str]]:
+    """Dictionary-encode topics. Return each row's code and the dictionary."""
+    encoded = pc.dictionary_encode(topics)
+    return encoded.indices.to_numpy(zero_copy_only=False), encoded.dictionary.to_pylist()
+
+
+def chosen_queues(
+    run: pa.RecordBatch, codes: np.ndarray, topics: list[str], queues: Callable[[str], int]
+) -> np.ndarray | None:
+    """Return each row's explicit or hashed queue id, with -1 for round robin. Return None if all rows use round robin.
+
+    Hashing follows RocketMQ's SelectMessageQueueByHash, which takes the absolute value of the remainder
+    (docs/rocketmq/consume-filter-ha.md 1.4).
+    """
+    queue = None
+    if "queue_id" in run.schema.names and run.column("queue_id").null_count < run.num_rows:
+        queue = run.column("queue_id").fill_null(-1).to_numpy(zero_copy_only=False).astype(np.int64)
+    if "shard" in run.schema.names and run.column("shard").null_count < run.num_rows:
+        shard = run.column("shard")
+        sharded = pc.is_valid(shard).to_numpy(zero_copy_only=False)
+        nums = np.array([queues(topic) for topic in topics], np.int64)[codes]
+        by_hash = np.abs(np.fmod(shard.fill_null(0).to_numpy(zero_copy_only=False).astype(np.int64), nums))
+        queue = (
+            np.where(sharded & (queue < 0), by_hash, queue)
+            if queue is not None
+            else np.where(sharded, by_hash, -1)
+        )
+    return queue

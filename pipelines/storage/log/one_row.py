@@ -1,0 +1,97 @@
+"""Look up single log records by offset, to detect whether two logs have diverged."""
+
+from collections.abc import Callable
+
+from pyspark.sql import Column, Row
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
+from commitlake.pipelines.storage.store.head import head_as_found
+from commitlake.pipelines.storage.store.holes import hole_at
+from commitlake.pipelines.storage.store.role import settings_now
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG
+
+# Columns that distinguish two records at the same offset.
+RECORD_IDENTITY = (
+    "physical_offset",
+    "size_bytes",
+    "topic",
+    "queue_id",
+    "queue_offset",
+    "body_crc",
+    "store_timestamp",
+    "append_id",
+)
+
+
+def first_records_differ(snapshot: Snapshot, since: int, other: Snapshot) -> bool:
+    """Return whether two logs differ in their first record at or after offset `since`.
+
+    Offset ranges that either log has recorded as lost are skipped. If no record follows one, the logs count as equal.
+    """
+    own, others = _first_row(snapshot, since), _first_row(other, since)
+    while own != others:
+        lost = [
+            hole.to_offset
+            for row, log in ((own, other), (others, snapshot))
+            if row is not None and (hole := hole_at(log, row.physical_offset)) is not None
+        ]
+        if not lost:
+            return True
+        own, others = _first_row(snapshot, max(lost)), _first_row(other, max(lost))
+        if own is None or others is None:
+            return False
+    return False
+
+
+def _first_row(snapshot: Snapshot, since: int) -> Row | None:
+    """Return the identifying columns of the first log record at or after offset `since`, or None."""
+    # Unless data was lost here, the record is in this segment or the next.
+    near = _one_row(snapshot, F.min_by, since, since + 2 * settings_now(snapshot).segment_bytes)
+    return near or _one_row(snapshot, F.min_by, since)
+
+
+def last_row(snapshot: Snapshot, before: int, after: int = 0) -> Row | None:
+    """Return the identifying columns of the last log record that starts in [after, before), or None.
+
+    To read few files, the search widens from one maximum record size to two segments and then to the whole range.
+    """
+    known: dict[tuple[int, int], Row | None] = snapshot.cached("last rows", (COMMITLOG,), dict)
+    if (after, before) not in known:
+        known[after, before] = _last_row(snapshot, before, after)
+    return known[after, before]
+
+
+def diverging_record(snapshot: Snapshot, point: int, other: Snapshot) -> Row | None:
+    """Return this log's last record before offset `point` if the `other` log lacks it or differs there; otherwise None.
+
+    If the other log has recorded that offset as lost, the last record before the lost range is compared instead. Returns
+    None if retention has deleted that offset from the other log.
+    """
+    own = last_row(snapshot, point)
+    while own is not None and (hole := hole_at(other, own.physical_offset)) is not None:
+        own = last_row(snapshot, hole.from_offset)
+    if own is None or own.physical_offset < head_as_found(other).min_offset:
+        return None
+    is_same = last_row(other, own.physical_offset + 1, own.physical_offset) == own
+    return None if is_same else own
+
+
+def _last_row(snapshot: Snapshot, before: int, after: int) -> Row | None:
+    settings = settings_now(snapshot)
+    for least in (before - settings.max_record_bytes, before - 2 * settings.segment_bytes, after):
+        found = _one_row(snapshot, F.max_by, max(after, least), before)
+        if found is not None or least <= after:
+            break
+    return found
+
+
+def _one_row(
+    snapshot: Snapshot, chosen: Callable[[Column, Column], Column], since: int, before: int = LONG_MAX
+) -> Row | None:
+    """Return the first (`min_by`) or last (`max_by`) record in [since, before)."""
+    offset = F.col("physical_offset")
+    rows = snapshot.read(COMMITLOG).where((offset >= since) & (offset < before))
+    found = rows.agg(chosen(F.struct(*RECORD_IDENTITY), offset).alias("row")).first()
+    return None if found is None else found.row

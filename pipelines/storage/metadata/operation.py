@@ -1,0 +1,338 @@
+"""Operations that create, update, delete and list topics and consumer groups."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.storage.metadata.groups import (
+    Groups,
+    SubscriptionGroupConfig,
+    plan_create_group,
+    plan_delete_group,
+    plan_update_group,
+    read_groups,
+)
+from commitlake.pipelines.storage.metadata.ignored import describe_ignored
+from commitlake.pipelines.storage.metadata.stranded import deletion_warnings, shrink_warnings
+from commitlake.pipelines.storage.metadata.topics import (
+    TopicConfig,
+    Topics,
+    altered_attributes,
+    permission,
+    plan_create_topic,
+    plan_delete_topic,
+    plan_update_topic,
+    read_topics,
+)
+from commitlake.pipelines.storage.rocketmq.names import is_system_topic
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.result import PYTHON_ONLY, OperationResult
+from commitlake.pipelines.storage.store.role import expect_master
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+
+
+@dataclass(frozen=True)
+class MetadataChangeResult(OperationResult):
+    """The outcome of creating, updating or deleting a topic or consumer group.
+
+    Attributes:
+        topics: 1 if the topic or group changed, 0 if it was already in the requested state.
+    """
+
+    topics: int
+
+
+@dataclass(frozen=True)
+class ListTopicsResult(OperationResult):
+    """The topics of a store.
+
+    Attributes:
+        topics: Number of topics.
+        configs: Their configurations, sorted by name with system topics last.
+    """
+
+    topics: int
+    configs: tuple[TopicConfig, ...] = field(metadata=PYTHON_ONLY)
+
+
+@dataclass(frozen=True)
+class ListGroupsResult(OperationResult):
+    """The consumer groups of a store.
+
+    Attributes:
+        topics: Number of groups. Every action of the `topics` command reports its count under this key.
+        configs: Their configurations, sorted by name.
+    """
+
+    topics: int
+    configs: tuple[SubscriptionGroupConfig, ...] = field(metadata=PYTHON_ONLY)
+
+
+def create_topic(
+    context: JobContext,
+    name: str,
+    *,
+    queues: int | None = None,
+    read_queues: int | None = None,
+    write_queues: int | None = None,
+    perm: int | str | None = None,
+    order: bool | None = None,
+    filter_type: str | None = None,
+    attributes: str | Sequence[str] = (),
+) -> MetadataChangeResult:
+    """Create a topic. Idempotent if it already exists with the same configuration.
+
+    Args:
+        name: Name of the topic.
+        queues: Number of read and write queues. Default: 16.
+        read_queues: Number of queues that consumers read. Overrides `queues`.
+        write_queues: Number of queues that producers write. Overrides `queues`.
+        perm: Permissions, as letters of `RWX` or a number from 0 to 7. Default: `RW`.
+        order: RocketMQ's global ordering flag. Stored but ignored.
+        filter_type: `SINGLE_TAG` (the default) or `MULTI_TAG`.
+        attributes: RocketMQ attributes, each written `+name=value`. Stored but ignored.
+
+    Raises:
+        BadInput: If an argument is invalid, the topic exists with another configuration, or the store is a slave.
+    """
+    columns = _topic_columns(queues, read_queues, write_queues, perm, order, filter_type)
+    config = TopicConfig(name, **columns, attributes=altered_attributes(None, _as_list(attributes)))
+    return _change_topic(
+        context, name, lambda snapshot: plan_create_topic(snapshot, config), config.read_queue_nums
+    )
+
+
+def update_topic(
+    context: JobContext,
+    name: str,
+    *,
+    queues: int | None = None,
+    read_queues: int | None = None,
+    write_queues: int | None = None,
+    perm: int | str | None = None,
+    order: bool | None = None,
+    filter_type: str | None = None,
+    attributes: str | Sequence[str] = (),
+) -> MetadataChangeResult:
+    """Change the given options of a topic. Warns if fewer read queues make messages unreachable.
+
+    The options are those of `create_topic`. In addition, `-name` in `attributes` removes an attribute.
+
+    Raises:
+        BadInput: If no option is given or one is invalid, the topic does not exist, or the store is a slave.
+    """
+    columns = _topic_columns(queues, read_queues, write_queues, perm, order, filter_type)
+    if not columns and not attributes:
+        raise BadInput(
+            f"nothing to update for topic {name}; give at least one option, such as --queues",
+            code="MISSING_OPTION",
+        )
+    return _change_topic(
+        context,
+        name,
+        lambda snapshot: plan_update_topic(snapshot, name, columns, _as_list(attributes)),
+        columns.get("read_queue_nums"),
+    )
+
+
+def delete_topic(context: JobContext, name: str) -> MetadataChangeResult:
+    """Delete a topic's configuration, if it exists. Its messages stay in the log.
+
+    Warns if scheduled or half messages are still addressed to the topic.
+
+    Raises:
+        BadInput: If it is a system topic, or the store is a slave.
+    """
+    result = _commit(
+        context, lambda snapshot: plan_delete_topic(snapshot, name), f"topic {name} does not exist"
+    )
+    if result.topics:
+        for warning in deletion_warnings(context.store.snapshot(), name):
+            context.warn(warning)
+    return result
+
+
+def list_topics(context: JobContext) -> ListTopicsResult:
+    """List all topics, including system topics."""
+    topics, settings = read_topics(context.store.snapshot()), context.store.settings
+    names = sorted(topics, key=lambda name: (is_system_topic(name, settings), name))
+    return ListTopicsResult(len(names), tuple(topics[name] for name in names))
+
+
+def create_group(
+    context: JobContext,
+    name: str,
+    *,
+    retry_queues: int | None = None,
+    retry_max_times: int | None = None,
+    consume_enable: bool | None = None,
+    broadcast_enable: bool | None = None,
+    from_min_enable: bool | None = None,
+    orderly: bool | None = None,
+    consume_timeout: int | None = None,
+    retry_policy: str | None = None,
+    broker_id: int | None = None,
+    which_broker_when_consume_slowly: int | None = None,
+) -> MetadataChangeResult:
+    """Create a consumer group. Idempotent if it already exists with the same configuration.
+
+    Args:
+        name: Name of the group.
+        retry_queues: Number of queues in the group's retry topic. Default: 1.
+        retry_max_times: Retries before a message is dead-lettered. Default: 16.
+        consume_enable: Allow the group to consume. Default: true.
+        broadcast_enable: Allow broadcasting consumption. Default: true.
+        from_min_enable: Allow the group to start from the first message. Default: true.
+        orderly: Consume in queue order unless `consume` overrides it. Default: false.
+        consume_timeout: Time limit for one listener call, in minutes. Default: 15.
+        retry_policy: Retry policy of POP clients, as JSON. Stored but ignored.
+        broker_id: Replica to read when `consume` chooses automatically. Default: 0, the master.
+        which_broker_when_consume_slowly: Replica to read instead when the group lags far behind. Default: 1.
+
+    Raises:
+        BadInput: If an argument is invalid, the group exists with another configuration, or the store is a slave.
+    """
+    columns = _columns(
+        SubscriptionGroupConfig(name),
+        retry_queue_nums=retry_queues,
+        retry_max_times=retry_max_times,
+        consume_enable=consume_enable,
+        consume_broadcast_enable=broadcast_enable,
+        consume_from_min_enable=from_min_enable,
+        consume_message_orderly=orderly,
+        consume_timeout_minute=consume_timeout,
+        group_retry_policy=retry_policy,
+        broker_id=broker_id,
+        which_broker_when_consume_slowly=which_broker_when_consume_slowly,
+    )
+    config = SubscriptionGroupConfig(name, **columns)
+    return _change_group(context, name, lambda snapshot: plan_create_group(snapshot, config))
+
+
+def update_group(
+    context: JobContext,
+    name: str,
+    *,
+    retry_queues: int | None = None,
+    retry_max_times: int | None = None,
+    consume_enable: bool | None = None,
+    broadcast_enable: bool | None = None,
+    from_min_enable: bool | None = None,
+    orderly: bool | None = None,
+    consume_timeout: int | None = None,
+    retry_policy: str | None = None,
+    broker_id: int | None = None,
+    which_broker_when_consume_slowly: int | None = None,
+) -> MetadataChangeResult:
+    """Change the given options of a consumer group. The options are those of `create_group`.
+
+    Raises:
+        BadInput: If no option is given or one is invalid, the group does not exist, or the store is a slave.
+    """
+    columns = _columns(
+        SubscriptionGroupConfig(name),
+        retry_queue_nums=retry_queues,
+        retry_max_times=retry_max_times,
+        consume_enable=consume_enable,
+        consume_broadcast_enable=broadcast_enable,
+        consume_from_min_enable=from_min_enable,
+        consume_message_orderly=orderly,
+        consume_timeout_minute=consume_timeout,
+        group_retry_policy=retry_policy,
+        broker_id=broker_id,
+        which_broker_when_consume_slowly=which_broker_when_consume_slowly,
+    )
+    if not columns:
+        raise BadInput(
+            f"nothing to update for group {name}; give at least one option, such as --retry-max-times",
+            code="MISSING_OPTION",
+        )
+    return _change_group(context, name, lambda snapshot: plan_update_group(snapshot, name, columns))
+
+
+def delete_group(context: JobContext, name: str) -> MetadataChangeResult:
+    """Delete a consumer group's configuration, if it exists. A recreated group resumes from its offsets.
+
+    Raises:
+        BadInput: If it is a system group, or the store is a slave.
+    """
+    return _commit(
+        context, lambda snapshot: plan_delete_group(snapshot, name), f"group {name} does not exist"
+    )
+
+
+def list_groups(context: JobContext) -> ListGroupsResult:
+    """List all consumer groups, including system groups."""
+    groups = read_groups(context.store.snapshot())
+    return ListGroupsResult(len(groups), tuple(groups[name] for name in sorted(groups)))
+
+
+def _change_topic(
+    context: JobContext, name: str, planner: Callable[[Snapshot], Plan], read_queues: int | None
+) -> MetadataChangeResult:
+    result = _commit(context, planner, f"topic {name} already has this configuration")
+    if result.topics:
+        snapshot = context.store.snapshot()
+        _report_ignored(context, read_topics(snapshot), name)
+        if read_queues is not None:
+            for warning in shrink_warnings(snapshot, name, read_queues):
+                context.warn(warning)
+    return result
+
+
+def _change_group(
+    context: JobContext, name: str, planner: Callable[[Snapshot], Plan]
+) -> MetadataChangeResult:
+    result = _commit(context, planner, f"group {name} already has this configuration")
+    if result.topics:
+        _report_ignored(context, read_groups(context.store.snapshot()), name)
+    return result
+
+
+def _commit(
+    context: JobContext, planner: Callable[[Snapshot], Plan], if_unchanged: str
+) -> MetadataChangeResult:
+    expect_master(context.store.snapshot())
+    committed = context.commit(planner)
+    if not committed.wrote:
+        context.info(if_unchanged)
+    return MetadataChangeResult(committed.result["topics"])
+
+
+def _report_ignored(context: JobContext, configs: Topics | Groups, name: str) -> None:
+    if name in configs and (line := describe_ignored({name: configs[name].without_effect})):
+        context.info(line)
+
+
+def _topic_columns(
+    queues: int | None,
+    read_queues: int | None,
+    write_queues: int | None,
+    perm: int | str | None,
+    order: bool | None,
+    filter_type: str | None,
+) -> dict[str, Any]:
+    return _columns(
+        TopicConfig(""),
+        read_queue_nums=queues if read_queues is None else read_queues,
+        write_queue_nums=queues if write_queues is None else write_queues,
+        perm=None if perm is None else permission(str(perm)),
+        order=order,
+        topic_filter_type=filter_type,
+    )
+
+
+def _columns(defaults: TopicConfig | SubscriptionGroupConfig, **values: Any) -> dict[str, Any]:
+    """Return the options that the caller set (not None). Raises BadInput if one's type differs from that in `defaults`."""
+    given = {column: value for column, value in values.items() if value is not None}
+    for column, value in given.items():
+        expected = type(getattr(defaults, column))
+        if type(value) is not expected:
+            raise BadInput(f"{column} is {value!r}; expected type {expected.__name__}", code="INVALID_OPTION")
+    return given
+
+
+def _as_list(attributes: str | Sequence[str]) -> Sequence[str]:
+    return [attributes] if isinstance(attributes, str) else attributes

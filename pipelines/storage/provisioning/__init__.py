@@ -1,0 +1,1 @@
+"""Create a store and change its settings."""

@@ -1,0 +1,149 @@
+"""Reserved names, prefixes and naming rules for topics and groups (docs/rocketmq/store.md 7.2 to 7.5)."""
+
+import re
+
+from commitlake.pipelines.storage.rocketmq.settings import Settings
+
+RETRY_PREFIX = "%RETRY%"
+DEAD_LETTER_PREFIX = "%DLQ%"
+# Prefix of the topics and groups of light message queues, which are exempt from the naming rules.
+LIGHT_PREFIX = "%LMQ%"
+SYSTEM_PREFIX = "rmq_sys_"
+
+DEFAULT_TOPIC = "TBW102"  # the template for automatically created topics
+SCHEDULE_TOPIC = "SCHEDULE_TOPIC_XXXX"
+HALF_TOPIC = "RMQ_SYS_TRANS_HALF_TOPIC"
+OP_TOPIC = "RMQ_SYS_TRANS_OP_HALF_TOPIC"
+DISCARD_TOPIC = "TRANS_CHECK_MAX_TIME_TOPIC"
+TIMER_TOPIC = "rmq_sys_wheel_timer"
+TRACE_TOPIC = "RMQ_SYS_TRACE_TOPIC"
+SELF_TEST_TOPIC = "SELF_TEST_TOPIC"
+OFFSET_MOVED_TOPIC = "OFFSET_MOVED_EVENT"
+BENCHMARK_TOPIC = "BenchmarkTest"
+
+FIXED_SYSTEM_TOPICS = frozenset(
+    {
+        DEFAULT_TOPIC,
+        SCHEDULE_TOPIC,
+        BENCHMARK_TOPIC,
+        HALF_TOPIC,
+        OP_TOPIC,
+        TRACE_TOPIC,
+        DISCARD_TOPIC,
+        SELF_TEST_TOPIC,
+        OFFSET_MOVED_TOPIC,
+        "CHECKPOINT_TOPIC",
+    }
+)
+
+# RocketMQ allows sends to the timer topic, but a message without TIMER_OUT_MS there blocks its timer forever
+# (docs/rocketmq/delay-retry-transaction.md 0.2).
+SEND_FORBIDDEN = frozenset(
+    {SCHEDULE_TOPIC, HALF_TOPIC, OP_TOPIC, DISCARD_TOPIC, SELF_TEST_TOPIC, OFFSET_MOVED_TOPIC, TIMER_TOPIC}
+)
+
+RESERVED_GROUP_PREFIX = "CID_RMQ_SYS_"
+# This group reads the half and op topics when a broker checks transactions.
+TRANSACTION_GROUP = "CID_RMQ_SYS_TRANS"
+# The per-cluster topic that logs POP checkpoints and acknowledgements, and the group that processes it.
+REVIVE_PREFIX = "rmq_sys_REVIVE_LOG_"
+REVIVE_GROUP = "CID_RMQ_SYS_REVIVE_GROUP"
+# The clients' default group names, which indicate that the user forgot to choose one.
+DEFAULT_PRODUCER = "DEFAULT_PRODUCER"
+DEFAULT_GROUPS = ("DEFAULT_CONSUMER", DEFAULT_PRODUCER)
+# Groups that a broker creates on its first start.
+FIRST_GROUPS = (
+    "TOOLS_CONSUMER",
+    "FILTERSRV_CONSUMER",
+    "SELF_TEST_C_GROUP",
+    "CID_ONS-HTTP-PROXY",
+    "CID_ONSAPI_PULL",
+    "CID_ONSAPI_PERMISSION",
+    "CID_ONSAPI_OWNER",
+    TRANSACTION_GROUP,
+)
+
+# Maximum name lengths. The group limit leaves room for the retry topic prefix.
+TOPIC_CHARS, GROUP_CHARS, RETRY_TOPIC_CHARS = 127, 120, 255
+# The allowed characters, as the body of a regular expression character class.
+NAME_CHARS = "%|a-zA-Z0-9_-"
+# Spark's and Delta's directory name for a null partition value.
+MISSING_PARTITION_VALUE = "__HIVE_DEFAULT_PARTITION__"
+
+
+def retry_topic(group: str) -> str:
+    """Return the name of a group's retry topic.
+
+    >>> retry_topic("billing")
+    '%RETRY%billing'
+    """
+    return f"{RETRY_PREFIX}{group}"
+
+
+def group_of_retry_topic(topic: str) -> str | None:
+    """Return the group that owns a retry topic, or None for any other topic.
+
+    >>> group_of_retry_topic("%RETRY%billing"), group_of_retry_topic("billing")
+    ('billing', None)
+    """
+    return topic.removeprefix(RETRY_PREFIX) if topic.startswith(RETRY_PREFIX) else None
+
+
+def dead_letter_topic(group: str) -> str:
+    """Return the name of a group's dead-letter topic.
+
+    >>> dead_letter_topic("billing")
+    '%DLQ%billing'
+    """
+    return f"{DEAD_LETTER_PREFIX}{group}"
+
+
+def belongs_to_group(topic: str) -> bool:
+    """Return whether this is a retry or dead-letter topic. These start with one queue and may have longer names."""
+    return topic.startswith((RETRY_PREFIX, DEAD_LETTER_PREFIX))
+
+
+def is_system_topic(name: str, settings: Settings) -> bool:
+    """Return whether the topic is reserved for the store, so that users cannot create, update or delete it."""
+    return name.startswith(SYSTEM_PREFIX) or name in FIXED_SYSTEM_TOPICS | {
+        settings["brokerName"],
+        settings["brokerClusterName"],
+        reply_topic(settings),
+    }
+
+
+def reply_topic(settings: Settings) -> str:
+    """Return the cluster's topic for request-reply responses."""
+    return f"{settings['brokerClusterName']}_REPLY_TOPIC"
+
+
+def topic_name_violation(name: str | None) -> str | None:
+    """Return why a topic name is invalid, or None if it is valid.
+
+    >>> topic_name_violation("a.b")
+    'topic "a.b" has the character "."; allowed are letters, digits, and the characters % | - _'
+    """
+    if name and re.fullmatch(rf"{RETRY_PREFIX}[{NAME_CHARS}]+\+[{NAME_CHARS}]+", name):
+        name = name.replace("+", "_")  # the separator of a V2 POP retry topic
+    return _name_violation("topic", name, RETRY_TOPIC_CHARS if belongs_to_group(name or "") else TOPIC_CHARS)
+
+
+def group_name_violation(name: str | None) -> str | None:
+    """Return why a group name is invalid, or None if it is valid."""
+    return _name_violation("group", name, GROUP_CHARS)
+
+
+def _name_violation(kind: str, name: str | None, at_most: int) -> str | None:
+    if name is None or not name.strip():
+        return f"the {kind} has no name"
+    illegal = re.search(rf"[^{NAME_CHARS}]", name)
+    if illegal:
+        return (
+            f'{kind} "{name}" has the character "{illegal[0]}"; '
+            "allowed are letters, digits, and the characters % | - _"
+        )
+    if name == MISSING_PARTITION_VALUE:
+        return f'{kind} "{name}" is how Spark and Delta write a missing value'
+    if len(name) > at_most:
+        return f'{kind} "{name[:20]}…" has {len(name)} characters; at most {at_most}'
+    return None

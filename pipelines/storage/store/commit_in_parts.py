@@ -1,0 +1,46 @@
+"""Split a large operation into a sequence of commits and sum their counts."""
+
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from commitlake.pipelines.storage.store.commit import CommitResult
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+
+
+def commit_in_parts(
+    commit: Callable[[Callable[[Snapshot], Plan]], CommitResult],
+    plan_part: Callable[[Snapshot, Any], Plan],
+    added_up: Sequence[str],
+    left: str = "more",
+    after_each: Callable[[Mapping[str, Any]], None] = lambda result: None,
+) -> dict[str, Any]:
+    """Run a large operation as a series of smaller commits, until one reports that no work remains.
+
+    For the loop to end, a plan that reports remaining work must make progress, even if it selects no messages: it either
+    writes rows that mark its work as done, or returns a cursor that has advanced.
+
+    Args:
+        commit: Commits a plan, like `JobContext.commit`.
+        plan_part: Plans the next commit from a snapshot and the previous commit's cursor, which is None at first.
+        added_up: Result keys to sum.
+        left: Result key of the cursor. A falsy value ends the loop.
+        after_each: Called with each commit's result.
+
+    Returns:
+        The last commit's result, with the `added_up` keys summed over all commits.
+    """
+    totals = dict.fromkeys(added_up, 0)
+    rest = None
+    while True:
+        result = commit(partial(_plan_after, plan_part, rest)).result
+        totals = {name: total + result[name] for name, total in totals.items()}
+        after_each(result)
+        rest = result[left]
+        if not rest:
+            return {**result, **totals}
+
+
+def _plan_after(plan_part: Callable[[Snapshot, Any], Plan], rest: Any, snapshot: Snapshot) -> Plan:
+    return plan_part(snapshot, rest)

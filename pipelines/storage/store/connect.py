@@ -1,0 +1,75 @@
+"""Read Delta tables over Spark Connect, which offers SQL and DataFrames but no access to the JVM."""
+
+from pyspark.errors import AnalysisException
+from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.engine.spark_internals.delta_log import STRICT_READ, history_expired
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.storage.store.sql_text import delta_table
+
+_NO_TABLE = (
+    "PATH_NOT_FOUND",
+    "DELTA_PATH_DOES_NOT_EXIST",
+    "DELTA_MISSING_DELTA_TABLE",
+    "DELTA_TABLE_NOT_FOUND",
+)
+
+
+def is_connect(spark: SparkSession) -> bool:
+    """Return whether this is a Spark Connect session, without importing that package's optional dependencies."""
+    return type(spark).__module__.startswith("pyspark.sql.connect")
+
+
+class ConnectTable:
+    """Read-only access to one Delta table."""
+
+    def __init__(self, spark: SparkSession, path: str) -> None:
+        self._spark, self._path = spark, path
+
+    def exists(self) -> bool:
+        try:
+            return bool(self._spark.read.format("delta").load(self._path).columns)
+        except AnalysisException as failure:
+            if failure.getCondition() not in _NO_TABLE:
+                raise
+            return False
+
+    def table_property(self, name: str) -> str | None:
+        rows = self._spark.sql(f"SHOW TBLPROPERTIES {delta_table(self._path)}").collect()
+        return next((str(row.value) for row in rows if row.key == name), None)
+
+    def first_commit_ms(self) -> int:
+        """Return the time of the oldest retained commit in epoch milliseconds."""
+        return int(self._history().agg(F.min("commit_ms")).collect()[0][0])
+
+    def read(self, as_of_ms: int | None) -> DataFrame:
+        """Return the latest rows, or those at a past time.
+
+        Raises:
+            BadInput: If the session skips unreadable files. Delta ignores the read options that would override that.
+        """
+        for option in STRICT_READ:
+            if str(self._spark.conf.get(f"spark.sql.files.{option}")).lower() == "true":
+                raise BadInput(
+                    f"spark.sql.files.{option} is true, which could drop messages silently. Set it to false to read a "
+                    "store over Spark Connect",
+                    code="UNSAFE_SESSION_SETTING",
+                )
+        reader = self._spark.read.format("delta")
+        if as_of_ms is not None:
+            reader = reader.option("versionAsOf", self._version_at(as_of_ms))
+        return reader.load(self._path)
+
+    def _version_at(self, timestamp_ms: int) -> int:
+        committed = F.when(F.col("commit_ms") <= timestamp_ms, F.col("version"))
+        version, oldest, oldest_ms = (
+            self._history().agg(F.max(committed), F.min("version"), F.min("commit_ms")).collect()[0]
+        )
+        if version is None and oldest > 0:
+            raise history_expired(self._path, timestamp_ms, oldest_ms)
+        return int(version or 0)
+
+    def _history(self) -> DataFrame:
+        history = self._spark.sql(f"DESCRIBE HISTORY {delta_table(self._path)}")
+        return history.select("version", F.unix_millis("timestamp").alias("commit_ms"))

@@ -1,0 +1,254 @@
+"""Compute the log end offset and the next offset of each queue.
+
+`queue_bounds` checkpoints them as of one append. Only later appends are read, so the whole log is never scanned.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from pyspark.sql import Column, DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.storage.rocketmq.queue_slots import has_queue_slot, next_in_queue
+from commitlake.pipelines.storage.rocketmq.times import LAST_MS
+from commitlake.pipelines.storage.store.floors import in_deleted_queue, read_floors
+from commitlake.pipelines.storage.store.holes import holes_of_log
+from commitlake.pipelines.storage.store.plan import Write
+from commitlake.pipelines.storage.store.planned import expect_no_rows_lost, expect_whole
+from commitlake.pipelines.storage.store.small_tables import whole_table_write
+from commitlake.pipelines.storage.store.snapshot import Snapshot, app_id
+from commitlake.pipelines.storage.store.sql_text import delta_table
+from commitlake.schemas import COMMITLOG, CUTS, QUEUE_BOUNDS
+from commitlake.schemas.queue_bounds import LOG_BOUNDS_QUEUE, LOG_CLOCK_QUEUE, LOG_TOPIC
+
+Queue = tuple[str, int]
+
+# Appends between updates of queue_bounds. This amortizes the extra commit and still leaves only a few files to read.
+APPENDS_BETWEEN_BOUNDS = 16
+
+
+@dataclass(frozen=True)
+class LogHead:
+    """The start and end offsets of the commit log and of every queue, from which new messages get their offsets.
+
+    Attributes:
+        append_seq: Transaction version of the last append, fence or truncation; -1 for an empty log.
+        min_offset: Log start offset in bytes.
+        next_offset: Log end offset in bytes. The next record starts here if it fits the segment.
+        last_store_timestamp: Store timestamp of the last row in epoch milliseconds, a lower bound for the next row.
+        next_queue_offsets: Next offset of every queue that has ever had a message.
+        min_queue_offsets: First offset of those queues.
+        bounds_append_seq: The last append that queue_bounds covers.
+    """
+
+    append_seq: int
+    min_offset: int
+    next_offset: int
+    last_store_timestamp: int
+    next_queue_offsets: Mapping[Queue, int] = field(default_factory=dict)
+    min_queue_offsets: Mapping[Queue, int] = field(default_factory=dict)
+    bounds_append_seq: int = -1
+
+    def next_of(self, topic: str, queue_id: int) -> int:
+        return self.next_queue_offsets.get((topic, queue_id), 0)
+
+
+EMPTY_HEAD = LogHead(-1, 0, 0, 0)
+
+
+def read_head(snapshot: Snapshot) -> LogHead:
+    """Return the end offsets of the log and its queues, after checking that new messages can safely start there.
+
+    Raises:
+        StoreError: If the last append has unexpected rows, another tool removed log rows, or the offset checkpoint in
+            `queue_bounds` is ahead of the log or predates a retention run.
+    """
+    head = head_as_found(snapshot)  # first, because it pins queue_bounds before the log
+    expect_no_rows_lost(snapshot)
+    if head.bounds_append_seq < head.append_seq:  # otherwise the writer of queue_bounds has run these checks
+        expect_whole(snapshot)
+        expect_nothing_expired_since_bounds(snapshot)
+    if head.bounds_append_seq > head.append_seq:
+        _expect_in_log(snapshot, head.bounds_append_seq)
+    return head
+
+
+def has_begun(snapshot: Snapshot) -> bool:
+    """Return whether the commit log has ever held a message or has a nonzero end offset. Empty commits do not count."""
+    if snapshot.number(COMMITLOG) < 0:
+        return False
+    return not snapshot.is_empty(COMMITLOG) or head_as_found(snapshot).next_offset > 0
+
+
+def _expect_in_log(snapshot: Snapshot, bounds_append_seq: int) -> None:
+    """Raise StoreError if the offset checkpoint in `queue_bounds` covers appends that the commit log lacks.
+
+    The comparison uses the latest log, because queue_bounds may legitimately be ahead of the pinned one.
+    """
+    last = snapshot.store.delta(COMMITLOG).newest().number(app_id(COMMITLOG))
+    if bounds_append_seq > last:
+        cut = next(
+            (row for row in snapshot.rows(CUTS) if row.append_seq == bounds_append_seq == last + 1), None
+        )
+        if cut is not None:
+            raise StoreError(
+                f"{pending_truncation_message(cut.physical_offset)}. Nothing was written. To finish the truncation, rerun "
+                "the job that started it: `commitlake replicate` or `promote`. If this error remains after that job "
+                "succeeds, run `commitlake validate --repair`",
+                code="TRUNCATION_INCOMPLETE",
+            )
+        raise StoreError(
+            f"the saved queue offsets are ahead of the commit log: queue_bounds is as of append {bounds_append_seq}, but "
+            f"the log's last append is {last}. The tables were copied at different times, or the log was restored to an "
+            f"earlier state. Nothing was written. Run `commitlake validate --store {snapshot.store.uri} --repair` to "
+            "rebuild queue_bounds, then retry",
+            code="QUEUE_BOUNDS_AHEAD",
+        )
+
+
+def pending_truncation_message(offset: int) -> str:
+    """Return the error text for a log truncation that was recorded in the `cuts` table but not yet carried out."""
+    return f"a truncation of the log at byte {offset} is pending; its job was interrupted or is still running"
+
+
+def expect_nothing_expired_since_bounds(snapshot: Snapshot) -> None:
+    """Raise StoreError if retention has deleted messages that the offset checkpoint in `queue_bounds` does not cover.
+
+    The next offset of their queues can then no longer be computed. Retention updates `queue_bounds` before it deletes, so
+    this only happens if that table was restored to an older state.
+    """
+    first, (begins, ends) = _cached_head(snapshot)[1], _log_bounds(snapshot)
+    # Nothing was deleted if the log continues at the recorded end offset.
+    if first is None or first <= ends or holes_of_log(snapshot):
+        return
+    if begins < ends:
+        # Segments expire oldest first, so the rows that queue_bounds covers would be gone too.
+        segments = [int(file.partition["segment"] or 0) for file in snapshot.all_files(COMMITLOG)]
+        has_expired = min(segments, default=0) >= ends
+    else:
+        # The first segments of an imported log may have been empty.
+        segment_bytes = snapshot.store.settings.segment_bytes
+        has_expired = first >= ends - ends % segment_bytes + segment_bytes and not read_floors(snapshot)
+    if has_expired:
+        raise StoreError(
+            "the offset checkpoint table queue_bounds was restored to an earlier state, so new messages would reuse "
+            f"offsets. It records a log end at byte {ends}, but the log has expired up to byte {first}. Nothing was "
+            "written. In Spark SQL, find the version before the restore with `DESCRIBE HISTORY`, then run `RESTORE TABLE "
+            f"{delta_table(snapshot.store.path(QUEUE_BOUNDS))} TO VERSION AS OF N`. If there is no such version, restore "
+            "the whole store from a backup taken after the messages expired",
+            code="QUEUE_BOUNDS_STALE",
+        )
+
+
+def _log_bounds(snapshot: Snapshot) -> tuple[int, int]:
+    """Return the log start and end offsets in queue_bounds, in bytes, or (0, 0) if it is empty."""
+    log = (LOG_TOPIC, LOG_BOUNDS_QUEUE)
+    found = (
+        (row.min_offset, row.next_offset)
+        for row in snapshot.rows(QUEUE_BOUNDS)
+        if (row.topic, row.queue_id) == log
+    )
+    return next(found, (0, 0))
+
+
+def head_as_found(snapshot: Snapshot) -> LogHead:
+    """Return the end offsets of the log and its queues without consistency checks. Writers must use `read_head`."""
+    return _cached_head(snapshot)[0]
+
+
+def _cached_head(snapshot: Snapshot) -> tuple[LogHead, int | None]:
+    """Return the current end offsets, and the offset of the first message after the `queue_bounds` checkpoint."""
+    # Pin queue_bounds first: it may lag the log, but must not be ahead.
+    return snapshot.cached("head", (QUEUE_BOUNDS, COMMITLOG), lambda: _read_head(snapshot))
+
+
+def _read_head(snapshot: Snapshot) -> tuple[LogHead, int | None]:
+    # One small row per queue, and two for the log.
+    found = snapshot.rows(QUEUE_BOUNDS)
+    bounds_append_seq = max((row.append_seq for row in found), default=-1)
+    bounds = [(row.topic, row.queue_id, row.min_offset, row.next_offset) for row in found]
+    append_seq, first = snapshot.number(COMMITLOG), None
+    if bounds_append_seq < append_seq:
+        later = snapshot.read_after(COMMITLOG, bounds_append_seq)
+        since = [tuple(row) for row in bounds_of(later, in_deleted_queue(snapshot)).collect()]
+        log = (LOG_TOPIC, LOG_BOUNDS_QUEUE)
+        first = next((least for topic, queue_id, least, _ in since if (topic, queue_id) == log), None)
+        bounds += since
+    return _head(append_seq, bounds_append_seq, bounds), first
+
+
+def bounds_of(rows: DataFrame, deleted: Column | None = None) -> DataFrame:
+    """Compute the first and next offset of each queue, and of the log itself, from commit log rows.
+
+    Rows that match `deleted` count toward the log's offsets but not toward any queue's.
+
+    The result also holds the latest store timestamp, which is the minimum for future messages. Timestamps outside the years
+    1970 to 9999 are ignored, because an imported record may hold any value.
+    """
+    in_queue = has_queue_slot() if deleted is None else has_queue_slot() & ~deleted
+    by_queue = rows.where(in_queue).groupBy("topic", "queue_id")
+    queues = by_queue.agg(
+        F.min("queue_offset").alias("min_offset"),
+        F.max(next_in_queue()).alias("next_offset"),
+    )
+    store_timestamp = F.col("store_timestamp")
+    ends = rows.agg(
+        F.min("physical_offset").alias("log_start"),
+        F.max(F.col("physical_offset") + F.col("size_bytes")).alias("log_end"),
+        F.coalesce(F.max(F.when(store_timestamp.between(0, LAST_MS), store_timestamp)), F.lit(0)).alias(
+            "clock"
+        ),
+    ).where(F.col("log_end").isNotNull())
+    log = ends.select(
+        F.inline(
+            F.array(
+                _log_row(LOG_BOUNDS_QUEUE, F.col("log_start"), F.col("log_end")),
+                _log_row(LOG_CLOCK_QUEUE, F.lit(0).cast("long"), F.col("clock")),
+            )
+        )
+    )
+    return queues.unionAll(log)
+
+
+def _log_row(queue_id: int, least: Column, following: Column) -> Column:
+    return F.struct(
+        F.lit(LOG_TOPIC).alias("topic"),
+        F.lit(queue_id).alias("queue_id"),
+        least.alias("min_offset"),
+        following.alias("next_offset"),
+    )
+
+
+def _head(append_seq: int, bounds_append_seq: int, found: list) -> LogHead:
+    least: dict[Queue, int] = {}
+    following: dict[Queue, int] = {}
+    for topic, queue_id, min_offset, next_offset in found:
+        queue = (topic, queue_id)
+        least[queue] = min(min_offset, least.get(queue, min_offset))
+        following[queue] = max(next_offset, following.get(queue, next_offset))
+    log, clock = (LOG_TOPIC, LOG_BOUNDS_QUEUE), (LOG_TOPIC, LOG_CLOCK_QUEUE)
+    head = LogHead(
+        append_seq,
+        least.pop(log, 0),
+        following.pop(log, 0),
+        following.pop(clock, 0),
+        following,
+        least,
+        bounds_append_seq,
+    )
+    least.pop(clock, None)
+    return head
+
+
+def bounds_write(snapshot: Snapshot, head: LogHead) -> Write:
+    """Plan to checkpoint the given end offsets in `queue_bounds`. The write is skipped if another writer wins."""
+    queues = [
+        (topic, queue_id, head.min_queue_offsets.get((topic, queue_id), 0), next_offset, head.append_seq)
+        for (topic, queue_id), next_offset in sorted(head.next_queue_offsets.items())
+    ]
+    log = [
+        (LOG_TOPIC, LOG_BOUNDS_QUEUE, head.min_offset, head.next_offset, head.append_seq),
+        (LOG_TOPIC, LOG_CLOCK_QUEUE, 0, head.last_store_timestamp, head.append_seq),
+    ]
+    return whole_table_write(snapshot, QUEUE_BOUNDS, log + queues, may_lose=True)

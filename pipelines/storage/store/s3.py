@@ -1,0 +1,79 @@
+"""Prepare a Spark application for S3 on first use: connector jars, endpoint and the conditional LogStore."""
+
+import logging
+import threading
+
+from pyspark.sql import SparkSession
+
+from commitlake.pipelines.engine.runtime.log_store_jar import log_store_jar
+from commitlake.pipelines.engine.runtime.maven import Artifact, fetch_jars
+from commitlake.pipelines.engine.spark_internals.delta_log_stores import (
+    CONDITIONAL_LOG_STORE,
+    select_conditional_log_store,
+)
+from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
+from commitlake.pipelines.engine.spark_internals.hadoop_s3 import S3A_FILE_SYSTEM, endpoint_from_environment
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.uris import S3_SCHEMES, expect_no_secret, scheme_of
+
+log = logging.getLogger(__name__)
+
+# True in sessions that commitlake starts. Any other application is only changed if it opts in.
+AUTO_CONFIGURE = "spark.commitlake.s3.autoConfigure"
+
+AWS_SDK_VERSION = "2.29.52"
+# The SDK modules that S3A needs, instead of the bundle of every AWS service. Spark ships their other dependencies.
+AWS_SDK_MODULES = (
+    "annotations", "apache-client", "arns", "auth", "aws-core", "aws-json-protocol", "aws-query-protocol",
+    "aws-xml-protocol", "checksums", "checksums-spi", "crt-core", "endpoints-spi", "http-auth", "http-auth-aws",
+    "http-auth-aws-eventstream", "http-auth-spi", "http-client-spi", "identity-spi", "json-utils", "kms",
+    "metrics-spi", "netty-nio-client", "profiles", "protocol-core", "regions", "retries", "retries-spi", "s3",
+    "s3-transfer-manager", "sdk-core", "sts", "third-party-jackson-core", "utils",
+)  # fmt: skip
+
+_configuring = threading.Lock()
+
+
+def s3_artifacts(hadoop_version: str) -> list[Artifact]:
+    """List the jars of the S3A connector for a Hadoop release."""
+    return [
+        Artifact("org.apache.hadoop", "hadoop-aws", hadoop_version),
+        Artifact("org.reactivestreams", "reactive-streams", "1.0.4"),
+        Artifact("software.amazon.eventstream", "eventstream", "1.0.1"),
+        *(Artifact("software.amazon.awssdk", module, AWS_SDK_VERSION) for module in AWS_SDK_MODULES),
+    ]
+
+
+def enable_s3(spark: SparkSession, uri: str) -> None:
+    """Add whatever the application lacks to use `uri`, if it is an S3 URI and AUTO_CONFIGURE is on. Idempotent.
+
+    Raises:
+        StoreError: If the connector cannot be downloaded or loaded.
+    """
+    scheme = scheme_of(uri)
+    if (
+        scheme not in S3_SCHEMES
+        or "://" not in uri
+        or str(spark.conf.get(AUTO_CONFIGURE, "")).lower() != "true"
+    ):
+        return
+    expect_no_secret(uri)
+    with _configuring:
+        hadoop = HadoopRuntime(spark)
+        uses_s3a = hadoop.setting(f"fs.{scheme}.impl") == S3A_FILE_SYSTEM
+        if not uses_s3a:
+            return
+        if not hadoop.has_class(S3A_FILE_SYSTEM):
+            hadoop.add_jars(fetch_jars(s3_artifacts(hadoop.version)))
+        if not hadoop.setting("fs.s3a.endpoint") and (endpoint := endpoint_from_environment()):
+            hadoop.configure({"fs.s3a.endpoint": endpoint, "fs.s3a.path.style.access": "true"})
+        if not hadoop.has_class(CONDITIONAL_LOG_STORE):
+            try:
+                jar = log_store_jar()
+            except StoreError as failure:
+                log.warning("warning: the conditional S3 LogStore is unavailable: %s", failure)
+                jar = None
+            if jar is None:
+                return  # reads still work, and commit_safety.py reports the problem on the first write
+            hadoop.add_jars([jar])
+        select_conditional_log_store(spark, scheme)

@@ -1,0 +1,250 @@
+"""The `Store` class: all tables under one directory."""
+
+import os
+from datetime import datetime
+from functools import cached_property
+
+from pyspark.sql import DataFrame, SparkSession
+
+from commitlake.pipelines.engine.spark_internals.arrow import frame_of
+from commitlake.pipelines.engine.spark_internals.delta_files import TableFiles
+from commitlake.pipelines.engine.spark_internals.delta_log import DeltaTable, is_delta_table
+from commitlake.pipelines.engine.spark_internals.files import default_scheme, hadoop_path, move_path
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.storage.rocketmq.settings import Settings
+from commitlake.pipelines.storage.store.cache import StoreCache
+from commitlake.pipelines.storage.store.commit_safety import expect_safe_commits
+from commitlake.pipelines.storage.store.connect import ConnectTable, is_connect
+from commitlake.pipelines.storage.store.format_version import (
+    FORMAT_PROPERTY,
+    FORMAT_VERSION,
+    supported_format,
+)
+from commitlake.pipelines.storage.store.past import epoch_ms
+from commitlake.pipelines.storage.store.s3 import enable_s3
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.tiny_files import TinyFileReader
+from commitlake.pipelines.storage.views.read import VIEWS, read_view
+from commitlake.pipelines.times import format_time
+from commitlake.pipelines.uris import S3_SCHEMES, expect_no_secret, local_path, scheme_of
+from commitlake.schemas import COMMITLOG, STORE_SETTINGS, TABLES_BY_NAME, Table
+
+# A backup's manifest, with its status and table versions.
+BACKUP_FILE = "_backup.json"
+
+
+class Store:
+    """The tables of a message store.
+
+    Every table and view is a DataFrame attribute, such as `store.commitlog` or `store.messages`. Tables are committed
+    separately, so derived tables may lag the log, also at a past time.
+
+    Args:
+        spark: A session with Delta Lake. A Spark Connect session can only read.
+        uri: A local path, or a file:, hdfs:, s3a:, abfss: or gs: URI.
+        as_of: Open the store read-only at a past time within Delta's retention: epoch milliseconds, a datetime, or text
+            such as `2026-11-21T07:20:58` (UTC) or `-10m`.
+
+    Raises:
+        BadInput: If `as_of` is invalid or precedes the store's history.
+    """
+
+    def __init__(self, spark: SparkSession, uri: str, as_of: int | str | datetime | None = None) -> None:
+        self.spark = spark
+        self.uri = absolute(spark, uri)
+        self.cache = StoreCache()
+        self.tiny_files = TinyFileReader(spark) if scheme_of(self.uri) in S3_SCHEMES else None
+        self.as_of_ms = None if as_of is None else epoch_ms(spark, "as_of", as_of)
+        self._is_checked_for_writing = False
+        if self.as_of_ms is not None:
+            self._expect_history(self.as_of_ms)
+
+    @classmethod
+    def open(cls, spark: SparkSession, uri: str) -> "Store":
+        """Open a store, checking that it exists.
+
+        Raises:
+            BadInput: If there is no store, or only an incomplete backup.
+            StoreError: If the store has lost its settings or has a newer format.
+        """
+        store = cls(spark, uri)
+        if store.exists():
+            return store
+        if not is_connect(spark):
+            store.expect_no_backup()
+            store.expect_no_messages()
+        raise BadInput(
+            f"no store at {store.uri}: create it with `commitlake create_store --store {uri}`",
+            code="STORE_NOT_FOUND",
+        )
+
+    def exists(self) -> bool:
+        """Return whether the store has been fully created. Committing its settings is the last step of creation."""
+        return self.has_table(STORE_SETTINGS) and (
+            is_connect(self.spark) or self.snapshot().number(STORE_SETTINGS) >= 0
+        )
+
+    def has_table(self, table: Table) -> bool:
+        """Return whether the table currently exists."""
+        path = self.path(table)
+        return (
+            ConnectTable(self.spark, path).exists()
+            if is_connect(self.spark)
+            else is_delta_table(self.spark, path)
+        )
+
+    @cached_property
+    def format_version(self) -> int:
+        """The storage format version. Raises StoreError if this release does not support it."""
+        if not self.has_table(STORE_SETTINGS):
+            return FORMAT_VERSION
+        path = self.path(STORE_SETTINGS)
+        table = (
+            ConnectTable(self.spark, path)
+            if is_connect(self.spark)
+            else DeltaTable(self.spark, path).newest()
+        )
+        return supported_format(self.uri, table.table_property(FORMAT_PROPERTY))
+
+    def expect_no_messages(self) -> None:
+        """Raise StoreError if the directory, which is known to have no store settings, has a commit log with appends.
+
+        This prevents creating a new store over one that has lost its settings.
+        """
+        if self.has_table(COMMITLOG) and self.snapshot().number(COMMITLOG) >= 0:
+            raise StoreError(
+                f"the store at {self.uri} has messages but has lost its settings, the table store_settings. Restore that "
+                "table's directory from a backup; the settings cannot be reconstructed",
+                code="TABLE_LOST",
+            )
+
+    def _expect_history(self, timestamp_ms: int) -> None:
+        if not self.has_table(STORE_SETTINGS):
+            raise BadInput(f"no store at {self.uri}; check the location", code="STORE_NOT_FOUND")
+        path = self.path(STORE_SETTINGS)
+        table = ConnectTable(self.spark, path) if is_connect(self.spark) else DeltaTable(self.spark, path)
+        first_ms = table.first_commit_ms()
+        if timestamp_ms < first_ms:
+            raise BadInput(
+                f"the history of the store at {self.uri} starts at {format_time(first_ms)}, so it cannot be read as of "
+                f"{format_time(timestamp_ms)}",
+                code="AS_OF_TOO_EARLY",
+            )
+
+    def expect_now(self) -> None:
+        """Raise BadInput if the store was opened for time travel (`as_of`), which makes it read-only."""
+        if self.as_of_ms is not None:
+            raise BadInput(
+                f"a store opened with as_of is read-only. Open {self.uri} without as_of to write",
+                code="STORE_READ_ONLY",
+            )
+
+    def expect_writable(self) -> None:
+        """Raise StoreError if the store is read-only, has a newer format, or is on storage without atomic commits."""
+        self.expect_now()
+        if not self._is_checked_for_writing:
+            expect_safe_commits(self.spark, self.uri, self._format_if_readable())
+            self._is_checked_for_writing = True
+
+    def _format_if_readable(self) -> int:
+        """Return the format version, tolerating a damaged store_settings so that salvage and repair stay possible."""
+        try:
+            return self.format_version
+        except StoreError:
+            raise
+        except Exception:
+            if is_connect(self.spark) or not TableFiles(self.spark, self.path(STORE_SETTINGS)).log_damage():
+                raise
+            return FORMAT_VERSION
+
+    def expect_no_backup(self) -> None:
+        """Raise BadInput if the directory, which is known not to be a store, holds an incomplete backup."""
+        manifest, files = hadoop_path(self.spark, self.path_of(BACKUP_FILE))
+        if files.exists(manifest):
+            raise BadInput(
+                f"the backup at {self.uri} is not complete and cannot be opened. Run `commitlake backup --to {self.uri}` "
+                "on the source store again",
+                code="BACKUP_INCOMPLETE",
+            )
+
+    def path(self, table: Table) -> str:
+        """Return the location of a table."""
+        return f"{self.uri}/{table.name}"
+
+    def path_of(self, name: str) -> str:
+        """Return the location of a file or directory in the store. Names that are not tables start with `_`."""
+        return f"{self.uri}/{name}"
+
+    def remove(self, path: str) -> None:
+        """Delete a directory recursively, if it exists."""
+        target, files = hadoop_path(self.spark, path)
+        files.delete(target, True)
+
+    def move(self, name: str, to: str) -> None:
+        """Move a directory within the store. If the target exists, a numeric suffix is added."""
+        _, files = hadoop_path(self.spark, self.uri)
+        target, number = self.path_of(to), 1
+        while files.exists(hadoop_path(self.spark, target)[0]):
+            number += 1
+            target = self.path_of(f"{to}.{number}")
+        move_path(self.spark, self.path_of(name), target)
+
+    def read(self, table: Table) -> DataFrame:
+        """Return a table's latest rows, or those at `as_of`. An unreadable file fails the query in any session."""
+        self._format_if_readable()  # rejects a newer format
+        if table.optional and not self.has_table(table):
+            return frame_of(self.spark, [], table.columns)
+        if is_connect(self.spark):
+            return ConnectTable(self.spark, self.path(table)).read(self.as_of_ms)
+        return self.delta(table).newest().read(self.spark, pinned=self.as_of_ms is not None)
+
+    def delta(self, table: Table) -> DeltaTable:
+        """Return the Delta transaction log of a table."""
+        return DeltaTable(self.spark, self.path(table), self.as_of_ms)
+
+    def snapshot(self) -> Snapshot:
+        """Return a repeatable-read view of the store, which fixes each table's Delta version when it is first read."""
+        return Snapshot(self)
+
+    @cached_property
+    def settings(self) -> Settings:
+        """The store's settings, read once."""
+        rows = (
+            self.read(STORE_SETTINGS).collect()
+            if is_connect(self.spark)
+            else self.snapshot().rows(STORE_SETTINGS)
+        )
+        return Settings.of({row.name: row.value for row in rows})
+
+    def read_settings_again(self) -> None:
+        """Discard the cached settings, so that a long-running job picks up changes."""
+        self.__dict__.pop("settings", None)
+
+    def __getattr__(self, name: str) -> DataFrame:
+        if name in TABLES_BY_NAME:
+            return self.read(TABLES_BY_NAME[name])
+        if name in VIEWS:
+            return read_view(self, name)
+        raise AttributeError(f"a store has no table or view {name!r}")
+
+
+def absolute(spark: SparkSession, uri: str) -> str:
+    """Resolve a location so that the driver and executors agree on it, and load the S3 connector if it needs one.
+
+    Raises:
+        BadInput: If the URI contains credentials or is not valid UTF-8.
+    """
+    try:
+        uri.encode()
+    except UnicodeEncodeError:
+        raise BadInput(
+            f"{uri!r} has bytes that are not UTF-8; expected the URI or path of a store", code="INVALID_PATH"
+        ) from None
+    local = local_path(uri)
+    if local is None:
+        if not is_connect(spark):
+            enable_s3(spark, uri)
+        return expect_no_secret(uri).rstrip("/")
+    path = os.path.abspath(local)
+    # A local path needs its scheme if the default file system is remote or, over Connect, unknown.
+    return path if not is_connect(spark) and default_scheme(spark) == "file" else f"file:{path}"

@@ -1,0 +1,123 @@
+"""The `messages` view, on which most other views build, and `message_lineage`."""
+
+from collections.abc import Mapping
+
+from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, COMPRESSED, TRANSACTION_BITS
+from commitlake.pipelines.storage.rocketmq.message_ids import message_id_sql
+from commitlake.pipelines.storage.rocketmq.times import timestamp_sql
+from commitlake.pipelines.storage.views.view import View
+from commitlake.schemas import COMMITLOG
+
+# 0x01 ends a name and 0x02 a value. Pairs with an empty name or value are dropped, and the last of duplicate names wins
+# (docs/rocketmq/store.md 1.8).
+_PIECES = """
+    filter(split({text}, chr(2)),
+           piece -> instr(piece, chr(1)) > 1 AND instr(piece, chr(1)) < length(piece))
+"""
+_NAME = "substring_index({piece}, chr(1), 1)"
+_VALUE = "substring({piece}, instr({piece}, chr(1)) + 1)"
+
+
+def properties_sql(text: str) -> str:
+    """Return SQL that parses the properties string in the expression `text` into a map<string,string>."""
+    pieces = _PIECES.format(text=text).strip()
+    name, value = _NAME.format(piece="piece"), _VALUE.format(piece="piece")
+    later = "slice({all}, place + 2, size({all}))".format(all="pieces")
+    # Duplicate names are rare, so the quadratic deduplication runs only if there are any.
+    return f"""
+    transform(array({pieces}), pieces ->
+        IF(size(array_distinct(transform(pieces, piece -> {name}))) = size(pieces),
+           map_from_entries(transform(pieces, piece -> struct({name}, {value}))),
+           map_from_entries(transform(
+               filter(pieces, (piece, place) ->
+                   NOT exists({later}, other -> {_NAME.format(piece="other")} = {name})),
+               piece -> struct({name}, {value})))))[0]
+    """.strip()
+
+
+def _log_columns(replaced: Mapping[str, str]) -> str:
+    return ",\n    ".join(
+        f"{replaced[name]} AS {name}" if name in replaced else name for name in COMMITLOG.columns.names
+    )
+
+
+MESSAGES = View(
+    "messages",
+    "The commit log, decoded: properties as a map, tags, keys, ids, timestamps and the body as text.",
+    f"""
+SELECT
+    {_log_columns({"properties": "properties"})},
+    properties['TAGS'] AS tags,
+    coalesce(filter(split(properties['KEYS'], ' '), word -> word <> ''), array()) AS keys,
+    {message_id_sql("store_host", "physical_offset")} AS message_id,
+    properties['UNIQ_KEY'] AS unique_key,
+    {timestamp_sql("store_timestamp")} AS store_time,
+    {timestamp_sql("born_timestamp")} AS born_time,
+    IF(sys_flag & {COMPRESSED} = 0, try_validate_utf8(CAST(body AS STRING)), NULL) AS body_text
+FROM (
+    SELECT
+    {_log_columns({"properties": properties_sql("log.properties")})}
+    FROM {{commitlog}} AS log
+) AS decoded
+""",
+)
+
+# A broker's re-appends have no lineage columns. Their origin is inferred from the unique key, a commit's half message
+# offset (docs/rocketmq/delay-retry-transaction.md 5.4) or a retry's ORIGIN_MESSAGE_ID (4.2).
+_OF_THE_HALF = f"IF(sys_flag & {TRANSACTION_BITS} = {COMMITTED}, prepared_transaction_offset, NULL)"
+_OF_THE_FIRST = """
+    IF(properties['ORIGIN_MESSAGE_ID'] RLIKE '^([0-9A-Fa-f]{{32}}|[0-9A-Fa-f]{{56}})$',
+       try_cast(conv(right(properties['ORIGIN_MESSAGE_ID'], 16), 16, 10) AS BIGINT), NULL)
+""".strip()
+_INFERRED = f"""least(
+        min(physical_offset) OVER (PARTITION BY coalesce(unique_key, CAST(physical_offset AS STRING))),
+        IF({_OF_THE_HALF} < physical_offset, {_OF_THE_HALF}, NULL),
+        IF({_OF_THE_FIRST} < physical_offset, {_OF_THE_FIRST}, NULL))"""
+
+
+def _lineage(origin: str, condition: str) -> str:
+    return f"""
+SELECT
+    {origin} AS origin_offset,
+    physical_offset,
+    source_offset,
+    purpose,
+    claim,
+    topic,
+    queue_id,
+    queue_offset,
+    store_time,
+    {timestamp_sql("due_ms")} AS due_time,
+    reconsume_times,
+    message_id,
+    unique_key
+FROM {{messages}} AS copies
+WHERE {condition}
+""".strip()
+
+
+# Inference needs a shuffle, so imported rows get their own branch, which file statistics prune if there are none.
+_IS_IMPORTED = "append_id LIKE 'import:%'"
+_IS_ORIGINAL = f"NOT {_IS_IMPORTED} AND origin_offset IS NULL"
+_IS_MADE_HERE = f"NOT {_IS_IMPORTED} AND origin_offset IS NOT NULL"
+
+MESSAGE_LINEAGE = View(
+    "message_lineage",
+    "Each log row with its origin_offset, which a message shares with its deliveries, retries and other re-appends. "
+    "The origin of imported messages is inferred.",
+    f"""
+WITH imported AS ({_lineage(_INFERRED, _IS_IMPORTED)}),
+first_of_imported AS (
+    SELECT physical_offset AS copy_offset, origin_offset AS first_offset
+    FROM imported
+    WHERE origin_offset < physical_offset
+)
+SELECT *, false AS inferred FROM ({_lineage("physical_offset", _IS_ORIGINAL)}) AS originals
+UNION ALL
+SELECT coalesce(first_offset, origin_offset), made_here.* EXCEPT (origin_offset), first_offset IS NOT NULL
+FROM ({_lineage("origin_offset", _IS_MADE_HERE)}) AS made_here
+LEFT JOIN first_of_imported ON origin_offset = copy_offset
+UNION ALL
+SELECT *, origin_offset < physical_offset FROM imported
+""",
+)

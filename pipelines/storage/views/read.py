@@ -1,0 +1,138 @@
+"""The registry of views, and their evaluation as DataFrames in classic and Spark Connect sessions."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import cached_property, reduce
+from typing import Any, Protocol, runtime_checkable
+
+from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.storage.rocketmq.settings import Settings
+from commitlake.pipelines.storage.views.bodies import (
+    LogMetadata,
+    is_compressed,
+    may_be_compressed,
+    only_compressed,
+    with_decompressed_text,
+    with_payload,
+    without_decompression,
+)
+from commitlake.pipelines.storage.views.groups import CONSUMER_PROGRESS
+from commitlake.pipelines.storage.views.messages import MESSAGE_LINEAGE, MESSAGES
+from commitlake.pipelines.storage.views.retries import DEAD_LETTERS, RETRIES
+from commitlake.pipelines.storage.views.topics import TOPIC_STATUS
+from commitlake.pipelines.storage.views.traces import MESSAGE_TRACES
+from commitlake.pipelines.storage.views.view import View
+from commitlake.pipelines.storage.views.waiting import HALF_MESSAGES, SCHEDULED_MESSAGES
+from commitlake.schemas import COMMITLOG, STORE_SETTINGS, TABLES_BY_NAME, Table
+
+# In dependency order.
+VIEWS: Mapping[str, View] = {
+    view.name: view
+    for view in (
+        MESSAGES,
+        SCHEDULED_MESSAGES,
+        HALF_MESSAGES,
+        RETRIES,
+        DEAD_LETTERS,
+        TOPIC_STATUS,
+        CONSUMER_PROGRESS,
+        MESSAGE_LINEAGE,
+        MESSAGE_TRACES,
+    )
+}
+RELATIONS: Mapping[str, Table | View] = {**TABLES_BY_NAME, **VIEWS}
+
+BROKER_NAME = "broker_name"
+# In a mapping by broker name, the key of a store that is read on its own rather than as part of a cluster.
+STANDALONE = ""
+
+
+class TableSource(Protocol):
+    """Provides the tables under the views: a store or a snapshot."""
+
+    def read(self, table: Table) -> DataFrame: ...
+
+
+@runtime_checkable
+class _HasSnapshots(Protocol):
+    def snapshot(self) -> LogMetadata: ...
+
+
+@dataclass
+class ViewReader:
+    """Builds and caches the DataFrames of one source's tables and views."""
+
+    source: TableSource
+    _frames: dict[str, DataFrame] = field(default_factory=dict)
+
+    def frame(self, name: str) -> DataFrame:
+        """Return a table or view by name, without decompression: `body_text` is NULL for compressed messages."""
+        if name not in self._frames:
+            self._frames[name] = (
+                self.source.read(TABLES_BY_NAME[name])
+                if name in TABLES_BY_NAME
+                else self._view_frame(VIEWS[name])
+            )
+        return self._frames[name]
+
+    def decompressed(self, name: str) -> DataFrame:
+        """Return a table or view by name, with `body_text` also filled in for compressed messages."""
+        if name == MESSAGE_TRACES.name:
+            messages = with_decompressed_text(self.frame(MESSAGES.name), self._max_body_bytes)
+            return messages.sparkSession.sql(MESSAGE_TRACES.text, messages=messages)
+        rows = self.frame(name)
+        return self.with_payload(name).drop("payload") if "body_text" in rows.columns else rows
+
+    def with_payload(self, name: str) -> DataFrame:
+        """Return a view of messages with each uncompressed body as bytes in `payload`, and as text in `body_text`."""
+        rows = self.frame(name)
+        if self._metadata is not None and not may_be_compressed(self._metadata):
+            return without_decompression(rows)
+        if name == MESSAGES.name:
+            # A Python UDF buffers every row that passes through it, so uncompressed messages get their own branch.
+            plain = rows.where(~is_compressed()).withColumn("payload", F.col("body"))
+            return plain.union(with_payload(only_compressed(rows), self._max_body_bytes))
+        return with_payload(rows, self._max_body_bytes)
+
+    @cached_property
+    def _metadata(self) -> LogMetadata | None:
+        """The snapshot that provides file statistics and settings. None over Spark Connect, which has no JVM access."""
+        if not isinstance(self.frame(COMMITLOG.name).sparkSession, SparkSession):
+            return None
+        snapshot = self.source.snapshot() if isinstance(self.source, _HasSnapshots) else self.source
+        return snapshot if isinstance(snapshot, LogMetadata) else None
+
+    @cached_property
+    def _max_body_bytes(self) -> int:
+        stored = (
+            self._metadata.rows(STORE_SETTINGS)
+            if self._metadata
+            else self.frame(STORE_SETTINGS.name).collect()
+        )
+        settings = Settings.of({row.name: row.value for row in stored})
+        return int(settings["maxUnpackedBytes"])
+
+    def _view_frame(self, view: View) -> DataFrame:
+        inputs: dict[str, Any] = {name: self.frame(name) for name in view.reads}
+        spark = next(iter(inputs.values())).sparkSession
+        return spark.sql(view.text, **inputs)
+
+
+def read_view(source: TableSource, name: str) -> DataFrame:
+    """Evaluate a view over the source's tables, decompressing `body_text`."""
+    return ViewReader(source).decompressed(name)
+
+
+def as_messages(rows: DataFrame) -> DataFrame:
+    """Decode commit log rows into the columns of `messages`, leaving `body_text` NULL for compressed bodies."""
+    return rows.sparkSession.sql(MESSAGES.text, commitlog=rows)
+
+
+def union_by_broker(frames: Mapping[str, DataFrame]) -> DataFrame:
+    """Union one DataFrame per broker and add `broker_name`. A single store outside a cluster gets no such column."""
+    if STANDALONE in frames:
+        return frames[STANDALONE]
+    labelled = (rows.withColumn(BROKER_NAME, F.lit(broker)) for broker, rows in frames.items())
+    return reduce(lambda left, right: left.unionByName(right, allowMissingColumns=True), labelled)

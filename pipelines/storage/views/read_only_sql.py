@@ -1,0 +1,164 @@
+"""Run users' SQL over a store's tables and views, and reject anything that is not read-only."""
+
+import re
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+
+from pyspark.errors import (
+    AnalysisException,
+    ArithmeticException,
+    ArrayIndexOutOfBoundsException,
+    DateTimeException,
+    IllegalArgumentException,
+    NumberFormatException,
+    PySparkException,
+    SparkRuntimeException,
+)
+from pyspark.sql import DataFrame, SparkSession
+
+from commitlake.pipelines.engine.spark_internals.jvm import spark_errors
+from commitlake.pipelines.engine.spark_internals.parser import (
+    NotReadOnlyError,
+    is_too_deep,
+    reads_of_expression,
+    reads_of_query,
+)
+from commitlake.pipelines.engine.spark_internals.sessions import cloned, moved
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.storage.views.read import (
+    RELATIONS,
+    STANDALONE,
+    VIEWS,
+    TableSource,
+    ViewReader,
+    union_by_broker,
+)
+
+# Errors caused by the query or its data, as opposed to the cluster.
+QUERY_ERRORS = (
+    AnalysisException,
+    ArithmeticException,
+    ArrayIndexOutOfBoundsException,
+    DateTimeException,
+    IllegalArgumentException,
+    NumberFormatException,
+    SparkRuntimeException,
+)
+
+
+class QuerySession:
+    """Runs read-only queries in a cloned session, so temporary views and settings do not leak to the caller.
+
+    Args:
+        tables: A snapshot, or one snapshot per broker name.
+        topic_view: Returns the typed topic view with a given lowercase name, or None if there is none.
+    """
+
+    def __init__(
+        self,
+        spark: SparkSession,
+        tables: TableSource | Mapping[str, TableSource],
+        topic_view: Callable[[str], DataFrame | None] = lambda _: None,
+    ) -> None:
+        self._spark = cloned(spark)
+        for setting in ("spark.sql.runSQLOnFiles", "spark.sql.variable.substitute"):
+            self._spark.conf.set(setting, "false")
+        sources = tables if isinstance(tables, Mapping) else {STANDALONE: tables}
+        self._readers = {broker: ViewReader(source) for broker, source in sources.items()}
+        self._topic_view = topic_view
+        self._registered: dict[str, bool] = {}  # by name: whether it decompresses
+
+    def rows(self, statement: str) -> DataFrame:
+        """Plan one query. Raises BadInput if it is invalid, is not read-only or reads anything outside the store."""
+        for name in sorted(expect_query(self._spark, statement)):
+            decompress = name.lower() in VIEWS and may_read_body_text(statement)
+            if self._registered.get(name.lower()) != decompress:
+                moved(self._relation(name, decompress), self._spark).createOrReplaceTempView(
+                    f"`{name.lower()}`"
+                )
+                self._registered[name.lower()] = decompress
+        with sql_errors():
+            return self._spark.sql(statement)
+
+    def _relation(self, name: str, decompress: bool) -> DataFrame:
+        if name.lower() in RELATIONS:
+            read = ViewReader.decompressed if decompress else ViewReader.frame
+            return union_by_broker(
+                {broker: read(reader, name.lower()) for broker, reader in self._readers.items()}
+            )
+        if (rows := self._topic_view(name.lower())) is None:
+            raise BadInput(
+                f"there is no table or view {name} in a store; expected one of {', '.join(sorted(RELATIONS))}, or the "
+                "view of a topic that has a body schema (SHOW VIEWS lists those)",
+                code="SQL_UNKNOWN_TABLE",
+            )
+        return rows
+
+
+def may_read_body_text(statement: str) -> bool:
+    """Decide from a statement's text whether it may read `body_text` and so need decompression. True if in doubt."""
+    text = statement.lower().replace("count(*)", "")
+    # These constructs read columns without naming them. The last is a query that starts with FROM and may omit SELECT.
+    implicit = (
+        r"\*|\|>|--|\b(?:table|natural|pivot|message_traces)\b|(?:\(|\b(?:union|all|distinct))\s*from\b"
+    )
+    return not text.lstrip().startswith("select") or re.search(f"body_text|{implicit}", text) is not None
+
+
+def expect_query(spark: SparkSession, statement: str) -> set[str]:
+    """Return the tables and views that a query reads. Raises BadInput if the statement has side effects."""
+    with sql_errors():
+        try:
+            reads = reads_of_query(spark, statement)
+        except NotReadOnlyError as more:
+            raise BadInput(
+                f"sql takes one query without side effects (SELECT, WITH, VALUES, TABLE, SHOW TABLES or DESCRIBE); "
+                f"this is {more}",
+                code="SQL_NOT_READ_ONLY",
+            ) from more
+    return set(reads.relations)
+
+
+def expect_predicate(spark: SparkSession, option: str, predicate: str) -> None:
+    """Raise BadInput if a predicate reads other tables or can have side effects, such as calling Java."""
+    with sql_errors():
+        try:
+            reads = reads_of_expression(spark, predicate)
+        except NotReadOnlyError as more:
+            raise BadInput(
+                f"{option} takes a condition on columns without side effects; this is {more}",
+                code="SQL_NOT_READ_ONLY",
+            ) from more
+    if reads.relations:
+        raise BadInput(
+            f"{option} takes a condition on columns; this reads {', '.join(sorted(reads.relations))} too. "
+            "Remove the subquery",
+            code="INVALID_SQL",
+        )
+
+
+@contextmanager
+def sql_errors() -> Iterator[None]:
+    """Convert Spark's errors about invalid SQL or invalid values into BadInput."""
+    try:
+        yield
+    except QUERY_ERRORS as failure:
+        raise as_bad_input(failure) from failure
+    except Exception as failure:
+        if is_too_deep(failure):
+            raise BadInput(
+                "the SQL is nested too deeply for Spark's parser; use fewer levels", code="INVALID_SQL"
+            ) from None
+        # With prefetching, Spark wraps the error in the failure of an awaited future.
+        error = next((each for each in spark_errors(failure) if isinstance(each, QUERY_ERRORS)), None)
+        if error is not None:
+            raise as_bad_input(error) from failure
+        raise
+
+
+def as_bad_input(failure: PySparkException) -> BadInput:
+    """Reduce a Spark error to one line, without the query plan, SQL excerpt or stack trace."""
+    # Spark separates the plan from the message by a semicolon and a line break.
+    message = re.split(r";\n|\n\s*\n|\n==|\nJVM stacktrace", str(failure).strip(), maxsplit=1)[0]
+    line = " ".join(part.strip() for part in message.splitlines()).rstrip("; ")
+    return BadInput(re.sub(r";?\s*(SQLSTATE: .*)$", r" (\1)", line), code="INVALID_SQL")

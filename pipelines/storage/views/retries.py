@@ -1,0 +1,156 @@
+"""The views `retries` and `dead_letters`, and the rules that map a retry back to its group and topic.
+
+Push consumers retry through `%RETRY%group`. POP consumers use `%RETRY%group_topic`, or `%RETRY%group+topic` if the broker
+has enableRetryTopicV2, and their retries have no RETRY_TOPIC property.
+"""
+
+from collections.abc import Mapping
+
+from commitlake.pipelines.storage.rocketmq.names import DEAD_LETTER_PREFIX, RETRY_PREFIX
+from commitlake.pipelines.storage.rocketmq.times import timestamp_sql
+from commitlake.pipelines.storage.views.view import View
+from commitlake.schemas import COMMITLOG
+
+# The outcome, in `failures`, of a message that is too large to append again. The source row is the dead letter.
+OVERSIZED = "oversized"
+
+
+def original_topic(group: str, topic: str, properties: Mapping[str, str]) -> str:
+    """Return the topic that a message in a group's retry topic was first consumed from.
+
+    Clients that send a message back themselves, as orderly ones do, strip the namespace from RETRY_TOPIC.
+
+    >>> original_topic("workers", "%RETRY%workers_Jobs", {})
+    'Jobs'
+    >>> original_topic("shop%ledger", "%RETRY%shop%ledger", {"RETRY_TOPIC": "Orders", "INSTANCE_ID": "shop"})
+    'shop%Orders'
+    """
+    name, prefix = properties.get("RETRY_TOPIC", topic), RETRY_PREFIX + group
+    if name.startswith((f"{prefix}_", f"{prefix}+")):
+        return name[len(prefix) + 1 :]
+    namespace = properties.get("INSTANCE_ID")
+    if namespace and group.startswith(f"{namespace}%") and "%" not in name:
+        return f"{namespace}%{name}"
+    return name
+
+
+def original_topic_sql(group: str) -> str:
+    """Build a SQL expression for the topic that a retry or dead letter came from; null if it is unknown.
+
+    It reads the columns `topic` and `properties`. `group` is a SQL expression for the consumer group.
+    """
+    recorded = "coalesce(properties['RETRY_TOPIC'], properties['DLQ_ORIGIN_TOPIC'])"
+    name, prefix = f"coalesce({recorded}, topic)", f"concat('{RETRY_PREFIX}', {group})"
+    namespace = "concat(properties['INSTANCE_ID'], '%')"
+    return f"""CASE
+        WHEN left({name}, length({prefix}) + 1) IN (concat({prefix}, '_'), concat({prefix}, '+'))
+            THEN substring({name}, length({prefix}) + 2)
+        WHEN startswith({group}, {namespace}) AND NOT contains({recorded}, '%') THEN concat({namespace}, {recorded})
+        ELSE {recorded}
+    END"""
+
+
+# The possible POP retry topics, with their groups. `%RETRY%a_b` cannot be split by its name alone: it belongs to group `a`
+# if that group has offsets for topic `b`, unless there is a group `a_b`, or was one that left its dead-letter topic.
+POP_RETRY_TOPICS_SQL = f"""
+    SELECT concat('{RETRY_PREFIX}', suffix) AS pop_topic, max(`group`) AS pop_group
+    FROM (
+        SELECT `group`, explode(array(concat(`group`, '_', topic), concat(`group`, '+', topic))) AS suffix
+        FROM {{consumer_offsets}} AS offsets
+    ) AS candidate
+    LEFT ANTI JOIN (
+        SELECT concat('{DEAD_LETTER_PREFIX}', `group`) AS taken FROM {{subscription_groups}} AS known_group
+        UNION ALL SELECT topic FROM {{topics}} AS known_topic
+    ) AS known ON taken = concat('{DEAD_LETTER_PREFIX}', suffix)
+    GROUP BY suffix
+"""
+
+# The group of a retry or dead letter, over a left join with POP_RETRY_TOPICS_SQL. Null for other messages.
+GROUP_SQL = f"""CASE
+        WHEN startswith(topic, '{DEAD_LETTER_PREFIX}') THEN substring(topic, {len(DEAD_LETTER_PREFIX) + 1})
+        WHEN startswith(topic, '{RETRY_PREFIX}')
+            THEN coalesce(pop_group, substring_index(substring(topic, {len(RETRY_PREFIX) + 1}), '+', 1))
+    END"""
+
+# The columns that differ when the source of an oversized failure, joined to its `failed_group`, is shown as a dead letter.
+OVERSIZED_COLUMNS: Mapping[str, str] = {
+    "topic": f"concat('{DEAD_LETTER_PREFIX}', failed_group)",
+    "queue_id": "0",
+    "queue_offset": "CAST(NULL AS BIGINT)",
+    "properties": "IF(properties['RETRY_TOPIC'] IS NULL, map_concat(properties, map('RETRY_TOPIC', topic)), properties)",
+}
+
+_ORIGINAL_ID = "coalesce(properties['ORIGIN_MESSAGE_ID'], properties['DLQ_ORIGIN_MESSAGE_ID'])"
+
+# Both views filter the log rather than read `consume_queue`, so they include undispatched rows.
+# A retry is several appends away from the row that failed, so it is matched by origin and attempt. An attempt number
+# repeats after a reset or redrive; the latest failure before the retry applies.
+RETRIES = View(
+    "retries",
+    "Messages in the retry topics of consumer groups, with the error that caused each retry.",
+    f"""
+SELECT
+    retry_group AS `group`,
+    {original_topic_sql("retry_group")} AS original_topic,
+    {_ORIGINAL_ID} AS original_message_id,
+    retry.* EXCEPT (retry_group),
+    failure.error
+FROM (
+    SELECT message.*, {GROUP_SQL} AS retry_group
+    FROM {{messages}} AS message
+    LEFT JOIN ({POP_RETRY_TOPICS_SQL}) AS pop ON pop_topic = topic
+    WHERE startswith(topic, '{RETRY_PREFIX}')
+) AS retry
+LEFT JOIN (
+    SELECT `group` AS failed_group, origin_offset AS failed_origin, attempt, error, failed_ms,
+           lead(failed_ms) OVER (
+               PARTITION BY `group`, origin_offset, attempt ORDER BY failed_ms, source_offset, claim) AS next_ms
+    FROM {{failures}} AS failed
+    WHERE outcome = 'retry'
+) AS failure
+    ON failed_group = retry_group AND failed_origin = origin_offset AND attempt = reconsume_times
+   AND failed_ms < store_timestamp AND coalesce(store_timestamp <= next_ms, true)
+""",
+)
+
+_DEAD_GROUP = f"substring(topic, {len(DEAD_LETTER_PREFIX) + 1})"
+
+# The condition on `segment` lets Spark skip the second scan of the log if there is no oversized dead letter.
+DEAD_LETTERS = View(
+    "dead_letters",
+    "Messages that a consumer group stopped retrying, with the last error and whether they were redriven.",
+    f"""
+WITH failure AS (
+    SELECT `group` AS failed_group, source_offset AS failed_offset, claim AS failed_claim, failed_ms, outcome, error
+    FROM {{failures}} AS failed
+),
+dead AS (
+    SELECT message.*, error, false AS oversized
+    FROM {{messages}} AS message
+    LEFT JOIN failure ON failed_offset = source_offset AND failed_claim = claim
+    WHERE startswith(topic, '{DEAD_LETTER_PREFIX}')
+    UNION ALL
+    SELECT {", ".join(OVERSIZED_COLUMNS.get(name, name) for name in COMMITLOG.names)},
+           message.* EXCEPT ({", ".join(COMMITLOG.names)}), error, true
+    FROM {{messages}} AS message
+    JOIN failure ON failed_offset = physical_offset AND failed_ms >= store_timestamp AND outcome = '{OVERSIZED}'
+    WHERE segment <= (SELECT max(failed_offset) FROM failure WHERE outcome = '{OVERSIZED}')
+)
+SELECT
+    {_DEAD_GROUP} AS `group`,
+    {original_topic_sql(_DEAD_GROUP)} AS original_topic,
+    coalesce({_ORIGINAL_ID}, IF(oversized, message_id, NULL)) AS original_message_id,
+    dead.*,
+    redriven_offset IS NOT NULL AS redriven,
+    {timestamp_sql("redriven_ms")} AS redriven_time,
+    redriven_to
+FROM dead
+LEFT JOIN (
+    SELECT source_offset AS redriven_offset, max(store_timestamp) AS redriven_ms,
+           max_by(topic, physical_offset) AS redriven_to
+    FROM {{commitlog}} AS log
+    WHERE purpose = 'redrive'
+    GROUP BY source_offset
+) AS redrive ON redriven_offset = physical_offset
+""",
+)

@@ -1,0 +1,72 @@
+"""The `topic_status` view: the start and end offset of every queue."""
+
+from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, INNER_BATCH, PLAIN, TRANSACTION_BITS
+from commitlake.pipelines.storage.rocketmq.times import timestamp_sql
+from commitlake.pipelines.storage.views.view import View
+
+# A queue ends at its first undispatched message, or else at its next offset (docs/rocketmq/store.md 7.1). The next offset
+# comes from queue_bounds and the later log rows, because entries expire and an inner batch has one entry for several
+# offsets. Entries left by an interrupted dispatch are ignored. Old stores have no progress row, so their newest entry
+# marks the dispatch position.
+TOPIC_STATUS = View(
+    "topic_status",
+    "One row per queue: its range of dispatched offsets and the store time of its last message.",
+    f"""
+WITH followed AS (
+    SELECT coalesce(
+        (SELECT max(append_seq) FROM {{progress}} AS progress WHERE follower = 'consume_queue'),
+        (SELECT max(append_seq) FROM {{consume_queue}} AS entry),
+        -1
+    ) AS append_seq
+),
+entries AS (
+    SELECT topic, queue_id,
+           try_add(max(queue_offset), 1L) AS next_offset,
+           max_by(store_timestamp, queue_offset) AS last_store_timestamp
+    FROM {{consume_queue}} AS entry
+    WHERE append_seq <= (SELECT append_seq FROM followed)
+    GROUP BY topic, queue_id
+),
+recent AS (
+    SELECT topic, queue_id,
+           min(queue_offset) FILTER (WHERE append_seq > (SELECT append_seq FROM followed)) AS first_waiting,
+           max(try_add(
+               queue_offset,
+               IF(sys_flag & {INNER_BATCH} <> 0, greatest(try_cast(properties['INNER_NUM'] AS SMALLINT), 1), 1)
+           )) AS next_offset
+    FROM {{messages}} AS message
+    WHERE sys_flag & {TRANSACTION_BITS} IN ({PLAIN}, {COMMITTED})
+      AND append_seq > least(
+          (SELECT append_seq FROM followed),
+          coalesce((SELECT max(append_seq) FROM {{queue_bounds}} AS queue), -1)
+      )
+    GROUP BY topic, queue_id
+),
+bounds AS (
+    SELECT topic, queue_id, min_offset, next_offset FROM {{queue_bounds}} AS queue WHERE topic <> ''
+),
+configured AS (
+    SELECT topic, explode(sequence(0, greatest(read_queue_nums, write_queue_nums) - 1)) AS queue_id
+    FROM {{topics}} AS topic
+    WHERE greatest(read_queue_nums, write_queue_nums) > 0
+),
+queues AS (
+    SELECT topic, queue_id FROM entries
+    UNION SELECT topic, queue_id FROM recent
+    UNION SELECT topic, queue_id FROM bounds
+    UNION SELECT topic, queue_id FROM configured
+)
+SELECT
+    queues.topic,
+    queues.queue_id,
+    greatest(coalesce(bounds.min_offset, 0), 0) AS min_offset,
+    coalesce(
+        recent.first_waiting, greatest(entries.next_offset, recent.next_offset, bounds.next_offset), 0
+    ) AS max_offset,
+    {timestamp_sql("entries.last_store_timestamp")} AS last_updated
+FROM queues
+LEFT JOIN bounds ON bounds.topic = queues.topic AND bounds.queue_id = queues.queue_id
+LEFT JOIN entries ON entries.topic = queues.topic AND entries.queue_id = queues.queue_id
+LEFT JOIN recent ON recent.topic = queues.topic AND recent.queue_id = queues.queue_id
+""",
+)

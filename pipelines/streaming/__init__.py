@@ -1,1 +1,0 @@
-"""Topics as Structured Streaming sources."""

@@ -1,5 +1,0 @@
-"""Transactional messages. Until it is committed, such a message is a "half message" that consumers cannot see."""
-
-from commitlake.pipelines.transaction.state import TransactionState
-
-__all__ = ["TransactionState"]
