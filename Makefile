@@ -72,7 +72,7 @@ test-install: setup-dev ## Install and run the package on the oldest and newest 
 
 test-engine: setup-dev ## Run the consumer and delivery tests with code generation and adaptive execution
 	COMMITLAKE_TEST_ENGINE=users $(PYTEST) -m "not nightly" --durations=15 \
-		tests/consume tests/delay tests/retry tests/transaction
+		tests/messaging/consume tests/messaging/delay tests/messaging/retry tests/messaging/transaction
 
 minio: ## Install MinIO for the S3 tests
 	@scripts/minio.sh
@@ -81,9 +81,9 @@ prepare-slow: setup-dev airflow package minio
 	@scripts/setup_airflow.sh oldest
 	@scripts/browser.sh
 	@scripts/promtool.sh
-	@scripts/test_jars.sh rocketmq tests/export/pom.xml
-	@scripts/test_jars.sh hdfs tests/scenes/pom.xml
-	@scripts/test_jars.sh broker tests/broker_files/pom.xml
+	@scripts/test_jars.sh rocketmq tests/brokers/export_store/pom.xml
+	@scripts/test_jars.sh hdfs tests/scenarios/pom.xml
+	@scripts/test_jars.sh broker tests/brokers/import_store/pom.xml
 
 soak: setup ## Run the soak test; pass options in ARGS
 	$(VENV)/python -m tests.soak $(ARGS)

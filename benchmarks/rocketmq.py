@@ -39,7 +39,9 @@ def main() -> None:
     options.add_argument("--messages", type=int, default=2_000_000)
     options.add_argument("--rounds", type=int, default=3)
     asked = options.parse_args()
-    subprocess.run([PROJECT / "scripts" / "test_jars.sh", "rocketmq", "tests/export/pom.xml"], check=True)
+    subprocess.run(
+        [PROJECT / "scripts" / "test_jars.sh", "rocketmq", "tests/brokers/export_store/pom.xml"], check=True
+    )
     if not JARS.exists():
         print("RocketMQ's store is left out: its jars need Maven")
         return

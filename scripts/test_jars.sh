@@ -2,9 +2,9 @@
 # scripts/test_jars.sh NAME POM: download a POM's dependencies to .setup/NAME and verify them against scripts/NAME.sha256.
 # Idempotent. Run by `make prepare-slow`.
 #
-#   broker    a complete RocketMQ broker, for the live import test: tests/broker_files/pom.xml
-#   hdfs      Hadoop's minicluster, for the HDFS and YARN tests: tests/scenes/pom.xml
-#   rocketmq  RocketMQ's message store, for the tests that open an export: tests/export/pom.xml
+#   broker    a complete RocketMQ broker, for the live import test: tests/brokers/import_store/pom.xml
+#   hdfs      Hadoop's minicluster, for the HDFS and YARN tests: tests/scenarios/pom.xml
+#   rocketmq  RocketMQ's message store, for the tests that open an export: tests/brokers/export_store/pom.xml
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 

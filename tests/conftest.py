@@ -25,8 +25,8 @@ from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import STORE_SETTINGS
 from tests import shards
+from tests.paths import PROJECT
 
-PROJECT = Path(__file__).parent.parent
 # Of Spark's settings those about how it runs a query.
 ENGINE = ("spark.sql.codegen.", "spark.sql.adaptive.")
 TEST_SETTINGS_FILE = PROJECT / "spark-conf" / "test.conf"
@@ -199,7 +199,7 @@ def golden_broker(made_once: MadeOnce) -> Callable[[str], Path]:
 @pytest.fixture(scope="session")
 def golden(spark: SparkSession, made_once: MadeOnce) -> "Callable[[str], Store]":
     """A real broker's messages as a store, followed by its queues and its index; only read."""
-    from tests.reports.golden import golden_store
+    from tests.reading.query.golden import golden_store
 
     def store(name: str) -> Store:
         made = made_once(f"golden-{name}", lambda directory: golden_store(spark, name, directory / "store"))
@@ -231,7 +231,7 @@ def imported_broker(
     spark: SparkSession, golden_broker: Callable[[str], Path], made_once: MadeOnce
 ) -> "Callable[[str], tuple[Path, JobRun]]":
     """What `import_store` makes of store a or b, with its broker.conf and on the engine users run; only read, or copied."""
-    from tests.broker_files.conftest import GOLDEN_CONF
+    from tests.brokers.broker_files.conftest import GOLDEN_CONF
 
     def make(name: str, directory: Path) -> None:
         conf = directory / "broker.conf"
@@ -320,7 +320,7 @@ def life(
     monkeypatch: pytest.MonkeyPatch,
 ) -> Callable[..., Any]:
     """`life(messageDelayLevel="1s 5s")`: a fresh store with these settings whose clock is set by hand."""
-    from tests.life import Life
+    from tests.harness import Life
 
     # The record of each run is a commit of its own, which only warns where it fails, and no part of a life.
     monkeypatch.setattr("commitlake.jobs.launch.job.record_run", lambda *_: None)
@@ -336,6 +336,6 @@ def write_jsonl(path: Path, rows: list[dict[str, Any]]) -> Path:
 @pytest.fixture(scope="session")
 def real_broker(spark: SparkSession, made_once: MadeOnce) -> Callable[[str], Any]:
     """`real_broker("4.9.7-plain")`: a recorded broker's files and answers, and its store, imported once."""
-    from tests.broker_files.real_brokers import RealBroker
+    from tests.brokers.broker_files.real_brokers import RealBroker
 
     return lambda name: RealBroker(spark, made_once, name)

@@ -7,8 +7,8 @@ import pytest
 CORE = (
     "tests/api/",
     "tests/test_quickstart.py",
-    "tests/store/test_formats.py",
-    "tests/broker_files/test_golden_stores.py",
+    "tests/storage/store/test_formats.py",
+    "tests/brokers/broker_files/test_golden_stores.py",
 )
 # A nightly test takes about as long as this many slow ones.
 NIGHTLY_WEIGHT = 4

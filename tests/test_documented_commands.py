@@ -27,7 +27,7 @@ SEGMENT_BYTES = 65_536
 CODE = r"^    # (\w+)\.py\n((?:(?!    commitlake )(?:    .*)?\n)+)"
 # A block of Python; one that is a module begins with its file's name.
 BLOCK = r"^```python\n(?:# (\w+)\.py\n)?(.*?)^```$"
-# Slow or endless commands, which tests/reports/test_page_in_a_browser.py and tests/quality cover.
+# Slow or endless commands, which tests/monitoring/report/test_page_in_a_browser.py and tests/maintenance/validate cover.
 LEFT_OUT = re.compile(r"report .*--watch|validate .* --(full|repair|cut-damaged)")
 
 

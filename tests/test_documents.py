@@ -15,8 +15,7 @@ from commitlake.jobs.launch.cli import JOBS, application
 from commitlake.pipelines.storage.store.store import Store
 from commitlake.pipelines.storage.views.read_only_sql import QuerySession
 from commitlake.schemas import TABLES
-
-PROJECT = Path(__file__).parent.parent
+from tests.paths import PROJECT
 
 
 @pytest.mark.quick

@@ -15,8 +15,8 @@ import pytest
 from commitlake.pipelines.engine.runtime.dag_files import copy_dags
 from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import JobRun, write_jsonl
+from tests.paths import PROJECT
 
-PROJECT = Path(__file__).parents[2]
 AIRFLOW = PROJECT / ".airflow" / "venv" / "bin" / "python"
 
 pytestmark = [

@@ -16,8 +16,9 @@ import pytest
 import typer
 
 from commitlake.jobs.launch.cli import JOBS
+from tests.paths import PROJECT
 
-DAGS = Path(__file__).parents[2] / "dags"
+DAGS = PROJECT / "dags"
 FILES = [*sorted(DAGS.glob("*.py")), DAGS / "my_group.py.example"]
 
 pytestmark = pytest.mark.quick

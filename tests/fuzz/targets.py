@@ -5,7 +5,6 @@ import json
 import random
 import struct
 import tarfile
-from pathlib import Path
 from types import SimpleNamespace
 
 import pyarrow as pa
@@ -25,8 +24,7 @@ from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.reading.filter.sql92_parse import parse
 from commitlake.pipelines.storage.rocketmq.settings import SETTINGS, Settings
 from tests.fuzz.engine import FuzzTarget
-
-DATA = Path(__file__).parent.parent / "data"
+from tests.paths import DATA
 
 
 def inputs() -> FuzzTarget:

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from tests.conftest import PROJECT
+from tests.engine.runtime.test_legacy_imports import CHECK_IMPORTS
 from tests.install.conftest import Installation
-from tests.runtime.test_legacy_imports import CHECK_IMPORTS
 
 pytestmark = pytest.mark.install
 

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from commitlake.pipelines.storage.store.store import Store
-from tests.reports.golden import cases
+from tests.reading.query.golden import cases
 
 
 def ask(commitlake, store: Store, *arguments, output: str = "json"):

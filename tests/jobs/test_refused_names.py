@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import JobRun
-from tests.life import B, Life
+from tests.harness import B, Life
 
 
 @pytest.mark.parametrize("group", ["", "__HIVE_DEFAULT_PARTITION__", "a/b=c"])

@@ -13,7 +13,7 @@ from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import TABLES
 from tests.conftest import JobRun, run_job, write_jsonl
-from tests.life import B
+from tests.harness import B
 
 CODE = """
 from pyspark.sql import functions as F

@@ -18,7 +18,7 @@ from commitlake.pipelines.messaging.delay.operation import DeliverResult
 from commitlake.pipelines.messaging.produce.operation import PutResult, put_messages
 from commitlake.pipelines.messaging.transaction.check import plan_check
 from commitlake.pipelines.storage.dispatch.operation import DispatchResult
-from tests.life import HALF, SCHEDULE, B, Life, place
+from tests.harness import HALF, SCHEDULE, B, Life, place
 
 IDLE_ROUND = CycleResult(dispatch=DispatchResult(0, 0, 0), deliver=DeliverResult(0, 0, None), rounds=1)
 

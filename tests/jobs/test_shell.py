@@ -16,7 +16,7 @@ import pytest
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.shell import _history, _run_line, _words
 from tests.conftest import PROJECT, JobRun
-from tests.life import Life
+from tests.harness import Life
 
 
 @pytest.mark.quick

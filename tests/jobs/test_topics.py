@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.life import B, Life
+from tests.harness import B, Life
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ import pytest
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.storage.store.head import read_head
-from tests.consume.listeners import Listeners
-from tests.life import SCHEDULE, B, Life, raw
+from tests.harness import SCHEDULE, B, Life, raw
+from tests.messaging.consume.listeners import Listeners
 from tests.model.log import read_properties
 
 SEND_HOOK = """

@@ -9,7 +9,7 @@ from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
 from commitlake.pipelines.storage.store.store import Store
-from tests.life import Commitlake, Life
+from tests.harness import Commitlake, Life
 from tests.s3.server import OFFLINE, FaultProxy, minio
 
 # Set during collection, so that the suite's JVM inherits it.

@@ -17,7 +17,8 @@ from typing import Any
 from pyarrow import fs
 from tenacity import retry, stop_after_delay, wait_fixed
 
-PROJECT = Path(__file__).parents[2]
+from tests.paths import PROJECT
+
 LOOPBACK = "127.0.0.1"
 ACCESS_KEY, SECRET_KEY, REGION = "test-access-key", "test-secret-key", "us-east-1"
 # Keeps the clients and the server from contacting any other host.

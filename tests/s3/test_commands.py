@@ -15,10 +15,10 @@ from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRun
 from commitlake.pipelines.messaging.cycle.operation import run_cycle
 from commitlake.schemas import COMMITLOG, TOPICS
 from tests.conftest import write_jsonl
-from tests.life import B, Commitlake, Life
+from tests.harness import B, Commitlake, Life
 from tests.races import in_threads
 from tests.s3.server import FaultProxy
-from tests.store.listeners import accept
+from tests.storage.store.listeners import accept
 
 
 @pytest.mark.slow

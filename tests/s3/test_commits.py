@@ -24,7 +24,7 @@ from commitlake.pipelines.storage.store.format_version import FORMAT_PROPERTY
 from commitlake.pipelines.storage.store.s3 import AUTO_CONFIGURE, enable_s3
 from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.schemas import STORE_SETTINGS
-from tests.life import B, Life
+from tests.harness import B, Life
 from tests.s3.server import FaultProxy, S3Reply, S3Request
 
 pytestmark = pytest.mark.slow

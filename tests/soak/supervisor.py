@@ -6,9 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.paths import PROJECT
 from tests.soak.journal import DIRECTORY_VARIABLE, Journal
-
-PROJECT = Path(__file__).parents[2]
 
 
 def simulate(journal: Journal) -> None:

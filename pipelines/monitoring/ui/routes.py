@@ -79,10 +79,11 @@ def search_routes(context: JobContext, searches: ActiveSearches, replica: str | 
 
 
 def _templates() -> Environment:
+    # The report has the stylesheet.
     packages = (
         "commitlake.pipelines.monitoring.ui",
         "commitlake.pipelines.monitoring.report",
-    )  # the latter has the stylesheet
+    )
     templates = Environment(
         loader=ChoiceLoader([PackageLoader(package, "template") for package in packages]),
         autoescape=True,

@@ -18,7 +18,7 @@ from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.monitoring.execution.failures import classify, first_line
 from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import PROJECT, write_jsonl
-from tests.life import B
+from tests.harness import B
 
 pytestmark = pytest.mark.quick
 

@@ -1,0 +1,54 @@
+"""Maintenance reports what each group loses, and follows the store's schedule."""
+
+from collections.abc import Callable
+
+import pytest
+
+from tests.harness import B, Life
+from tests.maintenance.retention.test_expire import FOUR, HOUR, SETTINGS, maintain
+
+
+@pytest.mark.slow
+def test_dry_run_and_run_report_the_same_losses(life: Callable[..., Life]) -> None:
+    store = life(**SETTINGS)
+    store.put(B, *[{"topic": "T", "queue_id": 0}] * 5)
+    store.job("dispatch", B)
+    listen = ("--topic", "T", "--listener", "tests.messaging.consume.odd_listeners:ok")
+    store.job("consume", B, "--group", "slow", *listen, "--max-messages", 2)
+    store.job("consume", B, "--group", "failing", *listen)
+    levels = zip(store.rows(), (1, -1, -1), strict=False)
+    requests = store.input(
+        *({"physical_offset": row.physical_offset, "delay_level": level} for row, level in levels)
+    )
+    store.job("send_back", B, "--group", "failing", "--input", requests)
+    store.deliver(B + HOUR)
+    store.put(FOUR, {"topic": "T", "queue_id": 0, "body": "x" * 800})  # starts a new segment
+    store.job("dispatch", FOUR)
+    assert store.store.failures.count() == 3
+
+    before = len(store.rows())
+    dry_run, real_run = (
+        store.commitlake("maintain", "--store", store.store.uri, "--now", FOUR, *options)
+        for options in (["--dry-run"], [])
+    )
+    assert f"would delete {before - len(store.rows())} messages" in dry_run.stderr
+    for run in (dry_run, real_run):
+        assert run.result["group_losses"] == {
+            "failing": {"unread": 0, "retries": 1, "dead_letters": 2},
+            "slow": {"unread": 3, "retries": 0, "dead_letters": 0},
+        }
+        assert "2 dead letters of group failing" in run.stderr
+    assert store.store.failures.count() == 0
+    assert "group_losses" not in maintain(store, FOUR, "--dry-run")
+
+
+@pytest.mark.slow
+def test_scheduled_run_uses_the_store_time_zone(life: Callable[..., Life]) -> None:
+    store = life(**SETTINGS, timeZone="Asia/Kolkata")
+    store.put(B, *[{"topic": "T", "body": "x" * 800}] * 2)
+    store.job("dispatch", B)
+    expired = [
+        maintain(store, FOUR + hours * HOUR, "--scheduled", "--dry-run")["segments_expired"]
+        for hours in (-6, -5, -4, 0)
+    ]
+    assert expired == [0, 1, 0, 0]

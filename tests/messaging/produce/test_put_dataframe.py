@@ -1,0 +1,122 @@
+"""Putting DataFrames, and sending single messages."""
+
+import shutil
+import uuid
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import functions as F
+
+from tests.harness import B, Life
+from tests.messaging.produce.conftest import CrashAfter
+from tests.messaging.produce.puts import put, put_error
+from tests.model.log import read_properties
+from tests.races import in_threads
+
+
+def numbered(spark: SparkSession, count: int, prefix: str = "") -> DataFrame:
+    """Return one message per partition, from a session other than the store's."""
+    body = F.concat(F.lit(prefix), F.col("id").cast("string"))
+    rows = spark.newSession().range(0, count, 1, max(count, 1))
+    return rows.select(F.lit("T").alias("topic"), body.alias("body"), F.lit(None).alias("tags"))
+
+
+def staged(store: Life) -> list[Path]:
+    return list(Path(store.store.uri).glob("_staging/*"))
+
+
+def test_completed_batch_id_appends_nothing(life: Callable[..., Life], spark: SparkSession) -> None:
+    store = life()
+    assert put(store, numbered(spark, 3), batch_id="a") == (3, 0)
+    unreadable = numbered(spark, 1).withColumn("body", F.raise_error("must not be evaluated"))
+    assert put(store, unreadable, batch_id="a") == (0, 3)
+    assert (store.bodies(), staged(store)) == (["0", "1", "2"], [])
+
+
+@pytest.mark.slow
+def test_shuffled_random_rows_are_evaluated_once(life: Callable[..., Life], spark: SparkSession) -> None:
+    store = life()
+    random_body = F.udf(lambda: "x" * (uuid.uuid4().int % 100)).asNondeterministic()
+    rows = spark.range(200).repartition(3).select(F.lit("T").alias("topic"), random_body().alias("body"))
+    assert put(store, rows) == (200, 0)
+    assert put(store, rows, selector=lambda queues, message, key: queues[-1]) == (200, 0)
+    assert {row.queue_id for row in store.rows()[200:]} == {3}
+    assert put(store, rows.limit(0), batch_id="empty", selector="random") == (0, 0)
+    assert staged(store) == []
+    store.expect_promises()
+
+
+@pytest.mark.slow
+def test_interrupted_batch_resumes_from_staged_rows(
+    life: Callable[..., Life], spark: SparkSession, crash_after: CrashAfter, tmp_path: Path
+) -> None:
+    store = life()
+    with crash_after(1):
+        put(store, numbered(spark, 3, "first"), batch_id="a")
+    (directory,) = staged(store)
+    shutil.move(directory, tmp_path / "moved")
+    assert put_error(store, numbered(spark, 5), batch_id="a") == "BATCH_NOT_RESUMABLE"
+    shutil.move(tmp_path / "moved", directory)
+    assert put(store, numbered(spark, 5), batch_id="a") == (2, 1)
+    assert (store.bodies(), staged(store)) == (["first0", "first1", "first2"], [])
+
+
+@pytest.mark.slow
+def test_batch_without_appends_is_staged_again_if_its_files_are_lost(
+    life: Callable[..., Life], spark: SparkSession, crash_after: CrashAfter
+) -> None:
+    store = life()
+    with crash_after(0):
+        put(store, numbered(spark, 2, "lost"), batch_id="a")
+    shutil.rmtree(*staged(store))
+    assert put(store, numbered(spark, 1), batch_id="a") == (1, 0)
+    assert store.bodies() == ["0"]
+
+
+def test_rejected_dataframe_does_not_use_up_its_id(life: Callable[..., Life], spark: SparkSession) -> None:
+    store, rows = life(), numbered(spark, 2)
+    assert put_error(store, rows.withColumn("topic", F.lit("no good")), batch_id="a") == "INVALID_ROWS"
+    assert put_error(store, rows, batch_id=7) == "INVALID_BATCH_ID"
+    for unusable in (spark.readStream.format("rate").load(), rows.select("body", "body"), [{"topic": "T"}]):
+        assert put_error(store, unusable, batch_id="a") == "INVALID_OPTION"
+    assert staged(store) == []
+    assert put(store, rows.withColumn("batch", F.lit("one")), batch_id="a") == (2, 0)
+    assert [row.queue_id for row in store.rows()] == [0, 0]
+
+
+@pytest.mark.slow
+def test_concurrent_puts_of_one_id_store_one_dataframe(
+    life: Callable[..., Life], spark: SparkSession
+) -> None:
+    store = life()
+    results = in_threads(
+        *[lambda name=name: put(store, numbered(spark, 2, name), batch_id="a") for name in "xy"]
+    )
+    assert sorted(results) == [(0, 2), (2, 0)]
+    assert store.bodies() in (["x0", "x1"], ["y0", "y1"])
+
+
+def test_send_puts_and_dispatches(life: Callable[..., Life]) -> None:
+    store = life()
+    options = ("--tags", "paid", "--keys", "a b", "--keys", "c", "--property", "p=1=2")
+    sent = store.job("send", B, "--topic", "T", "héllo", *options).result
+    (row,) = store.rows()
+    assert bytes(row.body).decode() == "héllo"
+    assert read_properties(row.properties) == {
+        "TAGS": "paid",
+        "KEYS": "a b c",
+        "p": "1=2",
+        "UNIQ_KEY": sent["unique_key"],
+    }
+    assert (sent["queue_offset"], sent["due_ms"], store.store.consume_queue.count()) == (0, None, 1)
+
+
+@pytest.mark.slow
+def test_send_with_delay_schedules_the_message(life: Callable[..., Life]) -> None:
+    store = life()
+    for options, code in ((("T", "--delay", "10"), "INVALID_DURATION"), (("no good",), "INVALID_ROWS")):
+        assert store.job("send", B, "b", "--topic", *options, exit_status=2).result["error_code"] == code
+    assert store.job("send", B, "--topic", "T", "", "--delay", "10m").result["queue_offset"] is None
+    assert [store.deliver(B + ms)["delivered"] for ms in (598_000, 600_000)] == [0, 1]

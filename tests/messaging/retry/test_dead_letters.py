@@ -1,0 +1,138 @@
+"""Dead letters keep their reason and origin, and a redrive reaches the right consumers."""
+
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from commitlake.pipelines.storage.views.retries import original_topic, original_topic_sql
+from tests.harness import DISCARDED, B, Life, raw
+from tests.messaging.consume.listeners import Listeners
+
+ORIGINS = [
+    ("g", "%RETRY%g", {"RETRY_TOPIC": "T"}, "T"),
+    ("a_b", "%RETRY%a_b_c_d", {}, "c_d"),
+    ("g", "%RETRY%g+T", {}, "T"),
+    ("g", "%DLQ%g", {"RETRY_TOPIC": "%RETRY%g+T"}, "T"),
+    ("n%g", "%DLQ%n%g", {"RETRY_TOPIC": "T", "INSTANCE_ID": "n"}, "n%T"),
+    ("n%g", "%DLQ%n%g", {"RETRY_TOPIC": "n%T", "INSTANCE_ID": "n"}, "n%T"),
+    ("n%g", "%DLQ%n%g", {"RETRY_TOPIC": "T"}, "T"),
+    ("g", "%DLQ%g", {"RETRY_TOPIC": "T", "INSTANCE_ID": "n"}, "T"),
+]
+DEAD = ("--where", "topic = '%DLQ%g'")
+
+
+@pytest.fixture
+def listeners(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Listeners:
+    return Listeners(tmp_path, monkeypatch)
+
+
+def consumed_topics(store: Life, listeners: Listeners, group: str, topic: str, now: int = B) -> list[str]:
+    store.job("consume", now, "--group", group, "--topic", topic, "--listener", listeners.name("by_place"))
+    return [entry[0] for entry in listeners.handed()]
+
+
+def test_original_topic_agrees_in_python_and_sql(spark: Any) -> None:
+    expected = [case[3] for case in ORIGINS]
+    assert [original_topic(*case[:3]) for case in ORIGINS] == expected
+    rows = spark.createDataFrame(
+        ORIGINS, "g string, topic string, properties map<string,string>, expected string"
+    )
+    assert [row[0] for row in rows.selectExpr(original_topic_sql("g")).collect()] == expected
+
+
+@pytest.mark.slow
+def test_group_only_redrive_spares_other_groups(life: Callable[..., Life], listeners: Listeners) -> None:
+    store = life()
+    store.put(B, {"topic": "T"})
+    store.job("subscribe", B, "--group", "billing", "--topic", "T")
+    request = store.input({"physical_offset": 0, "delay_level": -1, "error": "no address"})
+    store.job("send_back", B, "--group", "g", "--input", request)
+    default = store.job("redrive", B, *DEAD, "--dry-run")
+    assert (default.result["other_groups"], "billing" in default.stderr) == (["billing"], True)
+    results = [store.job("redrive", B, *DEAD, "--group-only").result for _ in range(2)]
+    assert [(each["redriven"], each["already"], each["other_groups"]) for each in results] == [
+        (1, 0, []),
+        (0, 1, []),
+    ]
+    assert [row.topic for row in store.rows()] == ["T", "%DLQ%g", "%RETRY%g"]
+    dead = store.store.dead_letters.select("error", "redriven", "redriven_to").collect()
+    assert dead == [("no address", True, "%RETRY%g")]
+    store.job("dispatch", B)
+    assert consumed_topics(store, listeners, "g", "T") == ["T"]
+    rejected = store.job("redrive", B, "--where", "true", "--group-only", exit_status=2)
+    assert rejected.result["error_code"] == "REDRIVE_GROUP_UNKNOWN"
+
+
+@pytest.mark.slow
+def test_full_properties_make_a_dead_letter_in_place(life: Callable[..., Life]) -> None:
+    store = life()
+    (source,) = store.append({"properties": raw(big="x" * 32_760)})
+    result = store.job("send_back", B, "--group", "g", "--input", store.input({"physical_offset": 0})).result
+    assert (result["dead_lettered"], result["oversized"], len(store.rows())) == (1, 1, 1)
+    dead = store.store.dead_letters.select(
+        "group", "original_topic", "body", "oversized", "redriven"
+    ).collect()
+    assert dead == [("g", "T", b"b", True, False)]
+    assert store.job("redrive", B, *DEAD, "--group-only").result["skipped"] == 1
+    assert store.job("redrive", B, *DEAD).result["redriven"] == 1
+    assert [(row.topic, row.properties) for row in store.rows()] == [("T", source.properties)] * 2
+
+
+@pytest.mark.slow
+def test_pop_retries_and_namespaces_of_a_real_broker(
+    real_broker: Any, commitlake: Any, listeners: Listeners, tmp_path: Path
+) -> None:
+    broker = real_broker("5.5.0-plain-pop")
+    store, now = Life(commitlake, broker.copy_store(tmp_path), tmp_path), broker.answers["now_ms"]
+    assert Counter(store.store.retries.select("group", "original_topic").collect())["workers", "Jobs"] == 5
+    assert Counter(store.store.dead_letters.select("group", "original_topic").collect()) == {
+        ("billing", "Orders"): 12,
+        ("shop%ledger", "shop%Orders"): 2,
+        ("shop%mailer", "shop%Orders"): 2,
+        ("workers", "Jobs"): 2,
+    }
+    assert sum(row.lag for row in store.store.consumer_progress.where("`group` = 'workers'").collect()) == 5
+    assert consumed_topics(store, listeners, "workers", "Jobs", now) == ["Jobs"] * 5
+    store.job("redrive", now, "--where", "topic IN ('%DLQ%workers', '%DLQ%shop%ledger')")
+    assert Counter(row.topic for row in store.rows() if row.purpose == "redrive") == {
+        "Jobs": 2,
+        "shop%Orders": 2,
+    }
+
+
+@pytest.mark.slow
+def test_namespaced_dead_letters_of_a_4x_broker(real_broker: Any) -> None:
+    dead = real_broker("4.9.7-plain").store.dead_letters.where("startswith(`group`, 'shop%')")
+    assert [row.original_topic for row in dead.select("original_topic").collect()] == ["shop%Orders"] * 4
+
+
+@pytest.mark.slow
+def test_v2_pop_topic_is_read_but_not_another_groups_retries(
+    life: Callable[..., Life], listeners: Listeners
+) -> None:
+    store = life()
+    store.job("topics", B, "create", "T")
+    store.job("topics", B, "create-group", "g_T")
+    store.job("reset_offsets", B, "--group", "g", "--topic", "T", "--skip-accumulation")
+    store.append({"topic": "%RETRY%g+T"}, {"topic": "%RETRY%g_T", "properties": raw(RETRY_TOPIC="U")})
+    store.job("dispatch", B)
+    lag = {(row.group, row.topic) for row in store.store.consumer_progress.collect() if row.lag}
+    assert lag == {("g", "%RETRY%g+T"), ("g_T", "%RETRY%g_T")}
+    assert sorted(store.store.retries.select("group", "original_topic").collect()) == [
+        ("g", "T"),
+        ("g_T", "U"),
+    ]
+    assert consumed_topics(store, listeners, "g", "T") == ["T"]
+
+
+@pytest.mark.slow
+def test_redrive_skips_discards_whose_transaction_ended(
+    dispatched_broker: Any, commitlake: Any, tmp_path: Path
+) -> None:
+    store = Life(commitlake, dispatched_broker("a"), tmp_path).copied("copy")
+    run = store.job("redrive", B, "--where", f"topic = '{DISCARDED}'")
+    assert (run.result["matched"], run.result["redriven"], run.result["skipped"]) == (18, 6, 12)
+    assert "6 committed and 6 rolled back" in run.stderr

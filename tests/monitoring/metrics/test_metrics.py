@@ -1,0 +1,94 @@
+"""`commitlake metrics` and the metrics endpoint."""
+
+import re
+import socket
+import time
+import urllib.request
+
+import pytest
+from prometheus_client.openmetrics.parser import text_string_to_metric_families
+
+from commitlake import Store
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.monitoring.metrics.server import serve_metrics
+from tests.harness import B
+
+
+def samples(text):
+    """Values by (name without prefix, label values sorted by label name)."""
+    return {
+        (
+            each.name.removeprefix("commitlake_"),
+            *(value for _, value in sorted(each.labels.items())),
+        ): each.value
+        for family in text_string_to_metric_families(text)
+        for each in family.samples
+    }
+
+
+@pytest.mark.slow
+def test_cluster_metrics_match_each_store(commitlake, life, real_broker, tmp_path):
+    broker, local = real_broker("4.9.7-plain"), life()
+    Store(local.store.spark, local.store.uri).create_topic("T")  # `life` does not record its CLI runs
+    local.put(
+        B,
+        {"topic": "T"},
+        {"topic": "T", "delay_ms": 60_000},
+        {"topic": "T", "transaction": True, "producer_group": "p"},
+    )
+    (tmp_path / "cluster.toml").write_text(f'[brokers]\na = "{local.store.uri}"\nb = "{broker.store.uri}"')
+    run = commitlake("metrics", "--cluster", tmp_path / "cluster.toml", "--now", B + 100_000)
+    assert run.exit_status == 0, run.stderr
+    found = samples("\n".join(run.lines) + "\n")
+    assert run.result["metrics"] == len(found)
+    billing = [
+        row
+        for row in broker.answers["consumer_progress"]
+        if (row["group"], row["topic"]) == ("billing", "Orders")
+    ]
+    expected = {
+        ("dispatch_lag_messages", "a"): 3,
+        ("dispatch_lag_seconds", "a"): 100,
+        ("scheduled_messages", "a"): 1,
+        ("oldest_overdue_message_age_seconds", "a"): pytest.approx(40, abs=1),  # rounded to a timer slot
+        ("open_transactions", "a"): 1,
+        ("oldest_open_transaction_age_seconds", "a"): 100,
+        ("dispatch_lag_messages", "b"): 0,
+        ("consumer_lag_messages", "b", "billing", "Orders"): sum(
+            row["max_offset"] - row["next_offset"] for row in billing
+        ),
+        ("dead_letters", "b", "billing"): broker.store.commitlog.where("topic = '%DLQ%billing'").count(),
+    }
+    assert {key: found[key] for key in expected} == expected
+    assert 0 < time.time() - found["job_last_success_timestamp_seconds", "a", "topics"] < 86_400
+
+
+@pytest.mark.slow
+def test_endpoint_reports_idle_rounds_as_successes(store, capsys):
+    run, broker = Run("run_cycle", store.uri, B), store.settings["brokerName"]
+    with run.at_end, serve_metrics(run, 0) as round_succeeded:
+        url = re.search(r"http://127\.0\.0\.1:\d+/metrics", capsys.readouterr().err)[0]
+
+        def scrape():
+            request = urllib.request.Request(
+                url, headers={"Accept": "application/openmetrics-text; version=1.0.0"}
+            )
+            with urllib.request.urlopen(request, timeout=10) as response:
+                return samples(response.read().decode())
+
+        round_succeeded()
+        deadline = time.monotonic() + 90
+        while not scrape() and time.monotonic() < deadline:
+            time.sleep(0.2)
+        run.fixed_now_ms = B + 5_000
+        round_succeeded()
+        assert scrape()["job_last_success_timestamp_seconds", broker, "run_cycle"] == B / 1000 + 5
+        assert scrape()["open_transactions", broker] == 0
+
+
+def test_port_in_use_is_bad_input(store):
+    run = Run("run_cycle", store.uri)
+    with run.at_end, socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(BadInput) as error:
+        run.at_end.enter_context(serve_metrics(run, taken.getsockname()[1]))
+    assert error.value.code == "PORT_UNAVAILABLE"
