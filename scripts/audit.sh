@@ -12,7 +12,7 @@ main_audit() {
     find_python
     install_audit
     local file failed=""
-    for file in requirements*.txt; do
+    for file in requirements/*.txt; do
         say "audit of $file"
         # Lock files are complete, so nothing is resolved. --strict fails on packages that PyPI does not know.
         .setup/audit-venv/bin/pip-audit --progress-spinner off --strict --disable-pip --require-hashes -r "$file" || failed="$failed $file"
@@ -24,11 +24,11 @@ upgrade them as described at the top of the Makefile, or retry with access to Py
 # pip-audit gets a separate environment because it pins another pip.
 install_audit() {
     local wanted
-    wanted=$(digest requirements-audit.txt requirements-setup.txt)
+    wanted=$(digest requirements/audit.txt requirements/setup.txt)
     is_done audit "$wanted" && [ -x .setup/audit-venv/bin/pip-audit ] && return
     rm -f .setup/audit
     make_environment .setup/audit-venv
-    install_pinned .setup/audit-venv requirements-audit.txt
+    install_pinned .setup/audit-venv requirements/audit.txt
     done_with audit "$wanted"
 }
 

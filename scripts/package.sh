@@ -10,7 +10,7 @@ if [ -n "${PLATFORM:-}" ]; then
     say "downloading the pinned packages for $PLATFORM"
     rm -rf build/packages
     # The cluster provides PySpark, which has no wheel.
-    awk '/^[a-z]/ {keep = $0 !~ /^pyspark==/} keep' requirements.txt >.setup/executors.txt
+    awk '/^[a-z]/ {keep = $0 !~ /^pyspark==/} keep' requirements/runtime.txt >.setup/executors.txt
     # pip does not infer that older manylinux wheels are compatible, and some packages have no newer one.
     pip_install .venv --no-deps --require-hashes --only-binary=:all: --target build/packages -r .setup/executors.txt \
         --platform "$PLATFORM" --platform "${PLATFORM/manylinux_2_??/manylinux2014}" ||

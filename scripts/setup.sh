@@ -84,24 +84,24 @@ sha256() { if command -v sha256sum >/dev/null; then sha256sum "$@"; else shasum 
 
 install_packages() {
     local wanted
-    wanted=$(digest requirements.txt requirements-setup.txt)
+    wanted=$(digest requirements/runtime.txt requirements/setup.txt)
     is_done packages "$wanted" && [ -x .venv/bin/python ] && return
     rm -f .setup/packages .setup/dev-packages .setup/project .setup/classes
     make_environment .venv
-    say "installing requirements.txt (about 500 MB and one minute)"
-    install_pinned .venv requirements.txt
+    say "installing requirements/runtime.txt (about 500 MB and one minute)"
+    install_pinned .venv requirements/runtime.txt
     done_with packages "$wanted"
 }
 
 install_dev_packages() {
     local wanted
-    wanted=$(digest requirements-dev.txt)
+    wanted=$(digest requirements/dev.txt)
     is_done dev-packages "$wanted" && return
     # A different stamp means an outdated or interrupted installation, so rebuild the environment.
     [ ! -e .setup/dev-packages ] || { rm -f .setup/packages && install_packages; }
     echo begun >.setup/dev-packages
-    say "installing requirements-dev.txt"
-    install_pinned .venv requirements-dev.txt
+    say "installing requirements/dev.txt"
+    install_pinned .venv requirements/dev.txt
     done_with dev-packages "$wanted"
 }
 
@@ -111,7 +111,7 @@ make_environment() {
     say "creating $1 with Python $python_version"
     "$python" -m venv --clear "$1" ||
         stop "$python cannot create a virtual environment; install its venv module (Debian: apt-get install python3-venv)"
-    pip_install "$1" --require-hashes -r requirements-setup.txt ||
+    pip_install "$1" --require-hashes -r requirements/setup.txt ||
         stop "cannot install the packages; see pip's output above and check that the package index is reachable"
 }
 
@@ -137,7 +137,7 @@ uv_no_deps() {
     "$1/bin/uv" pip install --quiet --python "$1/bin/python" --no-deps --no-build-isolation "${@:2}"
 }
 
-# Build tools come from requirements-setup.txt, so that every download has a pinned hash.
+# Build tools come from requirements/setup.txt, so that every download has a pinned hash.
 pip_install() {
     "$1/bin/python" -m pip install --quiet --disable-pip-version-check --no-compile --use-pep517 --no-build-isolation "${@:2}"
 }
@@ -209,7 +209,7 @@ demo() {
 }
 
 archive_is_current() {
-    classes_wanted=$("$java" -version 2>&1 | cat - requirements.txt scripts/jars.sha256 scripts/share_classes.py | digest -)
+    classes_wanted=$("$java" -version 2>&1 | cat - requirements/runtime.txt scripts/jars.sha256 scripts/share_classes.py | digest -)
     is_done classes "$classes_wanted"
 }
 

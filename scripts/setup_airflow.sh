@@ -4,10 +4,10 @@
 # Airflow needs its own environment, because its Spark provider installs pyspark-client, which overwrites pyspark's files.
 # Like setup.sh, this script is idempotent and safe to interrupt.
 #
-# To regenerate requirements-airflow-oldest.txt (the DAGs never import pyspark, so it is left out):
+# To regenerate requirements/airflow-oldest.txt (the DAGs never import pyspark, so it is left out):
 #     printf 'apache-airflow==3.0.0\napache-airflow-providers-apache-spark==5.2.1\nsetuptools\n' | uv pip compile - \
 #         --python-version 3.11 --exclude-newer 2025-04-30 --no-emit-package pyspark --no-emit-package py4j \
-#         --generate-hashes --no-annotate --no-header -o requirements-airflow-oldest.txt
+#         --generate-hashes --no-annotate --no-header -o requirements/airflow-oldest.txt
 set -euo pipefail
 source "$(dirname "${BASH_SOURCE[0]}")/setup.sh"
 
@@ -25,8 +25,8 @@ main_airflow() {
 
 # install_airflow NAME DIRECTORY
 install_airflow() {
-    local wanted requirements="requirements-$1.txt"
-    wanted=$(digest "$requirements" requirements-setup.txt)
+    local wanted requirements="requirements/$1.txt"
+    wanted=$(digest "$requirements" requirements/setup.txt)
     is_done "$1" "$wanted" && [ -x "$2/bin/airflow" ] && return
     rm -f ".setup/$1"
     make_environment "$2"
