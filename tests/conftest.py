@@ -313,19 +313,19 @@ def commitlake(spark: SparkSession) -> Callable[..., JobRun]:
 
 
 @pytest.fixture
-def life(
+def harness(
     commitlake: Callable[..., JobRun],
     new_store: Callable[..., Store],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> Callable[..., Any]:
-    """`life(messageDelayLevel="1s 5s")`: a fresh store with these settings whose clock is set by hand."""
-    from tests.harness import Life
+    """`harness(messageDelayLevel="1s 5s")`: a fresh store with these settings whose clock is set by hand."""
+    from tests.harness import StoreHarness
 
     # The record of each run is a commit of its own, which only warns where it fails, and no part of a life.
     monkeypatch.setattr("commitlake.jobs.launch.job.record_run", lambda *_: None)
 
-    return lambda **settings: Life(commitlake, new_store(**settings), tmp_path)
+    return lambda **settings: StoreHarness(commitlake, new_store(**settings), tmp_path)
 
 
 def write_jsonl(path: Path, rows: list[dict[str, Any]]) -> Path:

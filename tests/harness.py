@@ -16,7 +16,7 @@ from tests.model.log import Message, read_properties, record_size, slots_taken
 
 Commitlake = Callable[..., JobRun]
 
-B = 1_700_000_000_000
+START_MS = 1_700_000_000_000
 SCHEDULE, WHEEL, HALF = "SCHEDULE_TOPIC_XXXX", "rmq_sys_wheel_timer", "RMQ_SYS_TRANS_HALF_TOPIC"
 OP, DISCARDED = "RMQ_SYS_TRANS_OP_HALF_TOPIC", "TRANS_CHECK_MAX_TIME_TOPIC"
 
@@ -33,7 +33,7 @@ def lineage(row: Any) -> tuple[int | None, str | None, str | None]:
     return row.source_offset, row.purpose, row.claim
 
 
-class Life:
+class StoreHarness:
     """A store whose clock is set by hand."""
 
     def __init__(self, commitlake: Commitlake, store: Store, directory: Path) -> None:
@@ -55,7 +55,7 @@ class Life:
         """Put a file of this text, whatever comes of it."""
         path = self.directory / name
         path.write_bytes(text.encode())
-        return self.run("put_messages", B, "--input", path, "--format", format, *arguments)
+        return self.run("put_messages", START_MS, "--input", path, "--format", format, *arguments)
 
     def bodies(self) -> list[str]:
         return [bytes(row.body).decode() for row in self.rows()]
@@ -83,7 +83,7 @@ class Life:
         for row in rows:
             filled = {
                 **dict.fromkeys(COMMITLOG.names), "topic": "T", "queue_id": 0, "flag": 0, "sys_flag": 0, "body": b"b",
-                "body_crc": 1908338681, "born_timestamp": B, "born_host": "10.0.0.1:1", "store_timestamp": B,
+                "body_crc": 1908338681, "born_timestamp": START_MS, "born_host": "10.0.0.1:1", "store_timestamp": START_MS,
                 "store_host": "10.0.0.2:1", "reconsume_times": 0, "prepared_transaction_offset": 0, "properties": "",
                 "append_seq": head.append_seq + 1, "append_id": "earlier", **row,
             }  # fmt: skip
@@ -111,11 +111,11 @@ class Life:
         rows = self.store.spark.createDataFrame(list(floors.items()), FLOORS.columns)
         commit(self.store, lambda at: Plan((at.append(FLOORS, rows),)))
 
-    def copied(self, name: str) -> "Life":
+    def copied(self, name: str) -> "StoreHarness":
         """A copy of the store as it is now, with a life of its own."""
         directory = self.directory / name
         shutil.copytree(self.store.uri, directory / "store")
-        return Life(self.commitlake, Store(self.store.spark, str(directory / "store")), directory)
+        return StoreHarness(self.commitlake, Store(self.store.spark, str(directory / "store")), directory)
 
     def rows(self) -> list[Any]:
         return self.store.commitlog.orderBy("physical_offset").collect()
@@ -123,7 +123,7 @@ class Life:
     def by_key(self, key: str) -> list[Any]:
         return [row for row in self.rows() if read_properties(row.properties).get("UNIQ_KEY") == key]
 
-    def expect_promises(self) -> None:
+    def assert_log_invariants(self) -> None:
         """What must hold of any log: offsets without gaps, sizes that add up, each claim once, nothing early."""
         rows, segment_bytes = self.rows(), int(self.store.settings["mappedFileSizeCommitLog"])
         offset, queues = 0, dict[tuple[str, int], int]()

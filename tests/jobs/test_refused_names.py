@@ -6,15 +6,15 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import JobRun
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 
 
 @pytest.mark.parametrize("group", ["", "__HIVE_DEFAULT_PARTITION__", "a/b=c"])
-def test_reset_offsets_takes_no_name_that_is_none(life: Callable[..., Life], group: str) -> None:
-    one = life()
-    one.put(B, {"topic": "T"})
-    one.job("dispatch", B)
-    done = one.run("reset_offsets", B, "--group", group, "--topic", "T", "--skip-accumulation")
+def test_reset_offsets_takes_no_name_that_is_none(harness: Callable[..., StoreHarness], group: str) -> None:
+    one = harness()
+    one.put(START_MS, {"topic": "T"})
+    one.job("dispatch", START_MS)
+    done = one.run("reset_offsets", START_MS, "--group", group, "--topic", "T", "--skip-accumulation")
     assert done.exit_status == 2, done
     assert one.store.consumer_offsets.where("`group` is null").count() == 0
 

@@ -13,7 +13,7 @@ from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import TABLES
 from tests.conftest import JobRun, run_job, write_jsonl
-from tests.harness import B
+from tests.harness import START_MS
 
 CODE = """
 from pyspark.sql import functions as F
@@ -74,7 +74,7 @@ def refusing(
         ["topics", "create-group", "closed", "--no-consume-enable"],
         ["topics", "create-group", "quiet", "--no-broadcast-enable"],
     ):
-        done = run_job([*map(str, job), "--store", uri, "--now", str(B), "--quiet"])
+        done = run_job([*map(str, job), "--store", uri, "--now", str(START_MS), "--quiet"])
         assert done.exit_status == 0, done.stderr
     store = Store(spark, uri)
     # As an import may bring it.
@@ -225,7 +225,9 @@ def test_what_is_refused_is_not_begun(
     }  # fmt: skip
     job, *arguments = command.format(**names).split(" ")
     fixed = (
-        () if "--now" in arguments or job in ("create_store", "sql", "query", "backup") else ("--now", str(B))
+        ()
+        if "--now" in arguments or job in ("create_store", "sql", "query", "backup")
+        else ("--now", str(START_MS))
     )
     run = commitlake(job, "--store", refusing.uri, *fixed, *arguments, "--quiet")
     assert run.exit_status == 2, (run.exit_status, run.stderr)

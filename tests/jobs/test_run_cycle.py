@@ -18,24 +18,24 @@ from commitlake.pipelines.messaging.delay.operation import DeliverResult
 from commitlake.pipelines.messaging.produce.operation import PutResult, put_messages
 from commitlake.pipelines.messaging.transaction.check import plan_check
 from commitlake.pipelines.storage.dispatch.operation import DispatchResult
-from tests.harness import HALF, SCHEDULE, B, Life, place
+from tests.harness import HALF, SCHEDULE, START_MS, StoreHarness, place
 
 IDLE_ROUND = CycleResult(dispatch=DispatchResult(0, 0, 0), deliver=DeliverResult(0, 0, None), rounds=1)
 
 
 @pytest.mark.slow
 def test_rounds_go_on_by_a_clock_that_goes_on(
-    life: Callable[..., Life], monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = life(messageDelayLevel="1s 5s 10s")
+    store = harness(messageDelayLevel="1s 5s 10s")
     store.put(
-        B,
+        START_MS,
         {"topic": "T", "unique_key": "now", "delay_level": 1},
         {"topic": "T", "unique_key": "soon", "delay_level": 2},
         {"topic": "T", "unique_key": "later", "delay_level": 3},
     )
     # The second message falls due while the first round works, the third after the last round.
-    clock = chain([B + 1_000] * 4, repeat(B + 5_000))
+    clock = chain([START_MS + 1_000] * 4, repeat(START_MS + 5_000))
     monkeypatch.setattr(Run, "now_ms", property(lambda _: next(clock)))
     source = store.input({"topic": "T", "body": "b", "unique_key": "put", "delay_level": 2})
     run = store.commitlake(
@@ -46,14 +46,14 @@ def test_rounds_go_on_by_a_clock_that_goes_on(
     assert run.result["rounds"] >= 2
     topics = {key: [row.topic for row in store.by_key(key)] for key in ("now", "soon", "later", "put")}
     assert topics == {"now": [SCHEDULE, "T"], "soon": [SCHEDULE, "T"], "later": [SCHEDULE], "put": [SCHEDULE]}
-    store.expect_promises()
+    store.assert_log_invariants()
     # What waits is delivered once each by later rounds.
     monkeypatch.undo()
-    later = store.job("run_cycle", B + 20_000, "--until-quiet").result
+    later = store.job("run_cycle", START_MS + 20_000, "--until-quiet").result
     assert later["deliver"]["delivered"] == 2
-    assert store.job("run_cycle", B + 30_000, "--until-quiet").result["deliver"]["delivered"] == 0
+    assert store.job("run_cycle", START_MS + 30_000, "--until-quiet").result["deliver"]["delivered"] == 0
     assert {place(row)[0] for row in store.rows() if row.purpose == "deliver"} == {"T"}
-    store.expect_promises()
+    store.assert_log_invariants()
 
 
 ANSWERS = """
@@ -66,14 +66,14 @@ def by_body(message):
 
 @pytest.mark.slow
 def test_transactions_are_ended_as_their_producers_say_and_else_as_the_checker_or_a_file_says(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "answers_of_a_cycle.py").write_text(ANSWERS)
     monkeypatch.syspath_prepend(str(tmp_path))
-    store = life()
+    store = harness()
     bodies = {"ended": "b", "taken back": "b", "asked": "commit", "refused": "rollback", "open": "b"}
-    half = {"topic": "T", "transaction": True, "producer_group": "p", "born_timestamp": B}
-    store.put(B, *[{**half, "unique_key": key, "body": body} for key, body in bodies.items()])
+    half = {"topic": "T", "transaction": True, "producer_group": "p", "born_timestamp": START_MS}
+    store.put(START_MS, *[{**half, "unique_key": key, "body": body} for key, body in bodies.items()])
     ended, taken_back, *_, still_open = (row.physical_offset for row in store.rows())
     ends = store.input(
         {"producer_group": "p", "physical_offset": ended, "state": "COMMIT"},
@@ -82,7 +82,7 @@ def test_transactions_are_ended_as_their_producers_say_and_else_as_the_checker_o
     )
     source = store.input({"topic": "T", "body": "put first"})
     cycle = ("--input", source, "--ends", ends, "--checker", "answers_of_a_cycle:by_body", "--until-quiet")
-    found = store.job("run_cycle", B + 10_000, *cycle).result
+    found = store.job("run_cycle", START_MS + 10_000, *cycle).result
     assert found["put_messages"]["appended"] == 1
     assert found["end_transactions"] == {"committed": 1, "rolled_back": 1, "refused": 1}
     # The two that were ended before are not asked about, and none twice at one clock.
@@ -94,20 +94,22 @@ def test_transactions_are_ended_as_their_producers_say_and_else_as_the_checker_o
     assert [row.topic for row in store.by_key("asked")] == [HALF, HALF, "T"]
 
     outcomes = ("--outcomes", store.input({"unique_key": "open", "state": "COMMIT"}))
-    later = store.job("run_cycle", B + 40_000, "--ends", ends, *outcomes).result
+    later = store.job("run_cycle", START_MS + 40_000, "--ends", ends, *outcomes).result
     assert later["end_transactions"] == {"committed": 0, "rolled_back": 0, "refused": 1}
     assert (later["check_transactions"]["checked"], later["check_transactions"]["committed"]) == (1, 1)
     assert [row.topic for row in store.by_key("open")] == [HALF, HALF, HALF, "T"]
     assert store.store.half_messages.isEmpty()
-    store.expect_promises()
+    store.assert_log_invariants()
 
 
 @pytest.mark.slow
 def test_ends_that_change_after_their_check_are_carried_out_as_checked(
-    life: Callable[..., Life], monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = life()
-    store.put(B, {"topic": "T", "transaction": True, "producer_group": "p", "born_timestamp": B})
+    store = harness()
+    store.put(
+        START_MS, {"topic": "T", "transaction": True, "producer_group": "p", "born_timestamp": START_MS}
+    )
     ends = store.input({"producer_group": "p", "physical_offset": 0, "state": "COMMIT"})
 
     def put_while_the_producer_writes(*arguments: Any, **options: Any) -> PutResult:
@@ -118,41 +120,43 @@ def test_ends_that_change_after_their_check_are_carried_out_as_checked(
         "commitlake.pipelines.messaging.cycle.operation.put_messages", put_while_the_producer_writes
     )
     source = store.input({"topic": "T", "body": "put first"})
-    found = store.job("run_cycle", B + 1_000, "--input", source, "--ends", ends).result
+    found = store.job("run_cycle", START_MS + 1_000, "--input", source, "--ends", ends).result
     assert found["end_transactions"] == {"committed": 1, "rolled_back": 0, "refused": 0}
-    store.expect_promises()
+    store.assert_log_invariants()
 
 
 @pytest.mark.slow
 def test_each_tick_of_a_session_checks_an_open_half_once(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "answers_of_ticks.py").write_text("def unknown(message):\n    return None\n")
     monkeypatch.syspath_prepend(str(tmp_path))
     # A second passes wherever the clock is read, so by the interval alone each round and each part would check again.
-    store = life(transactionCheckInterval="1")
-    clock = count(B + 10_000, 1_000)
+    store = harness(transactionCheckInterval="1")
+    clock = count(START_MS + 10_000, 1_000)
     monkeypatch.setattr(
         "commitlake.pipelines.messaging.transaction.operation.plan_check", partial(plan_check, limit=1)
     )
-    half = {"topic": "T", "transaction": True, "producer_group": "p", "born_timestamp": B}
-    store.put(B, *[{**half, "unique_key": key} for key in ("h1", "h2")])
+    half = {"topic": "T", "transaction": True, "producer_group": "p", "born_timestamp": START_MS}
+    store.put(START_MS, *[{**half, "unique_key": key} for key in ("h1", "h2")])
     monkeypatch.setattr(Run, "now_ms", property(lambda _: next(clock)))
     monkeypatch.setattr(
         "commitlake.jobs.run_cycle.repeat", lambda run, every, lasting, tick: [tick(), tick()]
     )
     ticks = ("--until-quiet", "--every", 1, "--checker", "answers_of_ticks:unknown")
-    found = store.job("run_cycle", B, *ticks).result
+    found = store.job("run_cycle", START_MS, *ticks).result
     assert (found["ticks"], found["rounds"]) == (2, 4)
     assert (found["check_transactions"]["checked"], found["check_transactions"]["unknown"]) == (4, 4)
     assert [[row.purpose for row in store.by_key(key)] for key in ("h1", "h2")] == [
         [None, "check", "check"]
     ] * 2
-    store.expect_promises()
+    store.assert_log_invariants()
 
 
-def test_a_session_runs_many_rounds(life: Callable[..., Life], monkeypatch: pytest.MonkeyPatch) -> None:
-    store = life(messageDelayLevel="1s")
+def test_a_session_runs_many_rounds(
+    harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = harness(messageDelayLevel="1s")
     ticks = []
 
     def a_tick(*of_tick: Any) -> CycleResult:
@@ -170,31 +174,31 @@ def test_a_session_runs_many_rounds(life: Callable[..., Life], monkeypatch: pyte
     assert run.result["ticks"] == len(ticks) > 1
     assert (run.result["put_messages"]["appended"], run.result["deliver"]["delivered"]) == (1, 1)
     assert [row.topic for row in store.rows()] == [SCHEDULE, "T"]
-    alone = store.run("run_cycle", B, "--for", 8)
+    alone = store.run("run_cycle", START_MS, "--for", 8)
     assert (alone.exit_status, "needs --every SECONDS" in alone.stderr) == (2, True)
 
 
 def test_the_next_round_goes_by_a_setting_that_was_changed(
-    life: Callable[..., Life], monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = life()
+    store = harness()
     seen = []
 
     def a_round(run: Run, *_: object) -> CycleResult:
         seen.append(run.store.settings["transactionCheckMax"])
-        store.job("settings", B, "set", "transactionCheckMax=3")
+        store.job("settings", START_MS, "set", "transactionCheckMax=3")
         return IDLE_ROUND
 
     monkeypatch.setattr("commitlake.pipelines.messaging.cycle.operation._run_round", a_round)
-    store.job("run_cycle", B, "--every", 0.1, "--for", 4)
+    store.job("run_cycle", START_MS, "--every", 0.1, "--for", 4)
     assert seen[:2] == [15, 3]
 
 
 @pytest.mark.parametrize("sent", [signal.SIGTERM, signal.SIGINT])
 def test_a_session_of_rounds_ends_when_it_is_told_to(
-    life: Callable[..., Life], monkeypatch: pytest.MonkeyPatch, sent: signal.Signals
+    harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch, sent: signal.Signals
 ) -> None:
-    store = life()
+    store = harness()
     calls = []
 
     def a_round(run: Run, *_: object) -> CycleResult:
@@ -216,18 +220,19 @@ def test_a_session_of_rounds_ends_when_it_is_told_to(
 
 @pytest.mark.slow
 def test_every_tick_reads_new_files_and_outcomes(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store, landing = life(), tmp_path / "landing"
+    store, landing = harness(), tmp_path / "landing"
     landing.mkdir()
     store.put(
-        B, {"topic": "T", "body": "half", "unique_key": "h", "transaction": True, "producer_group": "p"}
+        START_MS,
+        {"topic": "T", "body": "half", "unique_key": "h", "transaction": True, "producer_group": "p"},
     )
     outcomes = store.input({"unique_key": "h", "state": "UNKNOWN"})
 
     def three_ticks(run: Run, every: float, lasting: float | None, tick: Callable[[], None]) -> None:
         tick()
-        run.fixed_now_ms = B + 50_000
+        run.fixed_now_ms = START_MS + 50_000
         outcomes.write_text(outcomes.read_text() + '{"unique_key": "h", "state": "COMMIT"}\n')
         (landing / "a.jsonl").write_text('{"topic": "T", "bo')
         tick()  # the half-written file must not block the check
@@ -237,7 +242,7 @@ def test_every_tick_reads_new_files_and_outcomes(
     monkeypatch.setattr("commitlake.jobs.run_cycle.repeat", three_ticks)
     successes = count()
     monkeypatch.setattr("commitlake.jobs.run_cycle.serve_metrics", lambda *_: nullcontext(successes.__next__))
-    run = store.job("run_cycle", B + 10_000, "--every", 1, "--input", landing, "--outcomes", outcomes)
+    run = store.job("run_cycle", START_MS + 10_000, "--every", 1, "--input", landing, "--outcomes", outcomes)
     assert (run.result["ticks"], run.result["put_messages"]["appended"], "a.jsonl" in run.stderr) == (
         3,
         1,

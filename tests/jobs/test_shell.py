@@ -16,7 +16,7 @@ import pytest
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.shell import _history, _run_line, _words
 from tests.conftest import PROJECT, JobRun
-from tests.harness import Life
+from tests.harness import StoreHarness
 
 
 @pytest.mark.quick
@@ -35,9 +35,9 @@ def test_help_works_in_a_shell_with_a_store(line: str) -> None:
 
 
 def test_lines_of_a_file_are_commands_on_one_store(
-    commitlake: Callable[..., JobRun], life: Callable[..., Life], monkeypatch: pytest.MonkeyPatch
+    commitlake: Callable[..., JobRun], harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = life()
+    store = harness()
     source = store.input({"topic": "T", "body": "it's"})
     lines = f"""
         # what a script would say
@@ -74,13 +74,15 @@ def test_lines_are_remembered_in_a_file_where_there_is_room_for_one(
 
 
 def test_commands_of_a_file(
-    commitlake: Callable[..., JobRun], life: Callable[..., Life], tmp_path: Path
+    commitlake: Callable[..., JobRun], harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     (tmp_path / "night.commitlake").write_text("topics create T --quiet\n\n  # and\ntopics list --quiet")
-    run = commitlake("shell", "--store", life().store.uri, "--file", tmp_path / "night.commitlake", "--quiet")
+    run = commitlake(
+        "shell", "--store", harness().store.uri, "--file", tmp_path / "night.commitlake", "--quiet"
+    )
     assert (run.exit_status, run.result["jobs"], run.result["failed"]) == (0, 2, 0)
     (tmp_path / "latin").write_bytes(b"topics create \xe9")
-    run = commitlake("shell", "--store", life().store.uri, "--file", tmp_path / "latin", "--quiet")
+    run = commitlake("shell", "--store", harness().store.uri, "--file", tmp_path / "latin", "--quiet")
     assert (run.exit_status, "is not UTF-8 text" in run.stderr) == (2, True)
 
 
@@ -89,8 +91,8 @@ def test_a_store_that_is_not_there_is_refused(commitlake: Callable[..., JobRun],
 
 
 @pytest.mark.slow
-def test_a_person_types_completes_and_ends(life: Callable[..., Life], tmp_path: Path) -> None:
-    store = life()
+def test_a_person_types_completes_and_ends(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
+    store = harness()
     master, terminal = pty.openpty()
     process = subprocess.Popen(
         [sys.executable, "-c", "from commitlake.jobs.launch.cli import main; main()", "shell", "--store", store.store.uri],

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 
 
 @pytest.fixture
@@ -47,10 +47,10 @@ def test_a_topics_life(topics, store):
     assert store.topics.where("topic = 'orders'").count() == 0
 
 
-def test_queues_with_messages_that_are_read_no_more_are_named(life: Callable[..., Life]) -> None:
-    store = life()
-    store.put(B, *({"topic": "T", "queue_id": queue_id} for queue_id in range(4)))
-    update = ("topics", B, "update", "T")
+def test_queues_with_messages_that_are_read_no_more_are_named(harness: Callable[..., StoreHarness]) -> None:
+    store = harness()
+    store.put(START_MS, *({"topic": "T", "queue_id": queue_id} for queue_id in range(4)))
+    update = ("topics", START_MS, "update", "T")
     assert "unread messages in queues 2, 3 " in store.job(*update, "--queues", 2).stderr
     assert "unread" not in store.job(*update, "--read-queues", 4).stderr
 
@@ -109,20 +109,20 @@ def test_invalid_request_is_rejected(topics, arguments, code, named):
 
 
 @pytest.mark.slow
-def test_shrink_and_delete_warn_about_pending_messages(life: Callable[..., Life]) -> None:
-    store = life()
-    store.job("topics", B, "create", "T", "--queues", 8)
+def test_shrink_and_delete_warn_about_pending_messages(harness: Callable[..., StoreHarness]) -> None:
+    store = harness()
+    store.job("topics", START_MS, "create", "T", "--queues", 8)
     store.put(
-        B,
+        START_MS,
         {"topic": "T", "queue_id": 0, "delay_level": 3},
         {"topic": "T", "queue_id": 3, "delay_ms": 60_000},
         {"topic": "T", "queue_id": 2, "transaction": True, "producer_group": "p"},
         {"topic": "other", "queue_id": 3, "delay_level": 3},
     )
-    assert store.job("topics", B, "update", "T", "--queues", 4).stderr == ""
-    shrunk = store.job("topics", B, "update", "T", "--queues", 2).stderr
+    assert store.job("topics", START_MS, "update", "T", "--queues", 4).stderr == ""
+    shrunk = store.job("topics", START_MS, "update", "T", "--queues", 2).stderr
     assert all(text in shrunk for text in ("1 scheduled message ", "--read-queues 4", "1 half message "))
-    assert "2 scheduled messages" in store.job("topics", B, "delete", "T").stderr
+    assert "2 scheduled messages" in store.job("topics", START_MS, "delete", "T").stderr
 
 
 def test_an_action_that_does_not_exist(topics):

@@ -10,7 +10,7 @@ import pytest
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.storage.store.head import read_head
-from tests.harness import SCHEDULE, B, Life, raw
+from tests.harness import SCHEDULE, START_MS, StoreHarness, raw
 from tests.messaging.consume.listeners import Listeners
 from tests.model.log import read_properties
 
@@ -63,7 +63,7 @@ def listeners(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Listeners:
     return Listeners(tmp_path, monkeypatch)
 
 
-def traces(store: Life) -> list[tuple[Any, list[list[str]]]]:
+def traces(store: StoreHarness) -> list[tuple[Any, list[list[str]]]]:
     """Trace messages in order: the row, and its records, each a list of fields."""
     rows = [row for row in store.rows() if row.topic == "RMQ_SYS_TRACE_TOPIC"]
     return [
@@ -74,18 +74,18 @@ def traces(store: Life) -> list[tuple[Any, list[list[str]]]]:
 
 @pytest.mark.slow
 def test_a_put_is_told_to_its_hook_and_traced_once(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     notes = tmp_path / "notes"
     (tmp_path / "send_hook.py").write_text(SEND_HOOK.format(notes=str(notes)))
     monkeypatch.syspath_prepend(str(tmp_path))
-    store = life()
+    store = harness()
     source = store.input(
         {"topic": "T", "queue_id": 0, "body": "a", "tags": "x", "keys": "k1 k2", "unique_key": "U1"},
         {"topic": "T", "queue_id": 0, "body": "bcd", "unique_key": "U2", "delay_level": 3},
     )
     arguments = ("--input", source, "--hook", "send_hook:Hook", "--trace")
-    first = store.job("put_messages", B, *arguments).result
+    first = store.job("put_messages", START_MS, *arguments).result
     assert (first["appended"], first["next_offset"]) == (2, read_head(store.store.snapshot()).next_offset)
     told = [json.loads(line) for line in notes.read_text().splitlines()]
     assert told == [
@@ -98,13 +98,13 @@ def test_a_put_is_told_to_its_hook_and_traced_once(
     row = store.by_key("U1")[0]
     offset_id = f"7F00000100002A9F{row.physical_offset:016X}"
     assert pub == [
-        "Pub", str(B), "DefaultRegion", "DEFAULT_PRODUCER", "T", "U1", "x", "k1 k2", "127.0.0.1:10911", "1", "0", "0",
+        "Pub", str(START_MS), "DefaultRegion", "DEFAULT_PRODUCER", "T", "U1", "x", "k1 k2", "127.0.0.1:10911", "1", "0", "0",
         offset_id, "true",
     ]  # fmt: skip
     assert read_properties(sent.properties)["KEYS"] == "U1 k1 k2"
     assert (delayed[4], delayed[9], delayed[11]) == ("T", "3", "3")  # DELAY_MSG
     # The same input again: nothing new is told or traced.
-    again = store.job("put_messages", B + 1_000, *arguments).result
+    again = store.job("put_messages", START_MS + 1_000, *arguments).result
     assert (again["appended"], again["already"]) == (0, 2)
     assert len(traces(store)) == 2
     assert len(notes.read_text().splitlines()) == 4
@@ -112,52 +112,52 @@ def test_a_put_is_told_to_its_hook_and_traced_once(
 
 @pytest.mark.slow
 def test_a_trace_that_is_too_large_leaves_the_others_and_the_local_transactions_alone(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "local_transaction.py").write_text(LOCAL_TRANSACTION)
     monkeypatch.syspath_prepend(str(tmp_path))
-    store = life(maxMessageSize=300)
+    store = harness(maxMessageSize=300)
     half = {"topic": "T", "body": "b", "transaction": "true", "producer_group": "p"}
     source = store.input({**half, "unique_key": "U1", "keys": "k" * 250}, {**half, "unique_key": "U2"})
     arguments = ("--input", source, "--trace", "--local-transaction", "local_transaction:commits")
-    put = store.job("put_messages", B, *arguments)
+    put = store.job("put_messages", START_MS, *arguments)
     assert (put.result["appended"], put.result["committed"]) == (2, 2)
     assert "1 messages were not traced" in put.stderr
     assert [records[0][5] for _, records in traces(store)] == ["U2"]
     (rejected,) = store.store.rejected_messages.collect()
     assert "300 (maxMessageSize)" in rejected.reason
-    again = store.job("put_messages", B + 1, *arguments).result
+    again = store.job("put_messages", START_MS + 1, *arguments).result
     assert (again["appended"], again["already"], again["committed"], len(traces(store))) == (0, 2, 0, 1)
 
 
 @pytest.mark.slow
 def test_a_trace_that_fails_is_a_warning_about_a_put_that_has_been_done(
-    life: Callable[..., Life], monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fails(*given: object) -> None:
         raise BadInput("no trace today")
 
     monkeypatch.setattr("commitlake.pipelines.messaging.produce.put_traces.put_traces", fails)
-    store = life()
-    put = store.job("put_messages", B, "--input", store.input({"topic": "T", "body": "b"}), "--trace")
+    store = harness()
+    put = store.job("put_messages", START_MS, "--input", store.input({"topic": "T", "body": "b"}), "--trace")
     assert put.result["appended"] == 1
     assert "Cause: no trace today" in put.stderr
 
 
 def test_a_hook_and_a_selector_get_the_body_and_the_properties_whichever_columns_hold_them(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     notes = tmp_path / "notes"
     (tmp_path / "code_that_reads.py").write_text(CODE_THAT_READS.format(notes=str(notes)))
     monkeypatch.syspath_prepend(str(tmp_path))
-    store = life()
+    store = harness()
     encoded = {"body_base64": base64.b64encode(b"\xff\x00").decode()}
     source = store.input(
         {"topic": "T", "body": "text", "tags": "x", "sharding_key": "s"},
         {"topic": "T", **encoded, "properties_raw": raw(TAGS="t", KEYS="k", UNIQ_KEY="u", own="o")},
     )
     code = ("--hook", "code_that_reads:Hook", "--selector", "code_that_reads:select")
-    store.job("put_messages", B, "--input", source, *code)
+    store.job("put_messages", START_MS, "--input", source, *code)
     message = ["ff00", "t", "k", "u", {"TAGS": "t", "KEYS": "k", "UNIQ_KEY": "u", "own": "o"}]
     said = [json.loads(line) for line in notes.read_text().splitlines()]
     assert said == [["74657874", "x", None, None, {}], message] * 2
@@ -165,20 +165,30 @@ def test_a_hook_and_a_selector_get_the_body_and_the_properties_whichever_columns
 
 @pytest.mark.slow
 def test_consumption_is_traced_and_may_be_limited_by_bytes(
-    life: Callable[..., Life], listeners: Listeners
+    harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
-    store = life()
+    store = harness()
     bodies = ("ok", "later", "raises", "nothing", "ok")
     store.put(
-        B,
+        START_MS,
         *[
             {"topic": "T", "queue_id": 0, "body": body, "unique_key": f"U{n}"}
             for n, body in enumerate(bodies)
         ],
     )
-    store.job("dispatch", B)
+    store.job("dispatch", START_MS)
     sizes = [row.size_bytes for row in store.rows()]
-    reads = ("consume", B, "--group", "g", "--topic", "T", "--listener", listeners.name("by_body"), "--trace")
+    reads = (
+        "consume",
+        START_MS,
+        "--group",
+        "g",
+        "--topic",
+        "T",
+        "--listener",
+        listeners.name("by_body"),
+        "--trace",
+    )
     # One message goes whatever its size; two of them fit exactly.
     run = store.job(*reads, "--max-bytes", 1)
     assert (run.result["consumed"], len(traces(store))) == (1, 1), run.stderr
@@ -216,12 +226,12 @@ def test_consumption_is_traced_and_may_be_limited_by_bytes(
 
 @pytest.mark.nightly
 def test_the_queues_of_clients_can_be_configured(
-    life: Callable[..., Life], listeners: Listeners, tmp_path: Path
+    harness: Callable[..., StoreHarness], listeners: Listeners, tmp_path: Path
 ) -> None:
-    store = life(brokerName="room1@a")
-    store.put(B, *[{"topic": "T", "queue_id": n, "body": "ok"} for n in range(4)])
-    store.job("dispatch", B)
-    reads = ("consume", B, "--group", "g", "--topic", "T", "--listener", listeners.name("accept"))
+    store = harness(brokerName="room1@a")
+    store.put(START_MS, *[{"topic": "T", "queue_id": n, "body": "ok"} for n in range(4)])
+    store.job("dispatch", START_MS)
+    reads = ("consume", START_MS, "--group", "g", "--topic", "T", "--listener", listeners.name("accept"))
     clients = ("--clients", "x,y", "--client-id", "y", "--strategy")
     config = tmp_path / "queues.json"
     config.write_text(json.dumps({"x": ["room1@a:0"], "y": ["room1@a:3", "room1@a:1"]}))
@@ -238,6 +248,6 @@ def test_the_queues_of_clients_can_be_configured(
     run = store.job(*reads, *clients, "CONFIG", "--config", config, exit_status=2)
     assert "expected the queues of each client" in run.stderr
     # A run of all clients traces what each of them was handed.
-    alone = ("consume", B, "--group", "h", "--topic", "T", "--listener", listeners.name("accept"))
+    alone = ("consume", START_MS, "--group", "h", "--topic", "T", "--listener", listeners.name("accept"))
     assert store.job(*alone, "--clients", "x,y", "--trace").result["consumed"] == 4
     assert len({before[4] for _, (before, _) in traces(store)}) == 4

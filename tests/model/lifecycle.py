@@ -49,7 +49,7 @@ class Row:
 
 
 @dataclass
-class Store:
+class StoreModel:
     """All rows of a log, and the claims on them."""
 
     log: Log

@@ -2,12 +2,12 @@
 
 import pytest
 
-from tests.model.lifecycle import Store
+from tests.model.lifecycle import StoreModel
 from tests.model.log import Log
 
 pytestmark = pytest.mark.quick
 
-B = 1_700_000_000_000
+START_MS = 1_700_000_000_000
 
 
 @pytest.mark.parametrize(("every_ms", "first_ms"), [(30_000, 3_000), (5_000, 3_000), (1_000, 33_000)])
@@ -20,15 +20,15 @@ def test_vector_32_has_its_15_questions_an_interval_apart_however_often_the_mode
         "unique_key": "v32",
         "transaction": True,
         "flag": 5,
-        "born_timestamp": B,
+        "born_timestamp": START_MS,
     }
-    model = Store(Log(10**6))
-    model.put([half], B)
-    for now in range(B + first_ms, B + 600_000, every_ms):
+    model = StoreModel(Log(10**6))
+    model.put([half], START_MS)
+    for now in range(START_MS + first_ms, START_MS + 600_000, every_ms):
         model.check(now, {})
     *copies, given_up = model.rows[1:]
     assert [row.purpose for row in copies] == ["check"] * 15
     first = copies[0].store_timestamp
     assert [row.store_timestamp for row in copies] == [first + n * 30_000 for n in range(15)]
-    assert (first > B + 6_000, given_up.purpose) == (True, "discard")
+    assert (first > START_MS + 6_000, given_up.purpose) == (True, "discard")
     assert given_up.store_timestamp == first + 15 * 30_000

@@ -9,7 +9,7 @@ from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
 from commitlake.pipelines.storage.store.store import Store
-from tests.harness import Commitlake, Life
+from tests.harness import Commitlake, StoreHarness
 from tests.s3.server import OFFLINE, FaultProxy, minio
 
 # Set during collection, so that the suite's JVM inherits it.
@@ -37,6 +37,6 @@ def on_s3(
     store_template: Callable[..., Path],
     commitlake: Commitlake,
     tmp_path: Path,
-) -> Life:
+) -> StoreHarness:
     """An empty store on S3."""
-    return Life(commitlake, Store(spark, s3.upload(store_template(), f"{bucket}/store")), tmp_path)
+    return StoreHarness(commitlake, Store(spark, s3.upload(store_template(), f"{bucket}/store")), tmp_path)

@@ -15,18 +15,18 @@ from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRun
 from commitlake.pipelines.messaging.cycle.operation import run_cycle
 from commitlake.schemas import COMMITLOG, TOPICS
 from tests.conftest import write_jsonl
-from tests.harness import B, Commitlake, Life
+from tests.harness import START_MS, Commitlake, StoreHarness
 from tests.races import in_threads
 from tests.s3.server import FaultProxy
 from tests.storage.store.listeners import accept
 
 
 @pytest.mark.slow
-def test_concurrent_put_deliver_and_consume(on_s3: Life) -> None:
+def test_concurrent_put_deliver_and_consume(on_s3: StoreHarness) -> None:
     store = Store(on_s3.store.spark, on_s3.store.uri)
-    on_s3.put(B, {"topic": "T", "body": "first"}, {"topic": "T", "body": "delayed", "delay_level": 1})
+    on_s3.put(START_MS, {"topic": "T", "body": "first"}, {"topic": "T", "body": "delayed", "delay_level": 1})
     store.dispatch()
-    source, now_ms = str(on_s3.input({"topic": "T", "body": "second"})), B + 5_000
+    source, now_ms = str(on_s3.input({"topic": "T", "body": "second"})), START_MS + 5_000
 
     def consume() -> int:
         return store.consume(group="g", topic="T", listener=accept, from_="first", now_ms=now_ms).consumed
@@ -45,16 +45,16 @@ def test_concurrent_put_deliver_and_consume(on_s3: Life) -> None:
 
 @pytest.mark.slow
 def test_cycles_need_few_requests(
-    on_s3: Life, s3: FaultProxy, record_property: Callable[[str, object], None]
+    on_s3: StoreHarness, s3: FaultProxy, record_property: Callable[[str, object], None]
 ) -> None:
     def as_new_process(*arguments: object) -> int:
         forget_logs(on_s3.store.spark)
         delta_log._verified.clear()
         s3.requests.clear()
-        on_s3.job("run_cycle", B, *arguments)
+        on_s3.job("run_cycle", START_MS, *arguments)
         return len(s3.requests)
 
-    run = Run("run_cycle", on_s3.store.uri, B, quiet=True)
+    run = Run("run_cycle", on_s3.store.uri, START_MS, quiet=True)
     run_cycle(
         run, str(on_s3.input({"topic": "T", "body": "b"}, {"topic": "T", "body": "later", "delay_level": 9}))
     )
@@ -70,7 +70,7 @@ def test_cycles_need_few_requests(
 
 
 @pytest.mark.slow
-def test_listing_skips_commits_before_checkpoint(on_s3: Life, s3: FaultProxy, bucket: str) -> None:
+def test_listing_skips_commits_before_checkpoint(on_s3: StoreHarness, s3: FaultProxy, bucket: str) -> None:
     spark, path = on_s3.store.spark, on_s3.store.path(TOPICS)
     HadoopRuntime(spark).configure({f"fs.s3a.bucket.{bucket}.paging.maximum": "5"})
     for version in range(2, 40):

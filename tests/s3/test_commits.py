@@ -24,7 +24,7 @@ from commitlake.pipelines.storage.store.format_version import FORMAT_PROPERTY
 from commitlake.pipelines.storage.store.s3 import AUTO_CONFIGURE, enable_s3
 from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.schemas import STORE_SETTINGS
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.s3.server import FaultProxy, S3Reply, S3Request
 
 pytestmark = pytest.mark.slow
@@ -53,7 +53,7 @@ def two_drivers(spark: SparkSession, uri: str, log_store: str) -> Iterator[list[
     ("log_store", "stored"), [(CONDITIONAL_LOG_STORE, ["fast", "delayed"]), (DEFAULT_LOG_STORE, ["delayed"])]
 )
 def test_delayed_commit_loses_messages_only_with_default_log_store(
-    on_s3: Life, s3: FaultProxy, monkeypatch: pytest.MonkeyPatch, log_store: str, stored: list[str]
+    on_s3: StoreHarness, s3: FaultProxy, monkeypatch: pytest.MonkeyPatch, log_store: str, stored: list[str]
 ) -> None:
     spark, held, released = on_s3.store.spark, threading.Event(), threading.Event()
 
@@ -66,7 +66,9 @@ def test_delayed_commit_loses_messages_only_with_default_log_store(
     def put(uri: str, body: str) -> int:
         make_active(spark)
         source = on_s3.input({"topic": "T", "body": body})
-        return put_messages(Run("put_messages", uri, B, quiet=True), str(source), batch_id=body).appended
+        return put_messages(
+            Run("put_messages", uri, START_MS, quiet=True), str(source), batch_id=body
+        ).appended
 
     monkeypatch.setattr(s3, "intercept", hold_first_commit)
     if log_store == DEFAULT_LOG_STORE:
@@ -84,7 +86,7 @@ def test_delayed_commit_loses_messages_only_with_default_log_store(
 
 
 def test_commit_survives_409_503_and_lost_reply(
-    on_s3: Life, s3: FaultProxy, monkeypatch: pytest.MonkeyPatch
+    on_s3: StoreHarness, s3: FaultProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     faults = [S3Reply.error(409, "ConditionalRequestConflict"), S3Reply.error(503, "SlowDown"), None]
 
@@ -96,7 +98,7 @@ def test_commit_survives_409_503_and_lost_reply(
         return faults.pop(0)
 
     monkeypatch.setattr(s3, "intercept", inject)
-    assert on_s3.put(B, {"topic": "T", "body": "once"})["appended"] == 1
+    assert on_s3.put(START_MS, {"topic": "T", "body": "once"})["appended"] == 1
     assert (faults, on_s3.bodies()) == ([], ["once"])
 
 
@@ -115,7 +117,7 @@ def test_multipart_commit_is_conditional(spark: SparkSession, s3: FaultProxy, bu
 
 @pytest.mark.parametrize("defect", ["server ignores header", "server rejects header", "client lacks support"])
 def test_unsafe_storage_needs_single_writer_declaration(
-    on_s3: Life, s3: FaultProxy, bucket: str, monkeypatch: pytest.MonkeyPatch, defect: str
+    on_s3: StoreHarness, s3: FaultProxy, bucket: str, monkeypatch: pytest.MonkeyPatch, defect: str
 ) -> None:
     def old_server(request: S3Request) -> S3Reply:
         if request.is_conditional and defect == "server rejects header":
@@ -131,14 +133,14 @@ def test_unsafe_storage_needs_single_writer_declaration(
         )
     else:
         monkeypatch.setattr(s3, "intercept", old_server)
-    change = ("settings", B, "set", "fileReservedTime=1")
+    change = ("settings", START_MS, "set", "fileReservedTime=1")
     assert on_s3.job(*change, exit_status=1).result["error_code"] == "UNSAFE_COMMITS"
     monkeypatch.setenv(SINGLE_WRITER_VARIABLE, "true")
     assert on_s3.job(*change).result["changed"] == 1
 
 
 def test_default_log_store_is_refused_but_earlier_formats_only_warn(
-    on_s3: Life, caplog: pytest.LogCaptureFixture
+    on_s3: StoreHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = on_s3.store
     with two_drivers(store.spark, store.uri, DEFAULT_LOG_STORE) as (uri, _):

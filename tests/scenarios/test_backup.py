@@ -12,7 +12,7 @@ import pytest
 
 from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
 from tests.scenarios.processes import kill_once, start
 
@@ -36,9 +36,9 @@ for n in count():
 @pytest.mark.nightly
 @pytest.mark.slow
 def test_backups_beside_busy_writers_are_stores(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = life()
+    store = harness()
     listeners = Listeners(tmp_path, monkeypatch)
     source = store.input(*[{"topic": "T", "body": str(n), "keys": f"k{n}"} for n in range(20)])
     writers = [
@@ -65,19 +65,19 @@ def test_backups_beside_busy_writers_are_stores(
             if backups == 1:  # one that is killed while it copies, wherever it is by then
                 killed = start("backup", "--store", store.store.uri, "--to", to)
                 kill_once(killed, lambda: '"copying"' in (to / "_backup.json").read_text(), with_jvm=True)
-            appends = store.job("backup", B, "--to", to).result["append_seq"]
+            appends = store.job("backup", START_MS, "--to", to).result["append_seq"]
         assert all(writer.poll() is None for writer in writers)
     finally:
         for writer in writers:
             os.killpg(writer.pid, signal.SIGKILL)
             writer.wait()
-    copied = Life(store.commitlake, Store(store.store.spark, str(to)), tmp_path)
+    copied = StoreHarness(store.commitlake, Store(store.store.spark, str(to)), tmp_path)
     assert copied.rows() == store.rows()[: 20 * (appends + 1)]
-    assert copied.job("validate", B, "--full").result["broken"] == 0
-    copied.put(B, {"topic": "T"})
-    copied.job("dispatch", B)
+    assert copied.job("validate", START_MS, "--full").result["broken"] == 0
+    copied.put(START_MS, {"topic": "T"})
+    copied.job("dispatch", START_MS)
     listeners.handed()
     consumed = copied.job(
-        "consume", B, "--group", "all", "--topic", "T", "--listener", listeners.name("accept")
+        "consume", START_MS, "--group", "all", "--topic", "T", "--listener", listeners.name("accept")
     ).result["consumed"]
     assert consumed == copied.store.commitlog.count() == 20 * (appends + 1) + 1

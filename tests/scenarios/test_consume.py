@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.scenarios.processes import Moment, end, kill_at, kill_when, start, wait_for
 
 MESSAGES = 12
@@ -34,7 +34,7 @@ def at_once(message):
 class Group:
     """A group whose listener notes in files what it was handed, and waits while there is a file `hold`."""
 
-    def __init__(self, store: Life, directory: Path) -> None:
+    def __init__(self, store: StoreHarness, directory: Path) -> None:
         self.store, self.directory = store, directory
         (directory / "listener_of_a_scene.py").write_text(LISTENER.format(directory=str(directory)))
         self.fill()
@@ -42,8 +42,10 @@ class Group:
 
     def fill(self) -> None:
         """As many messages again, in three queues."""
-        self.store.put(B, *[{"topic": "T", "queue_id": n % 3, "body": str(n)} for n in range(MESSAGES)])
-        self.store.job("dispatch", B)
+        self.store.put(
+            START_MS, *[{"topic": "T", "queue_id": n % 3, "body": str(n)} for n in range(MESSAGES)]
+        )
+        self.store.job("dispatch", START_MS)
 
     @property
     def path(self) -> str:
@@ -52,16 +54,18 @@ class Group:
 
     def start(self, *more: str) -> "subprocess.Popen[str]":
         arguments = (*self.arguments, *more)
-        return start("consume", "--store", self.store.store.uri, "--now", B, *arguments, before=self.path)
+        return start(
+            "consume", "--store", self.store.store.uri, "--now", START_MS, *arguments, before=self.path
+        )
 
     def kill_at(self, moment: Moment, with_jvm: bool) -> None:
         """Kill a run at this moment of the commit that sends its failures back."""
-        log, arguments = Path(self.store.store.uri) / "commitlog", ("--now", B, *self.arguments)
+        log, arguments = Path(self.store.store.uri) / "commitlog", ("--now", START_MS, *self.arguments)
         command = ("consume", "--store", self.store.store.uri, *arguments)
         kill_at(moment, log, *command, with_jvm=with_jvm, before=self.path)
 
     def run(self) -> dict[str, int]:
-        return self.store.job("consume", B, *self.arguments).result
+        return self.store.job("consume", START_MS, *self.arguments).result
 
     def wait_until_it_reads(self, process: "subprocess.Popen[str]") -> None:
         wait_for(process, self.directory / "handed-*", 1, seconds=120)
@@ -84,14 +88,14 @@ class Group:
         sources = [row.source_offset for row in self.store.rows() if row.purpose == "retry"]
         assert len(sources) == len(set(sources)) == MESSAGES // 3
         assert self.offsets() == [MESSAGES // 3] * 3
-        self.store.expect_promises()
+        self.store.assert_log_invariants()
 
 
 @pytest.fixture
-def group(life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Group:
+def group(harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Group:
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.delitem(__import__("sys").modules, "listener_of_a_scene", raising=False)
-    return Group(life(), tmp_path)
+    return Group(harness(), tmp_path)
 
 
 @pytest.mark.nightly
@@ -150,7 +154,7 @@ def test_a_slow_run_does_not_overwrite_a_reset(group: Group) -> None:
     (group.directory / "hold").touch()
     process = group.start()
     group.wait_until_it_reads(process)
-    group.store.job("reset_offsets", B, "--group", "g", "--topic", "T", "--to-offset", 1)
+    group.store.job("reset_offsets", START_MS, "--group", "g", "--topic", "T", "--to-offset", 1)
     os.remove(group.directory / "hold")
     status, said = end(process)
     assert status == 0, said
@@ -172,7 +176,7 @@ def test_a_client_that_lost_its_queues_moves_none_of_them_back(group: Group) -> 
     # While it is busy another one joins, gets the last queue and reads it, and what has come since.
     group.fill()
     joined = (*group.arguments[:-1], "listener_of_a_scene:at_once", "--clients", "a,b", "--client-id", "b")
-    counts = group.store.job("consume", B, *joined).result
+    counts = group.store.job("consume", START_MS, *joined).result
     assert counts["consumed"] + counts["failed"] == 2 * MESSAGES // 3
     assert group.offsets() == [None, None, 2 * MESSAGES // 3]
     os.remove(group.directory / "hold")
@@ -183,4 +187,4 @@ def test_a_client_that_lost_its_queues_moves_none_of_them_back(group: Group) -> 
     assert rest["consumed"] + rest["failed"] == 2 * MESSAGES // 3
     sources = [row.source_offset for row in group.store.rows() if row.purpose == "retry"]
     assert len(sources) == len(set(sources)) == 2 * MESSAGES // 3, "each failure is on its way back once"
-    group.store.expect_promises()
+    group.store.assert_log_invariants()

@@ -12,7 +12,7 @@ import pytest
 
 from commitlake.pipelines.storage.store.lock import LOCK_FILE, under_lock
 from commitlake.schemas import COMMITLOG
-from tests.harness import Life
+from tests.harness import StoreHarness
 from tests.scenarios.processes import end, start, wait_for
 
 # The JVM waits, in the middle of the commit to the log, for Delta's own lock of the table, which another thread has.
@@ -41,7 +41,7 @@ module.expect_head = slow
 class SlowPut:
     """A put in a process of its own whose only commit takes some seconds in the JVM, and what others see of it."""
 
-    def __init__(self, store: Life, directory: Path, seconds: int) -> None:
+    def __init__(self, store: StoreHarness, directory: Path, seconds: int) -> None:
         self.store = store
         self.arguments = ("--input", store.input(*[{"topic": "T", "body": str(n)} for n in range(4)]))
         flag = directory / "commits"
@@ -82,14 +82,14 @@ class SlowPut:
 
     def expect_each_once(self) -> None:
         assert sorted(bytes(row.body).decode() for row in self.store.rows()) == ["0", "1", "2", "3"]
-        self.store.expect_promises()
+        self.store.assert_log_invariants()
 
 
 @pytest.mark.slow
 def test_control_c_in_a_commit_waits_for_it_and_keeps_the_lock(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    put = SlowPut(life(), tmp_path, seconds=8)
+    put = SlowPut(harness(), tmp_path, seconds=8)
     before = put.version()
     put.press_control_c()
     time.sleep(2)
@@ -106,9 +106,9 @@ def test_control_c_in_a_commit_waits_for_it_and_keeps_the_lock(
 
 @pytest.mark.nightly
 def test_a_second_control_c_ends_the_process_and_the_lock_is_the_jvms_to_its_end(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    put = SlowPut(life(), tmp_path, seconds=300)
+    put = SlowPut(harness(), tmp_path, seconds=300)
     before = put.version()
     put.press_control_c()
     time.sleep(1)

@@ -13,7 +13,7 @@ import pytest
 
 from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import PROJECT, JobRun, write_jsonl
-from tests.harness import Life
+from tests.harness import StoreHarness
 from tests.scenarios.processes import SMALL_APPENDS, end, start
 
 JARS = PROJECT / ".setup" / "hdfs"  # made by scripts/test_jars.sh
@@ -71,7 +71,7 @@ def test_puts_delivers_and_a_dispatch_side_by_side_one_of_them_killed(
     uri = f"{hdfs}/stores/orders"
     created = commitlake("create_store", "--store", uri, "--quiet")
     assert created.exit_status == 0, created.stderr
-    store = Life(commitlake, Store(spark, uri), tmp_path)
+    store = StoreHarness(commitlake, Store(spark, uri), tmp_path)
     delayed = store.input(*[{"topic": "T", "body": f"late{n}", "delay_level": 1} for n in range(6)])
     put = commitlake("put_messages", "--store", uri, "--input", delayed)
     assert put.exit_status == 0, put.stderr
@@ -110,7 +110,7 @@ def test_puts_delivers_and_a_dispatch_side_by_side_one_of_them_killed(
     assert sorted(bytes(row.body).decode() for row in rows if row.purpose == "deliver") == [
         f"late{n}" for n in range(6)
     ]
-    store.expect_promises()
+    store.assert_log_invariants()
     entries = store.store.consume_queue
     assert entries.count() == entries.select("physical_offset").distinct().count() == len(rows)
     assert commitlake("deliver", *at).result["delivered"] == 0

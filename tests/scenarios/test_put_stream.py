@@ -8,7 +8,7 @@ from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
 import commitlake
-from tests.harness import Life
+from tests.harness import StoreHarness
 from tests.scenarios.processes import SMALL_APPENDS, Moment, kill_at
 
 # Replaces the command line's entry point, which `kill_at` calls.
@@ -36,8 +36,10 @@ def run_stream(spark: SparkSession, uri: str, directory: str) -> None:
 @pytest.mark.parametrize(
     "appends", [1, pytest.param(2, marks=pytest.mark.nightly)], ids=["mid-batch", "before the checkpoint"]
 )
-def test_killed_stream_stores_each_row_once(life: Callable[..., Life], tmp_path: Path, appends: int) -> None:
-    store = life()
+def test_killed_stream_stores_each_row_once(
+    harness: Callable[..., StoreHarness], tmp_path: Path, appends: int
+) -> None:
+    store = harness()
     (tmp_path / "source").mkdir()
     for first in (0, 50):
         (tmp_path / "source" / f"{first}.txt").write_text("\n".join(map(str, range(first, first + 50))))
@@ -55,4 +57,4 @@ def test_killed_stream_stores_each_row_once(life: Callable[..., Life], tmp_path:
     run_stream(store.store.spark, uri, str(tmp_path))
     assert sorted(map(int, store.bodies())) == list(range(100))
     assert not list(Path(uri).glob("_staging/*"))
-    store.expect_promises()
+    store.assert_log_invariants()

@@ -18,23 +18,23 @@ from commitlake.pipelines.messaging.produce.operation import put_messages
 from commitlake.pipelines.storage.dispatch.operation import dispatch
 from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_create_topic, read_topics
 from commitlake.pipelines.storage.store.commit import commit
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.races import in_threads, meet_before_saving
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def store(life: Callable[..., Life], monkeypatch: pytest.MonkeyPatch) -> Life:
+def store(harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch) -> StoreHarness:
     monkeypatch.setattr(module, "under_lock", lambda spark, uri, write: write())
-    return life()
+    return harness()
 
 
-def run(store: Life, job: str, now: int = B) -> Run:
+def run(store: StoreHarness, job: str, now: int = START_MS) -> Run:
     return Run(job, store.store.uri, now, quiet=True)
 
 
-def test_two_puts_at_once_are_both_in_the_log(store: Life, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_puts_at_once_are_both_in_the_log(store: StoreHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     inputs = [
         store.input(*[{"topic": "T", "queue_id": 0, "body": f"{n}{row}"} for row in range(5)]) for n in "ab"
     ]
@@ -46,11 +46,11 @@ def test_two_puts_at_once_are_both_in_the_log(store: Life, monkeypatch: pytest.M
     assert Counter(bytes(row.body).decode() for row in store.rows()) == Counter(
         f"{n}{row}" for n in "ab" for row in range(5)
     )
-    store.expect_promises()
+    store.assert_log_invariants()
 
 
 def test_the_same_input_put_twice_at_once_is_in_the_log_once(
-    store: Life, monkeypatch: pytest.MonkeyPatch
+    store: StoreHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = str(store.input(*[{"topic": "T", "body": str(row)} for row in range(5)]))
     meet_before_saving(monkeypatch, 2, "commitlog")
@@ -61,8 +61,10 @@ def test_the_same_input_put_twice_at_once_is_in_the_log_once(
     assert len(store.rows()) == 5
 
 
-def test_two_dispatches_at_once_give_each_entry_once(store: Life, monkeypatch: pytest.MonkeyPatch) -> None:
-    store.put(B, *[{"topic": "T", "keys": f"k{row}"} for row in range(5)])
+def test_two_dispatches_at_once_give_each_entry_once(
+    store: StoreHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store.put(START_MS, *[{"topic": "T", "keys": f"k{row}"} for row in range(5)])
     meet_before_saving(monkeypatch, 2, "consume_queue")
     in_threads(*[lambda: dispatch(run(store, "dispatch"))] * 2)
     entries, keys = store.store.consume_queue, store.store.message_index
@@ -70,21 +72,23 @@ def test_two_dispatches_at_once_give_each_entry_once(store: Life, monkeypatch: p
     assert keys.count() == keys.select("physical_offset", "key").distinct().count() == 10
 
 
-def test_two_delivers_at_once_bring_each_back_once(store: Life, monkeypatch: pytest.MonkeyPatch) -> None:
-    store.put(B, *[{"topic": "T", "delay_level": 1 + row % 2} for row in range(6)])
+def test_two_delivers_at_once_bring_each_back_once(
+    store: StoreHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store.put(START_MS, *[{"topic": "T", "delay_level": 1 + row % 2} for row in range(6)])
     meet_before_saving(monkeypatch, 2, "commitlog")
-    results = in_threads(*[lambda: deliver(run(store, "deliver", B + 30_000))] * 2)
+    results = in_threads(*[lambda: deliver(run(store, "deliver", START_MS + 30_000))] * 2)
     assert sum(result.delivered for result in results) == 6
     assert sum(row.purpose == "deliver" for row in store.rows()) == 6
-    store.expect_promises()
+    store.assert_log_invariants()
 
 
 def test_two_members_of_a_group_record_their_offsets_at_once(
-    store: Life, monkeypatch: pytest.MonkeyPatch
+    store: StoreHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def reach(queue: int) -> Callable[[], Any]:
         reached = [OffsetAdvance(("T", queue), 10 + queue)]
-        return lambda: commit(store.store, lambda at: plan_commit(at, "g", "", reached, B))
+        return lambda: commit(store.store, lambda at: plan_commit(at, "g", "", reached, START_MS))
 
     meet_before_saving(monkeypatch, 2, "consumer_offsets")
     in_threads(reach(0), reach(1))
@@ -92,7 +96,7 @@ def test_two_members_of_a_group_record_their_offsets_at_once(
     assert {queue: offset.next_offset for queue, offset in offsets.items()} == {("T", 0): 10, ("T", 1): 11}
 
 
-def test_two_topics_made_at_once_are_both_there(store: Life, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_topics_made_at_once_are_both_there(store: StoreHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     def make(name: str) -> Callable[[], Any]:
         return lambda: commit(store.store, lambda at: plan_create_topic(at, TopicConfig(name)))
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import PROJECT
-from tests.harness import DISCARDED, OP, SCHEDULE, B, Life, raw
+from tests.harness import DISCARDED, OP, SCHEDULE, START_MS, StoreHarness, raw
 from tests.scenarios.processes import Moment, end, kill_at, start
 
 KEPT_WAITING = 30
@@ -34,7 +34,7 @@ EACH_MOMENT = [(Moment.BEFORE, False), (Moment.DURING, True), (Moment.AFTER, Tru
 
 
 def kill_in_the_middle(
-    store: Life,
+    store: StoreHarness,
     job: str,
     plan: str,
     moment: Moment,
@@ -49,9 +49,9 @@ def kill_in_the_middle(
     kill_at(moment, log, *command, with_jvm=with_jvm, nth=nth, before=few)
 
 
-def fill(store: Life) -> None:
+def fill(store: StoreHarness) -> None:
     store.put(
-        B,
+        START_MS,
         *[
             {"topic": f"T{n % 3}", "unique_key": f"k{n}", "delay_level": 1 + n % 4}
             for n in range(KEPT_WAITING)
@@ -59,46 +59,46 @@ def fill(store: Life) -> None:
     )
 
 
-def delivered(store: Life) -> list[int]:
+def delivered(store: StoreHarness) -> list[int]:
     return [row.source_offset for row in store.rows() if row.purpose == "deliver"]
 
 
 @pytest.mark.slow
-def test_a_deliver_killed_at_any_moment_brings_each_back_once(life: Callable[..., Life]) -> None:
-    store = life()
+def test_a_deliver_killed_at_any_moment_brings_each_back_once(harness: Callable[..., StoreHarness]) -> None:
+    store = harness()
     fill(store)
     for moment, with_jvm in [*EACH_MOMENT, (Moment.DURING, False)]:
-        kill_in_the_middle(store, "deliver", "plan_deliver", moment, with_jvm, B + 30_000)
+        kill_in_the_middle(store, "deliver", "plan_deliver", moment, with_jvm, START_MS + 30_000)
     # Four are from the run that was killed after its commit, four perhaps from the JVM that outlived its Python.
     assert len(delivered(store)) in (4, 8)
-    store.deliver(B + 30_000)
+    store.deliver(START_MS + 30_000)
     assert sorted(delivered(store)) == sorted(set(delivered(store)))
     assert len(delivered(store)) == KEPT_WAITING
-    assert store.deliver(B + 40_000)["delivered"] == 0
-    store.expect_promises()
+    assert store.deliver(START_MS + 40_000)["delivered"] == 0
+    store.assert_log_invariants()
 
 
 @pytest.mark.nightly
-def test_two_delivers_at_once_and_one_with_the_clock_set_back(life: Callable[..., Life]) -> None:
-    store = life()
+def test_two_delivers_at_once_and_one_with_the_clock_set_back(harness: Callable[..., StoreHarness]) -> None:
+    store = harness()
     fill(store)
-    runs = [start("deliver", "--store", store.store.uri, "--now", B + now) for now in (30_000, 30_500)]
+    runs = [start("deliver", "--store", store.store.uri, "--now", START_MS + now) for now in (30_000, 30_500)]
     for process in runs:
         status, said = end(process)
         assert status == 0, said
     assert len(delivered(store)) == KEPT_WAITING
-    assert store.deliver(B + 1_000)["delivered"] == 0
+    assert store.deliver(START_MS + 1_000)["delivered"] == 0
     store.store.spark.sql(
         f"DELETE FROM delta.`{store.store.uri}/progress`"
     )  # a cache: nothing is lost with it
-    assert store.deliver(B + 60_000)["delivered"] == 0
-    store.expect_promises()
+    assert store.deliver(START_MS + 60_000)["delivered"] == 0
+    store.assert_log_invariants()
 
 
 @pytest.mark.nightly
-def test_a_message_delayed_while_a_deliver_starts_waits(life: Callable[..., Life]) -> None:
-    store = life()
-    store.put(B, {"topic": "T", "unique_key": "due", "delay_level": 1})
+def test_a_message_delayed_while_a_deliver_starts_waits(harness: Callable[..., StoreHarness]) -> None:
+    store = harness()
+    store.put(START_MS, {"topic": "T", "unique_key": "due", "delay_level": 1})
     deliver = start(
         "deliver", "--store", store.store.uri
     )  # by the machine's clock, as it was read before Spark started
@@ -114,77 +114,87 @@ def test_a_message_delayed_while_a_deliver_starts_waits(life: Callable[..., Life
 
 
 @pytest.mark.slow
-def test_two_threads_send_back_the_same_failures_and_each_counts_once(life: Callable[..., Life]) -> None:
-    store = life()
+def test_two_threads_send_back_the_same_failures_and_each_counts_once(
+    harness: Callable[..., StoreHarness],
+) -> None:
+    store = harness()
     rows = store.append(*[{"reconsume_times": n % 2 * 16} for n in range(6)])
     path = store.input(*[{"physical_offset": row.physical_offset} for row in rows])
-    store.job("topics", B, "create-group", "g")
+    store.job("topics", START_MS, "create-group", "g")
 
     def once(_: int) -> dict[str, int]:
         from commitlake.jobs.launch.run import Run
         from commitlake.pipelines.messaging.retry.operation import send_back
 
-        return send_back(Run("send_back", store.store.uri, B, quiet=True), str(path), group="g").as_dict()
+        return send_back(
+            Run("send_back", store.store.uri, START_MS, quiet=True), str(path), group="g"
+        ).as_dict()
 
     with ThreadPoolExecutor(2) as pool:
         results = list(pool.map(once, range(2)))
     assert sum(result["sent_back"] for result in results) == 3
     assert sum(result["dead_lettered"] for result in results) == 3
     assert sum(result["already"] for result in results) == 6
-    store.expect_promises()
+    store.assert_log_invariants()
 
 
-def counted(store: Life, *columns: str) -> Counter[object]:
+def counted(store: StoreHarness, *columns: str) -> Counter[object]:
     return Counter(tuple(row[name] for name in columns) for row in store.rows())
 
 
 @pytest.mark.nightly
-def test_a_send_back_killed_at_any_moment_sends_each_failure_back_once(life: Callable[..., Life]) -> None:
-    store = life()
+def test_a_send_back_killed_at_any_moment_sends_each_failure_back_once(
+    harness: Callable[..., StoreHarness],
+) -> None:
+    store = harness()
     rows = store.append(*[{"reconsume_times": n % 2 * 16} for n in range(20)])
     path = store.input(*[{"physical_offset": row.physical_offset} for row in rows])
-    store.job("topics", B, "create-group", "g")
+    store.job("topics", START_MS, "create-group", "g")
     arguments = ("--group", "g", "--input", path)
     for moment, with_jvm in EACH_MOMENT:
-        kill_in_the_middle(store, "send_back", "plan_send_back", moment, with_jvm, B, *arguments)
-    again = store.job("send_back", B, *arguments).result
+        kill_in_the_middle(store, "send_back", "plan_send_back", moment, with_jvm, START_MS, *arguments)
+    again = store.job("send_back", START_MS, *arguments).result
     assert (again["sent_back"] + again["dead_lettered"], again["already"]) == (16, 4)
     assert counted(store, "purpose") == {(None,): 20, ("retry",): 10, ("dead_letter",): 10}
-    assert store.job("send_back", B, *arguments).result["already"] == 20
-    store.expect_promises()
+    assert store.job("send_back", START_MS, *arguments).result["already"] == 20
+    store.assert_log_invariants()
 
 
 @pytest.mark.nightly
-def test_a_redrive_killed_at_any_moment_redrives_each_dead_letter_once(life: Callable[..., Life]) -> None:
-    store = life()
+def test_a_redrive_killed_at_any_moment_redrives_each_dead_letter_once(
+    harness: Callable[..., StoreHarness],
+) -> None:
+    store = harness()
     store.append(*[{"topic": "%DLQ%g", "properties": raw(RETRY_TOPIC=f"T{n % 2}")} for n in range(20)])
     arguments = ("--where", "topic = '%DLQ%g'", "--redrive-id", "r1")
     for moment, with_jvm in EACH_MOMENT:
-        kill_in_the_middle(store, "redrive", "plan_redrive", moment, with_jvm, B, *arguments)
-    again = store.job("redrive", B, *arguments).result
+        kill_in_the_middle(store, "redrive", "plan_redrive", moment, with_jvm, START_MS, *arguments)
+    again = store.job("redrive", START_MS, *arguments).result
     assert (again["matched"], again["redriven"], again["already"]) == (20, 16, 4)
     assert counted(store, "topic", "claim") == {
         ("%DLQ%g", None): 20,
         ("T0", "redrive:r1"): 10,
         ("T1", "redrive:r1"): 10,
     }
-    assert store.job("redrive", B, *arguments).result["already"] == 20
-    store.expect_promises()
+    assert store.job("redrive", START_MS, *arguments).result["already"] == 20
+    store.assert_log_invariants()
 
 
 @pytest.mark.nightly
-def test_a_check_killed_at_any_moment_ends_each_transaction_once(life: Callable[..., Life]) -> None:
-    store = life(transactionCheckMax="2")
+def test_a_check_killed_at_any_moment_ends_each_transaction_once(
+    harness: Callable[..., StoreHarness],
+) -> None:
+    store = harness(transactionCheckMax="2")
     states = ("COMMIT", "ROLLBACK", "UNKNOWN")
     store.put(
-        B,
+        START_MS,
         *[
             {
                 "topic": "T",
                 "unique_key": f"k{n}",
                 "transaction": True,
                 "producer_group": "pg",
-                "born_timestamp": B,
+                "born_timestamp": START_MS,
             }
             for n in range(12)
         ],
@@ -193,17 +203,17 @@ def test_a_check_killed_at_any_moment_ends_each_transaction_once(life: Callable[
     for moment, with_jvm in EACH_MOMENT:
         # The last one has asked about four and got no answer.
         kill_in_the_middle(
-            store, "check_transactions", "plan_check", moment, with_jvm, B + 30_000, "--outcomes", path
+            store, "check_transactions", "plan_check", moment, with_jvm, START_MS + 30_000, "--outcomes", path
         )
     assert counted(store, "purpose") == {(None,): 12, ("check",): 4}
     for tick in range(2, 6):
-        store.job("check_transactions", B + tick * 30_000, "--outcomes", path)
-    last = store.job("check_transactions", B + 200_000, "--outcomes", path).result
+        store.job("check_transactions", START_MS + tick * 30_000, "--outcomes", path)
+    last = store.job("check_transactions", START_MS + 200_000, "--outcomes", path).result
     assert (last["checked"], last["discarded"]) == (0, 0)
     by_purpose = counted(store, "topic", "purpose")
     assert by_purpose["T", "commit"] == by_purpose[OP, "commit"] == by_purpose[OP, "rollback"] == 4
     assert by_purpose[DISCARDED, "discard"] == 4
-    store.expect_promises()
+    store.assert_log_invariants()
 
 
 # A run that sleeps between its plan and its commit, as a driver does whose machine is suspended.
@@ -223,27 +233,27 @@ job.{plan} = planned
 
 @pytest.mark.nightly
 def test_a_deliver_that_wakes_up_late_adds_nothing_others_have_done(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    store = life()
+    store = harness()
     fill(store)
     flag = tmp_path / "asleep"
     sleeps = SLEEPS_AFTER_PLANNING.format(module=OPERATIONS["deliver"], plan="plan_deliver", flag=str(flag))
-    process = start("deliver", "--store", store.store.uri, "--now", B + 30_000, before=sleeps)
+    process = start("deliver", "--store", store.store.uri, "--now", START_MS + 30_000, before=sleeps)
     deadline = time.monotonic() + 120
     while not flag.exists():
         assert process.poll() is None
         assert time.monotonic() < deadline
         time.sleep(0.1)
-    assert store.deliver(B + 2_000)["delivered"] > 0
-    store.put(B + 3_000, {"topic": "T9"})
-    assert 0 < store.deliver(B + 9_000)["delivered"] < KEPT_WAITING
+    assert store.deliver(START_MS + 2_000)["delivered"] > 0
+    store.put(START_MS + 3_000, {"topic": "T9"})
+    assert 0 < store.deliver(START_MS + 9_000)["delivered"] < KEPT_WAITING
     os.kill(process.pid, signal.SIGCONT)
     status, said = end(process)
     assert status == 0, said
     assert len(delivered(store)) == len(set(delivered(store))) == KEPT_WAITING
-    assert store.deliver(B + 60_000)["delivered"] == 0
-    store.expect_promises()
+    assert store.deliver(START_MS + 60_000)["delivered"] == 0
+    store.assert_log_invariants()
 
 
 # Every task that writes rows of the log fails once, when it has given some of its rows.
@@ -266,20 +276,23 @@ Snapshot.append = flaky
 
 @pytest.mark.nightly
 def test_tasks_that_spark_tries_again_write_their_rows_once(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = (PROJECT / "spark-conf" / "test.conf").read_text()
     assert "local[2]" in settings
     (tmp_path / "tries-again.conf").write_text(settings.replace("local[2]", "local[2,3]"))
     monkeypatch.setenv("COMMITLAKE_SPARK_CONF", str(tmp_path / "tries-again.conf"))
-    store = life()
+    store = harness()
     messages = store.input(
         *[{"topic": f"T{n % 3}", "body": "b", "delay_level": 1 + n % 4} for n in range(KEPT_WAITING)]
     )
-    for job, now, *arguments in (("put_messages", B, "--input", messages), ("deliver", B + 60_000)):
+    for job, now, *arguments in (
+        ("put_messages", START_MS, "--input", messages),
+        ("deliver", START_MS + 60_000),
+    ):
         process = start(job, "--store", store.store.uri, "--now", now, *arguments, before=FIRST_ATTEMPTS_FAIL)
         status, said = end(process)
         assert status == 0, said
     assert counted(store, "purpose") == {(None,): KEPT_WAITING, ("deliver",): KEPT_WAITING}
     assert len(set(delivered(store))) == KEPT_WAITING
-    store.expect_promises()
+    store.assert_log_invariants()

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from commitlake.pipelines.storage.store.store import Store
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.replication.replicate.test_promote import epochs
 from tests.replication.replicate.test_replicate import bounds_of, log_of, replicate, slave_of
 from tests.scenarios.processes import Moment, kill_at
@@ -16,17 +16,17 @@ IN_PARTS = "import commitlake.pipelines.replication.replicate.copy_log as copyin
 
 @pytest.mark.slow
 def test_a_slave_that_is_killed_at_any_moment_goes_on_without_gap_or_double(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    master = life(mappedFileSizeCommitLog="1024")
-    master.put(B, *[{"topic": "T", "body": f"0-{n}"} for n in range(3)])
+    master = harness(mappedFileSizeCommitLog="1024")
+    master.put(START_MS, *[{"topic": "T", "body": f"0-{n}"} for n in range(3)])
     slave = slave_of(master, tmp_path / "slave")
     for number, (moment, with_jvm, nth) in enumerate(
         [(Moment.BEFORE, True, 1), (Moment.DURING, True, 1), (Moment.AFTER, True, 1), (Moment.DURING, False, 1),
          (Moment.AFTER, True, 2)], start=1
     ):  # fmt: skip
         for each in range(2):
-            master.put(B + number, *[{"topic": "T", "body": f"{number}-{each}-{n}"} for n in range(3)])
+            master.put(START_MS + number, *[{"topic": "T", "body": f"{number}-{each}-{n}"} for n in range(3)])
         kill_at(
             moment,
             Path(slave.store.path_of("commitlog")),
@@ -40,8 +40,8 @@ def test_a_slave_that_is_killed_at_any_moment_goes_on_without_gap_or_double(
     assert log_of(slave.store) == log_of(master.store)
     assert bounds_of(slave.store) == bounds_of(master.store)
     assert [row.acked_offset for row in master.store.replicas.collect()] == [last["max_offset"]]
-    slave.job("dispatch", B)
-    slave.expect_promises()
+    slave.job("dispatch", START_MS)
+    slave.assert_log_invariants()
 
 
 @pytest.mark.nightly
@@ -49,24 +49,24 @@ def test_a_slave_that_is_killed_at_any_moment_goes_on_without_gap_or_double(
     "table", ["cut_rows", "queue_bounds"], ids=["rows are set aside", "the bounds are back"]
 )
 def test_a_promotion_and_a_cut_that_are_killed_are_made_again(
-    life: Callable[..., Life], tmp_path: Path, table: str
+    harness: Callable[..., StoreHarness], tmp_path: Path, table: str
 ) -> None:
-    old = life()
-    old.put(B, {"topic": "T", "body": "both"})
+    old = harness()
+    old.put(START_MS, {"topic": "T", "body": "both"})
     new = slave_of(old, tmp_path / "new")
-    old.put(B, {"topic": "T", "body": "lost"})
-    old.job("dispatch", B)
+    old.put(START_MS, {"topic": "T", "body": "lost"})
+    old.job("dispatch", START_MS)
     promotion = ("promote", "--store", new.store.uri, "--old-master", old.store.uri, "--quiet")
     kill_at(Moment.AFTER, Path(new.store.path_of("epochs")), *promotion, with_jvm=True)
-    promoted = new.job("promote", B, "--old-master", old.store.uri).result
+    promoted = new.job("promote", START_MS, "--old-master", old.store.uri).result
     assert epochs(new.store)[-1] == (promoted["epoch"], promoted["max_offset"])
-    new.put(B, {"topic": "T", "body": "new"})
+    new.put(START_MS, {"topic": "T", "body": "new"})
 
     again = ("replicate", "--store", old.store.uri, "--quiet")
     kill_at(Moment.AFTER, Path(old.store.path_of(table)), *again, with_jvm=True)
-    old.job("replicate", B)
+    old.job("replicate", START_MS)
     store = Store(old.store.spark, old.store.uri)
     assert log_of(store) == log_of(new.store)
     assert [bytes(row.body) for row in store.cut_rows.collect()] == [b"lost"]
-    old.job("dispatch", B)
-    old.expect_promises()
+    old.job("dispatch", START_MS)
+    old.assert_log_invariants()

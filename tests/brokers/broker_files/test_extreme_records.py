@@ -13,7 +13,7 @@ from commitlake.pipelines.storage.store.head import read_head
 from commitlake.pipelines.storage.store.store import Store
 from commitlake.pipelines.storage.views.read import VIEWS
 from tests.conftest import JobRun
-from tests.harness import HALF, OP, SCHEDULE, WHEEL, B
+from tests.harness import HALF, OP, SCHEDULE, START_MS, WHEEL
 from tests.model.records import Record, place, write_commitlog
 
 SEGMENT_BYTES = 262_144
@@ -34,7 +34,7 @@ PROPERTIES = (
 )  # fmt: skip
 PARKED = {
     SCHEDULE: {"DELAY": "1", "REAL_TOPIC": "orders", "REAL_QID": "0"},
-    WHEEL: {"TIMER_OUT_MS": str(B), "REAL_TOPIC": "orders", "REAL_QID": "0"},
+    WHEEL: {"TIMER_OUT_MS": str(START_MS), "REAL_TOPIC": "orders", "REAL_QID": "0"},
     HALF: {"REAL_TOPIC": "orders", "REAL_QID": "0", "TRAN_MSG": "true", "PGROUP": "p"},
     OP: {},
     "orders": {},
@@ -44,7 +44,7 @@ PARKED = {
 def extreme_records() -> Iterator[Record]:
     """A record for each field and value in each topic, and for each property and value."""
     for topic, properties in PARKED.items():
-        usual = Record(topic=topic, properties=properties, born_timestamp=B, store_timestamp=B)
+        usual = Record(topic=topic, properties=properties, born_timestamp=START_MS, store_timestamp=START_MS)
         for field, values in FIELDS.items():
             for value in values:
                 yield replace(usual, **{field: value})
@@ -52,8 +52,8 @@ def extreme_records() -> Iterator[Record]:
             for number in NUMBERS if topic != OP else ():
                 yield replace(usual, properties={**properties, name: number}, queue_id=1)
     for body in NUMBERS:
-        yield Record(topic=OP, body=body.encode(), store_timestamp=B)
-    yield Record(body=b"", store_timestamp=B)
+        yield Record(topic=OP, body=body.encode(), store_timestamp=START_MS)
+    yield Record(body=b"", store_timestamp=START_MS)
 
 
 def with_own_keys(records: Iterator[Record]) -> Iterator[Record]:
@@ -119,15 +119,17 @@ def test_whatever_a_record_says_every_command_answers(
             "--output",
             "json",
         )
-        run("query", "by-time", "--topic", topic, "--queue-id", 0, "--timestamp", B, "--output", "json")
+        run(
+            "query", "by-time", "--topic", topic, "--queue-id", 0, "--timestamp", START_MS, "--output", "json"
+        )
     run("query", "by-offset", "--offset", records[7].physical_offset, "--output", "json")
     run("query", "by-key", "--topic", "orders", "--key", "k5", "--output", "json")
     run("query", "topic-status", "--topic", "orders")
     run("validate", may_be_broken=True)
-    run("deliver", "--now", B + 10_000)
+    run("deliver", "--now", START_MS + 10_000)
     outcomes = tmp_path / "outcomes.jsonl"
     outcomes.write_text("")
-    run("check_transactions", "--outcomes", outcomes, "--now", B + 10_000)
+    run("check_transactions", "--outcomes", outcomes, "--now", START_MS + 10_000)
     run("dispatch")
     run("report", "--out", tmp_path / "page.html")
     run(
@@ -137,9 +139,9 @@ def test_whatever_a_record_says_every_command_answers(
         "--redrive-id",
         "again",
         "--now",
-        B + 11_000,
+        START_MS + 11_000,
     )
-    run("deliver", "--now", B + 20_000)
+    run("deliver", "--now", START_MS + 20_000)
     run("dispatch")
     run("validate", may_be_broken=True)
     put = tmp_path / "put.jsonl"

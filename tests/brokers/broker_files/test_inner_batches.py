@@ -11,7 +11,7 @@ from commitlake.pipelines.storage.store.head import bounds_of, bounds_write, rea
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import JobRun
-from tests.harness import SCHEDULE, B, Life, raw
+from tests.harness import SCHEDULE, START_MS, StoreHarness, raw
 from tests.model.log import slots_taken
 from tests.model.records import Record, place, write_commitlog
 
@@ -55,30 +55,32 @@ def test_head_import_and_model_count_alike_whatever_a_record_says(
 
 
 @pytest.mark.slow
-def test_copies_of_an_inner_batch_take_as_many_offsets_as_it(life: Callable[..., Life]):
+def test_copies_of_an_inner_batch_take_as_many_offsets_as_it(harness: Callable[..., StoreHarness]):
     """Delivered, redriven, sent back and delivered again, each before a message that follows it in its queue."""
-    store = life(messageDelayLevel="1s 5s 10s")
+    store = harness(messageDelayLevel="1s 5s 10s")
     batch = {"sys_flag": BATCH, "body": b"batch", "body_crc": 2014008020}
     waits = raw(UNIQ_KEY="a", INNER_NUM=3, INNER_BASE=0, DELAY=1, REAL_TOPIC="T", REAL_QID=0)
     store.append(
-        {**batch, "topic": SCHEDULE, "properties": waits, "due_ms": B + 1_000},
+        {**batch, "topic": SCHEDULE, "properties": waits, "due_ms": START_MS + 1_000},
         {
             "topic": SCHEDULE,
             "properties": raw(UNIQ_KEY="b", DELAY=1, REAL_TOPIC="T", REAL_QID=0),
-            "due_ms": B + 1_000,
+            "due_ms": START_MS + 1_000,
         },
     )
-    assert store.deliver(B + 1_000)["delivered"] == 2
+    assert store.deliver(START_MS + 1_000)["delivered"] == 2
     again = ("--where", "unique_key IN ('a', 'b') AND topic = 'T'", "--redrive-id", "again")
-    assert store.job("redrive", B + 2_000, *again).result["redriven"] == 2
+    assert store.job("redrive", START_MS + 2_000, *again).result["redriven"] == 2
     offsets = [row.physical_offset for row in store.rows() if row.topic == "T"]
     failed = store.input(*[{"physical_offset": offset, "delay_level": 1} for offset in offsets])
-    assert store.job("send_back", B + 3_000, "--group", "g", "--input", failed).result["sent_back"] == 4
-    assert store.deliver(B + 5_000)["delivered"] == 4
+    assert (
+        store.job("send_back", START_MS + 3_000, "--group", "g", "--input", failed).result["sent_back"] == 4
+    )
+    assert store.deliver(START_MS + 5_000)["delivered"] == 4
     rows = [(row.topic, row.queue_offset) for row in store.rows() if row.topic in ("T", "%RETRY%g")]
     assert rows == [("T", 0), ("T", 3), ("T", 4), ("T", 7)] + [("%RETRY%g", at) for at in (0, 3, 4, 7)]
-    store.expect_promises()
-    assert store.job("dispatch", B + 6_000).exit_status == 0
+    store.assert_log_invariants()
+    assert store.job("dispatch", START_MS + 6_000).exit_status == 0
     # The head is what the rows say, also from bounds; nothing else of the store is at odds.
     assert read_head(store.store.snapshot()).next_of("T", 0) == 8
     validated = store.commitlake("validate", "--store", store.store.uri, "--quiet")
@@ -87,12 +89,12 @@ def test_copies_of_an_inner_batch_take_as_many_offsets_as_it(life: Callable[...,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sys_flag", [0, BATCH])
-def test_a_copy_for_a_queue_below_0_lies_there(life: Callable[..., Life], sys_flag: int):
+def test_a_copy_for_a_queue_below_0_lies_there(harness: Callable[..., StoreHarness], sys_flag: int):
     """An imported row may name any queue as its own."""
-    store = life()
+    store = harness()
     waits = raw(DELAY=1, REAL_TOPIC="T", REAL_QID=-7, INNER_NUM=2)
-    store.append(*[{"topic": SCHEDULE, "sys_flag": sys_flag, "properties": waits, "due_ms": B}] * 2)
-    assert store.deliver(B)["delivered"] == 2
+    store.append(*[{"topic": SCHEDULE, "sys_flag": sys_flag, "properties": waits, "due_ms": START_MS}] * 2)
+    assert store.deliver(START_MS)["delivered"] == 2
     first, second = store.rows()[2:]
     step = slots_taken(sys_flag, waits)
     assert [(row.topic, row.queue_id, row.queue_offset) for row in (first, second)] == [
@@ -103,15 +105,15 @@ def test_a_copy_for_a_queue_below_0_lies_there(life: Callable[..., Life], sys_fl
 
 
 @pytest.mark.slow
-def test_pages_of_one_message_pass_over_nothing_behind_an_inner_batch(life: Callable[..., Life]):
-    store = life()
+def test_pages_of_one_message_pass_over_nothing_behind_an_inner_batch(harness: Callable[..., StoreHarness]):
+    store = harness()
     batch = {"sys_flag": BATCH, "properties": raw(INNER_NUM=3)}
     store.append({}, batch, {}, batch)
-    store.job("dispatch", B)
+    store.job("dispatch", START_MS)
     at, found = 0, []
     while len(found) < 9:
         pull = ("pull", "--topic", "T", "--queue-id", 0, "--offset", at, "--max", 1, "--output", "json")
-        answer = store.job("query", B, *pull)
+        answer = store.job("query", START_MS, *pull)
         found.append((at, answer.result["pull_status"], len(answer.lines)))
         if answer.result["pull_status"] == "OFFSET_OVERFLOW_ONE":
             break

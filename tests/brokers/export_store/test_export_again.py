@@ -24,7 +24,7 @@ from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import CUTS
 from tests.brokers.export_store.test_export_store import files_of
 from tests.conftest import JobRun, write_jsonl
-from tests.harness import B
+from tests.harness import START_MS
 from tests.maintenance.validate.damages import lose_data
 from tests.scenarios.processes import end, start
 
@@ -352,7 +352,7 @@ def test_an_export_again_reads_only_keys_of_index_files_that_it_writes(
             for row in range(3)
         ]
         source = write_jsonl(tmp_path / f"{number}.jsonl", rows)
-        assert commitlake("put_messages", *at, "--input", source, "--now", B + number).exit_status == 0
+        assert commitlake("put_messages", *at, "--input", source, "--now", START_MS + number).exit_status == 0
         assert commitlake("export_store", *at, "--to", tmp_path / "again").exit_status == 0
         assert commitlake("export_store", *at, "--to", tmp_path / f"fresh-{number}").exit_status == 0
         again, fresh = (

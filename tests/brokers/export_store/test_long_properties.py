@@ -8,7 +8,7 @@ import pytest
 from commitlake.pipelines.brokers.export_store.long_properties import PADDING_TOPIC, trim_properties
 from commitlake.pipelines.storage.store.store import Store
 from tests.brokers.export_store.test_rocketmq_opens_it import asked, needs_rocketmq
-from tests.harness import B, Life, raw
+from tests.harness import START_MS, StoreHarness, raw
 
 RETRY = raw(RETRY_TOPIC="T", ORIGIN_MESSAGE_ID="A" * 32, UNIQ_KEY="B" * 32)
 
@@ -26,8 +26,8 @@ def test_system_properties_outlast_smaller_user_properties() -> None:
 
 @pytest.mark.slow
 @needs_rocketmq
-def test_broker_reads_past_a_trimmed_retry(life: Callable[..., Life], tmp_path: Path) -> None:
-    one = life(
+def test_broker_reads_past_a_trimmed_retry(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
+    one = harness(
         mappedFileSizeCommitLog="65536",
         mappedFileSizeConsumeQueue="6000",
         maxHashSlotNum="200",
@@ -35,7 +35,7 @@ def test_broker_reads_past_a_trimmed_retry(life: Callable[..., Life], tmp_path: 
     )
     _, retry, last = one.append({}, {"topic": "%RETRY%g", "properties": raw(large="x" * 32_750) + RETRY}, {})
     export, restored = tmp_path / "export", Store(one.store.spark, str(tmp_path / "restored"))
-    run = one.job("export_store", B, "--to", export)
+    run = one.job("export_store", START_MS, "--to", export)
     assert (run.result["messages"], run.result["properties_trimmed"]) == (3, 1)
     assert f"byte {retry.physical_offset}" in run.stderr
 

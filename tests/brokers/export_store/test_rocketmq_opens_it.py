@@ -13,7 +13,7 @@ import pytest
 
 from tests.brokers.export_store.test_export_store import broker_and_export  # noqa: F401
 from tests.conftest import PROJECT, JobRun
-from tests.harness import Life
+from tests.harness import StoreHarness
 from tests.maintenance.retention.test_expire import FOUR, messages, old_store
 from tests.paths import DATA
 
@@ -96,12 +96,12 @@ def test_every_answer_is_the_brokers(
 
 
 def test_a_queue_whose_messages_have_expired_takes_new_ones(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     """Its files have no entry; what their last unit says must not pass for the end of all that is in the queue."""
     settings = {"mappedFileSizeCommitLog": "4096", "mappedFileSizeConsumeQueue": "6000"}
     one = old_store(
-        life, *[{"topic": "OLD", "queue_id": 0} for _ in range(5)], *messages(40), **settings,
+        harness, *[{"topic": "OLD", "queue_id": 0} for _ in range(5)], *messages(40), **settings,
         maxHashSlotNum="200", maxIndexNum="1000",
     )  # fmt: skip
     assert one.job("maintain", FOUR).result["segments_expired"] > 0

@@ -18,7 +18,7 @@ from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.monitoring.execution.failures import classify, first_line
 from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import PROJECT, write_jsonl
-from tests.harness import B
+from tests.harness import START_MS
 
 pytestmark = pytest.mark.quick
 
@@ -62,10 +62,10 @@ def test_what_java_raises_is_told_without_its_class(spark: SparkSession) -> None
 
 
 def test_a_control_c_while_the_session_is_made_is_no_failure(
-    life: Any, monkeypatch: pytest.MonkeyPatch
+    harness: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """py4j, interrupted, raises an error of its own."""
-    one = life()
+    one = harness()
 
     def interrupted(*_: Any, **__: Any) -> None:
         try:
@@ -75,13 +75,13 @@ def test_a_control_c_while_the_session_is_made_is_no_failure(
 
     before = signal.getsignal(signal.SIGINT)
     monkeypatch.setattr("commitlake.jobs.launch.run.session", interrupted)
-    assert "dispatch was interrupted" in one.job("dispatch", B, exit_status=1).stderr
+    assert "dispatch was interrupted" in one.job("dispatch", START_MS, exit_status=1).stderr
     assert signal.getsignal(signal.SIGINT) is before
 
 
-def test_one_control_c_counts_as_one(life: Any) -> None:
+def test_one_control_c_counts_as_one(harness: Any) -> None:
     """Where the session is there already, as in the shell: after a second one a run is not recorded."""
-    run = Run("dispatch", life().store.uri)
+    run = Run("dispatch", harness().store.uri)
     assert run.spark is not None
     with pytest.raises(KeyboardInterrupt):
         os.kill(os.getpid(), signal.SIGINT)
@@ -107,27 +107,27 @@ def test_a_job_whose_stderr_is_closed_ends_as_any(command: list[str]) -> None:
     assert json.loads(ran.stdout)["status"] == "failed"
 
 
-def test_requests_are_taken_as_they_are_or_refused(life: Any, tmp_path: Path) -> None:
-    one = life()
-    one.put(B, {"topic": "T"}, {"topic": "T"})
+def test_requests_are_taken_as_they_are_or_refused(harness: Any, tmp_path: Path) -> None:
+    one = harness()
+    one.put(START_MS, {"topic": "T"}, {"topic": "T"})
     offsets = [row.physical_offset for row in one.rows()]
     halves = write_jsonl(tmp_path / "a.jsonl", [{"physical_offset": offsets[1] + 0.5}])
-    run = one.job("send_back", B, "--group", "g", "--input", halves, exit_status=2)
+    run = one.job("send_back", START_MS, "--group", "g", "--input", halves, exit_status=2)
     assert run.result["error_code"] == "INVALID_REQUESTS"
     assert f"physical_offset is {offsets[1]}.5" in run.stderr
     fractions = one.store.spark.createDataFrame([(offsets[1] + 0.5,)], "physical_offset double")
     fractions.write.parquet(str(tmp_path / "a.parquet"))
-    run = one.job("send_back", B, "--group", "g", "--input", tmp_path / "a.parquet", exit_status=2)
+    run = one.job("send_back", START_MS, "--group", "g", "--input", tmp_path / "a.parquet", exit_status=2)
     assert run.result["error_code"] == "INVALID_REQUESTS"
     assert f"physical_offset is {offsets[1]}.5" in run.stderr
     fields = tmp_path / "a.csv"
     fields.write_text("physical_offset,delay_level\n0,1,2\n")
-    run = one.job("send_back", B, "--group", "g", "--input", fields, exit_status=2)
+    run = one.job("send_back", START_MS, "--group", "g", "--input", fields, exit_status=2)
     assert run.result["error_code"] == "INVALID_REQUESTS"
     assert "0,1,2" in run.stderr
     broken = tmp_path / "b.jsonl"
     broken.write_text('{"physical_offset": 0}\nnonsense\n')
-    run = one.job("send_back", B, "--group", "g", "--input", broken, exit_status=2)
+    run = one.job("send_back", START_MS, "--group", "g", "--input", broken, exit_status=2)
     assert run.result["error_code"] == "INVALID_REQUESTS"
     assert "nonsense" in run.stderr
     assert len(one.rows()) == 2

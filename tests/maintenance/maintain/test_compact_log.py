@@ -26,7 +26,7 @@ from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG
 from tests.brokers.export_store.test_export_store import files_of
 from tests.conftest import PROJECT, JobRun
-from tests.harness import B, Commitlake, Life
+from tests.harness import START_MS, Commitlake, StoreHarness
 from tests.storage.dispatch.log_rows import append
 
 
@@ -69,14 +69,18 @@ def data_files(store: Store) -> list[str]:
 
 
 @pytest.mark.slow
-def test_readers_skip_other_topics(life: Callable[..., Life], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_readers_skip_other_topics(
+    harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(compact_log, "ROW_GROUP_BYTES", 16_384)
-    one = life()
-    one.put(B, *[{"topic": f"t{number % 100:02d}", "body": f"{number:300d}"} for number in range(3_000)])
+    one = harness()
+    one.put(
+        START_MS, *[{"topic": f"t{number % 100:02d}", "body": f"{number:300d}"} for number in range(3_000)]
+    )
     store, before = one.store, one.rows()
-    assert one.job("maintain", B).result["files_compacted"] > 0
+    assert one.job("maintain", START_MS).result["files_compacted"] > 0
     (path,) = data_files(store)
-    assert one.job("maintain", B).result["files_compacted"] == 0
+    assert one.job("maintain", START_MS).result["files_compacted"] == 0
     assert (data_files(store), one.rows()) == ([path], before)
 
     (fragment,) = DeltaTable(store.path(COMMITLOG)).to_pyarrow_dataset().get_fragments()
@@ -143,11 +147,11 @@ def test_export_and_replica_are_unchanged(
 
 
 def test_large_append_has_bounded_row_groups(
-    life: Callable[..., Life], monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("commitlake.pipelines.storage.store.commit.ROW_GROUP_BYTES", 25_000)
-    one = life()
-    one.put(B, *[{"topic": "T", "body": "x" * 10_000}] * 10)
+    one = harness()
+    one.put(START_MS, *[{"topic": "T", "body": "x" * 10_000}] * 10)
     files = [pq.read_metadata(path) for path in data_files(one.store)]
     assert (
         max(file.row_group(number).num_rows for file in files for number in range(file.num_row_groups)) == 2

@@ -13,10 +13,10 @@ from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.store import Store
 from commitlake.pipelines.storage.store.transaction_versions import TRANSACTION_RETENTION
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, DERIVED, PROGRESS, TOPICS, Table
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 
 
-def consume(life: Life, now_ms: int) -> int:
+def consume(harness: StoreHarness, now_ms: int) -> int:
     arguments = (
         "--group",
         "g",
@@ -27,7 +27,7 @@ def consume(life: Life, now_ms: int) -> int:
         "--listener",
         "tests.storage.store.listeners:accept",
     )
-    return life.job("consume", now_ms, *arguments).result["consumed"]
+    return harness.job("consume", now_ms, *arguments).result["consumed"]
 
 
 def maintain_externally(store: Store, table: Table) -> None:
@@ -44,16 +44,18 @@ def maintain_externally(store: Store, table: Table) -> None:
 
 @pytest.mark.slow
 def test_jobs_continue_after_external_compaction_and_log_cleanup(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    running = life()
+    running = harness()
     store = running.store
     for body in "ab":
-        running.put(B, {"topic": "T", "body": body}, {"topic": "T", "body": body.upper(), "delay_level": 1})
-        running.job("run_cycle", B)
+        running.put(
+            START_MS, {"topic": "T", "body": body}, {"topic": "T", "body": body.upper(), "delay_level": 1}
+        )
+        running.job("run_cycle", START_MS)
         if body == "a":
-            assert consume(running, B) == 1
-    running.job("backup", B, "--to", tmp_path / "backup")
+            assert consume(running, START_MS) == 1
+    running.job("backup", START_MS, "--to", tmp_path / "backup")
     before_ms = time.time_ns() // 1_000_000
     for table in (COMMITLOG, *DERIVED, PROGRESS, CONSUMER_OFFSETS):
         maintain_externally(store, table)
@@ -61,11 +63,11 @@ def test_jobs_continue_after_external_compaction_and_log_cleanup(
     snapshot = store.snapshot()
     assert {snapshot.commit_id(COMMITLOG, row.log_version) for row in snapshot.rows(PROGRESS)} == {None}
 
-    assert consume(running, B) == 1
-    assert running.job("dispatch", B).result["queue_entries"] == 0
-    assert running.job("run_cycle", B + 2_000).result["deliver"]["delivered"] == 2
-    assert consume(running, B + 2_000) == 2
-    running.job("backup", B + 2_000, "--to", tmp_path / "backup")
+    assert consume(running, START_MS) == 1
+    assert running.job("dispatch", START_MS).result["queue_entries"] == 0
+    assert running.job("run_cycle", START_MS + 2_000).result["deliver"]["delivered"] == 2
+    assert consume(running, START_MS + 2_000) == 2
+    running.job("backup", START_MS + 2_000, "--to", tmp_path / "backup")
     assert running.commitlake("validate", "--full", "--store", tmp_path / "backup").result["broken"] == 0
     with pytest.raises(BadInput) as raised:
         Store(store.spark, store.uri, as_of=before_ms).commitlog.count()
@@ -73,11 +75,11 @@ def test_jobs_continue_after_external_compaction_and_log_cleanup(
 
 
 @pytest.mark.slow
-def test_transaction_retention_blocks_writes_until_unset(life: Callable[..., Life]) -> None:
-    running = life()
-    running.put(B, {"topic": "T", "body": "a"})
+def test_transaction_retention_blocks_writes_until_unset(harness: Callable[..., StoreHarness]) -> None:
+    running = harness()
+    running.put(START_MS, {"topic": "T", "body": "a"})
     alter = f"ALTER TABLE {delta_table(running.store.path(COMMITLOG))}"
-    put = ("put_messages", B, "--input", running.input({"topic": "T", "body": "b"}))
+    put = ("put_messages", START_MS, "--input", running.input({"topic": "T", "body": "b"}))
     running.store.spark.sql(f"{alter} SET TBLPROPERTIES ('{TRANSACTION_RETENTION}' = 'interval 30 days')")
     assert running.job(*put, exit_status=1).result["error_code"] == "TRANSACTION_RETENTION_SET"
     running.store.spark.sql(f"{alter} UNSET TBLPROPERTIES ('{TRANSACTION_RETENTION}')")

@@ -16,7 +16,7 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import BACKUP_FILE, Store
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, PROGRESS, QUEUE_BOUNDS, TABLES, Table
 from tests.conftest import JobRun
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.storage.dispatch.log_rows import append
 
 MESSAGE = {"properties": "UNIQ_KEY\x01u\x02"}
@@ -32,44 +32,46 @@ def statuses(directory: Path) -> str:
 
 
 def copy(store: Store, to: Path) -> module.CopyCounts:
-    return Backup(store, str(to), B).copy(lambda _: None)
+    return Backup(store, str(to), START_MS).copy(lambda _: None)
 
 
 @pytest.fixture
-def filled(life: Callable[..., Life]) -> Life:
-    store = life()
-    store.put(B, {"topic": "T", "keys": "k"}, {"topic": "T", "delay_level": 2}, {"topic": "%RETRY%g"})
-    store.job("topics", B, "create-group", "g")
-    store.job("dispatch", B)
+def filled(harness: Callable[..., StoreHarness]) -> StoreHarness:
+    store = harness()
+    store.put(START_MS, {"topic": "T", "keys": "k"}, {"topic": "T", "delay_level": 2}, {"topic": "%RETRY%g"})
+    store.job("topics", START_MS, "create-group", "g")
+    store.job("dispatch", START_MS)
     return store
 
 
 @pytest.mark.nightly
 @pytest.mark.slow
-def test_a_backup_is_a_store_that_goes_on_and_takes_what_is_new(filled: Life, tmp_path: Path) -> None:
+def test_a_backup_is_a_store_that_goes_on_and_takes_what_is_new(filled: StoreHarness, tmp_path: Path) -> None:
     to = tmp_path / "backup"
-    first = filled.job("backup", B, "--to", to).result
+    first = filled.job("backup", START_MS, "--to", to).result
     assert (first["tables"], first["already"], first["append_seq"]) == (len(TABLES), 0, 0)
-    again = filled.job("backup", B, "--to", to).result
+    again = filled.job("backup", START_MS, "--to", to).result
     assert (again["bytes"] < first["bytes"], again["append_seq"]) == (True, 0)
-    filled.put(B + 1, {"topic": "T"})
-    later = filled.job("backup", B, "--to", to).result
+    filled.put(START_MS + 1, {"topic": "T"})
+    later = filled.job("backup", START_MS, "--to", to).result
     assert later["append_seq"] == 1
     assert 0 < later["files"] < first["files"]
 
     restored = tmp_path / "restored"
-    copied = Life(filled.commitlake, Store(filled.store.spark, str(to)), tmp_path)
-    copied.job("backup", B, "--to", restored)
-    life = Life(filled.commitlake, Store(filled.store.spark, str(restored)), tmp_path)
-    assert life.job("validate", B, "--full").result["broken"] == 0
-    assert life.rows() == filled.rows()
-    life.put(B + 2, {"topic": "T"})
-    assert life.job("dispatch", B).result["queue_entries"] == 2
-    assert life.deliver(B + 10_000)["delivered"] == 1
-    life.expect_promises()
-    onward = life.job("backup", B, "--to", to).result  # a copy that went on is the same store with more in it
+    copied = StoreHarness(filled.commitlake, Store(filled.store.spark, str(to)), tmp_path)
+    copied.job("backup", START_MS, "--to", restored)
+    harness = StoreHarness(filled.commitlake, Store(filled.store.spark, str(restored)), tmp_path)
+    assert harness.job("validate", START_MS, "--full").result["broken"] == 0
+    assert harness.rows() == filled.rows()
+    harness.put(START_MS + 2, {"topic": "T"})
+    assert harness.job("dispatch", START_MS).result["queue_entries"] == 2
+    assert harness.deliver(START_MS + 10_000)["delivered"] == 1
+    harness.assert_log_invariants()
+    onward = harness.job(
+        "backup", START_MS, "--to", to
+    ).result  # a copy that went on is the same store with more in it
     assert onward["append_seq"] == 3
-    other = filled.job("backup", B, "--to", to, exit_status=2)
+    other = filled.job("backup", START_MS, "--to", to, exit_status=2)
     assert other.result["error_code"] == "BACKUP_DIVERGED"
 
 
@@ -98,7 +100,7 @@ def test_whenever_others_commit_while_tables_are_pinned_the_copy_is_as_after_a_c
 
     seen: set[str] = set()
     monkeypatch.setattr(Snapshot, "version", pinned_and_overtaken)
-    planned = Backup(store, str(tmp_path / "backup"), B)
+    planned = Backup(store, str(tmp_path / "backup"), START_MS)
     monkeypatch.undo()
     assert len(seen) == 4
     planned.copy(lambda _: None)
@@ -112,7 +114,7 @@ def test_whenever_others_commit_while_tables_are_pinned_the_copy_is_as_after_a_c
 
 @pytest.mark.slow
 def test_a_backup_that_was_killed_is_no_store_until_it_is_run_again(
-    filled: Life, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    filled: StoreHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     to = tmp_path / "backup"
     copy_file = Backup.copy_one
@@ -130,7 +132,7 @@ def test_a_backup_that_was_killed_is_no_store_until_it_is_run_again(
     for files in (3, 30):  # among the data files, and among the logs
         with monkeypatch.context() as killing:
             killing.setattr(Backup, "copy_one", killed_after(files))
-            filled.job("backup", B, "--to", to, exit_status=1)
+            filled.job("backup", START_MS, "--to", to, exit_status=1)
         for job in ("dispatch", "create_store"):
             refused = filled.commitlake(job, "--store", to)
             assert refused.exit_status == 2
@@ -138,7 +140,7 @@ def test_a_backup_that_was_killed_is_no_store_until_it_is_run_again(
     assert statuses(to) == "copying"
     cut = next((to / "commitlog").glob("*/*.parquet"), None) or next((to / "commitlog").glob("*.parquet"))
     cut.write_bytes(cut.read_bytes()[:10])  # a file that was cut short
-    filled.job("backup", B, "--to", to)
+    filled.job("backup", START_MS, "--to", to)
     assert statuses(to) == "complete"
     assert Store.open(filled.store.spark, str(to)).commitlog.count() == 3
 
@@ -164,20 +166,22 @@ def test_a_long_log_is_copied_from_its_checkpoint_and_progress_still_counts(
 
 
 @pytest.mark.slow
-def test_files_that_were_copied_by_other_means_are_there_already(filled: Life, tmp_path: Path) -> None:
+def test_files_that_were_copied_by_other_means_are_there_already(
+    filled: StoreHarness, tmp_path: Path
+) -> None:
     """docs/operations.md: the data files of a large store go ahead, without the logs."""
     to = tmp_path / "backup"
     shutil.copytree(filled.store.uri, to, ignore=shutil.ignore_patterns("_delta_log"))
-    done = filled.job("backup", B, "--to", to).result
+    done = filled.job("backup", START_MS, "--to", to).result
     assert 0 < done["already"] < done["files"] + done["already"]
-    copied = Life(filled.commitlake, Store(filled.store.spark, str(to)), tmp_path)
+    copied = StoreHarness(filled.commitlake, Store(filled.store.spark, str(to)), tmp_path)
     assert copied.rows() == filled.rows()
-    assert copied.job("validate", B, "--full").result["broken"] == 0
+    assert copied.job("validate", START_MS, "--full").result["broken"] == 0
 
 
-def test_a_copy_with_its_logs_is_no_place_for_a_backup(filled: Life, tmp_path: Path) -> None:
+def test_a_copy_with_its_logs_is_no_place_for_a_backup(filled: StoreHarness, tmp_path: Path) -> None:
     shutil.copytree(filled.store.uri, tmp_path / "copy")
-    run = filled.job("backup", B, "--to", tmp_path / "copy", exit_status=2)
+    run = filled.job("backup", START_MS, "--to", tmp_path / "copy", exit_status=2)
     assert "is not empty and holds no backup" in run.stderr
 
 

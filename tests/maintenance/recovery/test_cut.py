@@ -23,7 +23,7 @@ from commitlake.pipelines.storage.store.plan import Plan, PlannedContents
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG, CUT_ROWS, CUTS
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.storage.dispatch.log_rows import log_rows
 from tests.storage.store.test_planned import has_every_row_twice
 
@@ -31,20 +31,29 @@ LISTENERS = "tests.messaging.consume.odd_listeners:"
 
 
 @pytest.mark.slow
-def test_a_cut_whose_rebuild_was_killed(life: Callable[..., Life]) -> None:
-    one = life()
+def test_a_cut_whose_rebuild_was_killed(harness: Callable[..., StoreHarness]) -> None:
+    one = harness()
     real = put.Put.log_rows
     with mock.patch.object(committing, "expect_as_planned"):
         with mock.patch.object(put.Put, "log_rows", lambda *a: has_every_row_twice(real(*a))):
-            one.put(B, *[{"topic": "T", "queue_id": 0, "body": "v", "tags": "a"} for _ in range(2)])
+            one.put(START_MS, *[{"topic": "T", "queue_id": 0, "body": "v", "tags": "a"} for _ in range(2)])
         with mock.patch.object(log_head, "expect_whole"):
-            one.job("dispatch", B + 1)  # as pipelines/maintenance/validate/repair.py foresees
+            one.job("dispatch", START_MS + 1)  # as pipelines/maintenance/validate/repair.py foresees
     with mock.patch.object(validate_job, "dispatch", side_effect=RuntimeError("killed")):
-        one.job("validate", B + 2, "--suite", "log", "--repair", exit_status=1)
-    one.put(B + 3, *[{"topic": "T", "queue_id": 0, "body": "w", "tags": "a"} for _ in range(2)])
-    one.job("dispatch", B + 4)
+        one.job("validate", START_MS + 2, "--suite", "log", "--repair", exit_status=1)
+    one.put(START_MS + 3, *[{"topic": "T", "queue_id": 0, "body": "w", "tags": "a"} for _ in range(2)])
+    one.job("dispatch", START_MS + 4)
     done = one.run(
-        "consume", B + 5, "--group", "g", "--topic", "T", "--listener", LISTENERS + "ok", "--filter", "a"
+        "consume",
+        START_MS + 5,
+        "--group",
+        "g",
+        "--topic",
+        "T",
+        "--listener",
+        LISTENERS + "ok",
+        "--filter",
+        "a",
     )
     assert done.result["consumed"] == 2, done.result
 

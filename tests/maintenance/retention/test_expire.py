@@ -32,13 +32,13 @@ from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import CLAIMS, DERIVED, PARKED, QUEUE_BOUNDS
 from tests.brokers.broker_files.conftest import GOLDEN_CONF
 from tests.conftest import JobRun, write_jsonl
-from tests.harness import SCHEDULE, WHEEL, B, Life, raw
+from tests.harness import SCHEDULE, START_MS, WHEEL, StoreHarness, raw
 from tests.model.log import read_properties
 from tests.scenarios.processes import Moment, kill_at
 
 HOUR = 3_600_000
 # Old enough by fileReservedTime (72 hours), at the hour of deleteWhen: four in the morning, UTC.
-FOUR = B - B % (24 * HOUR) + (5 * 24 + 4) * HOUR
+FOUR = START_MS - START_MS % (24 * HOUR) + (5 * 24 + 4) * HOUR
 SEGMENT = 1_000
 SETTINGS = {
     "mappedFileSizeCommitLog": str(SEGMENT),
@@ -51,28 +51,28 @@ def messages(count: int, **more: Any) -> list[dict[str, Any]]:
     return [{"topic": "T", "queue_id": n % 2, "tags": "a", **more} for n in range(count)]
 
 
-def old_store(life: Callable[..., Life], *rows: dict[str, Any], **settings: str) -> Life:
+def old_store(harness: Callable[..., StoreHarness], *rows: dict[str, Any], **settings: str) -> StoreHarness:
     """Some hundred hours old, but for a last message; dispatched."""
-    one = life(**(SETTINGS | settings))
-    one.put(B, *rows)
+    one = harness(**(SETTINGS | settings))
+    one.put(START_MS, *rows)
     one.put(FOUR - HOUR, {"topic": "T", "queue_id": 0, "body": "young"})
     one.job("dispatch", FOUR - HOUR)
     return one
 
 
-def maintain(one: Life, now: int = FOUR, *arguments: Any) -> dict[str, Any]:
+def maintain(one: StoreHarness, now: int = FOUR, *arguments: Any) -> dict[str, Any]:
     return one.job("maintain", now, *arguments).result
 
 
-def expect_whole(one: Life, now: int) -> None:
+def expect_whole(one: StoreHarness, now: int) -> None:
     one.job("validate", now, "--full")
 
 
 @pytest.mark.slow
 def test_old_segments_leave_every_table_and_nothing_that_was_counted_goes_back(
-    life: Callable[..., Life],
+    harness: Callable[..., StoreHarness],
 ) -> None:
-    one = old_store(life, *messages(28))
+    one = old_store(harness, *messages(28))
     before, rows = read_head(one.store.snapshot()), one.rows()
     last = rows[-1].segment
     would = maintain(one, FOUR, "--dry-run")
@@ -105,13 +105,15 @@ def test_old_segments_leave_every_table_and_nothing_that_was_counted_goes_back(
 
 
 @pytest.mark.slow
-def test_a_batch_whose_first_messages_have_expired_is_put_already(life: Callable[..., Life]) -> None:
+def test_a_batch_whose_first_messages_have_expired_is_put_already(
+    harness: Callable[..., StoreHarness],
+) -> None:
     # The batch's last segment stays for its last message.
-    one = life(**SETTINGS, topicReservedTime="kept:1000000")
+    one = harness(**SETTINGS, topicReservedTime="kept:1000000")
     rows = [{"topic": "kept" if n == 27 else "T", "queue_id": 0, "body": str(n)} for n in range(28)]
     put = ("put_messages", "--batch-id", "mine", "--trace", "--input")
     source = one.input(*rows)
-    assert one.job(put[0], B, *put[1:], source).result["appended"] == 28
+    assert one.job(put[0], START_MS, *put[1:], source).result["appended"] == 28
     one.put(FOUR - HOUR, {"topic": "T", "body": "young"})
     one.job("dispatch", FOUR - HOUR)
     maintain(one)
@@ -128,10 +130,10 @@ def test_a_batch_whose_first_messages_have_expired_is_put_already(life: Callable
 @pytest.mark.slow
 @pytest.mark.parametrize("begins_the_log", [False, True])
 def test_a_row_that_was_corrected_is_another_input_also_where_the_log_has_expired(
-    life: Callable[..., Life], begins_the_log: bool
+    harness: Callable[..., StoreHarness], begins_the_log: bool
 ) -> None:
-    one = life(**SETTINGS)
-    one.put(B, *messages(28))
+    one = harness(**SETTINGS)
+    one.put(START_MS, *messages(28))
     # A message of most of a segment begins one.
     rows = [{"topic": "T", "queue_id": 0, "body": str(n) * (700 if begins_the_log else 1)} for n in range(4)]
     put = ("put_messages", "--batch-id", "mine", "--on-bad", "quarantine", "--input")
@@ -146,14 +148,16 @@ def test_a_row_that_was_corrected_is_another_input_also_where_the_log_has_expire
 
 
 @pytest.mark.slow
-def test_bounds_that_were_restored_to_before_an_expiry_are_refused(life: Callable[..., Life]) -> None:
+def test_bounds_that_were_restored_to_before_an_expiry_are_refused(
+    harness: Callable[..., StoreHarness],
+) -> None:
     """What has expired since is in neither: its offsets would be given again, and groups would pass over new messages."""
-    one = life(**SETTINGS)
-    one.put(B, *[{"topic": "A", "queue_id": 0} for _ in range(5)])
+    one = harness(**SETTINGS)
+    one.put(START_MS, *[{"topic": "A", "queue_id": 0} for _ in range(5)])
     empty = one.store.snapshot().version(QUEUE_BOUNDS)
     commit(one.store, lambda at: Plan((bounds_write(at, read_head(at)),)))
     early = one.store.snapshot().version(QUEUE_BOUNDS)
-    one.put(B, *messages(28))
+    one.put(START_MS, *messages(28))
     one.put(FOUR - HOUR, {"topic": "T", "queue_id": 0, "body": "young"})
     one.job("dispatch", FOUR - HOUR)
     assert maintain(one)["segments_expired"] > 1
@@ -172,18 +176,18 @@ def test_bounds_that_were_restored_to_before_an_expiry_are_refused(life: Callabl
     expect_whole(one, FOUR)
 
 
-def restore_bounds(one: Life, version: int) -> None:
+def restore_bounds(one: StoreHarness, version: int) -> None:
     one.store.spark.sql(
         f"RESTORE TABLE {delta_table(one.store.path(QUEUE_BOUNDS))} TO VERSION AS OF {version}"
     )
 
 
 @pytest.mark.slow
-def test_readers_below_the_start_go_to_the_start(life: Callable[..., Life]) -> None:
-    one = old_store(life, *messages(30))
+def test_readers_below_the_start_go_to_the_start(harness: Callable[..., StoreHarness]) -> None:
+    one = old_store(harness, *messages(30))
     read = (
         "consume",
-        B + 1,
+        START_MS + 1,
         "--group",
         "g",
         "--topic",
@@ -199,7 +203,9 @@ def test_readers_below_the_start_go_to_the_start(life: Callable[..., Life]) -> N
     ]
     pulled = one.job("query", FOUR, "pull", "--topic", "T", "--queue-id", 0, "--offset", 0).result
     assert (pulled["pull_status"], pulled["next_offset"]) == ("OFFSET_TOO_SMALL", start)
-    by_time = one.job("query", FOUR, "by-time", "--topic", "T", "--queue-id", 0, "--timestamp", B).result
+    by_time = one.job(
+        "query", FOUR, "by-time", "--topic", "T", "--queue-id", 0, "--timestamp", START_MS
+    ).result
     assert by_time["offset"] == start
     rest = one.store.consume_queue.where("topic = 'T'").count()
     assert 0 < rest < 27
@@ -210,9 +216,11 @@ def test_readers_below_the_start_go_to_the_start(life: Callable[..., Life]) -> N
 
 
 @pytest.mark.slow
-def test_an_imported_message_that_is_due_at_once_is_so_when_it_was_rolled(life: Callable[..., Life]) -> None:
+def test_an_imported_message_that_is_due_at_once_is_so_when_it_was_rolled(
+    harness: Callable[..., StoreHarness],
+) -> None:
     """Its time is further away than its level waits, which is so of imported rows alone: its copy is none."""
-    one = life(**SETTINGS, messageDelayLevel="1s 5s 10s")
+    one = harness(**SETTINGS, messageDelayLevel="1s 5s 10s")
     far = raw(UNIQ_KEY="far", DELAY=3, REAL_TOPIC="T", REAL_QID=0)
     due = FOUR + 100 * HOUR
     one.append(
@@ -226,7 +234,7 @@ def test_an_imported_message_that_is_due_at_once_is_so_when_it_was_rolled(life: 
         },
     )
     one.write_floors(half=0)
-    one.put(B, *messages(10))
+    one.put(START_MS, *messages(10))
     one.put(FOUR - HOUR, *messages(3, body="young"))
     one.job("dispatch", FOUR - HOUR)
     assert maintain(one)["rolled"] == 2
@@ -236,12 +244,12 @@ def test_an_imported_message_that_is_due_at_once_is_so_when_it_was_rolled(life: 
 
 
 @pytest.mark.slow
-def test_what_is_owed_is_rolled_first_and_delivered_once(life: Callable[..., Life]) -> None:
-    due, level_due = FOUR + 10 * HOUR, B + 9 * 24 * HOUR
-    one = life(**SETTINGS, messageDelayLevel="1s 9d")
+def test_what_is_owed_is_rolled_first_and_delivered_once(harness: Callable[..., StoreHarness]) -> None:
+    due, level_due = FOUR + 10 * HOUR, START_MS + 9 * 24 * HOUR
+    one = harness(**SETTINGS, messageDelayLevel="1s 9d")
     half = {"topic": "T", "transaction": True, "producer_group": "p"}
     one.put(
-        B,
+        START_MS,
         {"topic": "T", "unique_key": "level", "delay_level": 2},
         {"topic": "T", "unique_key": "timer", "deliver_at_ms": due},
         {"topic": "T", "unique_key": "cancelled", "deliver_at_ms": due},
@@ -251,11 +259,11 @@ def test_what_is_owed_is_rolled_first_and_delivered_once(life: Callable[..., Lif
         {"unique_key": "ended", **half},
         *messages(10),
     )
-    assert one.deliver(B + 1_000)["delivered"] == 1
+    assert one.deliver(START_MS + 1_000)["delivered"] == 1
     (ended,) = one.by_key("ended")
     end = {"producer_group": "p", "state": "COMMIT"}
     named = one.input({**end, "physical_offset": ended.physical_offset, "queue_offset": ended.queue_offset})
-    assert one.job("end_transactions", B + 2_000, "--input", named).result["committed"] == 1
+    assert one.job("end_transactions", START_MS + 2_000, "--input", named).result["committed"] == 1
     one.put(FOUR - HOUR, *messages(3, body="young"))
     one.job("dispatch", FOUR - HOUR)
     waited = {row.unique_key for row in one.store.scheduled_messages.collect()}
@@ -304,24 +312,26 @@ def test_what_is_owed_is_rolled_first_and_delivered_once(life: Callable[..., Lif
 
 
 @pytest.mark.slow
-def test_rows_of_segments_that_expired_earlier_hide_nothing_that_is_owed(life: Callable[..., Life]) -> None:
-    one = life(**SETTINGS)
+def test_rows_of_segments_that_expired_earlier_hide_nothing_that_is_owed(
+    harness: Callable[..., StoreHarness],
+) -> None:
+    one = harness(**SETTINGS)
     half = {"topic": "T", "transaction": True, "producer_group": "p"}
     short = [{"topic": "T", "unique_key": key, "delay_level": 1} for key in ("short 1", "short 2")]
-    one.put(B, *short, {"unique_key": "ended", **half})
-    assert one.deliver(B + 2_000)["delivered"] == 2
+    one.put(START_MS, *short, {"unique_key": "ended", **half})
+    assert one.deliver(START_MS + 2_000)["delivered"] == 2
     (ended,) = one.by_key("ended")
     end = {"producer_group": "p", "state": "COMMIT", "physical_offset": ended.physical_offset}
-    assert one.job("end_transactions", B + 2_000, "--input", one.input(end)).result["committed"] == 1
-    one.put(B + 3_000, *messages(10))
-    later, far = B + 30 * HOUR, FOUR + 300 * HOUR
+    assert one.job("end_transactions", START_MS + 2_000, "--input", one.input(end)).result["committed"] == 1
+    one.put(START_MS + 3_000, *messages(10))
+    later, far = START_MS + 30 * HOUR, FOUR + 300 * HOUR
     timers = [{"topic": "T", "unique_key": f"far {n}", "deliver_at_ms": far} for n in range(9)]
     one.put(later, *timers, {"unique_key": "open", **half}, *messages(10))
     one.put(FOUR - HOUR, {"topic": "T", "queue_id": 0, "body": "young"})
     one.job("dispatch", FOUR - HOUR)
     # The sorted run of the parked rows is large, and stays as it is; that of their claims is sorted again.
     with mock.patch.object(expire, "LARGE_RUN_ROWS", 6):
-        maintain(one, B + 90 * HOUR, "--retention-hours", 80)
+        maintain(one, START_MS + 90 * HOUR, "--retention-hours", 80)
     stayed = {row.unique_key for row in one.store.read(PARKED).collect()}
     assert {"short 1", "short 2", "ended"} < stayed
     assert one.store.read(CLAIMS).count() == 0
@@ -336,15 +346,15 @@ def test_rows_of_segments_that_expired_earlier_hide_nothing_that_is_owed(life: C
 
 @pytest.mark.slow
 def test_a_page_of_rows_that_the_log_does_not_have_hides_nothing_that_is_owed(
-    life: Callable[..., Life],
+    harness: Callable[..., StoreHarness],
 ) -> None:
-    one = life(**SETTINGS)
-    one.put(B, {"topic": "T", "unique_key": "timer", "deliver_at_ms": B + 10 * HOUR})
+    one = harness(**SETTINGS)
+    one.put(START_MS, {"topic": "T", "unique_key": "timer", "deliver_at_ms": START_MS + 10 * HOUR})
     (timer,) = one.by_key("timer")
 
     def ahead_of_the_log(at: Snapshot, condition: Column) -> DataFrame:
         rows = parked_rows(at, condition)
-        moved = {"physical_offset": F.explode(F.array(F.lit(1), F.lit(2))), "due_ms": F.lit(B)}
+        moved = {"physical_offset": F.explode(F.array(F.lit(1), F.lit(2))), "due_ms": F.lit(START_MS)}
         return rows.unionByName(rows.withColumns(moved))
 
     with mock.patch("commitlake.pipelines.maintenance.retention.pending.parked_rows", ahead_of_the_log):
@@ -354,23 +364,25 @@ def test_a_page_of_rows_that_the_log_does_not_have_hides_nothing_that_is_owed(
 
 @pytest.mark.parametrize(("before", "after"), [(32_748, 32_767), (32_749, 32_749), (32_767, 32_767)])
 def test_a_rolled_message_whose_properties_are_full_stays_as_it_is(
-    before: int, after: int, life: Callable[..., Life]
+    before: int, after: int, harness: Callable[..., StoreHarness]
 ) -> None:
     """A record has two bytes for the length of its properties."""
-    one = life()
-    one.put(B, {"topic": "T", "unique_key": "timer", "deliver_at_ms": B + 10 * HOUR})
+    one = harness()
+    one.put(START_MS, {"topic": "T", "unique_key": "timer", "deliver_at_ms": START_MS + 10 * HOUR})
     padding = F.repeat(F.lit("x"), before - F.length("properties") - len("PAD\x01\x02"))
     padded = F.concat("properties", F.lit("PAD\x01"), padding, F.lit("\x02"))
     rows = one.store.commitlog.withColumns({"properties": padded, "order": F.lit(0)})
-    (copy,) = rolled_copies(rows, B, F.lit(False)).select(F.length("properties").alias("length")).collect()
+    (copy,) = (
+        rolled_copies(rows, START_MS, F.lit(False)).select(F.length("properties").alias("length")).collect()
+    )
     assert copy.length == after
 
 
 @pytest.mark.slow
 def test_when_segments_expire(
-    life: Callable[..., Life], store: Store, commitlake: Callable[..., JobRun]
+    harness: Callable[..., StoreHarness], store: Store, commitlake: Callable[..., JobRun]
 ) -> None:
-    one = old_store(life, *messages(10))
+    one = old_store(harness, *messages(10))
     later = one.job("maintain", FOUR + HOUR, "--dry-run")
     assert later.result["segments_expired"] == 0
     by_hand = [
@@ -388,24 +400,31 @@ def test_when_segments_expire(
 
 
 @pytest.mark.slow
-def test_a_segment_stays_for_a_slave_that_has_reported(life: Callable[..., Life], tmp_path: Path) -> None:
+def test_a_segment_stays_for_a_slave_that_has_reported(
+    harness: Callable[..., StoreHarness], tmp_path: Path
+) -> None:
     """And not for one that joined and never did: its first run may have failed for good."""
-    one = old_store(life, *messages(30))
+    one = old_store(harness, *messages(30))
     uri = str(tmp_path / "slave")
-    first = partial(plan_first_ack, replica_id="1", uri=uri, now_ms=B, has_log=False)
+    first = partial(plan_first_ack, replica_id="1", uri=uri, now_ms=START_MS, has_log=False)
     commit(one.store, first)
     expired = maintain(one, FOUR, "--dry-run")["segments_expired"]
     assert expired > 1
-    commit(one.store, lambda at: plan_ack(at, "1", uri, SEGMENT, B))
+    commit(one.store, lambda at: plan_ack(at, "1", uri, SEGMENT, START_MS))
     kept = one.job("maintain", FOUR, "--dry-run")
     assert kept.result["segments_expired"] == 1
 
 
 @pytest.mark.slow
-def test_a_segment_stays_for_a_topic_that_is_kept_longer(life: Callable[..., Life]) -> None:
+def test_a_segment_stays_for_a_topic_that_is_kept_longer(harness: Callable[..., StoreHarness]) -> None:
     audit = {"topic": "audit", "queue_id": 0, "body": "kept"}
     one = old_store(
-        life, *messages(12), audit, *messages(12), topicReservedTime="audit:1000; T:1", fileReservedTime="2"
+        harness,
+        *messages(12),
+        audit,
+        *messages(12),
+        topicReservedTime="audit:1000; T:1",
+        fileReservedTime="2",
     )
     kept = next(row.segment for row in one.rows() if row.topic == "audit")
     last = one.rows()[-1].segment
@@ -419,9 +438,9 @@ def test_a_segment_stays_for_a_topic_that_is_kept_longer(life: Callable[..., Lif
     assert min(row.segment for row in one.rows()) == kept
     expect_whole(one, FOUR)
     # Its time is over to the millisecond.
-    assert maintain(one, B + 1000 * HOUR - 1, "--force")["segments_expired"] == 0
-    assert maintain(one, B + 1000 * HOUR, "--force")["segments_expired"] == (last - kept) // SEGMENT
-    expect_whole(one, B + 1000 * HOUR)
+    assert maintain(one, START_MS + 1000 * HOUR - 1, "--force")["segments_expired"] == 0
+    assert maintain(one, START_MS + 1000 * HOUR, "--force")["segments_expired"] == (last - kept) // SEGMENT
+    expect_whole(one, START_MS + 1000 * HOUR)
 
 
 @pytest.mark.quick
@@ -455,8 +474,8 @@ def test_force_applies_no_default_retention_to_an_import(given: dict[str, str], 
 
 
 @pytest.mark.slow
-def test_an_append_comes_between_each_plan_and_its_commit(life: Callable[..., Life]) -> None:
-    one = old_store(life, {"topic": "T", "unique_key": "timer", "deliver_at_ms": FOUR + 1}, *messages(20))
+def test_an_append_comes_between_each_plan_and_its_commit(harness: Callable[..., StoreHarness]) -> None:
+    one = old_store(harness, {"topic": "T", "unique_key": "timer", "deliver_at_ms": FOUR + 1}, *messages(20))
     put_by: list[str] = []
 
     def beside(planner: Callable[[Snapshot], Plan], at: Snapshot) -> Plan:
@@ -494,10 +513,10 @@ def test_an_append_comes_between_each_plan_and_its_commit(life: Callable[..., Li
 
 @pytest.mark.slow
 def test_a_put_that_began_before_an_expiry_does_not_put_the_logs_start_back(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each of its appends writes the bounds, from a head that was read when counting began."""
-    one = old_store(life, *messages(20))
+    one = old_store(harness, *messages(20))
     source = tmp_path / "files"
     source.mkdir()
     for file in range(3):
@@ -535,9 +554,9 @@ def test_a_put_that_began_before_an_expiry_does_not_put_the_logs_start_back(
 @pytest.mark.slow
 @pytest.mark.parametrize("step", ["take_out", pytest.param("plan_delete_derived", marks=pytest.mark.nightly)])
 def test_a_run_that_is_cut_short_is_finished_by_the_next_one_at_any_hour(
-    life: Callable[..., Life], step: str
+    harness: Callable[..., StoreHarness], step: str
 ) -> None:
-    one = old_store(life, *messages(20))
+    one = old_store(harness, *messages(20))
     with mock.patch.object(expire, step, side_effect=RuntimeError("killed")):
         one.job("maintain", FOUR, exit_status=1)
     start = read_head(one.store.snapshot()).min_offset
@@ -580,8 +599,12 @@ def test_a_run_that_is_cut_short_is_finished_by_the_next_one_at_any_hour(
         "the queues have followed",
     ],
 )
-def test_maintain_is_killed(life: Callable[..., Life], table: str, moment: Moment, altered: int) -> None:
-    one = old_store(life, {"topic": "T", "unique_key": "timer", "deliver_at_ms": FOUR + HOUR}, *messages(20))
+def test_maintain_is_killed(
+    harness: Callable[..., StoreHarness], table: str, moment: Moment, altered: int
+) -> None:
+    one = old_store(
+        harness, {"topic": "T", "unique_key": "timer", "deliver_at_ms": FOUR + HOUR}, *messages(20)
+    )
     one.put(FOUR, *messages(2))
     one.job("dispatch", FOUR)
     command = ("maintain", "--store", one.store.uri, "--now", FOUR)
@@ -599,8 +622,8 @@ def test_maintain_is_killed(life: Callable[..., Life], table: str, moment: Momen
 
 
 @pytest.mark.slow
-def test_an_append_that_is_not_as_planned_stops_expiry(life: Callable[..., Life]) -> None:
-    one = old_store(life, *messages(20))
+def test_an_append_that_is_not_as_planned_stops_expiry(harness: Callable[..., StoreHarness]) -> None:
+    one = old_store(harness, *messages(20))
     commit(one.store, lambda at: plan_expiry(at, FOUR, 72, "run"))
     not_as_planned = RuntimeError("not as planned")
     with (
@@ -656,8 +679,10 @@ def test_an_imported_store_goes_on_with_its_last_segment(
 
 
 @pytest.mark.nightly
-def test_a_stream_of_the_log_goes_on_when_segments_expire(life: Callable[..., Life], tmp_path: Path) -> None:
-    one = old_store(life, *messages(20))
+def test_a_stream_of_the_log_goes_on_when_segments_expire(
+    harness: Callable[..., StoreHarness], tmp_path: Path
+) -> None:
+    one = old_store(harness, *messages(20))
 
     def follow() -> int:
         stream = one.store.spark.readStream.format("delta").option("ignoreDeletes", True)

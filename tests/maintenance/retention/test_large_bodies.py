@@ -14,7 +14,7 @@ import pytest
 from commitlake.api.run import LibraryRun
 from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import PROJECT
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 
 # The suite's JVM has a larger heap than the default profile, so the commands share a process of their own.
 RUN_COMMANDS = """
@@ -33,9 +33,9 @@ for command in json.loads(sys.argv[1]):
 @pytest.mark.nightly
 @pytest.mark.parametrize(("count", "size_bytes"), [(8_000, 250_000), (480, 4_194_304)])
 def test_large_bodies_fit_the_heap(
-    life: Callable[..., Life], tmp_path: Path, count: int, size_bytes: int
+    harness: Callable[..., StoreHarness], tmp_path: Path, count: int, size_bytes: int
 ) -> None:
-    store, source = life(), tmp_path / "large.parquet"
+    store, source = harness(), tmp_path / "large.parquet"
     schema = pa.schema([("topic", pa.string()), ("body", pa.binary())])
     with pq.ParquetWriter(
         source, schema, compression="zstd", use_dictionary=False, write_batch_size=1
@@ -44,7 +44,7 @@ def test_large_bodies_fit_the_heap(
             bodies = [str(number).encode().ljust(size_bytes) for number in range(first, first + count // 8)]
             writer.write_table(pa.table({"topic": ["large"] * len(bodies), "body": bodies}, schema))
     # Small rows come first, because Parquet estimates its page sizes from the rows it has seen.
-    store.put(B, *[{"topic": "small"}] * 500)
+    store.put(START_MS, *[{"topic": "small"}] * 500)
     listen = ["--listener", "tests.messaging.consume.odd_listeners:ok"]
     commands = [
         ["put_messages", "--input", str(source)],

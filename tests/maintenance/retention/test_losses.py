@@ -4,24 +4,24 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.maintenance.retention.test_expire import FOUR, HOUR, SETTINGS, maintain
 
 
 @pytest.mark.slow
-def test_dry_run_and_run_report_the_same_losses(life: Callable[..., Life]) -> None:
-    store = life(**SETTINGS)
-    store.put(B, *[{"topic": "T", "queue_id": 0}] * 5)
-    store.job("dispatch", B)
+def test_dry_run_and_run_report_the_same_losses(harness: Callable[..., StoreHarness]) -> None:
+    store = harness(**SETTINGS)
+    store.put(START_MS, *[{"topic": "T", "queue_id": 0}] * 5)
+    store.job("dispatch", START_MS)
     listen = ("--topic", "T", "--listener", "tests.messaging.consume.odd_listeners:ok")
-    store.job("consume", B, "--group", "slow", *listen, "--max-messages", 2)
-    store.job("consume", B, "--group", "failing", *listen)
+    store.job("consume", START_MS, "--group", "slow", *listen, "--max-messages", 2)
+    store.job("consume", START_MS, "--group", "failing", *listen)
     levels = zip(store.rows(), (1, -1, -1), strict=False)
     requests = store.input(
         *({"physical_offset": row.physical_offset, "delay_level": level} for row, level in levels)
     )
-    store.job("send_back", B, "--group", "failing", "--input", requests)
-    store.deliver(B + HOUR)
+    store.job("send_back", START_MS, "--group", "failing", "--input", requests)
+    store.deliver(START_MS + HOUR)
     store.put(FOUR, {"topic": "T", "queue_id": 0, "body": "x" * 800})  # starts a new segment
     store.job("dispatch", FOUR)
     assert store.store.failures.count() == 3
@@ -43,10 +43,10 @@ def test_dry_run_and_run_report_the_same_losses(life: Callable[..., Life]) -> No
 
 
 @pytest.mark.slow
-def test_scheduled_run_uses_the_store_time_zone(life: Callable[..., Life]) -> None:
-    store = life(**SETTINGS, timeZone="Asia/Kolkata")
-    store.put(B, *[{"topic": "T", "body": "x" * 800}] * 2)
-    store.job("dispatch", B)
+def test_scheduled_run_uses_the_store_time_zone(harness: Callable[..., StoreHarness]) -> None:
+    store = harness(**SETTINGS, timeZone="Asia/Kolkata")
+    store.put(START_MS, *[{"topic": "T", "body": "x" * 800}] * 2)
+    store.job("dispatch", START_MS)
     expired = [
         maintain(store, FOUR + hours * HOUR, "--scheduled", "--dry-run")["segments_expired"]
         for hours in (-6, -5, -4, 0)

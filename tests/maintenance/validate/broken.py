@@ -22,11 +22,11 @@ from commitlake.schemas import (
     TOPICS,
     Table,
 )
-from tests.harness import SCHEDULE, WHEEL, B, raw
+from tests.harness import SCHEDULE, START_MS, WHEEL, raw
 from tests.model.log import Message, record_size
 
 SEGMENT_BYTES = 4096
-LATER = B + 3_600_000
+LATER = START_MS + 3_600_000
 
 
 @dataclass
@@ -53,7 +53,7 @@ class Records:
             **dict.fromkeys(COMMITLOG.names),
             "segment": self.offset - self.offset % SEGMENT_BYTES, "physical_offset": self.offset, "size_bytes": size,
             "topic": topic, "queue_id": 0, "queue_offset": queue_offset, "flag": 0, "sys_flag": 0,
-            "body_crc": zlib.crc32(body) & 0x7FFFFFFF, "born_timestamp": B, "born_host": "10.0.0.1:1",
+            "body_crc": zlib.crc32(body) & 0x7FFFFFFF, "born_timestamp": START_MS, "born_host": "10.0.0.1:1",
             "store_timestamp": LATER, "store_host": "10.0.0.2:1", "reconsume_times": 0,
             "prepared_transaction_offset": 0, "body": body, "properties": properties,
             "append_seq": self.head.append_seq + 1, "append_id": "bad", **wrong,
@@ -149,8 +149,13 @@ def break_state(store: Store) -> None:
     by_queue["orders", 2]["min_offset"] += 1
     overwrite(store, QUEUE_BOUNDS, [tuple(row[name] for name in QUEUE_BOUNDS.names) for row in bounds])
     add(store, PROGRESS, ("deliver", 999, None, None, None, None, None, None, None))
-    add(store, CONSUMER_OFFSETS, ("g", "orders", 1, "", 1_000, 0, B), ("g", "orders", 2, "", 0, 0, B))
-    add(store, IN_FLIGHT, ("g", "orders", 3, 4_000, 1, B))
+    add(
+        store,
+        CONSUMER_OFFSETS,
+        ("g", "orders", 1, "", 1_000, 0, START_MS),
+        ("g", "orders", 2, "", 0, 0, START_MS),
+    )
+    add(store, IN_FLIGHT, ("g", "orders", 3, 4_000, 1, START_MS))
     add(store, STORE_SETTINGS, ("maxMesageSize", "1"))
     add(store, TOPICS, *[tuple(row) for row in store.topics.where("topic = 'orders'").collect()])
 

@@ -13,7 +13,7 @@ from commitlake.pipelines.storage.store.head import bounds_write, read_head
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import MadeOnce, run_job
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.maintenance.validate.broken import SEGMENT_BYTES
 
 
@@ -30,19 +30,19 @@ def sound(spark: SparkSession, store_template: Callable[..., Path], made_once: M
 
 
 def fill(store: Store, directory: Path) -> None:
-    life = Life(lambda *arguments: run_job([str(each) for each in arguments]), store, directory)
+    harness = StoreHarness(lambda *arguments: run_job([str(each) for each in arguments]), store, directory)
     orders = [{"topic": "orders", "keys": f"k{n} all", "tags": "t", "body": "b" * 30 * n} for n in range(20)]
-    waiting = [{"topic": "later", "delay_level": 1}, {"topic": "later", "deliver_at_ms": B + 1_500}]
+    waiting = [{"topic": "later", "delay_level": 1}, {"topic": "later", "deliver_at_ms": START_MS + 1_500}]
     halves = [{"topic": "pay", "transaction": True, "producer_group": "p"}]
-    life.put(B, *orders, *waiting, *halves)
-    life.deliver(B + 10_000)
-    life.job("dispatch", B + 10_000)
+    harness.put(START_MS, *orders, *waiting, *halves)
+    harness.deliver(START_MS + 10_000)
+    harness.job("dispatch", START_MS + 10_000)
     half = store.parked.where("kind = 'half'").first()
-    end = life.input({"producer_group": "p", "physical_offset": half.physical_offset, "state": "COMMIT"})
-    life.job("end_transactions", B + 11_000, "--input", end)
-    failed = life.input({"physical_offset": 0})
-    life.job("send_back", B + 12_000, "--group", "g", "--input", failed)
-    commit(store, lambda at: plan_reset(at, "g", {("orders", 0): 2}, B))
+    end = harness.input({"producer_group": "p", "physical_offset": half.physical_offset, "state": "COMMIT"})
+    harness.job("end_transactions", START_MS + 11_000, "--input", end)
+    failed = harness.input({"physical_offset": 0})
+    harness.job("send_back", START_MS + 12_000, "--group", "g", "--input", failed)
+    commit(store, lambda at: plan_reset(at, "g", {("orders", 0): 2}, START_MS))
     commit(store, lambda at: Plan((bounds_write(at, read_head(at)),)))
 
 

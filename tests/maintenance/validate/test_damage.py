@@ -18,7 +18,7 @@ from commitlake.pipelines.storage.store.head import LogHead, read_head
 from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG
 from tests.conftest import JobRun, run_job, write_jsonl
-from tests.harness import B
+from tests.harness import START_MS
 from tests.maintenance.validate.damages import (
     Damage,
     and_checksums_without_files,
@@ -39,7 +39,9 @@ SEGMENT_BYTES = 2_500
 
 
 def job(store: Path, name: str, *arguments: Any, exit_status: int = 0) -> JobRun:
-    done = run_job([name, "--store", str(store), "--now", str(B + 60_000), "--quiet", *map(str, arguments)])
+    done = run_job(
+        [name, "--store", str(store), "--now", str(START_MS + 60_000), "--quiet", *map(str, arguments)]
+    )
     assert done.exit_status == exit_status, done.stderr
     for word in ("Exception", "Traceback", "org.apache", "java."):
         assert word not in done.stderr, done.stderr

@@ -32,13 +32,13 @@ from commitlake.pipelines.messaging.consume.offsets import plan_reset
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import PROJECT, JobRun, run_job
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.maintenance.validate.broken import break_derived, break_log, break_state
 
 
 def validate(store: Store, *arguments: Any, exit_status: int = 0) -> tuple[dict[str, Any], dict[str, Any]]:
     """(the result line, what is said of each invariant)."""
-    given = ["validate", "--store", store.uri, "--now", B, "--quiet", "--output", "json", *arguments]
+    given = ["validate", "--store", store.uri, "--now", START_MS, "--quiet", "--output", "json", *arguments]
     run = run_job([str(argument) for argument in given])
     assert run.exit_status == exit_status, run.stderr
     assert ("invariants are violated: " in run.stderr) == (exit_status == 3)
@@ -60,10 +60,10 @@ def test_a_sound_store_keeps_every_promise_and_is_looked_at_once(sound: Store, a
     assert all(looked_at[sentence] for sentence in looked_at if "in-flight" not in sentence)
 
     # Two more messages: only the last segment is looked at, and queues go on where the consume queue says they stopped.
-    life = Life(
+    harness = StoreHarness(
         lambda *arguments: run_job([str(each) for each in arguments]), a_copy, Path(a_copy.uri).parent
     )
-    life.put(B + 20_000, {"topic": "orders"}, {"topic": "orders"})
+    harness.put(START_MS + 20_000, {"topic": "orders"}, {"topic": "orders"})
     _, again = validate(a_copy, "--suite", "log", "--suite", "queues")
     assert broken(again) == set()
     assert 2 <= again["physical offsets are contiguous"]["checked"] < a_copy.commitlog.count()
@@ -162,7 +162,7 @@ def test_every_broken_promise_is_found_and_what_is_derived_is_mended(a_copy: Sto
 
 @pytest.mark.slow
 def test_a_broken_promise_fails_from_the_severity_asked_for(a_copy: Store) -> None:
-    commit(a_copy, lambda at: plan_reset(at, "g", {("orders", 0): 1_000}, B))  # a warning
+    commit(a_copy, lambda at: plan_reset(at, "g", {("orders", 0): 1_000}, START_MS))  # a warning
     asked = ("--suite", "offsets", "--fail-on")
     assert validate(a_copy, *asked, "critical")[0]["broken"] == 1
     result, _ = validate(a_copy, *asked, "warning", exit_status=3)
@@ -258,7 +258,7 @@ def test_runs_count_in_their_order_where_the_clocks_of_machines_differ(store: St
     sound = [Finding("log", invariant, 9, 0, ()) for invariant in SUITES["log"].invariants]
     failed = [replace(finding, broken=1) for finding in sound]
     sentences = [finding.invariant.description for finding in sound]
-    in_order = ((sound, B + 3_600_000, 4), (failed, B, -1), (sound, B - 3_600_000, 4))
+    in_order = ((sound, START_MS + 3_600_000, 4), (failed, START_MS, -1), (sound, START_MS - 3_600_000, 4))
     for number, (findings, now_ms, validated_up_to_append) in enumerate(in_order):
         record = partial(plan_record, findings=findings, scopes=scopes, run_id=f"run{number}", now_ms=now_ms)
         commit(store, record)

@@ -17,7 +17,7 @@ from commitlake.pipelines.messaging.consume import allocate, reader
 from commitlake.pipelines.messaging.consume.offset_tracker import OffsetTracker
 from commitlake.pipelines.messaging.delay.deliver import plan_deliver
 from commitlake.pipelines.messaging.retry.send_back import plan_send_back
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
 from tests.model.group import LADDER_MS, RETRY, GroupModel
 
@@ -33,10 +33,10 @@ Happening = tuple[Callable[[], object], Callable[[], object]]
 class History:
     """A store and its model, to which the same things happen."""
 
-    def __init__(self, store: Life, listeners: Listeners, seed: int) -> None:
+    def __init__(self, store: StoreHarness, listeners: Listeners, seed: int) -> None:
         self.store, self.listeners, self.chance = store, listeners, random.Random(seed)
         self.model = GroupModel({queue: [] for queue in [*QUEUES, RETRY]}, most_times=2)
-        self.now = B
+        self.now = START_MS
         self.number = 0
         self.told = [f"seed {seed}"]
         self.happen(self.put())  # which makes the topic
@@ -64,7 +64,7 @@ class History:
         numbered = list(enumerate(chosen, self.number))
         self.number += len(numbered)
         rows = [{"topic": "T", "queue_id": queue[1], "body": str(number)} for number, queue in numbered]
-        self.note(f"put at {clock - B}: {rows}")
+        self.note(f"put at {clock - START_MS}: {rows}")
 
         def into_the_model() -> None:
             for number, queue in numbered:
@@ -74,7 +74,7 @@ class History:
 
     def deliver(self) -> Happening:
         clock, limit = self.clock(), self.chance.choice([1, 2, 1_000])
-        self.note(f"deliver at {clock - B}, {limit} an append")
+        self.note(f"deliver at {clock - START_MS}, {limit} an append")
 
         def from_the_store() -> None:
             with patch(
@@ -102,7 +102,7 @@ class History:
     def consume(self) -> tuple[Callable[[], object]]:
         clock, limit = self.clock(), self.chance.choice([1, 3, 1_000])
         arguments, mine, is_one = self.some_clients()
-        self.note(f"consume at {clock - B}, {limit} an append, {arguments}")
+        self.note(f"consume at {clock - START_MS}, {limit} an append, {arguments}")
         # What others do while one client reads: before its failures are in the log, or before its offsets are recorded.
         moments: dict[str, list[Happening]] = {FAILURES: [], OFFSETS: []}
         if is_one and self.chance.random() < 0.7:
@@ -154,7 +154,7 @@ class History:
         assert {queue: offsets[queue] for queue in known} == known
         dead = [int(bytes(row.body)) for row in self.store.rows() if row.topic == "%DLQ%g"]
         assert sorted(dead) == sorted(self.model.dead)
-        self.store.expect_promises()
+        self.store.assert_log_invariants()
 
 
 @contextmanager
@@ -184,10 +184,14 @@ def overtaken(meanwhile: Callable[[str], None]) -> Iterator[set[str]]:
     [(1, STEPS // 3), *(pytest.param(seed, STEPS, marks=pytest.mark.nightly) for seed in range(2, 7))],
 )
 def test_random_groups(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, steps: int
+    harness: Callable[..., StoreHarness],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    seed: int,
+    steps: int,
 ) -> None:
     # Of this table, by which retries do not wait, the third level is the last.
-    store = life(messageDelayLevel="1s 2s 3s")
+    store = harness(messageDelayLevel="1s 2s 3s")
     assert list(store.store.settings.retry_levels_ms[: len(LADDER_MS)]) == LADDER_MS
     history = History(store, Listeners(tmp_path, monkeypatch), seed)
     try:

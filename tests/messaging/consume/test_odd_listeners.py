@@ -4,18 +4,22 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 
 LISTENERS = "tests.messaging.consume.odd_listeners:"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("listener", ["surrogate", "badstr", "sysexit", "strdelay"])
-def test_a_listener_that_fails_fails_its_message_alone(life: Callable[..., Life], listener: str) -> None:
-    one = life()
-    one.put(B, {"topic": "T"})
-    one.job("dispatch", B)
-    done = one.run("consume", B + 1, "--group", "g", "--topic", "T", "--listener", LISTENERS + listener)
+def test_a_listener_that_fails_fails_its_message_alone(
+    harness: Callable[..., StoreHarness], listener: str
+) -> None:
+    one = harness()
+    one.put(START_MS, {"topic": "T"})
+    one.job("dispatch", START_MS)
+    done = one.run(
+        "consume", START_MS + 1, "--group", "g", "--topic", "T", "--listener", LISTENERS + listener
+    )
     assert "Please see the stack trace below" not in done.stderr, done
     assert done.exit_status == 0, done
     assert done.result["failed"] == 1, done
@@ -24,29 +28,31 @@ def test_a_listener_that_fails_fails_its_message_alone(life: Callable[..., Life]
 @pytest.mark.slow
 @pytest.mark.parametrize(("listener", "exit_status"), [("df_int", 0), ("df_str", 1), ("df_void", 1)])
 def test_a_dataframe_listeners_columns_of_other_types(
-    life: Callable[..., Life], listener: str, exit_status: int
+    harness: Callable[..., StoreHarness], listener: str, exit_status: int
 ) -> None:
-    one = life()
-    one.put(B, {"topic": "T"})
-    one.job("dispatch", B)
-    done = one.run("consume", B + 1, "--group", "g", "--topic", "T", "--listener", LISTENERS + listener)
+    one = harness()
+    one.put(START_MS, {"topic": "T"})
+    one.job("dispatch", START_MS)
+    done = one.run(
+        "consume", START_MS + 1, "--group", "g", "--topic", "T", "--listener", LISTENERS + listener
+    )
     assert done.exit_status == exit_status, done
     assert (done.result.get("error_code") == "LISTENER_RESULT_INVALID") == (exit_status == 1), done
 
 
-def test_a_checker_that_exits_says_unknown(life: Callable[..., Life]) -> None:
-    one = life()
-    one.put(B, {"topic": "T", "transaction": "true", "producer_group": "p"})
-    done = one.run("check_transactions", B + 60_000, "--checker", LISTENERS + "check_raise")
+def test_a_checker_that_exits_says_unknown(harness: Callable[..., StoreHarness]) -> None:
+    one = harness()
+    one.put(START_MS, {"topic": "T", "transaction": "true", "producer_group": "p"})
+    done = one.run("check_transactions", START_MS + 60_000, "--checker", LISTENERS + "check_raise")
     assert done.exit_status == 0, done
     assert done.result["unknown"] == 1, done
 
 
-def test_a_selector_that_raises_text_that_is_none(life: Callable[..., Life]) -> None:
-    one = life()
+def test_a_selector_that_raises_text_that_is_none(harness: Callable[..., StoreHarness]) -> None:
+    one = harness()
     done = one.run(
         "put_messages",
-        B,
+        START_MS,
         "--input",
         one.input({"topic": "T", "body": "b"}),
         "--selector",

@@ -16,7 +16,7 @@ from commitlake.pipelines.storage.metadata.group_offsets import plan_advance_off
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.store import Store
-from tests.harness import B
+from tests.harness import START_MS
 
 FIRST, SECOND, OTHER = ("T", 0), ("T", 1), ("U", 0)
 
@@ -59,19 +59,22 @@ def test_a_queue_that_a_run_reads_alone_is_taken_where_its_offset_is_another_s(
 
 def test_a_reset_lets_go_what_waits_in_its_queues_and_in_no_other(store: Store) -> None:
     come = [OffsetAdvance(queue, 4) for queue in (FIRST, SECOND)]
-    commit(store, lambda at: plan_commit(at, "g", "", come, B))
-    commit(store, lambda at: plan_in_flight(at, "g", {FIRST: ((4, 1, B),), SECOND: ((4, 2, B),)}, come))
-    commit(store, lambda at: plan_reset(at, "g", {FIRST: 0}, B))
-    assert read_in_flight(store.snapshot(), "g") == {SECOND: ((4, 2, B),)}
+    commit(store, lambda at: plan_commit(at, "g", "", come, START_MS))
+    commit(
+        store,
+        lambda at: plan_in_flight(at, "g", {FIRST: ((4, 1, START_MS),), SECOND: ((4, 2, START_MS),)}, come),
+    )
+    commit(store, lambda at: plan_reset(at, "g", {FIRST: 0}, START_MS))
+    assert read_in_flight(store.snapshot(), "g") == {SECOND: ((4, 2, START_MS),)}
     assert read_offsets(store.snapshot(), "g") == {FIRST: Offset(0, 1), SECOND: Offset(4)}
     # The run that read it before does not move it.
-    late = commit(store, lambda at: plan_commit(at, "g", "", [OffsetAdvance(FIRST, 9)], B)).result
+    late = commit(store, lambda at: plan_commit(at, "g", "", [OffsetAdvance(FIRST, 9)], START_MS)).result
     assert (late["reset"], read_offsets(store.snapshot(), "g")[FIRST]) == ([FIRST], Offset(0, 1))
 
 
 def test_what_is_recorded_of_a_queue_leaves_all_others_as_they_are(store: Store) -> None:
     def record(group: str, client: str, *reached: OffsetAdvance) -> Plan:
-        return commit(store, lambda at: plan_commit(at, group, client, reached, B)).plan
+        return commit(store, lambda at: plan_commit(at, group, client, reached, START_MS)).plan
 
     def recorded(group: str, client: str = "") -> dict[Queue, Offset]:
         return read_offsets(store.snapshot(), group, client)
@@ -84,7 +87,7 @@ def test_what_is_recorded_of_a_queue_leaves_all_others_as_they_are(store: Store)
     assert (recorded("g", "client"), recorded("h")) == ({FIRST: Offset(2)}, {FIRST: Offset(3)})
 
     for target in (1, 0):
-        commit(store, lambda at, target=target: plan_reset(at, "g", {FIRST: target, ("U", 1): 5}, B))
+        commit(store, lambda at, target=target: plan_reset(at, "g", {FIRST: target, ("U", 1): 5}, START_MS))
     assert recorded("g") == {FIRST: Offset(0, 2), SECOND: Offset(4), OTHER: Offset(4), ("U", 1): Offset(5, 2)}
     late = record(
         "g",
@@ -97,7 +100,7 @@ def test_what_is_recorded_of_a_queue_leaves_all_others_as_they_are(store: Store)
 
     of_broker = {("g", *FIRST): 9, ("g", *SECOND): 9, ("g", *OTHER): 3, ("g", "V", 0): 5}
     for _ in range(2):
-        last = commit(store, lambda at: plan_advance_offsets(at, of_broker, B)).plan
+        last = commit(store, lambda at: plan_advance_offsets(at, of_broker, START_MS)).plan
     assert last == Plan()
     assert recorded("g") == {
         FIRST: Offset(0, 2), SECOND: Offset(9), OTHER: Offset(4), ("U", 1): Offset(5, 2), ("V", 0): Offset(5),
@@ -107,21 +110,23 @@ def test_what_is_recorded_of_a_queue_leaves_all_others_as_they_are(store: Store)
 
 def test_where_a_queue_waits_is_changed_by_the_run_that_reads_it(store: Store) -> None:
     come = [OffsetAdvance(queue, 4) for queue in (FIRST, SECOND, OTHER)]
-    waits = dict.fromkeys((FIRST, SECOND, OTHER), ((4, 1, B), (5, 1, B)))
-    commit(store, lambda at: plan_commit(at, "g", "", come, B))
+    waits = dict.fromkeys((FIRST, SECOND, OTHER), ((4, 1, START_MS), (5, 1, START_MS)))
+    commit(store, lambda at: plan_commit(at, "g", "", come, START_MS))
     for group in ("g", "h"):
         commit(store, lambda at, group=group: plan_in_flight(at, group, waits, come))
     assert plan_in_flight(store.snapshot(), "g", waits, come) == Plan()
-    commit(store, lambda at: plan_reset(at, "g", {FIRST: 0}, B))
+    commit(store, lambda at: plan_reset(at, "g", {FIRST: 0}, START_MS))
     commit(
         store,
-        lambda at: plan_in_flight(at, "g", {FIRST: ((0, 1, B),)}, [OffsetAdvance(FIRST, 0, generation=1)]),
+        lambda at: plan_in_flight(
+            at, "g", {FIRST: ((0, 1, START_MS),)}, [OffsetAdvance(FIRST, 0, generation=1)]
+        ),
     )
 
     by_others = [OffsetAdvance(FIRST, 6), OffsetAdvance(SECOND, 6, was=5, is_exclusive=True)]
     changes = dict.fromkeys([FIRST, SECOND], ())
     assert plan_in_flight(store.snapshot(), "g", changes, by_others) == Plan()
     own = [OffsetAdvance(FIRST, 6, generation=1), OffsetAdvance(SECOND, 6, was=4, is_exclusive=True)]
-    commit(store, lambda at: plan_in_flight(at, "g", {FIRST: (), SECOND: ((5, 2, B),)}, own))
-    assert read_in_flight(store.snapshot(), "g") == {SECOND: ((5, 2, B),), OTHER: waits[OTHER]}
+    commit(store, lambda at: plan_in_flight(at, "g", {FIRST: (), SECOND: ((5, 2, START_MS),)}, own))
+    assert read_in_flight(store.snapshot(), "g") == {SECOND: ((5, 2, START_MS),), OTHER: waits[OTHER]}
     assert read_in_flight(store.snapshot(), "h") == waits

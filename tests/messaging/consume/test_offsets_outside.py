@@ -16,7 +16,7 @@ from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import CONSUMER_OFFSETS, FLOORS, Table
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
 from tests.messaging.consume.test_consume import consume, fill, offsets
 
@@ -28,55 +28,55 @@ def listeners(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Listeners:
     return Listeners(tmp_path, monkeypatch)
 
 
-def record(store: Life, offset: int, group: str = "g") -> None:
+def record(store: StoreHarness, offset: int, group: str = "g") -> None:
     """As an import records a broker's offset."""
-    commit(store.store, lambda at: plan_advance_offsets(at, {(group, "T", 0): offset}, B))
+    commit(store.store, lambda at: plan_advance_offsets(at, {(group, "T", 0): offset}, START_MS))
 
 
-def lags(store: Life) -> list[Any]:
+def lags(store: StoreHarness) -> list[Any]:
     by_view = [
         row.lag for row in store.store.consumer_progress.where("topic = 'T' AND queue_id = 0").collect()
     ]
-    status = store.job("query", B, "consumer-status", "--group", "g", "--output", "json")
+    status = store.job("query", START_MS, "consumer-status", "--group", "g", "--output", "json")
     return [*by_view, *[line for line in status.lines if '"lag": -' in line]]
 
 
 @pytest.mark.slow
 def test_an_offset_beyond_the_end_of_its_queue_becomes_the_end(
-    life: Callable[..., Life], listeners: Listeners
+    harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
-    store = life()
+    store = harness()
     fill(store, "a", "b", "c")  # queue 0: a c
     record(store, 5)
     assert lags(store) == [0]
     given = ("--group", "g", "--topic", "T", "--listener", listeners.name("accept"))
-    run = store.job("consume", B, *given)
+    run = store.job("consume", START_MS, *given)
     assert "g is at offset 5 of queue 0 of T, which ends at 2" in run.stderr
     assert (run.result["consumed"], offsets(store)["T", 0]) == (1, 2)
     listeners.handed()
     fill(store, "d")
-    run = store.job("consume", B, *given)
+    run = store.job("consume", START_MS, *given)
     assert (run.result["consumed"], "warning" in run.stderr) == (1, False)
     assert listeners.handed() == [["T", 0, 2, "d", 0]]
 
 
 def test_an_offset_that_an_import_has_brought_before_its_messages_stays(
-    life: Callable[..., Life], listeners: Listeners
+    harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
-    store = life()
+    store = harness()
     fill(store, "a")
     record(store, 5)
     rows = store.store.spark.createDataFrame([("dispatch", 1_000_000)], FLOORS.columns)
     commit(store.store, lambda at: Plan((at.replace(FLOORS, rows),)))
-    consume(store, B, listeners.name("accept"))
+    consume(store, START_MS, listeners.name("accept"))
     assert offsets(store)["T", 0] == 5
 
 
 @pytest.mark.nightly
 def test_an_offset_before_the_first_message_becomes_the_first(
-    life: Callable[..., Life], listeners: Listeners
+    harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
-    store = life()
+    store = harness()
     fill(store, "a", "b", "c", "d", "e", "f")
     record(store, 1)
 
@@ -87,7 +87,7 @@ def test_an_offset_before_the_first_message_becomes_the_first(
 
     commit(store.store, plan)
     given = ("--group", "g", "--topic", "T", "--listener", listeners.name("accept"))
-    run = store.job("consume", B, *given)
+    run = store.job("consume", START_MS, *given)
     said = "g is at offset 1 of queue 0 of T, which begins at 2: 1 message"
     assert said in run.stderr
     assert [entry[1:3] for entry in listeners.handed() if entry[1] == 0] == [[0, 2]]
@@ -95,42 +95,44 @@ def test_an_offset_before_the_first_message_becomes_the_first(
 
 
 @pytest.mark.slow
-def test_offsets_are_reset_between_the_first_and_one_after_the_last(life: Callable[..., Life]) -> None:
-    store = life()
+def test_offsets_are_reset_between_the_first_and_one_after_the_last(
+    harness: Callable[..., StoreHarness],
+) -> None:
+    store = harness()
     fill(store, "a", "b", "c")
     reset = ("--group", "g", "--topic", "T", "--queue-id", 0, "--to-offset")
     for outside in (-1, 4):
-        run = store.job("reset_offsets", B, *reset, outside, exit_status=2)
+        run = store.job("reset_offsets", START_MS, *reset, outside, exit_status=2)
         assert f"--to-offset is {outside}, but queue 0 of T has offsets 0 to 2" in run.stderr
     for asked, becomes in ((0, 0), (2, 2), (3, 2)):
-        store.job("reset_offsets", B, *reset, asked)
+        store.job("reset_offsets", START_MS, *reset, asked)
         assert offsets(store)["T", 0] == becomes
 
 
 @pytest.mark.slow
 def test_a_run_with_a_clock_far_ahead_does_not_park_an_orderly_queue(
-    life: Callable[..., Life], listeners: Listeners
+    harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
-    store = life()
-    store.put(B, {"topic": "T", "queue_id": 0, "body": "stuck"})
-    store.job("dispatch", B)
+    store = harness()
+    store.put(START_MS, {"topic": "T", "queue_id": 0, "body": "stuck"})
+    store.job("dispatch", START_MS)
     orderly = (listeners.name("in_order"), "--orderly")
-    consume(store, B + YEAR_MS, *orderly, failed=1)
-    consume(store, B, *orderly, failed=1)
+    consume(store, START_MS + YEAR_MS, *orderly, failed=1)
+    consume(store, START_MS, *orderly, failed=1)
     # A clock as far ahead as clocks may be has it wait as long, and no longer.
-    consume(store, B + 1_000 + MAX_CLOCK_SKEW_MS, *orderly, consumed=1)
+    consume(store, START_MS + 1_000 + MAX_CLOCK_SKEW_MS, *orderly, consumed=1)
     assert offsets(store)["T", 0] == 1
 
 
 def test_retries_are_read_from_every_queue_that_has_some(
-    life: Callable[..., Life], listeners: Listeners
+    harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
-    store = life()
-    store.job("topics", B, "create", "T")
+    store = harness()
+    store.job("topics", START_MS, "create", "T")
     store.append(*[{"topic": "%RETRY%g", "queue_id": queue} for queue in (0, 5, 7)])
-    store.job("dispatch", B)
-    store.job("topics", B, "create", "%RETRY%g", "--queues", 1)
-    consume(store, B, listeners.name("accept"), consumed=3)
+    store.job("dispatch", START_MS)
+    store.job("topics", START_MS, "create", "%RETRY%g", "--queues", 1)
+    consume(store, START_MS, listeners.name("accept"), consumed=3)
     assert sorted(entry[1] for entry in listeners.handed()) == [0, 5, 7]
 
 
@@ -143,25 +145,25 @@ def ids_of_commits(store: Store, table: Table) -> list[str]:
 
 @pytest.mark.slow
 def test_imports_version_all_groups_and_consumers_their_own(
-    life: Callable[..., Life], listeners: Listeners
+    harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
-    store = life()
+    store = harness()
     fill(store, "a", "b", "c")
     record(store, 1, "h")
-    consume(store, B, listeners.name("accept"), consumed=3)
-    store.job("reset_offsets", B, "--group", "g", "--topic", "T", "--to-offset", 0)
+    consume(store, START_MS, listeners.name("accept"), consumed=3)
+    store.job("reset_offsets", START_MS, "--group", "g", "--topic", "T", "--to-offset", 0)
     found = ids_of_commits(store.store, CONSUMER_OFFSETS)
     assert (found[0], set(found[1:])) == ("consumer_offsets:*", {"consumer_offsets:g"})
 
 
 @pytest.mark.parametrize("is_old", [False, True])
 def test_an_import_and_a_consumer_that_record_a_groups_offsets_at_once_plan_again(
-    life: Callable[..., Life], is_old: bool
+    harness: Callable[..., StoreHarness], is_old: bool
 ) -> None:
-    store = life().store
+    store = harness().store
     other = ("T", 1)
     if is_old:  # an import of version 0.1 numbered by the table
-        rows = store.spark.createDataFrame([("g", "T", 0, "", 2, 0, B)], CONSUMER_OFFSETS.columns)
+        rows = store.spark.createDataFrame([("g", "T", 0, "", 2, 0, START_MS)], CONSUMER_OFFSETS.columns)
         writer = rows.write.format("delta").mode("append").option("txnAppId", "consumer_offsets")
         writer.option("txnVersion", 0).save(store.path(CONSUMER_OFFSETS))
 
@@ -178,16 +180,16 @@ def test_an_import_and_a_consumer_that_record_a_groups_offsets_at_once_plan_agai
         return commit(store, planned_late).lost_races
 
     def consumer(at: Snapshot) -> Plan:
-        return plan_commit(at, "g", "", [OffsetAdvance(other, 7)], B)
+        return plan_commit(at, "g", "", [OffsetAdvance(other, 7)], START_MS)
 
     def importer(at: Snapshot) -> Plan:
-        return plan_advance_offsets(at, {("g", "T", 0): 4, ("g", *other): 3}, B)
+        return plan_advance_offsets(at, {("g", "T", 0): 4, ("g", *other): 3}, START_MS)
 
     assert beside(importer, consumer) == 1
     found = {(row.topic, row.queue_id): row.next_offset for row in store.consumer_offsets.collect()}
     assert found == {("T", 0): 4, other: 7}
-    assert beside(lambda at: plan_commit(at, "g", "", [OffsetAdvance(other, 9)], B), lambda at: plan_advance_offsets(
-        at, {("g", "T", 0): 5}, B
+    assert beside(lambda at: plan_commit(at, "g", "", [OffsetAdvance(other, 9)], START_MS), lambda at: plan_advance_offsets(
+        at, {("g", "T", 0): 5}, START_MS
     )) == 1  # fmt: skip
     found = {(row.topic, row.queue_id): row.next_offset for row in store.consumer_offsets.collect()}
     assert found == {("T", 0): 5, other: 9}

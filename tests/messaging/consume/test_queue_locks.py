@@ -43,15 +43,15 @@ from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import QUEUE_LOCKS
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.storage.store.earlier_versions import forget_tables
 
 FIRST, SECOND = ("T", 0), ("T", 1)
-MINE = QueueLock("me", None, B + LOCK_MS)
+MINE = QueueLock("me", None, START_MS + LOCK_MS)
 
 
 def lock(
-    store: Store, queues: list[Queue], mine: QueueLock, now_ms: int = B
+    store: Store, queues: list[Queue], mine: QueueLock, now_ms: int = START_MS
 ) -> tuple[list[Queue], list[Queue]]:
     """Which queues are locked, and which are left to others."""
     plan: Callable[[Snapshot], Plan] = lambda at: plan_lock(  # noqa: E731
@@ -73,7 +73,7 @@ def lock(
     ],
 )
 def test_a_lock_counts_for_clocks_a_minute_apart(later_ms: int, has_ended: bool) -> None:
-    assert MINE.has_ended(B + later_ms) == has_ended
+    assert MINE.has_ended(START_MS + later_ms) == has_ended
 
 
 def test_a_queue_is_one_runs_until_it_is_unlocked_or_its_lock_ends(store: Store) -> None:
@@ -82,11 +82,11 @@ def test_a_queue_is_one_runs_until_it_is_unlocked_or_its_lock_ends(store: Store)
     assert lock(store, [FIRST, SECOND], other) == ([SECOND], [FIRST])
     commit(store, lambda at: plan_unlock(at, "g", "me"))
     assert lock(store, [FIRST], other) == ([FIRST], [])
-    late = B + LOCK_MS + MAX_CLOCK_SKEW_MS + 1
+    late = START_MS + LOCK_MS + MAX_CLOCK_SKEW_MS + 1
     assert lock(store, [FIRST], replace(MINE, holder="third"), late - 1) == ([], [FIRST])
     # Renewed beside its reading, it ends later.
-    renew(store, "other", B + 2 * LOCK_MS)
-    renew(store, "other", B + 3 * LOCK_MS)
+    renew(store, "other", START_MS + 2 * LOCK_MS)
+    renew(store, "other", START_MS + 3 * LOCK_MS)
     assert lock(store, [FIRST], replace(MINE, holder="third"), late) == ([], [FIRST])
     assert lock(store, [FIRST], replace(MINE, holder="third"), late + 2 * LOCK_MS) == ([FIRST], [])
     forget_renewals(store, "other")
@@ -152,9 +152,9 @@ def test_a_run_that_lost_its_queue_does_not_have_it_wait(store: Store) -> None:
         OffsetAdvance(SECOND, 1, was=1, is_exclusive=True),
         OffsetAdvance(FIRST, 2, was=0, is_exclusive=True),
     )
-    waits = {FIRST: ((2, 1, B),), SECOND: ((1, 1, B),)}
+    waits = {FIRST: ((2, 1, START_MS),), SECOND: ((1, 1, START_MS),)}
     commit(store, lambda at: plan_in_flight(at, "g", waits, [mine, lost]))
-    assert read_in_flight(store.snapshot(), "g") == {SECOND: ((1, 1, B),)}
+    assert read_in_flight(store.snapshot(), "g") == {SECOND: ((1, 1, START_MS),)}
 
 
 def test_names_of_a_broker_are_values_and_not_sql(store: Store) -> None:
@@ -162,7 +162,7 @@ def test_names_of_a_broker_are_values_and_not_sql(store: Store) -> None:
 
     def plan_all(at: Snapshot, group: str, offset: int) -> Plan:
         locks = plan_lock(at, group, [(topics[0], offset)], MINE, lambda _: True)
-        waits = plan_in_flight(at, group, {(topics[0], 0): ((0, offset, B),)}, [])
+        waits = plan_in_flight(at, group, {(topics[0], 0): ((0, offset, START_MS),)}, [])
         offsets = plan_commit(
             at, group, "", [OffsetAdvance((topic, 0), offset) for topic in topics[:offset]], 1
         )
@@ -174,7 +174,7 @@ def test_names_of_a_broker_are_values_and_not_sql(store: Store) -> None:
     for group, offset in (("g", 2), (name, 3)):
         found = {queue: each.next_offset for queue, each in read_offsets(at, group).items()}
         assert found == {(topic, 0): offset for topic in topics}
-    assert read_in_flight(at, name) == {(topics[0], 0): ((0, 3, B),)}
+    assert read_in_flight(at, name) == {(topics[0], 0): ((0, 3, START_MS),)}
     assert set(read_locks(at, name)) == {(topics[0], 3)}
 
 
@@ -204,16 +204,16 @@ def fast(message):
 class Two:
     """A group with a run whose listener waits while there is a file `hold`, and others beside it."""
 
-    def __init__(self, store: Life, directory: Path) -> None:
+    def __init__(self, store: StoreHarness, directory: Path) -> None:
         self.store, self.directory = store, directory
         (directory / "listener_of_two.py").write_text(LISTENER.format(directory=str(directory)))
         self.result: dict[str, Any] = {}
 
     def fill(self, *queues: int) -> None:
-        self.store.put(B, *[{"topic": "T", "queue_id": queue} for queue in queues])
-        self.store.job("dispatch", B)
+        self.store.put(START_MS, *[{"topic": "T", "queue_id": queue} for queue in queues])
+        self.store.job("dispatch", START_MS)
 
-    def run(self, listener: str = "fast", now: int = B, *more: str) -> tuple[dict[str, Any], str]:
+    def run(self, listener: str = "fast", now: int = START_MS, *more: str) -> tuple[dict[str, Any], str]:
         arguments = ("--group", "g", "--topic", "T", "--listener", f"listener_of_two:{listener}", *more)
         run = self.store.commitlake("consume", "--store", self.store.store.uri, "--now", now, *arguments)
         assert run.exit_status == 0, run.stderr
@@ -222,7 +222,7 @@ class Two:
     def begin(self, orderly: bool) -> threading.Thread:
         """The slow run, in a thread, up to its first message."""
         (self.directory / "hold").touch()
-        run = Run("consume", self.store.store.uri, B, quiet=True)
+        run = Run("consume", self.store.store.uri, START_MS, quiet=True)
 
         def work() -> None:
             self.result = consume(
@@ -248,10 +248,12 @@ class Two:
 
 
 @pytest.fixture
-def two(life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Two]:
+def two(
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Two]:
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.delitem(__import__("sys").modules, "listener_of_two", raising=False)
-    yield Two(life(), tmp_path)
+    yield Two(harness(), tmp_path)
     (tmp_path / "hold").unlink(missing_ok=True)  # or a failed test's listener would keep its task slot
 
 
@@ -263,7 +265,7 @@ def test_a_second_run_leaves_the_queues_that_another_reads_and_reads_the_others(
     two.fill(0, 0)
     thread = two.begin(orderly)
     two.fill(0, 0, 1)
-    result, said = two.run("fast", B, *(["--orderly"] if orderly else []))
+    result, said = two.run("fast", START_MS, *(["--orderly"] if orderly else []))
     assert (result["consumed"], result["queues_left"]) == (1, 1)
     assert "Skipping queue 0 of T" in said
     two.end(thread)
@@ -280,7 +282,7 @@ def test_the_offsets_of_a_run_whose_locks_were_taken_over_are_refused(two: Two) 
     two.fill(0, 0)
     thread = two.begin(orderly=True)
     two.fill(0, 0)
-    later = B + 10 * LOCK_MS  # beyond any renewal, however slowly the test runs
+    later = START_MS + 10 * LOCK_MS  # beyond any renewal, however slowly the test runs
     result, _ = two.run("fast", later, "--orderly")
     assert (result["consumed"], two.offsets()) == (4, {0: 4})
     two.end(thread)
@@ -313,7 +315,7 @@ def test_a_run_whose_locks_cannot_be_renewed_hands_nothing_more_over_once_they_e
     clock, has_failed = SimpleNamespace(monotonic=lambda: 0), threading.Event()
 
     def fails(store: Store, holder: str, until_ms: int) -> None:
-        if until_ms > B + LOCK_MS:
+        if until_ms > START_MS + LOCK_MS:
             has_failed.set()
         raise OSError("no space left")
 
@@ -331,7 +333,7 @@ def test_a_run_whose_locks_cannot_be_renewed_hands_nothing_more_over_once_they_e
     assert has_failed.is_set()
     # Another run may have it by now, so what was read after the end is not recorded either.
     assert (two.handed(), two.offsets()) == ([["slow", 0, 0]], {})
-    two.run("fast", B, "--orderly")
+    two.run("fast", START_MS, "--orderly")
     assert two.handed()[1:] == [["fast", 0, offset] for offset in range(3)]
 
 
@@ -339,7 +341,7 @@ def test_a_run_whose_locks_cannot_be_renewed_hands_nothing_more_over_once_they_e
 def test_clients_with_queues_of_their_own_do_not_wait_for_each_other(two: Two) -> None:
     two.fill(0, 3)
     thread = two.begin(orderly=False)
-    result, _ = two.run("fast", B, "--clients", "a,b", "--client-id", "b")
+    result, _ = two.run("fast", START_MS, "--clients", "a,b", "--client-id", "b")
     assert (result["consumed"], result["queues_left"]) == (1, 0)
     two.end(thread)
 

@@ -12,28 +12,30 @@ from commitlake.pipelines.messaging.consume import source
 from commitlake.pipelines.messaging.consume.source import ConsumerStores, consumer_stores, position_of
 from commitlake.pipelines.reading.query.replicas import replica_to_query
 from tests.conftest import run_job
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
 from tests.replication.replicate.test_replicate import replicate, slave_of
 
 
 @pytest.fixture
-def pair(life: Callable[..., Life], tmp_path: Path) -> tuple[Life, Life]:
+def pair(harness: Callable[..., StoreHarness], tmp_path: Path) -> tuple[StoreHarness, StoreHarness]:
     """A master and its slave 1, which serves consumers: three messages of queue 0, the group g at the second."""
-    master = life(slaveReadEnable="true", accessMessageInMemoryMaxRatio="0", mappedFileSizeCommitLog="1024")
-    master.job("topics", B, "create", "T", "--queues", "1")
-    master.put(B, *[{"topic": "T", "body": "b" * 400, "queue_id": 0} for _ in range(3)])
-    master.job("dispatch", B)
-    master.job("topics", B, "create-group", "g")
-    master.job("reset_offsets", B, "--group", "g", "--topic", "T", "--to-offset", "1")
+    master = harness(
+        slaveReadEnable="true", accessMessageInMemoryMaxRatio="0", mappedFileSizeCommitLog="1024"
+    )
+    master.job("topics", START_MS, "create", "T", "--queues", "1")
+    master.put(START_MS, *[{"topic": "T", "body": "b" * 400, "queue_id": 0} for _ in range(3)])
+    master.job("dispatch", START_MS)
+    master.job("topics", START_MS, "create-group", "g")
+    master.job("reset_offsets", START_MS, "--group", "g", "--topic", "T", "--to-offset", "1")
     slave = slave_of(master, tmp_path / "slave", "--replica-id", "1")
-    slave.job("dispatch", B)
+    slave.job("dispatch", START_MS)
     return master, slave
 
 
 @pytest.mark.nightly
 def test_a_group_that_lags_is_sent_to_the_slave_of_its_config(
-    pair: tuple[Life, Life], monkeypatch: pytest.MonkeyPatch
+    pair: tuple[StoreHarness, StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     master, slave = pair
 
@@ -50,42 +52,42 @@ def test_a_group_that_lags_is_sent_to_the_slave_of_its_config(
     assert suggested() == suggested("new") == slave.store.uri
     # A lag that fits into memory; the group's own broker is the master.
     lag = rows[-1].physical_offset + rows[-1].size_bytes - rows[1].physical_offset
-    master.job("settings", B, "set", "accessMessageInMemoryMaxRatio=100")
+    master.job("settings", START_MS, "set", "accessMessageInMemoryMaxRatio=100")
     monkeypatch.setattr(source, "memory_bytes", lambda: lag)
     assert suggested() == master.store.uri
     monkeypatch.setattr(source, "memory_bytes", lambda: lag - 1)
     assert suggested() == slave.store.uri
-    master.job("topics", B, "update-group", "g", "--which-broker-when-consume-slowly", "0")
+    master.job("topics", START_MS, "update-group", "g", "--which-broker-when-consume-slowly", "0")
     assert suggested() == master.store.uri
     # The next number where there is no such slave, else any.
     for broker_id in (0, 1, 7):
-        master.job("topics", B, "update-group", "g", "--which-broker-when-consume-slowly", broker_id)
+        master.job("topics", START_MS, "update-group", "g", "--which-broker-when-consume-slowly", broker_id)
         assert suggested() == (slave if broker_id else master).store.uri
     # A group that has read everything needs nobody.
-    master.job("reset_offsets", B, "--group", "g", "--topic", "T", "--to-offset", "3")
+    master.job("reset_offsets", START_MS, "--group", "g", "--topic", "T", "--to-offset", "3")
     assert position_of(master.store.snapshot(), "g", None) == lag + rows[1].physical_offset
     assert suggested() == master.store.uri
     # Both sides must allow it.
-    slave.job("settings", B, "set", "slaveReadEnable=false")
+    slave.job("settings", START_MS, "set", "slaveReadEnable=false")
     assert suggested("new") == master.store.uri
-    slave.job("settings", B, "set", "slaveReadEnable=true")
+    slave.job("settings", START_MS, "set", "slaveReadEnable=true")
     assert suggested("new") == slave.store.uri
-    master.job("settings", B, "set", "slaveReadEnable=false")
+    master.job("settings", START_MS, "set", "slaveReadEnable=false")
     assert suggested("new") == master.store.uri
 
 
 @pytest.mark.slow
 def test_messages_come_from_the_slave_and_all_else_goes_to_the_master(
-    pair: tuple[Life, Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    pair: tuple[StoreHarness, StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     master, slave = pair
     listeners = Listeners(tmp_path, monkeypatch)
-    master.put(B, {"topic": "T", "body": "later", "queue_id": 0})
-    master.job("dispatch", B)
-    consume = ("consume", B, "--group", "g", "--topic", "T", "--listener", listeners.name("by_body"))
+    master.put(START_MS, {"topic": "T", "body": "later", "queue_id": 0})
+    master.job("dispatch", START_MS)
+    consume = ("consume", START_MS, "--group", "g", "--topic", "T", "--listener", listeners.name("by_body"))
     # The slave lacks the fourth message, and does not know that the third was sent back before.
     source = master.input({"physical_offset": master.rows()[2].physical_offset})
-    master.job("send_back", B, "--group", "g", "--input", source)
+    master.job("send_back", START_MS, "--group", "g", "--input", source)
     counts = slave.job(*consume, "--replica", "auto").result
     assert (counts["failed"], counts["sent_back"]) == (1, 1)
     assert [row[2] for row in listeners.handed()] == [1]
@@ -102,8 +104,8 @@ def test_messages_come_from_the_slave_and_all_else_goes_to_the_master(
     replicate(slave.store.uri, master.store.uri)
     assert known_to_the_slave() == [4]
     # What was sent back to the group lies before what is new: a copy must have that too.
-    master.job("deliver", B + 60_000)
-    master.job("dispatch", B + 60_000)
+    master.job("deliver", START_MS + 60_000)
+    master.job("dispatch", START_MS + 60_000)
     sent_back = [row.physical_offset for row in master.rows() if row.topic == "%RETRY%g"]
     assert position_of(master.store.snapshot(), "g", "T") == min(sent_back)
     assert position_of(master.store.snapshot(), "g", "other") == 0
@@ -111,31 +113,31 @@ def test_messages_come_from_the_slave_and_all_else_goes_to_the_master(
 
 @pytest.mark.slow
 def test_a_copy_that_cannot_serve_is_refused(
-    pair: tuple[Life, Life], life: Callable[..., Life], tmp_path: Path
+    pair: tuple[StoreHarness, StoreHarness], harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     master, slave = pair
 
     def refused(*arguments: str) -> str:
-        consume = ("consume", B, "--group", "g", "--topic", "T", "--listener", "builtins:print")
+        consume = ("consume", START_MS, "--group", "g", "--topic", "T", "--listener", "builtins:print")
         return master.job(*consume, *arguments, exit_status=2).stderr
 
     assert "expected master, auto or one of 1" in refused("--replica", "9")
-    slave.job("settings", B, "set", "slaveReadEnable=false")
+    slave.job("settings", START_MS, "set", "slaveReadEnable=false")
     assert "slaveReadEnable is false" in refused("--replica", "1")
     # A slave that began with the last segment lacks what the group has to read: named it is refused, else passed over.
     late = slave_of(master, tmp_path / "late", "--replica-id", "2", "--from-last-file")
-    late.job("dispatch", B)
-    master.job("reset_offsets", B, "--group", "g", "--topic", "T", "--to-offset", "0")
+    late.job("dispatch", START_MS)
+    master.job("reset_offsets", START_MS, "--group", "g", "--topic", "T", "--to-offset", "0")
     assert late.rows() != master.rows()
     assert "--replica master" in refused("--replica", "2")
     assert consumer_stores(master.store, "auto", "g", None).source.uri == master.store.uri
 
 
 @pytest.mark.slow
-def test_a_slave_that_was_promoted_is_no_copy_any_more(pair: tuple[Life, Life]) -> None:
+def test_a_slave_that_was_promoted_is_no_copy_any_more(pair: tuple[StoreHarness, StoreHarness]) -> None:
     """Its log goes its own way: what the old master has at an offset is another message there."""
     master, slave = pair
-    slave.job("promote", B)
+    slave.job("promote", START_MS)
     assert consumer_stores(master.store, "auto", "g", None).source.uri == master.store.uri
     assert replica_to_query(master.store, "auto", print).uri == master.store.uri
     with pytest.raises(BadInput, match="no longer follows"):
@@ -145,16 +147,16 @@ def test_a_slave_that_was_promoted_is_no_copy_any_more(pair: tuple[Life, Life]) 
 
 @pytest.mark.slow
 def test_an_old_master_is_no_copy_until_it_is_cut_to_the_new_one(
-    pair: tuple[Life, Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    pair: tuple[StoreHarness, StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What it alone had lies at the offsets of the new master's messages."""
     old, new = pair
     stale = slave_of(old, tmp_path / "stale", "--replica-id", "2")
-    old.put(B, {"topic": "T", "body": "old", "queue_id": 0})
-    new.job("promote", B, "--old-master", old.store.uri)
-    new.put(B, {"topic": "T", "body": "new", "queue_id": 0})
+    old.put(START_MS, {"topic": "T", "body": "old", "queue_id": 0})
+    new.job("promote", START_MS, "--old-master", old.store.uri)
+    new.put(START_MS, {"topic": "T", "body": "new", "queue_id": 0})
 
-    def refused(store: Life, replica: str, reason: str) -> None:
+    def refused(store: StoreHarness, replica: str, reason: str) -> None:
         with pytest.raises(BadInput, match=reason):
             consumer_stores(store.store, replica, "g", None)
         with pytest.raises(BadInput, match=reason):
@@ -177,24 +179,26 @@ def test_an_old_master_is_no_copy_until_it_is_cut_to_the_new_one(
 
 @pytest.mark.slow
 def test_a_copy_that_is_promoted_meanwhile_is_read_no_further(
-    pair: tuple[Life, Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    pair: tuple[StoreHarness, StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     master, slave = pair
     listeners = Listeners(tmp_path, monkeypatch)
 
     def promoted_after(*arguments: Any) -> ConsumerStores:
         copies = consumer_stores(*arguments)
-        slave.job("promote", B)
+        slave.job("promote", START_MS)
         return copies
 
     monkeypatch.setattr("commitlake.pipelines.messaging.consume.operation.consumer_stores", promoted_after)
     consume = ("--group", "g", "--topic", "T", "--listener", listeners.name("accept"), "--replica", "1")
-    assert "no longer follows" in master.job("consume", B, *consume, exit_status=2).stderr
+    assert "no longer follows" in master.job("consume", START_MS, *consume, exit_status=2).stderr
     assert listeners.handed() == []
 
 
 @pytest.mark.slow
-def test_a_slave_answers_where_its_master_is_gone(pair: tuple[Life, Life], tmp_path: Path) -> None:
+def test_a_slave_answers_where_its_master_is_gone(
+    pair: tuple[StoreHarness, StoreHarness], tmp_path: Path
+) -> None:
     master, slave = pair
     count = ["sql", "SELECT count(*) AS n FROM commitlog", "--output", "json", "--quiet"]
     Path(master.store.uri).rename(tmp_path / "gone")

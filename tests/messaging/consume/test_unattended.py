@@ -17,7 +17,7 @@ from commitlake.pipelines.messaging.consume.fetch import FetchBatch
 from commitlake.pipelines.messaging.consume.operation import ConsumeResult, consume
 from commitlake.pipelines.messaging.consume.outcomes import BatchOutcome
 from commitlake.schemas import CONSUMER_OFFSETS
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.test_consume import fill, offsets
 
 pytestmark = pytest.mark.slow
@@ -42,7 +42,9 @@ class Hook:
 """
 
 
-def run(store: Life, listener: Any = lambda _: OK, now: int = B, **options: Any) -> ConsumeResult:
+def run(
+    store: StoreHarness, listener: Any = lambda _: OK, now: int = START_MS, **options: Any
+) -> ConsumeResult:
     context = Run("consume", store.store.uri, now, quiet=True)
     return consume(context, group="g", topic="T", listener=listener, **options)
 
@@ -58,7 +60,7 @@ def recording(path: Path, seconds: float) -> Callable[[Message], ConsumeStatus]:
 
 
 def test_poison_message_is_retried_and_dead_lettered(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "connected_listener.py").write_text(CONNECTED.format(path=str(tmp_path / "seen.db")))
     monkeypatch.syspath_prepend(str(tmp_path))
@@ -67,15 +69,15 @@ def test_poison_message_is_retried_and_dead_lettered(
         "hook": "connected_listener:Hook",
         "max_reconsume_times": 1,
     }
-    store = life()
+    store = harness()
     fill(store, "a", "poison", "b", "c")
     first = run(store, **options)
     assert (first.consumed, first.failed, first.sent_back) == (3, 1, 1)
-    store.deliver(B + 10_000)
-    store.job("dispatch", B + 10_000)
+    store.deliver(START_MS + 10_000)
+    store.job("dispatch", START_MS + 10_000)
     lag = {row.topic: row.lag for row in store.store.consumer_progress.collect() if row.lag}
     assert lag == {"%RETRY%g": 1}
-    assert run(store, now=B + 10_000, **options).dead_lettered == 1
+    assert run(store, now=START_MS + 10_000, **options).dead_lettered == 1
     for view in (store.store.retries, store.store.dead_letters):
         (row,) = view.select("group", "original_topic", "body", "error").collect()
         assert row == ("g", "T", b"poison", "Python worker crashed (exit status 9)")
@@ -84,9 +86,9 @@ def test_poison_message_is_retried_and_dead_lettered(
 
 
 def test_slow_listener_commits_often_and_repeats_nothing(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store, bodies = life(), [f"{number:03}" for number in range(150)]
+    store, bodies = harness(), [f"{number:03}" for number in range(150)]
     fill(store, *bodies)
     # The run's clock stands still until its first batch ends, so a slow machine cannot use up the time before that.
     with monkeypatch.context() as clock:
@@ -102,9 +104,9 @@ def test_slow_listener_commits_often_and_repeats_nothing(
 
 
 def test_gaps_of_an_interrupted_direct_batch_are_filled_once(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store, bodies = life(), [str(number) for number in range(10)]
+    store, bodies = harness(), [str(number) for number in range(10)]
     fill(store, *bodies)
     deliver, modes = ListenerDelivery.deliver, []
 
@@ -131,10 +133,10 @@ def test_gaps_of_an_interrupted_direct_batch_are_filled_once(
     assert sorted((tmp_path / "seen").read_text().split()) == bodies
 
 
-def test_reset_moves_broadcasting_clients(life: Callable[..., Life], tmp_path: Path) -> None:
-    store, file = life(), tmp_path / "offsets.json"
+def test_reset_moves_broadcasting_clients(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
+    store, file = harness(), tmp_path / "offsets.json"
     fill(store, "a", "b")
-    reset = ("reset_offsets", B, "--group", "g", "--topic", "T", "--to-timestamp", "-10m")
+    reset = ("reset_offsets", START_MS, "--group", "g", "--topic", "T", "--to-timestamp", "-10m")
     for client, arguments in (
         ({"client_id": "c"}, ()),
         ({"client_id": "d", "offsets_file": file}, ("--offsets-file", file)),
@@ -145,22 +147,27 @@ def test_reset_moves_broadcasting_clients(life: Callable[..., Life], tmp_path: P
     assert {row.client_id for row in store.store.consumer_offsets.collect()} == {"c"}
 
 
-def test_reset_of_one_queue_keeps_from_last_for_the_others(life: Callable[..., Life]) -> None:
-    store = life()
+def test_reset_of_one_queue_keeps_from_last_for_the_others(harness: Callable[..., StoreHarness]) -> None:
+    store = harness()
     fill(store, "a", "skipped", "c")
-    store.job("reset_offsets", B, "--group", "g", "--topic", "T", "--queue-id", 0, "--to-offset", 0)
+    store.job("reset_offsets", START_MS, "--group", "g", "--topic", "T", "--queue-id", 0, "--to-offset", 0)
     assert run(store, from_="last").consumed == 2
     assert offsets(store) == {("T", 0): 2, ("T", 1): 1, ("T", 2): 0, ("T", 3): 0}
 
 
-def test_dataframe_listener_reads_compressed_text(life: Callable[..., Life]) -> None:
+def test_dataframe_listener_reads_compressed_text(harness: Callable[..., StoreHarness]) -> None:
     def listen(messages: DataFrame) -> DataFrame:
         return messages.selectExpr("physical_offset", "'RECONSUME_LATER' AS status", "body_text AS error")
 
-    store = life()
+    store = harness()
     store.job(
-        "put_messages", B, "--input", store.input({"topic": "T", "body": "z" * 5_000}), "--compress-over", 100
+        "put_messages",
+        START_MS,
+        "--input",
+        store.input({"topic": "T", "body": "z" * 5_000}),
+        "--compress-over",
+        100,
     )
-    store.job("dispatch", B)
+    store.job("dispatch", START_MS)
     assert run(store, listen).sent_back == 1
     assert [row.error for row in store.store.failures.collect()] == ["z" * 2_000]

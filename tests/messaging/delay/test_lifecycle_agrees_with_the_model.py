@@ -17,8 +17,8 @@ import pytest
 
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.messaging.delay import deliver
-from tests.harness import B, Life
-from tests.model.lifecycle import HALF_TOPIC, Store
+from tests.harness import START_MS, StoreHarness
+from tests.model.lifecycle import HALF_TOPIC, StoreModel
 from tests.model.log import Log, read_properties
 
 STEPS, STEPS_BETWEEN_LOOKS = 30, 5
@@ -39,7 +39,7 @@ def story(row: Any) -> tuple:
     )  # fmt: skip
 
 
-def told(store: Store) -> list[tuple]:
+def told(store: StoreModel) -> list[tuple]:
     records = {record.physical_offset: record for record in store.log.records}
     return [
         (
@@ -55,9 +55,9 @@ def told(store: Store) -> list[tuple]:
 class History:
     """A store and its model, to which the same things happen."""
 
-    def __init__(self, store: Life, seed: int) -> None:
-        self.store, self.model, self.chance = store, Store(Log(6000)), random.Random(seed)
-        self.now = B
+    def __init__(self, store: StoreHarness, seed: int) -> None:
+        self.store, self.model, self.chance = store, StoreModel(Log(6000)), random.Random(seed)
+        self.now = START_MS
         self.number = 0
         self.timers: dict[str, tuple[str, int]] = {}  # topic and time of those that can be taken back
         self.told = [f"seed {seed}"]
@@ -83,12 +83,12 @@ class History:
         halves = [row for row in model.rows if row.message.topic == HALF_TOPIC]
         if step == "put" or not model.rows:
             rows = self.rows(clock)
-            self.note(f"put at {clock - B}: {rows}")
+            self.note(f"put at {clock - START_MS}: {rows}")
             self.store.put(clock, *rows)
             model.put(rows, clock)
         elif step == "deliver":
-            said = f", {late} put at {late_clock - B} before append {at}" if late else ""
-            self.note(f"deliver at {clock - B}, {limit} an append{said}")
+            said = f", {late} put at {late_clock - START_MS} before append {at}" if late else ""
+            self.note(f"deliver at {clock - START_MS}, {limit} an append{said}")
 
             def meanwhile(number: int) -> None:
                 if number == at:
@@ -113,7 +113,7 @@ class History:
             assert delivered == model.deliver(clock, limit or 10**6, then)
         elif step == "send_back" and plain:
             offsets = [row.physical_offset for row in chance.sample(plain, min(3, len(plain)))]
-            self.note(f"send back at {clock - B}, {limit} an append: {offsets}")
+            self.note(f"send back at {clock - START_MS}, {limit} an append: {offsets}")
             path = self.store.input(*[{"physical_offset": offset} for offset in offsets])
             with few_an_append("commitlake.pipelines.messaging.retry.operation", "plan_send_back", limit):
                 self.store.job("send_back", clock, "--group", "g", "--input", path)
@@ -123,7 +123,7 @@ class History:
                 (row.physical_offset, chance.choice(["COMMIT", "ROLLBACK"]))
                 for row in chance.choices(halves, k=3)
             ]
-            self.note(f"end at {clock - B}, {limit} an append: {ends}")
+            self.note(f"end at {clock - START_MS}, {limit} an append: {ends}")
             asked = [
                 {"producer_group": "pg", "physical_offset": offset, "state": state} for offset, state in ends
             ]
@@ -131,7 +131,7 @@ class History:
                 self.store.job("end_transactions", clock, "--input", self.store.input(*asked))
             model.end(ends, clock)
         elif step == "check":
-            self.note(f"check at {clock - B}, {limit} an append")
+            self.note(f"check at {clock - START_MS}, {limit} an append")
             with few_an_append("commitlake.pipelines.messaging.transaction.operation", "plan_check", limit):
                 self.store.job("check_transactions", clock, "--checker", "answers_of_random:by_key")
             model.check(clock, {key: word for n in range(self.number) for key, word in answer(f"k{n}")})
@@ -203,17 +203,21 @@ def answer(key: str) -> list[tuple[str, str]]:
     [(1, STEPS // 3), *(pytest.param(seed, STEPS, marks=pytest.mark.nightly) for seed in range(2, 7))],
 )
 def test_random_histories(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, steps: int
+    harness: Callable[..., StoreHarness],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    seed: int,
+    steps: int,
 ) -> None:
     (tmp_path / "answers_of_random.py").write_text(ANSWERS)
     monkeypatch.syspath_prepend(str(tmp_path))
-    history = History(life(mappedFileSizeCommitLog="6000"), seed)
+    history = History(harness(mappedFileSizeCommitLog="6000"), seed)
     try:
         for number in range(1, steps + 1):
             history.step()
             if number % STEPS_BETWEEN_LOOKS == 0:
                 assert [story(row) for row in history.store.rows()] == told(history.model)
-        history.store.expect_promises()
+        history.store.assert_log_invariants()
     except BaseException:
         print("\n".join(history.told))
         raise

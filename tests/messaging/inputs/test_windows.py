@@ -57,8 +57,8 @@ def test_invalid_windows_and_combinations(spark):
 
 
 @pytest.mark.slow
-def test_window_put_cancel_deliver_and_repeat(life):
-    scenario, timed = life(**BERLIN), {"topic": "T", "deliver_at_ms": NOW + 120_000, **OFFICE}
+def test_window_put_cancel_deliver_and_repeat(harness):
+    scenario, timed = harness(**BERLIN), {"topic": "T", "deliver_at_ms": NOW + 120_000, **OFFICE}
     path = scenario.input(
         {"topic": "T", "body": "kept", "delay_level": 5, **OFFICE},
         {**timed, "body": "cancelled", "unique_key": "K"},
@@ -71,4 +71,4 @@ def test_window_put_cancel_deliver_and_repeat(life):
     assert scenario.bodies()[-1] == "kept"
     repeated = scenario.job("put_messages", MORNING, "--input", path, "--batch-id", "b").result
     assert (repeated["appended"], repeated["already"]) == (0, 2)
-    scenario.expect_promises()
+    scenario.assert_log_invariants()

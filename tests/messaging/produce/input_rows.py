@@ -8,7 +8,7 @@ from commitlake.pipelines.messaging.inputs.messages import MessageInput
 from commitlake.pipelines.messaging.produce.accept import accepted
 from commitlake.pipelines.messaging.produce.violations import AcceptRules
 from commitlake.pipelines.storage.rocketmq.settings import Settings
-from tests.harness import B
+from tests.harness import START_MS
 
 PLAIN = {"topic": "T", "body": "b"}
 # Columns of an input that are not text.
@@ -22,7 +22,7 @@ TYPES = {
 def accepted_rows(
     spark: SparkSession,
     *given: dict[str, Any],
-    now_ms: int = B,
+    now_ms: int = START_MS,
     settings: dict[str, str] | None = None,
     types: dict[str, str] | None = None,
     **rules: Any,

@@ -9,33 +9,33 @@ from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.inputs.files import list_input
 from commitlake.pipelines.messaging.produce.operation import put_messages
 from commitlake.pipelines.messaging.produce.put_input import PutOptions, put_input
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 
 
-def context_of(store: Life, now_ms: int = B) -> Run:
+def context_of(store: StoreHarness, now_ms: int = START_MS) -> Run:
     return Run("put_messages", store.store.uri, now_ms, quiet=True)
 
 
-def put(store: Life, messages: Any, **options: Any) -> tuple[int, int]:
+def put(store: StoreHarness, messages: Any, **options: Any) -> tuple[int, int]:
     """Return the numbers of appended and already stored messages."""
     result = put_messages(context_of(store), messages, **options)
     return result.appended, result.already
 
 
-def put_error(store: Life, messages: Any, **options: Any) -> str:
+def put_error(store: StoreHarness, messages: Any, **options: Any) -> str:
     with pytest.raises(StoreError) as failure:
         put(store, messages, **options)
     return failure.value.code
 
 
-def put_without_journal(store: Life, path: Any) -> None:
+def put_without_journal(store: StoreHarness, path: Any) -> None:
     """Put a whole listing under its digest, as releases without the journal did."""
     put_input(context_of(store), list_input(store.store.spark, path), PutOptions())
 
 
-def expire_first_segment(store: Life) -> None:
+def expire_first_segment(store: StoreHarness) -> None:
     """Fill the first 4096-byte segment and run retention 100 hours later."""
     filler = store.input(*[{"topic": "filler", "body": "x" * 2_500}] * 2)
     put(store, filler, batch_id="filler")
-    store.job("dispatch", B)
-    assert store.job("maintain", B + 100 * 3_600_000, "--force").result["segments_expired"] >= 1
+    store.job("dispatch", START_MS)
+    assert store.job("maintain", START_MS + 100 * 3_600_000, "--force").result["segments_expired"] >= 1

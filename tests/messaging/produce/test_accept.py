@@ -7,7 +7,7 @@ from pyspark.sql import SparkSession
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.storage.rocketmq.compression import Codec, unpacked
-from tests.harness import B
+from tests.harness import START_MS
 from tests.messaging.produce.input_rows import accepted_rows
 from tests.model.log import Message, record_size
 
@@ -92,8 +92,8 @@ def test_host_bits_are_what_the_hosts_are_whatever_the_flag_says(spark: SparkSes
 
 
 def test_numbers_of_a_time_column_are_its_milliseconds(spark: SparkSession) -> None:
-    [message] = accepted_rows(spark, {"born_timestamp": str(B)}, types={"born_timestamp": "string"})
-    assert message.born_timestamp == B
+    [message] = accepted_rows(spark, {"born_timestamp": str(START_MS)}, types={"born_timestamp": "string"})
+    assert message.born_timestamp == START_MS
 
 
 def test_a_column_whose_type_can_hold_none_of_it_is_refused_whole(spark: SparkSession) -> None:

@@ -11,7 +11,7 @@ from commitlake.pipelines.messaging.produce import counted_input, put, put_input
 from commitlake.pipelines.messaging.produce.counted_input import CountedInput
 from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import JobRun, write_jsonl
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 
 Commitlake = Callable[..., JobRun]
 
@@ -112,25 +112,25 @@ def test_a_topic_that_gets_other_queues_between_the_passes_is_counted_again(
 @pytest.mark.slow
 @pytest.mark.parametrize("is_gone", [False, True], ids=["its last row is shorter", "its last row is gone"])
 def test_a_file_that_shrinks_while_it_is_written_stops_the_log(
-    life: Callable[..., Life], monkeypatch: pytest.MonkeyPatch, is_gone: bool
+    harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch, is_gone: bool
 ) -> None:
     """The look at the files comes before: shorter, the pass itself fails; without the row, the commit is not as planned."""
-    store = life()
+    store = harness()
     rows = [{"topic": "orders", "queue_id": 0, "body": f"{n} {'x' * 50}"} for n in range(5)]
     source = store.input(*rows)
     monkeypatch.setattr(MessageInput, "expect_unchanged", lambda *_: None)
     left = rows[:-1] if is_gone else [*rows[:-1], rows[-1] | {"body": ""}]
     between_the_passes(monkeypatch, lambda: write_jsonl(source, left))
-    run = store.job("put_messages", B, "--input", source, exit_status=1)
+    run = store.job("put_messages", START_MS, "--input", source, exit_status=1)
     if is_gone:
         assert "4 rows" in run.stderr, run.stderr
-        store.job("validate", B, "--suite", "log", "--repair")
+        store.job("validate", START_MS, "--suite", "log", "--repair")
     else:
         assert "rows take fewer bytes than were counted" in run.stderr, run.stderr
     assert store.rows() == []
-    again = store.job("put_messages", B, "--input", source).result
+    again = store.job("put_messages", START_MS, "--input", source).result
     assert (again["appended"], again["already"]) == (len(left), 0)
-    store.expect_promises()
+    store.assert_log_invariants()
 
 
 def cancelled(at_ms: int) -> list[dict[str, Any]]:
@@ -146,33 +146,33 @@ def cancelled(at_ms: int) -> list[dict[str, Any]]:
 @pytest.mark.slow
 @pytest.mark.parametrize("named", [(), ("--batch-id", "mine")], ids=["by its files", "by a batch id"])
 def test_a_put_that_has_ended_is_there_whatever_has_changed_since(
-    life: Callable[..., Life], named: tuple[str, ...]
+    harness: Callable[..., StoreHarness], named: tuple[str, ...]
 ) -> None:
-    store = life()
-    source = store.input(*cancelled(B + 10_000))
-    assert store.job("put_messages", B, "--input", source, *named).result["appended"] == 3
-    again = store.job("put_messages", B + 20_000, "--input", source, *named).result
+    store = harness()
+    source = store.input(*cancelled(START_MS + 10_000))
+    assert store.job("put_messages", START_MS, "--input", source, *named).result["appended"] == 3
+    again = store.job("put_messages", START_MS + 20_000, "--input", source, *named).result
     assert (again["appended"], again["already"], again["rejected"]) == (0, 3, 0)
     quarantine = (*named, "--on-bad", "quarantine")
-    again = store.job("put_messages", B + 20_000, "--input", source, *quarantine).result
+    again = store.job("put_messages", START_MS + 20_000, "--input", source, *quarantine).result
     assert (again["already"], again["rejected"]) == (3, 0)
     for change in (("--queues", 2), ("--perm", "R")):
         run = store.commitlake("topics", "--store", store.store.uri, "update", "T", *change)
         assert run.exit_status == 0, run.stderr
-        again = store.job("put_messages", B + 20_000, "--input", source, *named).result
+        again = store.job("put_messages", START_MS + 20_000, "--input", source, *named).result
         assert (again["appended"], again["already"]) == (0, 3)
     assert store.store.rejected_messages.isEmpty()
-    store.expect_promises()
+    store.assert_log_invariants()
 
 
 @pytest.mark.slow
 def test_the_late_cancel_of_a_put_that_was_cut_short_is_put_and_comes_to_nobody(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = life()
+    store = harness()
     directory = tmp_path / "files"
     directory.mkdir()
-    for file, row in enumerate(cancelled(B + 10_000)):
+    for file, row in enumerate(cancelled(START_MS + 10_000)):
         write_jsonl(directory / f"{file}.jsonl", [row])
     monkeypatch.setattr(counted_input, "APPEND_BYTES", 1)
     monkeypatch.setattr(counted_input, "MAX_APPENDS_PER_FILE", 2**40)
@@ -182,26 +182,28 @@ def test_the_late_cancel_of_a_put_that_was_cut_short_is_put_and_comes_to_nobody(
 
     with monkeypatch.context() as patched:
         patched.setattr(put.BatchProgress, "after_append", killed)
-        assert store.run("put_messages", B, "--input", directory).exit_status == 1
+        assert store.run("put_messages", START_MS, "--input", directory).exit_status == 1
     assert len(store.rows()) == 1
-    assert store.deliver(B + 20_000)["delivered"] == 1
-    again = store.job("put_messages", B + 20_000, "--input", directory).result
+    assert store.deliver(START_MS + 20_000)["delivered"] == 1
+    again = store.job("put_messages", START_MS + 20_000, "--input", directory).result
     assert (again["appended"], again["already"]) == (2, 1)
-    store.deliver(B + 40_000)
+    store.deliver(START_MS + 40_000)
     assert sorted(bytes(row.body) for row in store.rows() if row.topic == "T") == [b"now", b"timed"]
     assert store.store.scheduled_messages.isEmpty()
-    store.expect_promises()
+    store.assert_log_invariants()
     # Of another batch the same cancel is late, and refused.
-    late = store.run("put_messages", B + 20_000, "--input", store.input(cancelled(B + 10_000)[1]))
+    late = store.run(
+        "put_messages", START_MS + 20_000, "--input", store.input(cancelled(START_MS + 10_000)[1])
+    )
     assert (late.exit_status, "that message is due already" in late.stderr) == (2, True)
 
 
 @pytest.mark.slow
 def test_queues_that_change_between_two_appends_of_a_batch_id_leave_each_message_once(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What is counted again is compared with what the id has put so far: it is the same input."""
-    store = life()
+    store = harness()
     directory = tmp_path / "files"
     directory.mkdir()
     for file in range(3):
@@ -220,8 +222,8 @@ def test_queues_that_change_between_two_appends_of_a_batch_id_leave_each_message
         return go_on(self, placement, has_written_bounds)
 
     monkeypatch.setattr(put.BatchProgress, "after_append", change_and_go_on)
-    given = ("put_messages", B, "--input", directory, "--batch-id", "mine")
+    given = ("put_messages", START_MS, "--input", directory, "--batch-id", "mine")
     assert store.job(*given).result["appended"] == 30
     assert len({bytes(row.body) for row in store.rows()}) == len(store.rows()) == 30
-    store.expect_promises()
+    store.assert_log_invariants()
     assert store.job(*given).result["already"] == 30

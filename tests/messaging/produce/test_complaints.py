@@ -12,7 +12,7 @@ from commitlake.pipelines.messaging.produce.accepted_input import AcceptedInput
 from commitlake.pipelines.messaging.produce.violations import AcceptRules
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from tests.conftest import write_jsonl
-from tests.harness import B
+from tests.harness import START_MS
 from tests.messaging.produce.input_rows import accepted_rows
 
 REFUSED = {
@@ -55,7 +55,7 @@ REFUSED = {
     "level and list": ({"topic": "T", "body": "", "delay_level": 1, "deliver_through": "6"}, "are given together"),
     "cancel without time": ({"topic": "T", "body": "", "cancel_unique_key": "U"}, "cancel_unique_key needs deliver_at_ms"),
     "cancel of a key that is two": (
-        {"topic": "T", "body": "", "cancel_unique_key": "U\x02x", "deliver_at_ms": B + 1},
+        {"topic": "T", "body": "", "cancel_unique_key": "U\x02x", "deliver_at_ms": START_MS + 1},
         "cancel_unique_key has a byte 0x02",
     ),
     "cancel of the past": (
@@ -75,7 +75,7 @@ GOOD = {
     "largest port": {"topic": "T", "body": "", "born_host": "255.255.255.255:65535"},
     "short IPv6 host": {"topic": "T", "body": "", "born_host": "[::1]:1"},
     "cancel of the future": {
-        "topic": "T", "body": "", "cancel_unique_key": "U", "deliver_at_ms": B + 1,
+        "topic": "T", "body": "", "cancel_unique_key": "U", "deliver_at_ms": START_MS + 1,
     },
     "half": {"topic": "T", "body": "", "transaction": True, "producer_group": "p"},
 }  # fmt: skip
@@ -87,7 +87,7 @@ def reasons(spark: SparkSession, tmp_path_factory: pytest.TempPathFactory) -> di
     rows = {name: row for name, (row, _) in REFUSED.items()} | GOOD
     path = write_jsonl(Path(tmp_path_factory.mktemp("rows")) / "a.jsonl", list(rows.values()))
     source = open_input(spark, list_input(spark, path))
-    rules = AcceptRules(Settings.of({"maxMessageSize": "1000"}), B, ("T",), queues_by_topic={"T": 4})
+    rules = AcceptRules(Settings.of({"maxMessageSize": "1000"}), START_MS, ("T",), queues_by_topic={"T": 4})
     found = AcceptedInput(spark, source, rules).messages().select("reason").collect()
     return {name: row.reason for name, row in zip(rows, found, strict=True)}
 

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from pyspark.sql import SparkSession
 
-from tests.harness import HALF, SCHEDULE, WHEEL, B, raw
+from tests.harness import HALF, SCHEDULE, START_MS, WHEEL, raw
 from tests.messaging.produce.input_rows import accepted_rows
 
 AT_ONCE = (None, None, None)
@@ -40,15 +40,15 @@ def test_vector_4_a_level_that_is_none_does_not_wait(spark: SparkSession, level:
 @pytest.mark.parametrize(
     ("row", "now", "slot", "due"),
     [
-        pytest.param({"deliver_at_ms": B + 90_000}, B, B + 89_000, B + 90_000, id="vector 12: a time on a second"),
-        pytest.param({"delay_ms": 400}, B + 250, B, B + 1_000, id="vector 13: within this second"),
+        pytest.param({"deliver_at_ms": START_MS + 90_000}, START_MS, START_MS + 89_000, START_MS + 90_000, id="vector 12: a time on a second"),
+        pytest.param({"delay_ms": 400}, START_MS + 250, START_MS, START_MS + 1_000, id="vector 13: within this second"),
         pytest.param(
-            {"properties_raw": raw(TIMER_DELAY_SEC=90)}, B + 250, B + 90_000, B + 91_000, id="vector 11: seconds"
+            {"properties_raw": raw(TIMER_DELAY_SEC=90)}, START_MS + 250, START_MS + 90_000, START_MS + 91_000, id="vector 11: seconds"
         ),
-        pytest.param({"properties_raw": raw(TIMER_DELAY_MS=1)}, B, B, B + 1_000, id="a millisecond"),
-        pytest.param({"properties_raw": raw(TIMER_DELIVER_MS=B + 1)}, B, B, B + 1_000, id="the next millisecond"),
+        pytest.param({"properties_raw": raw(TIMER_DELAY_MS=1)}, START_MS, START_MS, START_MS + 1_000, id="a millisecond"),
+        pytest.param({"properties_raw": raw(TIMER_DELIVER_MS=START_MS + 1)}, START_MS, START_MS, START_MS + 1_000, id="the next millisecond"),
         pytest.param(
-            {"properties_raw": raw(TIMER_DELAY_SEC=5, TIMER_DELIVER_MS=B + 90_000)}, B, B + 4_000, B + 5_000,
+            {"properties_raw": raw(TIMER_DELAY_SEC=5, TIMER_DELIVER_MS=START_MS + 90_000)}, START_MS, START_MS + 4_000, START_MS + 5_000,
             id="seconds go first",
         ),
     ],
@@ -61,7 +61,7 @@ def test_a_time_waits_in_the_slot_before_it_and_is_due_when_the_slot_is_over(
     assert raw(TIMER_OUT_MS=slot, REAL_TOPIC="T") in message.diverting_pairs
 
 
-@pytest.mark.parametrize("deliver_at_ms", [B - 1, B])
+@pytest.mark.parametrize("deliver_at_ms", [START_MS - 1, START_MS])
 def test_vector_14_a_time_that_is_over_does_not_wait(spark: SparkSession, deliver_at_ms: int) -> None:
     [message] = accepted_rows(spark, {"deliver_at_ms": deliver_at_ms})
     assert (*waits(message), message.diverting_pairs) == (*AT_ONCE, raw(TIMER_DELIVER_MS=deliver_at_ms))
@@ -69,10 +69,10 @@ def test_vector_14_a_time_that_is_over_does_not_wait(spark: SparkSession, delive
 
 def test_a_last_property_that_is_not_closed_is_closed_before_another_follows(spark: SparkSession) -> None:
     alone, followed = accepted_rows(
-        spark, {"properties_raw": "TAGS\x01a"}, {"properties_raw": "TAGS\x01a", "deliver_at_ms": B}
+        spark, {"properties_raw": "TAGS\x01a"}, {"properties_raw": "TAGS\x01a", "deliver_at_ms": START_MS}
     )
     assert (alone.stored_properties, alone.diverting_pairs) == ("TAGS\x01a", "")
-    assert followed.stored_properties + followed.diverting_pairs == raw(TAGS="a", TIMER_DELIVER_MS=B)
+    assert followed.stored_properties + followed.diverting_pairs == raw(TAGS="a", TIMER_DELIVER_MS=START_MS)
 
 
 def test_vector_16_a_level_goes_before_a_time_and_takes_its_place(spark: SparkSession) -> None:
@@ -82,22 +82,30 @@ def test_vector_16_a_level_goes_before_a_time_and_takes_its_place(spark: SparkSe
 
 
 def test_what_came_out_of_the_timer_once_does_not_go_into_it_again(spark: SparkSession) -> None:
-    [message] = accepted_rows(spark, {"properties_raw": raw(TIMER_OUT_MS=B, TIMER_DELIVER_MS=B + 90_000)})
+    [message] = accepted_rows(
+        spark, {"properties_raw": raw(TIMER_OUT_MS=START_MS, TIMER_DELIVER_MS=START_MS + 90_000)}
+    )
     assert waits(message) == AT_ONCE
 
 
 def test_vector_29_a_half_waits_for_its_end_until_it_is_asked_about(spark: SparkSession) -> None:
     half = {"transaction": True, "producer_group": "pg", "unique_key": "k"}
-    [message] = accepted_rows(spark, {**half, "born_timestamp": B - 5})
-    assert (*waits(message), message.parked_queue, message.is_half) == (HALF, B - 5 + 6_000, None, 0, True)
+    [message] = accepted_rows(spark, {**half, "born_timestamp": START_MS - 5})
+    assert (*waits(message), message.parked_queue, message.is_half) == (
+        HALF,
+        START_MS - 5 + 6_000,
+        None,
+        0,
+        True,
+    )
     assert message.diverting_pairs == raw(TRAN_MSG="true", PGROUP="pg", REAL_TOPIC="T")
 
 
 def test_a_half_with_an_immunity_of_its_own_is_asked_about_after_it(spark: SparkSession) -> None:
-    half = {"transaction": True, "producer_group": "pg", "born_timestamp": B}
+    half = {"transaction": True, "producer_group": "pg", "born_timestamp": START_MS}
     immune = {"properties": {"CHECK_IMMUNITY_TIME_IN_SECONDS": "60"}}
     [message] = accepted_rows(spark, {**half, **immune})
-    assert waits(message) == (HALF, B + 60_000, None)
+    assert waits(message) == (HALF, START_MS + 60_000, None)
 
 
 def test_a_level_list_waits_its_first_level_and_keeps_the_rest(spark: SparkSession) -> None:

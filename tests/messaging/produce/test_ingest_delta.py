@@ -10,7 +10,7 @@ import pytest
 from deltalake import DeltaTable, write_deltalake
 
 from commitlake.pipelines.messaging.produce.delta_source import SourceCommit, append_runs
-from tests.harness import Life
+from tests.harness import StoreHarness
 from tests.messaging.produce.conftest import CrashAfter
 from tests.messaging.produce.puts import put, put_error, put_without_journal
 
@@ -34,9 +34,9 @@ def test_compaction_of_unread_files_ends_a_run() -> None:
 
 @pytest.mark.slow
 def test_commits_are_put_once_and_in_order_despite_compaction(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    store, table = life(), tmp_path / "table"
+    store, table = harness(), tmp_path / "table"
     append(table, "012345")
     assert put(store, table) == (6, 0)
     append(table, "67")
@@ -49,8 +49,8 @@ def test_commits_are_put_once_and_in_order_despite_compaction(
 
 
 @pytest.mark.slow
-def test_deletes_are_rejected_unless_skipped(life: Callable[..., Life], tmp_path: Path) -> None:
-    store, table = life(), tmp_path / "table"
+def test_deletes_are_rejected_unless_skipped(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
+    store, table = harness(), tmp_path / "table"
     append(table, "01234")
     DeltaTable(table).delete("body = '1'")
     assert put(store, table) == (4, 0)
@@ -63,8 +63,10 @@ def test_deletes_are_rejected_unless_skipped(life: Callable[..., Life], tmp_path
 
 
 @pytest.mark.slow
-def test_log_cleanup_matters_only_for_unread_commits(life: Callable[..., Life], tmp_path: Path) -> None:
-    store, table = life(), tmp_path / "table"
+def test_log_cleanup_matters_only_for_unread_commits(
+    harness: Callable[..., StoreHarness], tmp_path: Path
+) -> None:
+    store, table = harness(), tmp_path / "table"
 
     def clean_log() -> None:
         DeltaTable(table).create_checkpoint()
@@ -85,8 +87,10 @@ def test_log_cleanup_matters_only_for_unread_commits(life: Callable[..., Life], 
 
 
 @pytest.mark.slow
-def test_replaced_table_needs_a_starting_version(life: Callable[..., Life], tmp_path: Path) -> None:
-    store, table = life(), tmp_path / "table"
+def test_replaced_table_needs_a_starting_version(
+    harness: Callable[..., StoreHarness], tmp_path: Path
+) -> None:
+    store, table = harness(), tmp_path / "table"
     append(table, "a")
     put(store, table)
     shutil.rmtree(table)
@@ -97,9 +101,9 @@ def test_replaced_table_needs_a_starting_version(life: Callable[..., Life], tmp_
 
 @pytest.mark.slow
 def test_interrupted_put_of_a_partitioned_table_resumes(
-    life: Callable[..., Life], tmp_path: Path, crash_after: CrashAfter
+    harness: Callable[..., StoreHarness], tmp_path: Path, crash_after: CrashAfter
 ) -> None:
-    store, table = life(), tmp_path / "my table"
+    store, table = harness(), tmp_path / "my table"
     append(table, "z:%", partition_by=["body"])
     with crash_after(1):
         put(store, table)
@@ -109,8 +113,10 @@ def test_interrupted_put_of_a_partitioned_table_resumes(
 
 
 @pytest.mark.slow
-def test_version_put_before_the_journal_is_not_repeated(life: Callable[..., Life], tmp_path: Path) -> None:
-    store, table = life(), tmp_path / "table"
+def test_version_put_before_the_journal_is_not_repeated(
+    harness: Callable[..., StoreHarness], tmp_path: Path
+) -> None:
+    store, table = harness(), tmp_path / "table"
     append(table, "01")
     put_without_journal(store, table)
     append(table, "2")
@@ -120,8 +126,8 @@ def test_version_put_before_the_journal_is_not_repeated(life: Callable[..., Life
 
 
 @pytest.mark.slow
-def test_ingested_data_files_are_not_read_again(life: Callable[..., Life], tmp_path: Path) -> None:
-    store, table = life(), tmp_path / "my table"
+def test_ingested_data_files_are_not_read_again(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
+    store, table = harness(), tmp_path / "my table"
 
     def commit(body: str, flag: int | None, tags: str) -> None:
         rows = {"topic": ["T"], "flag": pa.array([flag], pa.int32()), "tags": [tags], "body": [body]}
@@ -139,9 +145,9 @@ def test_ingested_data_files_are_not_read_again(life: Callable[..., Life], tmp_p
 
 @pytest.mark.slow
 def test_new_commits_of_a_table_with_column_mapping_are_put(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    store, table = life(), tmp_path / "table"
+    store, table = harness(), tmp_path / "table"
     for body in "ab":
         writer = store.store.spark.sql(f"SELECT 'T' AS topic, '{body}' AS body").write.format("delta")
         writer.option("delta.columnMapping.mode", "name").mode("append").save(str(table))

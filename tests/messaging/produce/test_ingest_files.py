@@ -14,7 +14,7 @@ from commitlake.pipelines.messaging.produce.legacy_batches import legacy_file_ba
 from commitlake.pipelines.storage.log.ingestions import JournalBatch, input_name, name_range
 from commitlake.schemas import COMMITLOG, INGESTIONS
 from tests.conftest import write_jsonl
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.messaging.produce.conftest import CrashAfter
 from tests.messaging.produce.puts import expire_first_segment, put, put_error, put_without_journal
 from tests.races import in_threads
@@ -32,8 +32,8 @@ def arrive(landing: Path, *names: str) -> None:
         write_jsonl(landing / f"{name}.jsonl", [{"topic": "T", "body": name}])
 
 
-def test_only_new_files_are_put(life: Callable[..., Life], landing: Path) -> None:
-    store = life()
+def test_only_new_files_are_put(harness: Callable[..., StoreHarness], landing: Path) -> None:
+    store = harness()
     assert put(store, landing) == (0, 0)
     arrive(landing, "b", "c")
     assert put(store, landing) == (2, 0)
@@ -46,9 +46,9 @@ def test_only_new_files_are_put(life: Callable[..., Life], landing: Path) -> Non
 @pytest.mark.slow
 @pytest.mark.parametrize("columns", [{}, {"batch": "b"}], ids=["single messages", "batches"])
 def test_many_small_files_become_few_log_files_in_name_order(
-    life: Callable[..., Life], landing: Path, columns: dict[str, str]
+    harness: Callable[..., StoreHarness], landing: Path, columns: dict[str, str]
 ) -> None:
-    store = life()
+    store = harness()
     # Spark packs files by size, so the sizes vary against the order of the names.
     bodies = [f"{number:03d}" + "x" * (number % 7) for number in range(100)]
     for body in bodies:
@@ -59,9 +59,9 @@ def test_many_small_files_become_few_log_files_in_name_order(
 
 
 def test_touched_file_is_skipped_and_changed_file_is_rejected(
-    life: Callable[..., Life], landing: Path
+    harness: Callable[..., StoreHarness], landing: Path
 ) -> None:
-    store = life()
+    store = harness()
     arrive(landing, "a")
     put(store, landing)
     os.utime(landing / "a.jsonl", (1_000, 1_000))
@@ -75,9 +75,9 @@ def test_touched_file_is_skipped_and_changed_file_is_rejected(
 
 @pytest.mark.slow
 def test_only_committed_files_of_a_streaming_sink_are_put(
-    life: Callable[..., Life], landing: Path, tmp_path: Path
+    harness: Callable[..., StoreHarness], landing: Path, tmp_path: Path
 ) -> None:
-    store, sink = life(), tmp_path / "sinks" / "my sink"
+    store, sink = harness(), tmp_path / "sinks" / "my sink"
     spark = store.store.spark
 
     def stream(name: str) -> None:
@@ -106,9 +106,9 @@ def test_only_committed_files_of_a_streaming_sink_are_put(
 
 @pytest.mark.slow
 def test_interrupted_batch_resumes_before_new_files(
-    life: Callable[..., Life], landing: Path, crash_after: CrashAfter
+    harness: Callable[..., StoreHarness], landing: Path, crash_after: CrashAfter
 ) -> None:
-    store = life()
+    store = harness()
     arrive(landing, "b", "c")
     with crash_after(1):
         put(store, [landing / "c.jsonl", landing / "b.jsonl"])
@@ -121,9 +121,9 @@ def test_interrupted_batch_resumes_before_new_files(
 
 @pytest.mark.slow
 def test_batch_without_appends_is_abandoned_if_a_file_disappears(
-    life: Callable[..., Life], landing: Path, crash_after: CrashAfter
+    harness: Callable[..., StoreHarness], landing: Path, crash_after: CrashAfter
 ) -> None:
-    store = life()
+    store = harness()
     arrive(landing, "a", "b")
     with crash_after(0):
         put(store, landing)
@@ -132,14 +132,14 @@ def test_batch_without_appends_is_abandoned_if_a_file_disappears(
     arrive(landing, "a")
     assert put(store, landing, dispatch=True) == (1, 1)
     assert store.bodies() == ["b", "a"]
-    store.expect_promises()
+    store.assert_log_invariants()
 
 
 @pytest.mark.slow
 def test_progress_survives_retention(
-    life: Callable[..., Life], landing: Path, crash_after: CrashAfter
+    harness: Callable[..., StoreHarness], landing: Path, crash_after: CrashAfter
 ) -> None:
-    store = life(mappedFileSizeCommitLog=4096)
+    store = harness(mappedFileSizeCommitLog=4096)
     arrive(landing, "a", "b")
     with crash_after(1):
         put(store, landing)
@@ -152,8 +152,8 @@ def test_progress_survives_retention(
 
 
 @pytest.mark.slow
-def test_files_lost_in_a_failover_are_put_again(life: Callable[..., Life], landing: Path) -> None:
-    store = life()
+def test_files_lost_in_a_failover_are_put_again(harness: Callable[..., StoreHarness], landing: Path) -> None:
+    store = harness()
     arrive(landing, "a")
     put(store, landing)
     lagging = store.copied("lagging")
@@ -166,8 +166,8 @@ def test_files_lost_in_a_failover_are_put_again(life: Callable[..., Life], landi
 
 
 @pytest.mark.slow
-def test_concurrent_puts_ingest_each_file_once(life: Callable[..., Life], landing: Path) -> None:
-    store = life()
+def test_concurrent_puts_ingest_each_file_once(harness: Callable[..., StoreHarness], landing: Path) -> None:
+    store = harness()
     arrive(landing, "a", "b")
     reverse = [landing / "b.jsonl", landing / "a.jsonl"]
     results = in_threads(lambda: put(store, landing), lambda: put(store, reverse))
@@ -176,11 +176,13 @@ def test_concurrent_puts_ingest_each_file_once(life: Callable[..., Life], landin
 
 
 @pytest.mark.slow
-def test_files_put_before_the_journal_are_not_repeated(life: Callable[..., Life], landing: Path) -> None:
-    store = life()
+def test_files_put_before_the_journal_are_not_repeated(
+    harness: Callable[..., StoreHarness], landing: Path
+) -> None:
+    store = harness()
     arrive(landing, "b", "c")
     put_without_journal(store, landing)
-    store.put(B, {"topic": "T", "body": "unrelated"})
+    store.put(START_MS, {"topic": "T", "body": "unrelated"})
     arrive(landing, "a")
     assert put(store, landing) == (1, 2)
     assert put(store, landing) == (0, 3)

@@ -11,7 +11,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import JobRun, write_jsonl
-from tests.harness import WHEEL, Life
+from tests.harness import WHEEL, StoreHarness
 from tests.model.log import read_properties
 
 Commitlake = Callable[..., JobRun]
@@ -198,8 +198,10 @@ def test_directories_of_other_columns_are_refused(
     assert put(commitlake, store, tmp_path / "day" / "dt=2026-11-23").result["appended"] == 1
 
 
-def test_many_unknown_names_in_bad_lines_hide_no_column_of_good_ones(life: Callable[..., Life]) -> None:
-    one = life()
+def test_many_unknown_names_in_bad_lines_hide_no_column_of_good_ones(
+    harness: Callable[..., StoreHarness],
+) -> None:
+    one = harness()
     bad = {"topic": "T", "body": "bad", **{f"a{number:03}": 1 for number in range(300)}}
     good = {"topic": "T", "body": "good", "tags": "t", "queue_id": 2, "delay_level": 3}
     run = one.job("put_messages", NOW, "--input", one.input(bad, good), "--on-bad", "quarantine")
@@ -293,9 +295,9 @@ def test_half_of_a_surrogate_pair_is_no_text(commitlake: Commitlake, store: Stor
     assert [body(row) for row in rows(store)] == ["\U0001f600", r"\ud83d", "\ud7ff"]
 
 
-def test_a_line_end_in_a_name_is_a_character_like_others(life: Callable[..., Life]) -> None:
+def test_a_line_end_in_a_name_is_a_character_like_others(harness: Callable[..., StoreHarness]) -> None:
     """Java's `$` also matches before a line end."""
-    one = life()
+    one = harness()
     cases = {
         "Orders\n": {"topic": "Orders\n"},
         "host": {"topic": "T", "born_host": "1.2.3.4:99\n"},

@@ -9,7 +9,7 @@ import pytest
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.messaging.produce.conftest import CrashAfter
 from tests.messaging.produce.puts import put, put_error
 from tests.model.log import read_properties
@@ -23,12 +23,14 @@ def numbered(spark: SparkSession, count: int, prefix: str = "") -> DataFrame:
     return rows.select(F.lit("T").alias("topic"), body.alias("body"), F.lit(None).alias("tags"))
 
 
-def staged(store: Life) -> list[Path]:
+def staged(store: StoreHarness) -> list[Path]:
     return list(Path(store.store.uri).glob("_staging/*"))
 
 
-def test_completed_batch_id_appends_nothing(life: Callable[..., Life], spark: SparkSession) -> None:
-    store = life()
+def test_completed_batch_id_appends_nothing(
+    harness: Callable[..., StoreHarness], spark: SparkSession
+) -> None:
+    store = harness()
     assert put(store, numbered(spark, 3), batch_id="a") == (3, 0)
     unreadable = numbered(spark, 1).withColumn("body", F.raise_error("must not be evaluated"))
     assert put(store, unreadable, batch_id="a") == (0, 3)
@@ -36,8 +38,10 @@ def test_completed_batch_id_appends_nothing(life: Callable[..., Life], spark: Sp
 
 
 @pytest.mark.slow
-def test_shuffled_random_rows_are_evaluated_once(life: Callable[..., Life], spark: SparkSession) -> None:
-    store = life()
+def test_shuffled_random_rows_are_evaluated_once(
+    harness: Callable[..., StoreHarness], spark: SparkSession
+) -> None:
+    store = harness()
     random_body = F.udf(lambda: "x" * (uuid.uuid4().int % 100)).asNondeterministic()
     rows = spark.range(200).repartition(3).select(F.lit("T").alias("topic"), random_body().alias("body"))
     assert put(store, rows) == (200, 0)
@@ -45,14 +49,14 @@ def test_shuffled_random_rows_are_evaluated_once(life: Callable[..., Life], spar
     assert {row.queue_id for row in store.rows()[200:]} == {3}
     assert put(store, rows.limit(0), batch_id="empty", selector="random") == (0, 0)
     assert staged(store) == []
-    store.expect_promises()
+    store.assert_log_invariants()
 
 
 @pytest.mark.slow
 def test_interrupted_batch_resumes_from_staged_rows(
-    life: Callable[..., Life], spark: SparkSession, crash_after: CrashAfter, tmp_path: Path
+    harness: Callable[..., StoreHarness], spark: SparkSession, crash_after: CrashAfter, tmp_path: Path
 ) -> None:
-    store = life()
+    store = harness()
     with crash_after(1):
         put(store, numbered(spark, 3, "first"), batch_id="a")
     (directory,) = staged(store)
@@ -65,9 +69,9 @@ def test_interrupted_batch_resumes_from_staged_rows(
 
 @pytest.mark.slow
 def test_batch_without_appends_is_staged_again_if_its_files_are_lost(
-    life: Callable[..., Life], spark: SparkSession, crash_after: CrashAfter
+    harness: Callable[..., StoreHarness], spark: SparkSession, crash_after: CrashAfter
 ) -> None:
-    store = life()
+    store = harness()
     with crash_after(0):
         put(store, numbered(spark, 2, "lost"), batch_id="a")
     shutil.rmtree(*staged(store))
@@ -75,8 +79,10 @@ def test_batch_without_appends_is_staged_again_if_its_files_are_lost(
     assert store.bodies() == ["0"]
 
 
-def test_rejected_dataframe_does_not_use_up_its_id(life: Callable[..., Life], spark: SparkSession) -> None:
-    store, rows = life(), numbered(spark, 2)
+def test_rejected_dataframe_does_not_use_up_its_id(
+    harness: Callable[..., StoreHarness], spark: SparkSession
+) -> None:
+    store, rows = harness(), numbered(spark, 2)
     assert put_error(store, rows.withColumn("topic", F.lit("no good")), batch_id="a") == "INVALID_ROWS"
     assert put_error(store, rows, batch_id=7) == "INVALID_BATCH_ID"
     for unusable in (spark.readStream.format("rate").load(), rows.select("body", "body"), [{"topic": "T"}]):
@@ -88,9 +94,9 @@ def test_rejected_dataframe_does_not_use_up_its_id(life: Callable[..., Life], sp
 
 @pytest.mark.slow
 def test_concurrent_puts_of_one_id_store_one_dataframe(
-    life: Callable[..., Life], spark: SparkSession
+    harness: Callable[..., StoreHarness], spark: SparkSession
 ) -> None:
-    store = life()
+    store = harness()
     results = in_threads(
         *[lambda name=name: put(store, numbered(spark, 2, name), batch_id="a") for name in "xy"]
     )
@@ -98,10 +104,10 @@ def test_concurrent_puts_of_one_id_store_one_dataframe(
     assert store.bodies() in (["x0", "x1"], ["y0", "y1"])
 
 
-def test_send_puts_and_dispatches(life: Callable[..., Life]) -> None:
-    store = life()
+def test_send_puts_and_dispatches(harness: Callable[..., StoreHarness]) -> None:
+    store = harness()
     options = ("--tags", "paid", "--keys", "a b", "--keys", "c", "--property", "p=1=2")
-    sent = store.job("send", B, "--topic", "T", "héllo", *options).result
+    sent = store.job("send", START_MS, "--topic", "T", "héllo", *options).result
     (row,) = store.rows()
     assert bytes(row.body).decode() == "héllo"
     assert read_properties(row.properties) == {
@@ -114,9 +120,11 @@ def test_send_puts_and_dispatches(life: Callable[..., Life]) -> None:
 
 
 @pytest.mark.slow
-def test_send_with_delay_schedules_the_message(life: Callable[..., Life]) -> None:
-    store = life()
+def test_send_with_delay_schedules_the_message(harness: Callable[..., StoreHarness]) -> None:
+    store = harness()
     for options, code in ((("T", "--delay", "10"), "INVALID_DURATION"), (("no good",), "INVALID_ROWS")):
-        assert store.job("send", B, "b", "--topic", *options, exit_status=2).result["error_code"] == code
-    assert store.job("send", B, "--topic", "T", "", "--delay", "10m").result["queue_offset"] is None
-    assert [store.deliver(B + ms)["delivered"] for ms in (598_000, 600_000)] == [0, 1]
+        assert (
+            store.job("send", START_MS, "b", "--topic", *options, exit_status=2).result["error_code"] == code
+        )
+    assert store.job("send", START_MS, "--topic", "T", "", "--delay", "10m").result["queue_offset"] is None
+    assert [store.deliver(START_MS + ms)["delivered"] for ms in (598_000, 600_000)] == [0, 1]

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from commitlake.pipelines.storage.views.retries import original_topic, original_topic_sql
-from tests.harness import DISCARDED, B, Life, raw
+from tests.harness import DISCARDED, START_MS, StoreHarness, raw
 from tests.messaging.consume.listeners import Listeners
 
 ORIGINS = [
@@ -29,7 +29,9 @@ def listeners(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Listeners:
     return Listeners(tmp_path, monkeypatch)
 
 
-def consumed_topics(store: Life, listeners: Listeners, group: str, topic: str, now: int = B) -> list[str]:
+def consumed_topics(
+    store: StoreHarness, listeners: Listeners, group: str, topic: str, now: int = START_MS
+) -> list[str]:
     store.job("consume", now, "--group", group, "--topic", topic, "--listener", listeners.name("by_place"))
     return [entry[0] for entry in listeners.handed()]
 
@@ -44,15 +46,17 @@ def test_original_topic_agrees_in_python_and_sql(spark: Any) -> None:
 
 
 @pytest.mark.slow
-def test_group_only_redrive_spares_other_groups(life: Callable[..., Life], listeners: Listeners) -> None:
-    store = life()
-    store.put(B, {"topic": "T"})
-    store.job("subscribe", B, "--group", "billing", "--topic", "T")
+def test_group_only_redrive_spares_other_groups(
+    harness: Callable[..., StoreHarness], listeners: Listeners
+) -> None:
+    store = harness()
+    store.put(START_MS, {"topic": "T"})
+    store.job("subscribe", START_MS, "--group", "billing", "--topic", "T")
     request = store.input({"physical_offset": 0, "delay_level": -1, "error": "no address"})
-    store.job("send_back", B, "--group", "g", "--input", request)
-    default = store.job("redrive", B, *DEAD, "--dry-run")
+    store.job("send_back", START_MS, "--group", "g", "--input", request)
+    default = store.job("redrive", START_MS, *DEAD, "--dry-run")
     assert (default.result["other_groups"], "billing" in default.stderr) == (["billing"], True)
-    results = [store.job("redrive", B, *DEAD, "--group-only").result for _ in range(2)]
+    results = [store.job("redrive", START_MS, *DEAD, "--group-only").result for _ in range(2)]
     assert [(each["redriven"], each["already"], each["other_groups"]) for each in results] == [
         (1, 0, []),
         (0, 1, []),
@@ -60,24 +64,26 @@ def test_group_only_redrive_spares_other_groups(life: Callable[..., Life], liste
     assert [row.topic for row in store.rows()] == ["T", "%DLQ%g", "%RETRY%g"]
     dead = store.store.dead_letters.select("error", "redriven", "redriven_to").collect()
     assert dead == [("no address", True, "%RETRY%g")]
-    store.job("dispatch", B)
+    store.job("dispatch", START_MS)
     assert consumed_topics(store, listeners, "g", "T") == ["T"]
-    rejected = store.job("redrive", B, "--where", "true", "--group-only", exit_status=2)
+    rejected = store.job("redrive", START_MS, "--where", "true", "--group-only", exit_status=2)
     assert rejected.result["error_code"] == "REDRIVE_GROUP_UNKNOWN"
 
 
 @pytest.mark.slow
-def test_full_properties_make_a_dead_letter_in_place(life: Callable[..., Life]) -> None:
-    store = life()
+def test_full_properties_make_a_dead_letter_in_place(harness: Callable[..., StoreHarness]) -> None:
+    store = harness()
     (source,) = store.append({"properties": raw(big="x" * 32_760)})
-    result = store.job("send_back", B, "--group", "g", "--input", store.input({"physical_offset": 0})).result
+    result = store.job(
+        "send_back", START_MS, "--group", "g", "--input", store.input({"physical_offset": 0})
+    ).result
     assert (result["dead_lettered"], result["oversized"], len(store.rows())) == (1, 1, 1)
     dead = store.store.dead_letters.select(
         "group", "original_topic", "body", "oversized", "redriven"
     ).collect()
     assert dead == [("g", "T", b"b", True, False)]
-    assert store.job("redrive", B, *DEAD, "--group-only").result["skipped"] == 1
-    assert store.job("redrive", B, *DEAD).result["redriven"] == 1
+    assert store.job("redrive", START_MS, *DEAD, "--group-only").result["skipped"] == 1
+    assert store.job("redrive", START_MS, *DEAD).result["redriven"] == 1
     assert [(row.topic, row.properties) for row in store.rows()] == [("T", source.properties)] * 2
 
 
@@ -86,7 +92,7 @@ def test_pop_retries_and_namespaces_of_a_real_broker(
     real_broker: Any, commitlake: Any, listeners: Listeners, tmp_path: Path
 ) -> None:
     broker = real_broker("5.5.0-plain-pop")
-    store, now = Life(commitlake, broker.copy_store(tmp_path), tmp_path), broker.answers["now_ms"]
+    store, now = StoreHarness(commitlake, broker.copy_store(tmp_path), tmp_path), broker.answers["now_ms"]
     assert Counter(store.store.retries.select("group", "original_topic").collect())["workers", "Jobs"] == 5
     assert Counter(store.store.dead_letters.select("group", "original_topic").collect()) == {
         ("billing", "Orders"): 12,
@@ -111,14 +117,14 @@ def test_namespaced_dead_letters_of_a_4x_broker(real_broker: Any) -> None:
 
 @pytest.mark.slow
 def test_v2_pop_topic_is_read_but_not_another_groups_retries(
-    life: Callable[..., Life], listeners: Listeners
+    harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
-    store = life()
-    store.job("topics", B, "create", "T")
-    store.job("topics", B, "create-group", "g_T")
-    store.job("reset_offsets", B, "--group", "g", "--topic", "T", "--skip-accumulation")
+    store = harness()
+    store.job("topics", START_MS, "create", "T")
+    store.job("topics", START_MS, "create-group", "g_T")
+    store.job("reset_offsets", START_MS, "--group", "g", "--topic", "T", "--skip-accumulation")
     store.append({"topic": "%RETRY%g+T"}, {"topic": "%RETRY%g_T", "properties": raw(RETRY_TOPIC="U")})
-    store.job("dispatch", B)
+    store.job("dispatch", START_MS)
     lag = {(row.group, row.topic) for row in store.store.consumer_progress.collect() if row.lag}
     assert lag == {("g", "%RETRY%g+T"), ("g_T", "%RETRY%g_T")}
     assert sorted(store.store.retries.select("group", "original_topic").collect()) == [
@@ -132,7 +138,7 @@ def test_v2_pop_topic_is_read_but_not_another_groups_retries(
 def test_redrive_skips_discards_whose_transaction_ended(
     dispatched_broker: Any, commitlake: Any, tmp_path: Path
 ) -> None:
-    store = Life(commitlake, dispatched_broker("a"), tmp_path).copied("copy")
-    run = store.job("redrive", B, "--where", f"topic = '{DISCARDED}'")
+    store = StoreHarness(commitlake, dispatched_broker("a"), tmp_path).copied("copy")
+    run = store.job("redrive", START_MS, "--where", f"topic = '{DISCARDED}'")
     assert (run.result["matched"], run.result["redriven"], run.result["skipped"]) == (18, 6, 12)
     assert "6 committed and 6 rolled back" in run.stderr

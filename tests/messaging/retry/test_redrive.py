@@ -4,15 +4,15 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.harness import B, Life, lineage, place, raw
+from tests.harness import START_MS, StoreHarness, lineage, place, raw
 from tests.model.log import read_properties
 
 pytestmark = pytest.mark.usefixtures("engine_of_choice")
 
 
 @pytest.mark.slow
-def test_dead_letters_go_back_to_where_they_came_from_once(life: Callable[..., Life]) -> None:
-    store = life()
+def test_dead_letters_go_back_to_where_they_came_from_once(harness: Callable[..., StoreHarness]) -> None:
+    store = harness()
     dead = {"topic": "%DLQ%g", "reconsume_times": 17}
     rows = store.append(
         {
@@ -23,13 +23,13 @@ def test_dead_letters_go_back_to_where_they_came_from_once(life: Callable[..., L
         {"topic": "T", "queue_id": 2, "properties": raw(UNIQ_KEY="c")},
     )
     where = ("--where", "topic = '%DLQ%g'", "--redrive-id", "monday")
-    tried = store.job("redrive", B + 1, *where, "--dry-run").result
+    tried = store.job("redrive", START_MS + 1, *where, "--dry-run").result
     assert (tried["matched"], tried["redriven"], len(store.rows())) == (2, 0, 3)
-    first = store.job("redrive", B + 1, *where, "--limit", "1").result
+    first = store.job("redrive", START_MS + 1, *where, "--limit", "1").result
     assert (first["matched"], first["redriven"]) == (1, 1)
-    second = store.job("redrive", B + 2, *where, "--limit", "1").result  # goes on after the first
+    second = store.job("redrive", START_MS + 2, *where, "--limit", "1").result  # goes on after the first
     assert (second["matched"], second["redriven"]) == (1, 1)
-    result = store.job("redrive", B + 2, *where).result
+    result = store.job("redrive", START_MS + 2, *where).result
     assert (result["matched"], result["redriven"], result["already"]) == (2, 0, 2)
     a, b = store.rows()[3:]
     assert (a.topic, a.reconsume_times, read_properties(a.properties)) == (
@@ -40,17 +40,20 @@ def test_dead_letters_go_back_to_where_they_came_from_once(life: Callable[..., L
     assert (b.topic, read_properties(b.properties)) == ("U", {"UNIQ_KEY": "b", "RETRY_TOPIC": "U"})
     assert lineage(a) == (rows[0].physical_offset, "redrive", "redrive:monday")
     elsewhere = ("--where", "unique_key = 'c'", "--to-topic", "V")
-    assert store.job("redrive", B + 3, *elsewhere).result["redriven"] == 1
-    assert store.job("redrive", B + 3, *elsewhere).result["redriven"] == 0
+    assert store.job("redrive", START_MS + 3, *elsewhere).result["redriven"] == 1
+    assert store.job("redrive", START_MS + 3, *elsewhere).result["redriven"] == 0
     assert store.rows()[-1].topic == "V"
-    assert store.job("redrive", B + 4, "--where", "unique_key = 'c' AND topic = 'T'").result["redriven"] == 1
+    assert (
+        store.job("redrive", START_MS + 4, "--where", "unique_key = 'c' AND topic = 'T'").result["redriven"]
+        == 1
+    )
     assert place(store.rows()[-1]) == ("T", 2)  # it stays in its queue
-    store.expect_promises()
+    store.assert_log_invariants()
 
 
 @pytest.mark.slow
-def test_a_dead_letter_belongs_to_the_topic_it_is_redriven_to(life: Callable[..., Life]) -> None:
-    store = life()
+def test_a_dead_letter_belongs_to_the_topic_it_is_redriven_to(harness: Callable[..., StoreHarness]) -> None:
+    store = harness()
     origin = {"UNIQ_KEY": "a", "ORIGIN_MESSAGE_ID": "AA"}
     store.append({"topic": "%DLQ%g", "properties": raw(RETRY_TOPIC="T", **origin)})
     for topic, properties in {
@@ -58,24 +61,24 @@ def test_a_dead_letter_belongs_to_the_topic_it_is_redriven_to(life: Callable[...
         "T": {**origin, "RETRY_TOPIC": "T"},
         "%RETRY%g": {**origin, "RETRY_TOPIC": "T"},
     }.items():
-        store.job("redrive", B, "--where", "topic = '%DLQ%g'", "--to-topic", topic)
+        store.job("redrive", START_MS, "--where", "topic = '%DLQ%g'", "--to-topic", topic)
         copy = store.rows()[-1]
         assert (copy.topic, read_properties(copy.properties)) == (topic, properties)
     (sent,) = store.store.commitlog.where("topic = 'X'").collect()
     request = store.input({"physical_offset": sent.physical_offset, "delay_level": -1})
-    store.job("send_back", B, "--group", "h", "--input", request)
-    store.job("redrive", B, "--where", "topic = '%DLQ%h'")
+    store.job("send_back", START_MS, "--group", "h", "--input", request)
+    store.job("redrive", START_MS, "--where", "topic = '%DLQ%h'")
     assert store.rows()[-1].topic == "X"
 
 
-def test_what_cannot_be_redriven_is_refused(life: Callable[..., Life]) -> None:
-    store = life()
-    store.put(B, {"topic": "T", "delay_level": 3})
-    run = store.job("redrive", B, "--where", "queue_id >= 0", exit_status=2)
+def test_what_cannot_be_redriven_is_refused(harness: Callable[..., StoreHarness]) -> None:
+    store = harness()
+    store.put(START_MS, {"topic": "T", "delay_level": 3})
+    run = store.job("redrive", START_MS, "--where", "queue_id >= 0", exit_status=2)
     assert (run.result["error_code"], "offset 0" in run.stderr) == ("REDRIVE_MATCHES_PENDING", True)
-    run = store.job("redrive", B, "--where", "no_such_column = 1", exit_status=2)
+    run = store.job("redrive", START_MS, "--where", "no_such_column = 1", exit_status=2)
     assert "--where is not a valid predicate over the view messages" in run.stderr
-    run = store.job("redrive", B, "--where", "topic", exit_status=2)
+    run = store.job("redrive", START_MS, "--where", "topic", exit_status=2)
     assert "--where is not a valid predicate" in run.stderr
     assert len(store.rows()) == 1
 
@@ -89,24 +92,28 @@ def test_what_cannot_be_redriven_is_refused(life: Callable[..., Life]) -> None:
         ("java_method('java.lang.Math', 'abs', -1) = '1'", "this is a call of java_method"),
     ],
 )
-def test_a_condition_only_reads_columns(life: Callable[..., Life], where: str, sentence: str) -> None:
-    store = life()
+def test_a_condition_only_reads_columns(
+    harness: Callable[..., StoreHarness], where: str, sentence: str
+) -> None:
+    store = harness()
     for arguments in ((), ("--dry-run",)):
-        refused = store.job("redrive", B, "--where", where, *arguments, exit_status=2)
+        refused = store.job("redrive", START_MS, "--where", where, *arguments, exit_status=2)
         assert sentence in refused.stderr
 
 
-def test_a_row_whose_queue_the_topic_does_not_have_goes_to_one_it_has(life: Callable[..., Life]) -> None:
-    store = life()
-    store.job("topics", B, "create", "T", "--queues", 2)
+def test_a_row_whose_queue_the_topic_does_not_have_goes_to_one_it_has(
+    harness: Callable[..., StoreHarness],
+) -> None:
+    store = harness()
+    store.job("topics", START_MS, "create", "T", "--queues", 2)
     store.append(
         *[
             {"topic": "T", "queue_id": queue, "properties": raw(UNIQ_KEY=f"k{queue}")}
             for queue in (1, 2, 3, 9)
         ]
     )
-    store.job("redrive", B + 1, "--where", "topic = 'T'")
+    store.job("redrive", START_MS + 1, "--where", "topic = 'T'")
     copies = store.rows()[4:]
     assert place(copies[0]) == ("T", 1)
     assert {copy.queue_id for copy in copies} <= {0, 1}
-    store.expect_promises()
+    store.assert_log_invariants()

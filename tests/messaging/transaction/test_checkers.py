@@ -13,7 +13,7 @@ from commitlake.pipelines.messaging.transaction import TransactionState
 from commitlake.pipelines.messaging.transaction.local import load_local_transaction
 from commitlake.pipelines.messaging.transaction.operation import check_transactions
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id_of
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.messaging.produce.puts import context_of, expire_first_segment
 
 
@@ -21,7 +21,7 @@ def half(key: str, group: str = "pg") -> dict[str, Any]:
     return {"topic": "T", "unique_key": key, "body": key, "transaction": True, "producer_group": group}
 
 
-def committed(store: Life) -> list[str]:
+def committed(store: StoreHarness) -> list[str]:
     return [bytes(row.body).decode() for row in store.rows() if row.topic == "T"]
 
 
@@ -34,29 +34,29 @@ def test_checker_option_is_one_function_or_one_per_group() -> None:
 
 
 @pytest.mark.slow
-def test_checker_sees_only_its_producer_group(life: Callable[..., Life]) -> None:
-    store = life()
-    store.put(B, *[half(group, group) for group in ("orders", "billing", "shipping", "audit")])
+def test_checker_sees_only_its_producer_group(harness: Callable[..., StoreHarness]) -> None:
+    store = harness()
+    store.put(START_MS, *[half(group, group) for group in ("orders", "billing", "shipping", "audit")])
     checkers = {"orders": lambda _: TransactionState.COMMIT, "billing": lambda _: TransactionState.ROLLBACK}
-    result = check_transactions(context_of(store, B + 7_000), checker=checkers)
+    result = check_transactions(context_of(store, START_MS + 7_000), checker=checkers)
     assert (result.checked, result.committed, result.rolled_back) == (2, 1, 1)
     scoped = store.job(
-        "check_transactions", B + 8_000, "--checker", "builtins:print", "--producer-group", "audit"
+        "check_transactions", START_MS + 8_000, "--checker", "builtins:print", "--producer-group", "audit"
     )
     assert (scoped.result["checked"], "--producer-group" in scoped.stderr) == (1, False)
     assert "never been checked: shipping." in scoped.stderr
     assert len(store.by_key("shipping")) == 1
-    unscoped = store.job("check_transactions", B + 40_000, "--checker", "builtins:print")
+    unscoped = store.job("check_transactions", START_MS + 40_000, "--checker", "builtins:print")
     assert (unscoped.result["checked"], "audit, shipping" in unscoped.stderr) == (2, True)
     assert committed(store) == ["orders"]
 
 
 @pytest.mark.slow
 def test_checker_failures_and_discards_are_reported(
-    life: Callable[..., Life], monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = life(transactionCheckMax="1")
-    store.put(B, *map(half, ("hangs", "raises", "mistyped", "fine")))
+    store = harness(transactionCheckMax="1")
+    store.put(START_MS, *map(half, ("hangs", "raises", "mistyped", "fine")))
 
     def check(message: Any) -> Any:
         if message.body == b"hangs":
@@ -65,21 +65,21 @@ def test_checker_failures_and_discards_are_reported(
             raise ConnectionError("database is down")
         return "COMMIT" if message.body == b"mistyped" else TransactionState.COMMIT
 
-    context, warnings = context_of(store, B + 7_000), list[str]()
+    context, warnings = context_of(store, START_MS + 7_000), list[str]()
     monkeypatch.setattr(context, "warn", warnings.append)
     result = check_transactions(context, checker=check, producer_group="pg", check_timeout_seconds=2)
     assert (result.committed, result.unknown, result.as_dict()["errors"]) == (1, 3, 3)
     for cause in ("ConnectionError: database is down", "--check-timeout", "str COMMIT"):
         assert sum(cause in warning for warning in warnings) == 1
-    run = store.job("check_transactions", B + 60_000, "--checker", "builtins:print")
+    run = store.job("check_transactions", START_MS + 60_000, "--checker", "builtins:print")
     assert run.result["discarded"] == 3
     assert all(key in run.stderr for key in ("hangs", "raises", "mistyped"))
 
 
 @pytest.mark.slow
-def test_half_messages_can_be_resolved_after_retention(life: Callable[..., Life]) -> None:
-    store, later = life(mappedFileSizeCommitLog=4096), B + 101 * 3_600_000
-    store.put(B, *map(half, ("by-id", "by-offset", "by-check")))
+def test_half_messages_can_be_resolved_after_retention(harness: Callable[..., StoreHarness]) -> None:
+    store, later = harness(mappedFileSizeCommitLog=4096), START_MS + 101 * 3_600_000
+    store.put(START_MS, *map(half, ("by-id", "by-offset", "by-check")))
     by_id, by_offset, by_check = store.rows()
     expire_first_segment(store)
     end = {"producer_group": "pg", "state": "COMMIT"}
@@ -97,10 +97,10 @@ def test_half_messages_can_be_resolved_after_retention(life: Callable[..., Life]
 
 
 @pytest.mark.slow
-def test_outcomes_match_any_id_of_a_message(life: Callable[..., Life]) -> None:
-    store, keys = life(), ["first-id", "later-id", "key", "transaction"]
-    store.put(B, *map(half, [*keys, "unlisted"]))
-    assert check_transactions(context_of(store, B + 7_000), outcomes=store.input()).unknown == 5
+def test_outcomes_match_any_id_of_a_message(harness: Callable[..., StoreHarness]) -> None:
+    store, keys = harness(), ["first-id", "later-id", "key", "transaction"]
+    store.put(START_MS, *map(half, [*keys, "unlisted"]))
+    assert check_transactions(context_of(store, START_MS + 7_000), outcomes=store.input()).unknown == 5
     records = store.by_key("first-id")[0], store.by_key("later-id")[1]
     outcomes = store.input(
         *[
@@ -112,13 +112,13 @@ def test_outcomes_match_any_id_of_a_message(life: Callable[..., Life]) -> None:
         {"transaction_id": "transaction", "state": "COMMIT"},
         {"message_id": "unlisted", "state": "COMMIT"},
     )
-    result = check_transactions(context_of(store, B + 40_000), outcomes=outcomes)
+    result = check_transactions(context_of(store, START_MS + 40_000), outcomes=outcomes)
     assert (committed(store), result.unknown) == (keys, 1)
 
 
 @pytest.mark.slow
-def test_local_transaction_receives_its_argument(life: Callable[..., Life]) -> None:
-    store = life()
+def test_local_transaction_receives_its_argument(harness: Callable[..., StoreHarness]) -> None:
+    store = harness()
     result = put_messages(
         context_of(store),
         store.input(half("a"), half("b")),
@@ -138,8 +138,8 @@ def test_unusable_transaction_argument_is_rejected(function: str | None, code: s
 
 
 @pytest.mark.slow
-def test_sync_master_without_a_slave_rolls_back(life: Callable[..., Life]) -> None:
-    store = life(brokerRole="SYNC_MASTER", inSyncReplicas="2")
+def test_sync_master_without_a_slave_rolls_back(harness: Callable[..., StoreHarness]) -> None:
+    store = harness(brokerRole="SYNC_MASTER", inSyncReplicas="2")
     result = put_messages(
         context_of(store), store.input(half("a")), local_transaction=lambda _: TransactionState.COMMIT
     )

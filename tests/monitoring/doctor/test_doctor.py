@@ -29,7 +29,7 @@ from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import CLAIMS, COMMITLOG, EPOCHS, FAILURES, JOB_RUNS, TOPICS
 from tests.conftest import JobRun, run_job
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 
 
 @pytest.mark.quick
@@ -163,10 +163,10 @@ def test_the_archive_of_classes_is_one_that_java_uses(spark, tmp_path):
 
 @pytest.mark.slow
 def test_a_store_that_is_well_and_then_is_not(spark, commitlake, store: Store, tmp_path):
-    life = Life(commitlake, store, tmp_path)
-    life.put(B, {"topic": "T"})
+    harness = StoreHarness(commitlake, store, tmp_path)
+    harness.put(START_MS, {"topic": "T"})
     assert dispatch(store).verdict == Verdict.warn
-    life.job("dispatch", B)
+    harness.job("dispatch", START_MS)
     well: JobRun = commitlake("doctor", "--store", store.uri, "--output", "json")
     checks = [json.loads(line) for line in well.lines]
     assert [check for check in checks if check["verdict"] == "bad"] == []
@@ -188,9 +188,9 @@ def test_a_store_that_is_well_and_then_is_not(spark, commitlake, store: Store, t
     assert "commitlog has delta.appendOnly = not set, expected true" in check.found
     assert "topics" not in check.found  # a column more does no harm
 
-    now_ms = B + 100 * 3_600_000
+    now_ms = START_MS + 100 * 3_600_000
     yesterday = now_ms - 25 * 3_600_000
-    runs = [(job, job, B, 1.0, "failed", "{}") for job in ("deliver", "sql")]
+    runs = [(job, job, START_MS, 1.0, "failed", "{}") for job in ("deliver", "sql")]
     runs += [("backup", "then", yesterday, 1.0, "failed", "{}")]
     failed = spark.createDataFrame(runs, JOB_RUNS.columns)
     commit(store, lambda at: Plan((at.append_unnumbered(JOB_RUNS, failed),)))
@@ -229,8 +229,8 @@ def test_a_place_without_a_store_is_bad_and_stays_as_it_is(commitlake, tmp_path)
     assert not (tmp_path / "none").exists()
 
 
-def test_retention_of_an_archive_is_a_warning(life):
-    archive = life(fileReservedTime="48")
+def test_retention_of_an_archive_is_a_warning(harness):
+    archive = harness(fileReservedTime="48")
     assert retention(archive.store).verdict == Verdict.ok
     archive.write_floors(timer=1)
     check = retention(archive.store)

@@ -12,7 +12,7 @@ from commitlake import Store
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.monitoring.metrics.server import serve_metrics
-from tests.harness import B
+from tests.harness import START_MS
 
 
 def samples(text):
@@ -28,17 +28,17 @@ def samples(text):
 
 
 @pytest.mark.slow
-def test_cluster_metrics_match_each_store(commitlake, life, real_broker, tmp_path):
-    broker, local = real_broker("4.9.7-plain"), life()
+def test_cluster_metrics_match_each_store(commitlake, harness, real_broker, tmp_path):
+    broker, local = real_broker("4.9.7-plain"), harness()
     Store(local.store.spark, local.store.uri).create_topic("T")  # `life` does not record its CLI runs
     local.put(
-        B,
+        START_MS,
         {"topic": "T"},
         {"topic": "T", "delay_ms": 60_000},
         {"topic": "T", "transaction": True, "producer_group": "p"},
     )
     (tmp_path / "cluster.toml").write_text(f'[brokers]\na = "{local.store.uri}"\nb = "{broker.store.uri}"')
-    run = commitlake("metrics", "--cluster", tmp_path / "cluster.toml", "--now", B + 100_000)
+    run = commitlake("metrics", "--cluster", tmp_path / "cluster.toml", "--now", START_MS + 100_000)
     assert run.exit_status == 0, run.stderr
     found = samples("\n".join(run.lines) + "\n")
     assert run.result["metrics"] == len(found)
@@ -66,7 +66,7 @@ def test_cluster_metrics_match_each_store(commitlake, life, real_broker, tmp_pat
 
 @pytest.mark.slow
 def test_endpoint_reports_idle_rounds_as_successes(store, capsys):
-    run, broker = Run("run_cycle", store.uri, B), store.settings["brokerName"]
+    run, broker = Run("run_cycle", store.uri, START_MS), store.settings["brokerName"]
     with run.at_end, serve_metrics(run, 0) as round_succeeded:
         url = re.search(r"http://127\.0\.0\.1:\d+/metrics", capsys.readouterr().err)[0]
 
@@ -81,9 +81,9 @@ def test_endpoint_reports_idle_rounds_as_successes(store, capsys):
         deadline = time.monotonic() + 90
         while not scrape() and time.monotonic() < deadline:
             time.sleep(0.2)
-        run.fixed_now_ms = B + 5_000
+        run.fixed_now_ms = START_MS + 5_000
         round_succeeded()
-        assert scrape()["job_last_success_timestamp_seconds", broker, "run_cycle"] == B / 1000 + 5
+        assert scrape()["job_last_success_timestamp_seconds", broker, "run_cycle"] == START_MS / 1000 + 5
         assert scrape()["open_transactions", broker] == 0
 
 

@@ -19,12 +19,12 @@ from commitlake.pipelines.reading.query.out_file import write_text
 from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG, TABLES, TABLES_BY_NAME, Table
 from tests.conftest import run_job
-from tests.harness import B, Life, raw
+from tests.harness import START_MS, StoreHarness, raw
 from tests.monitoring.report.page_rows import NASTY
 from tests.monitoring.report.test_page import Read
 
 HOUR = 3_600_000
-NOW = B + HOUR
+NOW = START_MS + HOUR
 
 
 @pytest.fixture(scope="module")
@@ -33,16 +33,16 @@ def told_store(spark, store_template, tmp_path_factory) -> Store:
     directory = tmp_path_factory.mktemp("told")
     shutil.copytree(store_template(), directory / "store")
     store = Store(spark, str(directory / "store"))
-    life = Life(lambda *given: run_job([str(one) for one in given]), store, directory)
-    life.put(
-        B,
+    harness = StoreHarness(lambda *given: run_job([str(one) for one in given]), store, directory)
+    harness.put(
+        START_MS,
         *({"topic": "Orders", "queue_id": n % 2} for n in range(6)),
         {"topic": "Orders", "delay_ms": 30 * 60_000},
         {"topic": "Orders", "delay_ms": 90 * 60_000},
         {"topic": "Orders", "delay_ms": 400 * HOUR},
         {"topic": "Pay", "transaction": True, "producer_group": "billing"},
     )
-    life.append(
+    harness.append(
         {"topic": NASTY, "queue_offset": 0},
         {
             "topic": "%DLQ%shipping",
@@ -53,12 +53,12 @@ def told_store(spark, store_template, tmp_path_factory) -> Store:
         },
         {"topic": "%RETRY%shipping", "properties": raw(RETRY_TOPIC="Orders", ORIGIN_MESSAGE_ID="B")},
     )
-    life.job("dispatch", B)
-    bad = life.input({"topic": "Orders", "body": "late"}, {"topic": NASTY, "body": "b"})
-    life.job("put_messages", B + 1, "--input", bad, "--on-bad", "quarantine")
-    life.job(
+    harness.job("dispatch", START_MS)
+    bad = harness.input({"topic": "Orders", "body": "late"}, {"topic": NASTY, "body": "b"})
+    harness.job("put_messages", START_MS + 1, "--input", bad, "--on-bad", "quarantine")
+    harness.job(
         "consume",
-        B + 2,
+        START_MS + 2,
         "--group",
         "shipping",
         "--topic",
@@ -68,9 +68,9 @@ def told_store(spark, store_template, tmp_path_factory) -> Store:
     )
     # A broadcast client's failures are counted and go nowhere.
     watching = ("--group", "watchers", "--topic", "Orders", "--model", "broadcasting", "--client-id", "w1")
-    life.job(
+    harness.job(
         "consume",
-        B + 3,
+        START_MS + 3,
         *watching,
         "--max-messages",
         2,
@@ -121,12 +121,12 @@ def test_topics_groups_and_failures(told):
 
 
 @pytest.mark.slow
-def test_dead_letters_show_their_reason(life):
-    scenario = life()
-    scenario.put(B, {"topic": "T", "body": "order"})
-    scenario.job("dispatch", B)
+def test_dead_letters_show_their_reason(harness):
+    scenario = harness()
+    scenario.put(START_MS, {"topic": "T", "body": "order"})
+    scenario.job("dispatch", START_MS)
     listener = ("--listener", "tests.monitoring.report.accepting:refuse", "--max-reconsume-times", 0)
-    scenario.job("consume", B + 1, "--group", "g", "--topic", "T", *listener)
+    scenario.job("consume", START_MS + 1, "--group", "g", "--topic", "T", *listener)
     found = run_queries(scenario.store.snapshot(), [failures.NEWEST_DEAD_LETTERS, failures.SEND_BACKS])
     (dead,), (reason,) = found["newest-dead"].rows, found["send-backs"].rows
     assert (dead["body"], dead["error"]) == ("order", "ValueError: out of stock")
@@ -172,12 +172,12 @@ def test_the_newest_check_and_those_before(told_store, monkeypatch):
     )
     rows = told_store.spark.createDataFrame(
         [
-            ("r1", B, "log", "sizes", "critical", 0, 1, 10, 0, []),
+            ("r1", START_MS, "log", "sizes", "critical", 0, 1, 10, 0, []),
             ("r2", NOW, "log", "sizes", "critical", 0, 2, 12, 7, [NASTY] * 7),
             ("r2", NOW, "log", "topics", "warning", 0, 2, 12, 0, []),
-            ("r1", B, "settings", "names", "critical", 0, 1, 3, 1, [NASTY]),
-            ("r1", B, "settings", "no longer asked", "critical", 0, 1, 3, 1, [NASTY]),
-            ("r1:repaired", B, "settings", "names", "critical", 0, 1, 3, 0, []),
+            ("r1", START_MS, "settings", "names", "critical", 0, 1, 3, 1, [NASTY]),
+            ("r1", START_MS, "settings", "no longer asked", "critical", 0, 1, 3, 1, [NASTY]),
+            ("r1:repaired", START_MS, "settings", "names", "critical", 0, 1, 3, 0, []),
             ("r3", NOW + 1, "offsets", "in flight", "warning", 0, 2, 5, 0, []),
         ],
         columns,

@@ -14,7 +14,7 @@ from commitlake.pipelines.monitoring.ui.results import PAGE_SIZE
 from commitlake.pipelines.monitoring.ui.routes import search_routes
 from scripts.picture_report import chromium
 from tests.conftest import run_job
-from tests.harness import SCHEDULE, B, Life, raw
+from tests.harness import SCHEDULE, START_MS, StoreHarness, raw
 from tests.monitoring.report.page_rows import EMPTY
 from tests.monitoring.report.test_page import page_of
 
@@ -32,25 +32,29 @@ def address(spark, store_template, tmp_path_factory) -> Iterator[str]:
     """Serve a store with an order that was delayed, failed twice and was redriven. The last appends are undispatched."""
     directory = tmp_path_factory.mktemp("search")
     store = Store(spark, shutil.copytree(store_template(), directory / "store"))
-    life = Life(lambda *arguments: run_job([*map(str, arguments)]), store, directory)
-    life.put(
-        B,
+    harness = StoreHarness(lambda *arguments: run_job([*map(str, arguments)]), store, directory)
+    harness.put(
+        START_MS,
         {"topic": "Orders", "body": ORDER, "keys": "order-1042", "unique_key": UNIQUE_KEY, "delay_level": 2},
         {"topic": "Notes", "body": MARKUP, "keys": MARKUP, "tags": MARKUP, "properties": {MARKUP: MARKUP}},
-        {"topic": "Notes", "unique_key": "reminder", "deliver_at_ms": B + 900_000},
-        {"topic": "Notes", "cancel_unique_key": "reminder", "deliver_at_ms": B + 900_000},
+        {"topic": "Notes", "unique_key": "reminder", "deliver_at_ms": START_MS + 900_000},
+        {"topic": "Notes", "cancel_unique_key": "reminder", "deliver_at_ms": START_MS + 900_000},
         *({"topic": "Ticks", "body": str(number), "keys": "tick tick"} for number in range(TICKS)),
     )
-    for now, level in ((B + 6_000, 1), (B + 9_000, -1)):
-        life.deliver(now)
-        failure = {"physical_offset": life.rows()[-1].physical_offset, "delay_level": level, "error": ERROR}
-        life.job("send_back", now, "--group", "shipping", "--input", life.input(failure))
-    life.job("dispatch", B + 9_000)
-    life.job("redrive", B + 60_000, "--where", "topic = '%DLQ%shipping'")
+    for now, level in ((START_MS + 6_000, 1), (START_MS + 9_000, -1)):
+        harness.deliver(now)
+        failure = {
+            "physical_offset": harness.rows()[-1].physical_offset,
+            "delay_level": level,
+            "error": ERROR,
+        }
+        harness.job("send_back", now, "--group", "shipping", "--input", harness.input(failure))
+    harness.job("dispatch", START_MS + 9_000)
+    harness.job("redrive", START_MS + 60_000, "--where", "topic = '%DLQ%shipping'")
     imported = {"append_id": "import:0", "properties": raw(UNIQ_KEY="imported", REAL_TOPIC="%RETRY%g")}
-    life.append(*({"topic": topic, **imported} for topic in ("T", SCHEDULE, "%RETRY%g", "%DLQ%g")))
+    harness.append(*({"topic": topic, **imported} for topic in ("T", SCHEDULE, "%RETRY%g", "%DLQ%g")))
     with LivePage(
-        0, search_routes(Run("report", store.uri, B + 70_000, quiet=True), ActiveSearches())
+        0, search_routes(Run("report", store.uri, START_MS + 70_000, quiet=True), ActiveSearches())
     ) as live:
         live.show(page_of(EMPTY, live.next_version))
         yield live.address
@@ -115,14 +119,14 @@ def test_key_leads_to_body_properties_and_timeline(page):
 def test_store_id_and_producer_id_both_find_the_message(page):
     page.goto("/message?offset=0")
     assert search(page, id=page.locator("#fields code").inner_text().lower()) == [SCHEDULE]
-    assert search(page, id=UNIQUE_KEY.lower(), topic="Orders", end=str(B + 6_000)) == ["Orders"]
+    assert search(page, id=UNIQUE_KEY.lower(), topic="Orders", end=str(START_MS + 6_000)) == ["Orders"]
     assert search(page, id="0" * 32) == []
     assert page.locator("#results").is_visible()
 
 
 def test_time_range_is_inclusive(page):
-    assert len(search(page, topic="Orders", begin=str(B + 6_000), end="-10s")) == 2
-    assert len(search(page, topic="Orders", begin=str(B + 6_001))) == 1
+    assert len(search(page, topic="Orders", begin=str(START_MS + 6_000), end="-10s")) == 2
+    assert len(search(page, topic="Orders", begin=str(START_MS + 6_001))) == 1
 
 
 @pytest.mark.parametrize("fields", [{"topic": "Ticks", "begin": "-1h"}, {"key": "tick"}])

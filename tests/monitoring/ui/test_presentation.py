@@ -9,14 +9,16 @@ from commitlake import BadInput
 from commitlake.pipelines.monitoring.ui.details import MAX_TEXT_CHARS, display_body
 from commitlake.pipelines.monitoring.ui.request import SearchRequest
 from commitlake.pipelines.monitoring.ui.timeline import timeline
-from tests.harness import DISCARDED, HALF, OP, SCHEDULE, B
+from tests.harness import DISCARDED, HALF, OP, SCHEDULE, START_MS
 
 pytestmark = pytest.mark.quick
 
 
 def test_blank_fields_are_ignored_and_times_resolved():
     form = {"key": " k ", "id": "", "topic": " ", "begin": "-1m", "end": "2023-11-14 22:13:20", "before": "0"}
-    assert SearchRequest.parse(form, B, "UTC") == SearchRequest(key="k", begin=B - 60_000, end=B, before=0)
+    assert SearchRequest.parse(form, START_MS, "UTC") == SearchRequest(
+        key="k", begin=START_MS - 60_000, end=START_MS, before=0
+    )
 
 
 @pytest.mark.parametrize(
@@ -33,7 +35,7 @@ def test_blank_fields_are_ignored_and_times_resolved():
 )
 def test_invalid_search_is_rejected(form, code):
     with pytest.raises(BadInput) as rejected:
-        SearchRequest.parse(form, B, "UTC")
+        SearchRequest.parse(form, START_MS, "UTC")
     assert rejected.value.code == code
 
 
@@ -52,7 +54,7 @@ def test_invalid_search_is_rejected(form, code):
     ],
 )
 def test_records_become_events(records, titles):
-    plain = {"topic": "T", "store_timestamp": B, "sys_flag": 0} | dict.fromkeys(
+    plain = {"topic": "T", "store_timestamp": START_MS, "sys_flag": 0} | dict.fromkeys(
         ("purpose", "due_ms", "real_topic")
     )
     rows = [Row(physical_offset=offset, **plain | record) for offset, record in enumerate(records)]

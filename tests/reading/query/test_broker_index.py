@@ -18,7 +18,7 @@ from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import MESSAGE_INDEX
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.reading.query.golden import cases
 
 
@@ -127,11 +127,11 @@ def test_an_answer_that_was_cut_says_so(golden_a: Store):
 
 
 @pytest.mark.slow
-def test_what_a_killed_dispatch_has_left_is_no_second_item(life: Callable[..., Life]) -> None:
-    one = life()
-    one.put(B, {"topic": "T", "keys": ["k"]})
-    one.job("dispatch", B)
-    one.put(B + 1, {"topic": "T", "keys": ["k"]})
+def test_what_a_killed_dispatch_has_left_is_no_second_item(harness: Callable[..., StoreHarness]) -> None:
+    one = harness()
+    one.put(START_MS, {"topic": "T", "keys": ["k"]})
+    one.job("dispatch", START_MS)
+    one.put(START_MS + 1, {"topic": "T", "keys": ["k"]})
     commit(one.store, lambda at: Plan(plan_dispatch(at).writes[:-1]))  # killed before its progress
     at = one.store.snapshot()
     answer = broker_messages_by_key(at, "T", "k", limit=64)

@@ -10,7 +10,7 @@ from commitlake.pipelines.reading.query.catalog import broker_databases
 from commitlake.pipelines.reading.query.cluster import StoreCluster, broker_uris
 from commitlake.pipelines.storage.store.store import Store
 from tests.conftest import run_job
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 
 GRPC_ID = "01" + "AB" * 16
 
@@ -19,12 +19,14 @@ GRPC_ID = "01" + "AB" * 16
 def cluster(spark, store_template, tmp_path_factory):
     directory = tmp_path_factory.mktemp("cluster")
     for name, time_ms, own in (
-        ("a", B, {"topic": "OnlyA"}),
-        ("b", B + 1, {"topic": "T", "unique_key": GRPC_ID}),
+        ("a", START_MS, {"topic": "OnlyA"}),
+        ("b", START_MS + 1, {"topic": "T", "unique_key": GRPC_ID}),
     ):
         store = Store(spark, str(shutil.copytree(store_template(), directory / name)))
-        life = Life(lambda *given: run_job(list(map(str, given))), store, tmp_path_factory.mktemp(name))
-        life.put(time_ms, {"topic": "T", "keys": "k", "tags": name}, own)
+        harness = StoreHarness(
+            lambda *given: run_job(list(map(str, given))), store, tmp_path_factory.mktemp(name)
+        )
+        harness.put(time_ms, {"topic": "T", "keys": "k", "tags": name}, own)
     (directory / "cluster.toml").write_text('[brokers]\nbroker-a = "a"\nbroker-b = "b"\n')
     return directory / "cluster.toml"
 

@@ -26,7 +26,7 @@ from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE
-from tests.harness import SCHEDULE, Life, raw
+from tests.harness import SCHEDULE, StoreHarness, raw
 from tests.reading.query.golden import cases, log_row
 
 
@@ -100,8 +100,8 @@ def test_many_places_are_joined_and_few_are_named_with_the_same_rows(golden_a: S
     assert len(named) == 21
 
 
-def test_an_id_traces_the_copies_that_a_broker_has_made(life: Callable[..., Life]) -> None:
-    store = life()
+def test_an_id_traces_the_copies_that_a_broker_has_made(harness: Callable[..., StoreHarness]) -> None:
+    store = harness()
     broker, key = {"append_id": "import:broker"}, raw(UNIQ_KEY="k1")
     waited, _ = store.append({"topic": SCHEDULE, "properties": key, **broker}, {"topic": "T", **broker})
     delivered, dead, _ = store.append(

@@ -11,48 +11,52 @@ import pytest
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.reading.query.replicas import Candidate, replica_to_query
 from commitlake.pipelines.storage.store.store import Store
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.replication.replicate.test_replicate import replicate, slave_of
 
 
 @pytest.fixture
-def trio(life: Callable[..., Life], tmp_path: Path) -> tuple[Life, Life, Life]:
+def trio(
+    harness: Callable[..., StoreHarness], tmp_path: Path
+) -> tuple[StoreHarness, StoreHarness, StoreHarness]:
     """A master with four messages, a slave 1 that has them and a slave 2 that has two."""
-    master = life(haMaxGapNotInSync="300")
-    master.put(B, {"topic": "T"}, {"topic": "T"})
+    master = harness(haMaxGapNotInSync="300")
+    master.put(START_MS, {"topic": "T"}, {"topic": "T"})
     slow = slave_of(master, tmp_path / "slow", "--replica-id", "2")
-    master.put(B, {"topic": "T"}, {"topic": "T"})
+    master.put(START_MS, {"topic": "T"}, {"topic": "T"})
     fast = slave_of(master, tmp_path / "fast", "--replica-id", "1")
     return master, fast, slow
 
 
 @pytest.mark.slow
-def test_the_slave_that_has_most_of_the_log_answers(trio: tuple[Life, Life, Life]) -> None:
+def test_the_slave_that_has_most_of_the_log_answers(
+    trio: tuple[StoreHarness, StoreHarness, StoreHarness],
+) -> None:
     master, fast, slow = trio
     said: list[str] = []
 
-    def asked(store: Life, replica: str | None) -> str:
+    def asked(store: StoreHarness, replica: str | None) -> str:
         return replica_to_query(store.store, replica, said.append).uri
 
     assert asked(slow, None) == slow.store.uri
     assert asked(slow, "master") == asked(slow, "0") == asked(slow, "auto") == master.store.uri
     assert asked(master, "2") == asked(slow, "2") == slow.store.uri
     for each in trio:
-        each.job("settings", B, "set", "slaveReadEnable=true")
+        each.job("settings", START_MS, "set", "slaveReadEnable=true")
     assert asked(master, "auto") == asked(slow, "auto") == fast.store.uri
     assert said[-1] == f"reading the replica at {fast.store.uri}"
-    fast.job("settings", B, "set", "slaveReadEnable=false")
+    fast.job("settings", START_MS, "set", "slaveReadEnable=false")
     assert asked(master, "auto") == slow.store.uri
     row = json.loads(
         master.job(
-            "sql", B, "SELECT count(*) AS n FROM commitlog", "--replica", "2", "--output", "json"
+            "sql", START_MS, "SELECT count(*) AS n FROM commitlog", "--replica", "2", "--output", "json"
         ).lines[0]
     )
     assert row == {"n": 2}
 
 
-def election(store: Life) -> tuple[str | None, list[tuple[Any, ...]]]:
-    run = store.job("query", B, "election", "--output", "json")
+def election(store: StoreHarness) -> tuple[str | None, list[tuple[Any, ...]]]:
+    run = store.job("query", START_MS, "election", "--output", "json")
     rows = [json.loads(line) for line in run.lines]
     assert [row["place"] for row in rows] == list(range(1, len(rows) + 1))
     return run.result["elected"], [(row["replica_id"], row["verdict"]) for row in rows]
@@ -60,7 +64,7 @@ def election(store: Life) -> tuple[str | None, list[tuple[Any, ...]]]:
 
 @pytest.mark.slow
 def test_the_slave_with_the_longest_log_is_elected_once_the_master_is_gone(
-    trio: tuple[Life, Life, Life], tmp_path: Path
+    trio: tuple[StoreHarness, StoreHarness, StoreHarness], tmp_path: Path
 ) -> None:
     master, _, slow = trio
     everybody = ("0", [("0", "elected"), ("1", "candidate"), ("2", "candidate")])
@@ -68,20 +72,22 @@ def test_the_slave_with_the_longest_log_is_elected_once_the_master_is_gone(
     replicate(slow.store.uri, master.store.uri)  # it knows of slave 1 then
     assert election(slow) == everybody
     # They have the same, so the lower number of brokerElectionPriority decides.
-    slow.job("settings", B, "set", "brokerElectionPriority=1")
+    slow.job("settings", START_MS, "set", "brokerElectionPriority=1")
     assert election(slow)[1] == [("0", "elected"), ("2", "candidate"), ("1", "candidate")]
     Path(master.store.uri).rename(tmp_path / "gone")
     assert election(slow) == ("2", [("2", "elected"), ("1", "candidate"), ("0", "cannot be reached")])
-    slow.job("promote", B)
+    slow.job("promote", START_MS)
     assert election(slow) == ("0", [("0", "elected")])
 
 
 @pytest.mark.slow
-def test_the_copies_say_themselves_what_they_are(trio: tuple[Life, Life, Life]) -> None:
+def test_the_copies_say_themselves_what_they_are(
+    trio: tuple[StoreHarness, StoreHarness, StoreHarness],
+) -> None:
     """What a slave's rows say of them is as of its last run."""
     old, new, stale = trio
     replicate(stale.store.uri, old.store.uri)
-    new.job("promote", B, "--old-master", old.store.uri)
+    new.job("promote", START_MS, "--old-master", old.store.uri)
     assert election(stale) == ("1", [("1", "elected"), ("2", "candidate"), ("0", "not in sync")])
     replicate(old.store.uri, new.store.uri)
     assert election(stale) == ("1", [("1", "elected"), ("0", "candidate"), ("2", "candidate")])
@@ -90,10 +96,10 @@ def test_the_copies_say_themselves_what_they_are(trio: tuple[Life, Life, Life]) 
 
 
 @pytest.mark.slow
-def test_a_copy_that_is_damaged_is_passed_over(trio: tuple[Life, Life, Life]) -> None:
+def test_a_copy_that_is_damaged_is_passed_over(trio: tuple[StoreHarness, StoreHarness, StoreHarness]) -> None:
     master, fast, slow = trio
     for each in trio:
-        each.job("settings", B, "set", "slaveReadEnable=true")
+        each.job("settings", START_MS, "set", "slaveReadEnable=true")
     shutil.rmtree(Path(fast.store.uri) / "replicas")
     assert replica_to_query(master.store, "auto", print).uri == slow.store.uri
     shutil.rmtree(Path(slow.store.uri) / "queue_bounds")
@@ -101,31 +107,37 @@ def test_a_copy_that_is_damaged_is_passed_over(trio: tuple[Life, Life, Life]) ->
 
 
 @pytest.mark.slow
-def test_a_copy_that_has_other_messages_than_its_master_is_not_read(trio: tuple[Life, Life, Life]) -> None:
+def test_a_copy_that_has_other_messages_than_its_master_is_not_read(
+    trio: tuple[StoreHarness, StoreHarness, StoreHarness],
+) -> None:
     """The master is put back as it was earlier, and then goes on."""
     master, fast, _ = trio
     earlier = master.copied("earlier")
-    master.put(B, {"topic": "T", "body": "lost"})
+    master.put(START_MS, {"topic": "T", "body": "lost"})
     replicate(fast.store.uri, master.store.uri)
     for store in (master, earlier, fast):
-        store.job("settings", B, "set", "slaveReadEnable=true")
+        store.job("settings", START_MS, "set", "slaveReadEnable=true")
     shutil.rmtree(master.store.uri)
     shutil.copytree(earlier.store.uri, master.store.uri)
     for reason in ("ends at byte", "differs at byte"):
-        put_back = Life(master.commitlake, Store(master.store.spark, master.store.uri), master.directory)
+        put_back = StoreHarness(
+            master.commitlake, Store(master.store.spark, master.store.uri), master.directory
+        )
         with pytest.raises(BadInput, match=reason):
             replica_to_query(put_back.store, "1", print)
         assert replica_to_query(put_back.store, "auto", print).uri == master.store.uri
         assert ("1", "not in sync") in election(put_back)[1]
-        put_back.put(B, {"topic": "T", "body": "other"})
+        put_back.put(START_MS, {"topic": "T", "body": "other"})
     assert fast.rows()[-1].body == b"lost"
 
 
 @pytest.mark.slow
-def test_a_copy_of_a_damaged_master_is_read_and_elected(trio: tuple[Life, Life, Life]) -> None:
+def test_a_copy_of_a_damaged_master_is_read_and_elected(
+    trio: tuple[StoreHarness, StoreHarness, StoreHarness],
+) -> None:
     master, fast, _ = trio
     for store in (master, fast):
-        store.job("settings", B, "set", "slaveReadEnable=true")
+        store.job("settings", START_MS, "set", "slaveReadEnable=true")
     shutil.rmtree(Path(master.store.uri) / "commitlog")
     assert election(fast)[0] == "1"
     assert replica_to_query(fast.store, "1", print).uri == fast.store.uri
@@ -133,15 +145,15 @@ def test_a_copy_of_a_damaged_master_is_read_and_elected(trio: tuple[Life, Life, 
 
 @pytest.mark.slow
 def test_a_slave_that_is_not_in_sync_is_elected_only_where_that_is_allowed(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    master = life(haMaxGapNotInSync="0")
-    master.put(B, {"topic": "T"})
+    master = harness(haMaxGapNotInSync="0")
+    master.put(START_MS, {"topic": "T"})
     slave = slave_of(master, tmp_path / "slave", "--replica-id", "1")
     master.store.spark.sql(f"UPDATE delta.`{slave.store.uri}/replicas` SET in_sync = false")
     Path(master.store.uri).rename(tmp_path / "gone")
     assert election(slave) == (None, [("1", "not in sync"), ("0", "cannot be reached")])
-    slave.job("settings", B, "set", "enableElectUncleanMaster=true")
+    slave.job("settings", START_MS, "set", "enableElectUncleanMaster=true")
     assert election(slave)[0] == "1"
 
 

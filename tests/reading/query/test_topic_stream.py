@@ -11,7 +11,7 @@ from commitlake.pipelines.maintenance.recovery.cut import plan_record_cut, take_
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.schemas import COMMITLOG
-from tests.harness import B, raw
+from tests.harness import START_MS, raw
 
 DAY_MS = 86_400_000
 
@@ -34,11 +34,11 @@ def opened(scenario) -> Store:
 
 
 @pytest.mark.slow
-def test_restarts_and_compaction_neither_repeat_nor_skip(life, tmp_path):
-    scenario, checkpoint = life(), tmp_path / "checkpoint"
+def test_restarts_and_compaction_neither_repeat_nor_skip(harness, tmp_path):
+    scenario, checkpoint = harness(), tmp_path / "checkpoint"
     store = opened(scenario)
     scenario.put(
-        B,
+        START_MS,
         {"topic": "T", "body": "first", "tags": "a", "properties": {"amount": "7"}},
         {"topic": "T", "body": "other tag", "tags": "c", "properties": {"amount": "9"}},
         {"topic": "A", "body": "other topic", "tags": "a"},
@@ -47,8 +47,8 @@ def test_restarts_and_compaction_neither_repeat_nor_skip(life, tmp_path):
     assert store.stream("T").dtypes == store.messages.dtypes
     assert drain(store.stream("T", filter="a || b"), checkpoint) == ["first"]
     scenario.append({"body": zlib.compress(b"compressed"), "sys_flag": 1, "properties": raw(TAGS="a")})
-    assert scenario.job("maintain", B).result["files_compacted"] >= 2
-    scenario.deliver(B + 10_000)
+    assert scenario.job("maintain", START_MS).result["files_compacted"] >= 2
+    scenario.deliver(START_MS + 10_000)
     assert drain(store.stream("T", filter="a || b"), checkpoint) == ["compressed", "delayed"]
     assert drain(store.stream("T", filter="a || b"), checkpoint) == []
 
@@ -68,28 +68,28 @@ def test_restarts_and_compaction_neither_repeat_nor_skip(life, tmp_path):
 
 
 @pytest.mark.slow
-def test_retention_fails_only_a_stream_that_lags(life, tmp_path, caplog):
-    scenario = life(mappedFileSizeCommitLog="4096")
+def test_retention_fails_only_a_stream_that_lags(harness, tmp_path, caplog):
+    scenario = harness(mappedFileSizeCommitLog="4096")
     store = opened(scenario)
     for body in ("one", "two", "three"):  # one segment and file each
-        scenario.put(B, {"topic": "T", "body": body.ljust(3_000)})
-    scenario.job("run_cycle", B)
+        scenario.put(START_MS, {"topic": "T", "body": body.ljust(3_000)})
+    scenario.job("run_cycle", START_MS)
     assert drain(store.stream("T"), tmp_path / "current") == ["one", "two", "three"]
 
     def expire():
-        assert store.maintain(retention_hours=1, force=True, now_ms=B + DAY_MS).segments_expired == 2
+        assert store.maintain(retention_hours=1, force=True, now_ms=START_MS + DAY_MS).segments_expired == 2
 
     with pytest.raises(StreamingQueryException, match=r"STREAM_DATA_EXPIRED.* 4096 "):
         drain(store.stream("T", max_files_per_trigger=1), tmp_path / "lagging", after_batch=expire)
-    scenario.put(B + DAY_MS, {"topic": "T", "body": "four"})
+    scenario.put(START_MS + DAY_MS, {"topic": "T", "body": "four"})
     assert drain(store.stream("T"), tmp_path / "current") == ["four"]
     assert drain(store.stream("T", from_offset=1), tmp_path / "new") == ["three", "four"]
     assert [record.args for record in caplog.records if "streaming" in record.name] == [(1, 8192)]
 
 
 @pytest.mark.slow
-def test_truncation_fails_only_a_stream_that_lags(life, tmp_path):
-    scenario = life()
+def test_truncation_fails_only_a_stream_that_lags(harness, tmp_path):
+    scenario = harness()
     store = opened(scenario)
     scenario.append({"body": b"read"})
     assert drain(store.stream("T"), tmp_path / "lagging") == ["read"]

@@ -11,18 +11,18 @@ from commitlake.pipelines.engine.spark_internals.delta_files import forget_logs
 from commitlake.pipelines.storage.metadata.group_offsets import plan_advance_offsets
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.store import Store
-from tests.harness import B, Commitlake, Life
+from tests.harness import START_MS, Commitlake, StoreHarness
 from tests.maintenance.validate.damages import lose_data
 from tests.replication.replicate.test_replicate import slave_of
 
-Split = tuple[Life, Life]
-MadeAgain = Callable[[str, Callable[[Life, Path], Life]], Split]
+Split = tuple[StoreHarness, StoreHarness]
+MadeAgain = Callable[[str, Callable[[StoreHarness, Path], StoreHarness]], Split]
 
 
 @pytest.fixture
 def made_again(
     spark: SparkSession,
-    life: Callable[..., Life],
+    harness: Callable[..., StoreHarness],
     commitlake: Commitlake,
     tmp_path_factory: pytest.TempPathFactory,
     tmp_path: Path,
@@ -32,18 +32,20 @@ def made_again(
     They are made once, and lie at the same paths each time, by which they name each other.
     """
 
-    def both(name: str, make: Callable[[Life, Path], Life]) -> Split:
+    def both(name: str, make: Callable[[StoreHarness, Path], StoreHarness]) -> Split:
         now = tmp_path_factory.getbasetemp() / "made-again" / name
         made = now.with_name(f"{name}.made")
         if not made.exists():
             shutil.rmtree(now, ignore_errors=True)  # of one that failed
-            shutil.copytree(life(mappedFileSizeCommitLog="1024").store.uri, now / "old")
-            make(Life(commitlake, Store(spark, str(now / "old")), tmp_path), now / "new")
+            shutil.copytree(harness(mappedFileSizeCommitLog="1024").store.uri, now / "old")
+            make(StoreHarness(commitlake, Store(spark, str(now / "old")), tmp_path), now / "new")
             now.rename(made)
         shutil.rmtree(now, ignore_errors=True)
         shutil.copytree(made, now)
         forget_logs(spark)
-        stores = (Life(commitlake, Store(spark, str(now / each)), tmp_path) for each in ("old", "new"))
+        stores = (
+            StoreHarness(commitlake, Store(spark, str(now / each)), tmp_path) for each in ("old", "new")
+        )
         return next(stores), next(stores)
 
     return both
@@ -53,12 +55,12 @@ def made_again(
 def split(made_again: MadeAgain) -> Split:
     """An old master with two messages of its own, and the slave that was promoted meanwhile, with three."""
 
-    def make(old: Life, directory: Path) -> Life:
-        old.put(B, *[{"topic": "T", "queue_id": 0, "body": f"both-{n}"} for n in range(2)])
+    def make(old: StoreHarness, directory: Path) -> StoreHarness:
+        old.put(START_MS, *[{"topic": "T", "queue_id": 0, "body": f"both-{n}"} for n in range(2)])
         new = slave_of(old, directory)
-        old.put(B + 1, *[{"topic": "T", "queue_id": 0, "body": f"old-{n}"} for n in range(2)])
-        new.job("promote", B)
-        new.put(B + 2, *[{"topic": "T", "queue_id": 0, "body": f"new-{n}"} for n in range(3)])
+        old.put(START_MS + 1, *[{"topic": "T", "queue_id": 0, "body": f"old-{n}"} for n in range(2)])
+        new.job("promote", START_MS)
+        new.put(START_MS + 2, *[{"topic": "T", "queue_id": 0, "body": f"new-{n}"} for n in range(3)])
         return new
 
     return made_again("split", make)
@@ -68,15 +70,15 @@ def split(made_again: MadeAgain) -> Split:
 def lost_tail(made_again: MadeAgain) -> Split:
     """An old master that has lost its last message, which no slave had, and the slave that was promoted."""
 
-    def make(old: Life, directory: Path) -> Life:
-        old.put(B, {"topic": "T", "queue_id": 0, "body": "a"})
+    def make(old: StoreHarness, directory: Path) -> StoreHarness:
+        old.put(START_MS, {"topic": "T", "queue_id": 0, "body": "a"})
         new = slave_of(old, directory)
-        old.put(B, {"topic": "T", "queue_id": 0, "body": "tail"})
+        old.put(START_MS, {"topic": "T", "queue_id": 0, "body": "tail"})
         lose_data("commitlog", 1)(Path(old.store.uri))
-        old.job("validate", B, "--cut-damaged")
-        commit(old.store, lambda snapshot: plan_advance_offsets(snapshot, {("G", "T", 0): 2}, B))
-        new.job("promote", B, "--old-master", old.store.uri)
-        new.put(B + 1, {"topic": "T", "queue_id": 0, "body": "new0"})
+        old.job("validate", START_MS, "--cut-damaged")
+        commit(old.store, lambda snapshot: plan_advance_offsets(snapshot, {("G", "T", 0): 2}, START_MS))
+        new.job("promote", START_MS, "--old-master", old.store.uri)
+        new.put(START_MS + 1, {"topic": "T", "queue_id": 0, "body": "new0"})
         return new
 
     return made_again("lost-tail", make)

@@ -15,7 +15,7 @@ from commitlake.pipelines.storage.store import commit
 from commitlake.pipelines.storage.store.plan import Write
 from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import CONSUMER_OFFSETS, CUTS, IN_FLIGHT
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
 from tests.replication.replicate.conftest import Split
 from tests.replication.replicate.test_replicate import replicate
@@ -45,10 +45,10 @@ def test_a_consumer_beside_the_cut_records_nothing_of_what_was_cut_off(
     split: Split, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_recorded: bool, options: tuple[str, ...]
 ) -> None:
     old, new = split
-    old.job("dispatch", B)
+    old.job("dispatch", START_MS)
     listeners = Listeners(tmp_path, monkeypatch)
     consume = ("--group", "g", "--topic", "T", *options, "--listener")
-    old.job("consume", B, *consume, listeners.name("accept"), "--max-messages", 2)
+    old.job("consume", START_MS, *consume, listeners.name("accept"), "--max-messages", 2)
     assert len(listeners.handed()) == 2
     if is_recorded:
         with monkeypatch.context() as killed:
@@ -57,11 +57,11 @@ def test_a_consumer_beside_the_cut_records_nothing_of_what_was_cut_off(
     do_while_it_reads(monkeypatch, lambda: replicate(old.store.uri, new.store.uri))
     # In order, the group waits at a message of the old master's.
     listener = listeners.name("never" if options else "accept")
-    assert "truncated while group g" in old.job("consume", B, *consume, listener, exit_status=1).stderr
+    assert "truncated while group g" in old.job("consume", START_MS, *consume, listener, exit_status=1).stderr
     assert "old-0" in [row[3] for row in listeners.handed()]
     assert old.store.in_flight.isEmpty()
-    old.job("dispatch", B)
-    old.job("consume", B + 60_000, *consume, listeners.name("accept"))
+    old.job("dispatch", START_MS)
+    old.job("consume", START_MS + 60_000, *consume, listeners.name("accept"))
     assert [(row[3], row[4]) for row in listeners.handed()] == [("new-0", 0), ("new-1", 0), ("new-2", 0)]
 
 
@@ -69,16 +69,26 @@ def test_nor_in_the_file_of_a_broadcasting_client(
     split: Split, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, new = split
-    old.job("dispatch", B)
+    old.job("dispatch", START_MS)
     listeners = Listeners(tmp_path, monkeypatch)
     offsets = tmp_path / "offsets.json"
     client = ("--model", "broadcasting", "--client-id", "c", "--offsets-file", offsets)
-    consume = ("consume", B, "--group", "g", "--topic", "T", *client, "--listener", listeners.name("accept"))
+    consume = (
+        "consume",
+        START_MS,
+        "--group",
+        "g",
+        "--topic",
+        "T",
+        *client,
+        "--listener",
+        listeners.name("accept"),
+    )
     do_while_it_reads(monkeypatch, lambda: replicate(old.store.uri, new.store.uri))
     assert "truncated while group g" in old.job(*consume, exit_status=1).stderr
     assert not offsets.exists()
     assert len(listeners.handed()) == 4
-    old.job("dispatch", B)
+    old.job("dispatch", START_MS)
     old.job(*consume)
     assert [row[3] for row in listeners.handed()] == ["both-0", "both-1", "new-0", "new-1", "new-2"]
 
@@ -90,12 +100,12 @@ def test_nor_by_a_commit_that_was_planned_before_the_cut_and_is_written_after_it
     split: Split, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: tuple[str, ...], has_read: bool
 ) -> None:
     old, new = split
-    old.job("dispatch", B)
+    old.job("dispatch", START_MS)
     listeners = Listeners(tmp_path, monkeypatch)
     consume = ("--group", "g", "--topic", "T", *options, "--listener")
     # The group has read all that stays, so its recorded offsets are right after the cut too.
     if has_read:
-        old.job("consume", B, *consume, listeners.name("accept"), "--max-messages", 2)
+        old.job("consume", START_MS, *consume, listeners.name("accept"), "--max-messages", 2)
         assert len(listeners.handed()) == 2
     held = IN_FLIGHT if options else CONSUMER_OFFSETS
     write = commit._write
@@ -109,33 +119,33 @@ def test_nor_by_a_commit_that_was_planned_before_the_cut_and_is_written_after_it
     monkeypatch.setattr(commit, "_write", after_the_cut)
     # In order, the group waits at a message of the old master's.
     listener = listeners.name("never" if options else "accept")
-    assert "truncated while group g" in old.job("consume", B, *consume, listener, exit_status=1).stderr
+    assert "truncated while group g" in old.job("consume", START_MS, *consume, listener, exit_status=1).stderr
     assert commit._write is write
     assert "old-0" in [row[3] for row in listeners.handed()]
     assert old.store.in_flight.isEmpty()
-    old.job("dispatch", B)
-    old.job("consume", B + 60_000, *consume, listeners.name("accept"))
+    old.job("dispatch", START_MS)
+    old.job("consume", START_MS + 60_000, *consume, listeners.name("accept"))
     both = [] if has_read else ["both-0", "both-1"]
     assert [row[3] for row in listeners.handed()] == [*both, "new-0", "new-1", "new-2"]
 
 
 def test_a_damaged_append_that_is_set_aside_after_what_is_read_changes_nothing(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    one = life()
-    one.put(B, {"topic": "T"})
-    one.job("dispatch", B)
+    one = harness()
+    one.put(START_MS, {"topic": "T"})
+    one.job("dispatch", START_MS)
     listeners = Listeners(tmp_path, monkeypatch)
 
     def set_aside() -> None:
         with monkeypatch.context() as patched:
             written(patched, put.Put, "log_rows", has_every_row_twice)
             twice = one.input({"topic": "T", "body": "twice"})
-            assert one.run("put_messages", B, "--input", twice).exit_status == 1
-        one.job("validate", B, "--repair")
+            assert one.run("put_messages", START_MS, "--input", twice).exit_status == 1
+        one.job("validate", START_MS, "--repair")
 
     do_while_it_reads(monkeypatch, set_aside)
-    consume = ("consume", B, "--group", "g", "--topic", "T", "--listener", listeners.name("accept"))
+    consume = ("consume", START_MS, "--group", "g", "--topic", "T", "--listener", listeners.name("accept"))
     one.job(*consume)
     assert one.store.cuts.count() == 1
     one.job(*consume)
@@ -143,12 +153,12 @@ def test_a_damaged_append_that_is_set_aside_after_what_is_read_changes_nothing(
 
 
 def test_a_group_reads_a_store_whose_cuts_are_lost(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    one = life()
-    one.put(B, {"topic": "T"})
-    one.job("dispatch", B)
+    one = harness()
+    one.put(START_MS, {"topic": "T"})
+    one.job("dispatch", START_MS)
     shutil.rmtree(one.store.path(CUTS))
     listeners = Listeners(tmp_path, monkeypatch)
-    one.job("consume", B, "--group", "g", "--topic", "T", "--listener", listeners.name("accept"))
+    one.job("consume", START_MS, "--group", "g", "--topic", "T", "--listener", listeners.name("accept"))
     assert len(listeners.handed()) == 1

@@ -22,7 +22,7 @@ from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG, QUEUE_BOUNDS
 from tests.conftest import run_job
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.maintenance.validate.damages import data_files, lose_data
 from tests.races import killed_at
 from tests.replication.replicate.conftest import Split
@@ -36,41 +36,41 @@ def message(body: str, topic: str = "T", queue_id: int = 0) -> dict[str, Any]:
     return {"topic": topic, "queue_id": queue_id, "body": body}
 
 
-def give_up(life: Life, body: str) -> None:
+def give_up(harness: StoreHarness, body: str) -> None:
     """Lose the file with a message, and go on without it."""
-    rows = life.store.commitlog.where(F.col("body") == F.lit(body.encode()))
+    rows = harness.store.commitlog.where(F.col("body") == F.lit(body.encode()))
     (file,) = rows.select("_metadata.file_path").collect()
     Path(file.file_path.removeprefix("file:")).unlink()
-    life.job("validate", B, "--cut-damaged")
+    harness.job("validate", START_MS, "--cut-damaged")
 
 
 def went_another_way(
-    old: Life,
+    old: StoreHarness,
     directory: Path,
     own: list[dict[str, Any]],
     new: dict[str, Any],
     lost: tuple[str, ...] = ("lost",),
-) -> Life:
+) -> StoreHarness:
     """A slave of a store that goes on with messages of its own, and loses some, until the slave is promoted."""
     slave = slave_of(old, directory)
     for each in own:
-        old.put(B, each)
+        old.put(START_MS, each)
     for body in lost:
         give_up(old, body)
-    slave.job("promote", B, "--old-master", old.store.uri)
-    slave.put(B + 1, new)
+    slave.job("promote", START_MS, "--old-master", old.store.uri)
+    slave.put(START_MS + 1, new)
     return slave
 
 
-def expect_one_log(old: Life, new: Life) -> None:
+def expect_one_log(old: StoreHarness, new: StoreHarness) -> None:
     assert log_of(old.store) == log_of(new.store)
     assert old.store.holes.count() == 0
     assert (
         read_head(old.store.snapshot()).next_queue_offsets
         == read_head(new.store.snapshot()).next_queue_offsets
     )
-    old.job("dispatch", B)
-    assert old.job("validate", B, "--full").result["broken"] == 0
+    old.job("dispatch", START_MS)
+    assert old.job("validate", START_MS, "--full").result["broken"] == 0
 
 
 @pytest.mark.parametrize("more", [(), (message("longer" * 40, "Q", 3),)])
@@ -79,7 +79,7 @@ def test_a_tail_that_an_old_master_has_lost_is_cut_off_as_if_it_were_there(
 ) -> None:
     old, new = lost_tail
     if more:
-        new.put(B + 2, *more)
+        new.put(START_MS + 2, *more)
     followed = replicate(old.store.uri, new.store.uri).result
     assert (followed["copied"], followed["truncated_from"]) == (1 + len(more), new.rows()[1].physical_offset)
     assert [row.next_offset for row in old.store.consumer_offsets.collect()] == [1]
@@ -99,7 +99,9 @@ def test_a_cut_of_a_lost_tail_that_was_killed_at_one_step_after_the_other_is_mad
     expect_one_log(old, new)
 
 
-def fence_before(monkeypatch: pytest.MonkeyPatch, step: str, old: Life, new: Life) -> list[str]:
+def fence_before(
+    monkeypatch: pytest.MonkeyPatch, step: str, old: StoreHarness, new: StoreHarness
+) -> list[str]:
     """Have another run's fence take the number of a cut before a step of it."""
     planned, fenced = getattr(truncate, step), list[str]()
 
@@ -153,16 +155,16 @@ def test_bounds_whose_files_are_lost_while_a_cut_is_half_made_hide_nothing(
     else:
         lose_data("queue_bounds", -1)(Path(old.store.uri))
     forget_logs(old.store.spark)
-    old.run("validate", B, "--repair")
+    old.run("validate", START_MS, "--repair")
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 3
     expect_one_log(old, new)
 
 
 def test_a_queue_goes_no_further_again_where_a_fence_has_taken_the_number(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    old = life()
-    old.put(B, message("a"))
+    old = harness()
+    old.put(START_MS, message("a"))
     new = went_another_way(old, tmp_path / "new", [message("lost"), message("own")], message("new"))
     fenced = fence_before(monkeypatch, "_plan_cut", old, new)
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 1
@@ -171,24 +173,24 @@ def test_a_queue_goes_no_further_again_where_a_fence_has_taken_the_number(
 
 
 def test_a_queue_whose_messages_are_all_lost_goes_on_where_its_master_has_it(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    old = life()
-    old.put(B, message("a"))
+    old = harness()
+    old.put(START_MS, message("a"))
     own = [message("own"), message("lost", "Q"), message("own too")]
     new = went_another_way(old, tmp_path / "new", own, message("new", "Q"))
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 1
     assert sorted(bytes(row.body).decode() for row in old.store.cut_rows.collect()) == ["own", "own too"]
     expect_one_log(old, new)
-    old.job("export_store", B, "--to", str(tmp_path / "export"))
+    old.job("export_store", START_MS, "--to", str(tmp_path / "export"))
 
 
 def test_of_a_queue_that_has_lost_messages_on_both_sides_of_a_cut_the_master_says_the_end(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    old = life()
-    old.put(B, message("a"))
-    old.put(B, message("shared", "Q"))
+    old = harness()
+    old.put(START_MS, message("a"))
+    old.put(START_MS, message("shared", "Q"))
     lost = "shared", "own"
     new = went_another_way(old, tmp_path / "new", [message("own", "Q")], message("new", "Q"), lost)
     followed = replicate(old.store.uri, new.store.uri)
@@ -206,19 +208,19 @@ def test_of_a_queue_that_has_lost_messages_on_both_sides_of_a_cut_the_master_say
 
 
 def test_bounds_that_a_repair_puts_back_beside_a_cut_hide_nothing(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    old = life()
-    old.put(B, message("both"))
+    old = harness()
+    old.put(START_MS, message("both"))
     new = slave_of(old, tmp_path / "new")
-    old.put(B, message("own0"), message("own1"))
-    new.job("promote", B)
-    new.put(B + 1, message("new0"), message("new1"))
+    old.put(START_MS, message("own0"), message("own1"))
+    new.job("promote", START_MS)
+    new.put(START_MS + 1, message("new0"), message("new1"))
     take_out, repaired = truncate.take_out, list[Any]()
 
     def after_a_repair(*arguments: Any) -> Any:
         if not repaired:
-            repaired.append(old.run("validate", B, "--repair"))
+            repaired.append(old.run("validate", START_MS, "--repair"))
             # As a repair does that had read the table before the cut was recorded.
             head = replace(read_head(new.store.snapshot()), append_seq=old.store.snapshot().number(COMMITLOG))
             commit(old.store, lambda at: Plan((bounds_write(at, head),)))
@@ -232,42 +234,50 @@ def test_bounds_that_a_repair_puts_back_beside_a_cut_hide_nothing(
 
 
 def test_a_slave_that_ends_inside_a_record_of_its_master_is_refused(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    master = life()
-    master.put(B, message("a"))
+    master = harness()
+    master.put(START_MS, message("a"))
     slave = slave_of(master, tmp_path / "slave")
-    master.put(B, message("b"))
+    master.put(START_MS, message("b"))
     head = read_head(slave.store.snapshot())
     commit(slave.store, lambda at: Plan((bounds_write(at, replace(head, next_offset=head.next_offset + 1)),)))
     refused = replicate(slave.store.uri, master.store.uri, exit_status=1)
     assert f"ends at byte {head.next_offset + 1}, inside the master's record" in refused.stderr
-    slave.job("validate", B, "--repair")
+    slave.job("validate", START_MS, "--repair")
     assert replicate(slave.store.uri, master.store.uri).result["copied"] == 1
 
 
-def expiring_pair(life: Callable[..., Life], tmp_path: Path) -> tuple[Life, Life]:
+def expiring_pair(harness: Callable[..., StoreHarness], tmp_path: Path) -> tuple[StoreHarness, StoreHarness]:
     """A master whose first segment holds a message that waits, and its slave, which has all."""
-    master = life(mappedFileSizeCommitLog="1024")
-    waits = {**message("waits"), "deliver_at_ms": B + 100 * HOUR_MS}
-    master.put(B, waits, *(message(f"both{number}") for number in range(8)))
+    master = harness(mappedFileSizeCommitLog="1024")
+    waits = {**message("waits"), "deliver_at_ms": START_MS + 100 * HOUR_MS}
+    master.put(START_MS, waits, *(message(f"both{number}") for number in range(8)))
     slave = slave_of(master, tmp_path / "slave")
-    master.job("dispatch", B)
+    master.job("dispatch", START_MS)
     return master, slave
 
 
 def test_a_rolled_message_expires_once_all_copies_have_its_roll(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    master, slave = expiring_pair(life, tmp_path)
-    maintain = ("maintain", "--store", master.store.uri, "--now", B + 10 * HOUR_MS, "--retention-hours", 1)
+    master, slave = expiring_pair(harness, tmp_path)
+    maintain = (
+        "maintain",
+        "--store",
+        master.store.uri,
+        "--now",
+        START_MS + 10 * HOUR_MS,
+        "--retention-hours",
+        1,
+    )
     kept = master.commitlake(*maintain)
     assert (kept.result["rolled"], kept.result["segments_expired"]) == (1, 0)
     assert "a slave has not replicated the record" in kept.stderr
     # The master dies now, and takes messages of the promoted slave later: the message that waits comes once.
     dies = master.copied("dies"), slave.copied("promoted")
-    dies[1].job("promote", B + 11 * HOUR_MS)
-    replicate(dies[0].store.uri, dies[1].store.uri, now=B + 11 * HOUR_MS)
+    dies[1].job("promote", START_MS + 11 * HOUR_MS)
+    replicate(dies[0].store.uri, dies[1].store.uri, now=START_MS + 11 * HOUR_MS)
     for each in dies:
         assert "waits" in each.bodies()
     replicate(slave.store.uri, master.store.uri)
@@ -276,10 +286,10 @@ def test_a_rolled_message_expires_once_all_copies_have_its_roll(
 
 
 def test_what_has_expired_here_and_is_owed_at_the_new_master_is_not_cut_off(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    master, slave = expiring_pair(life, tmp_path)
-    later = B + 10 * HOUR_MS
+    master, slave = expiring_pair(harness, tmp_path)
+    later = START_MS + 10 * HOUR_MS
     assert master.job("maintain", later, "--retention-hours", 1, "--forget-replica", "1").result[
         "segments_expired"
     ]
@@ -290,19 +300,19 @@ def test_what_has_expired_here_and_is_owed_at_the_new_master_is_not_cut_off(
 
 
 def test_a_damaged_last_append_is_set_aside_before_another_file_is_given_up(
-    life: Callable[..., Life], monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """And the queues that have lost nothing go on where they did."""
-    one = life()
-    one.put(B, message("a"), message("u", "U"))
-    one.put(B, message("lost"), message("v0", "V"), message("v1", "V"))
-    one.job("dispatch", B)
+    one = harness()
+    one.put(START_MS, message("a"), message("u", "U"))
+    one.put(START_MS, message("lost"), message("v0", "V"), message("v1", "V"))
+    one.job("dispatch", START_MS)
     ends = dict(read_head(one.store.snapshot()).next_queue_offsets)
     with monkeypatch.context() as patched:
         written(patched, put.Put, "log_rows", has_every_row_twice)
-        one.job("put_messages", B, "--input", one.input(message("twice")), exit_status=1)
+        one.job("put_messages", START_MS, "--input", one.input(message("twice")), exit_status=1)
     lose_data("commitlog", 1)(Path(one.store.uri))
-    one.job("validate", B, "--cut-damaged")
+    one.job("validate", START_MS, "--cut-damaged")
     assert dict(read_head(one.store.snapshot()).next_queue_offsets) == ends
     assert sorted(
         (row.topic, row.from_queue_offset, row.to_queue_offset) for row in one.store.holes.collect()
@@ -310,109 +320,111 @@ def test_a_damaged_last_append_is_set_aside_before_another_file_is_given_up(
         ("T", 1, 2),
         ("V", 0, 2),
     ]
-    one.put(B, message("again"))
+    one.put(START_MS, message("again"))
     assert one.bodies() == ["a", "u", "again"]
     assert [bytes(row.body).decode() for row in one.store.cut_rows.collect()] == ["twice", "twice"]
-    one.job("dispatch", B)
+    one.job("dispatch", START_MS)
     entries = one.store.consume_queue.where("topic = 'T'").orderBy("queue_offset").collect()
     assert [row.queue_offset for row in entries] == [0, 2]
 
 
 def test_a_queue_that_was_quiet_over_an_older_loss_goes_on_where_the_master_has_it(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    old = life()
-    old.put(B, message("a"), message("q0", "Q"))
-    old.put(B, message("gone"))
-    old.put(B, message("c"))
+    old = harness()
+    old.put(START_MS, message("a"), message("q0", "Q"))
+    old.put(START_MS, message("gone"))
+    old.put(START_MS, message("c"))
     give_up(old, "gone")
-    old.job("backup", B, "--to", tmp_path / "new")
+    old.job("backup", START_MS, "--to", tmp_path / "new")
     replicate(str(tmp_path / "new"), old.store.uri)
-    new = Life(old.commitlake, Store(old.store.spark, str(tmp_path / "new")), tmp_path)
-    old.put(B, message("own", "Q"))
+    new = StoreHarness(old.commitlake, Store(old.store.spark, str(tmp_path / "new")), tmp_path)
+    old.put(START_MS, message("own", "Q"))
     give_up(old, "own")
-    new.job("promote", B, "--old-master", old.store.uri)
-    new.put(B + 1, message("new", "Q"))
+    new.job("promote", START_MS, "--old-master", old.store.uri)
+    new.put(START_MS + 1, message("new", "Q"))
     followed = replicate(old.store.uri, new.store.uri)
     assert (followed.result["copied"], "in-sync" in followed.stderr) == (1, False)
     assert log_of(old.store) == log_of(new.store)
 
 
 def test_holes_of_a_cut_that_was_killed_are_forgotten_once_the_file_is_back(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    one = life()
-    one.put(B, message("a"))
-    one.put(B, message("back"))
-    one.put(B, message("b"))
+    one = harness()
+    one.put(START_MS, message("a"))
+    one.put(START_MS, message("back"))
+    one.put(START_MS, message("b"))
     file = data_files(Path(one.store.uri), "commitlog")[1]
     saved = file.read_bytes()
     file.unlink()
     with killed_at(monkeypatch, cut_out, "_take_out"):
-        one.job("validate", B, "--cut-damaged", exit_status=9)
+        one.job("validate", START_MS, "--cut-damaged", exit_status=9)
     file.write_bytes(saved)
     assert one.store.holes.count() == 2
-    one.job("validate", B, "--repair")
+    one.job("validate", START_MS, "--repair")
     assert one.store.holes.count() == 0
     assert one.bodies() == ["a", "back", "b"]
-    one.job("dispatch", B)
-    one.job("export_store", B, "--to", tmp_path / "export")
+    one.job("dispatch", START_MS)
+    one.job("export_store", START_MS, "--to", tmp_path / "export")
 
 
 def test_a_slave_that_has_lost_what_its_master_has_is_no_copy_in_sync(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    master = life()
-    master.put(B, message("a"))
+    master = harness()
+    master.put(START_MS, message("a"))
     slave = slave_of(master, tmp_path / "slave")
-    master.put(B, message("b"))
+    master.put(START_MS, message("b"))
     replicate(slave.store.uri, master.store.uri)
     assert [row.in_sync for row in master.store.replicas.collect()] == [True]
     give_up(slave, "b")
     assert "not an in-sync replica" in replicate(slave.store.uri, master.store.uri).stderr
     assert [row.in_sync for row in master.store.replicas.collect()] == [False]
     # Both have lost it by now, and the master more next to it: nothing that the master has is missing.
-    master.put(B, message("c"))
+    master.put(START_MS, message("c"))
     replicate(slave.store.uri, master.store.uri)
     give_up(master, "b")
     give_up(master, "c")
     assert "in-sync" not in replicate(slave.store.uri, master.store.uri).stderr
     assert [row.in_sync for row in master.store.replicas.collect()] == [True]
-    assert "has lost bytes" in slave.job("promote", B).stderr
+    assert "has lost bytes" in slave.job("promote", START_MS).stderr
 
 
 @pytest.mark.parametrize("step", ["_plan_detach", "_plan_epoch"])
 def test_a_promotion_that_was_stopped_halfway_is_named_by_both_stores(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
-    old = life()
-    old.put(B, message("a"))
+    old = harness()
+    old.put(START_MS, message("a"))
     new = slave_of(old, tmp_path / "new")
     with killed_at(monkeypatch, promote, step):
-        new.job("promote", B, "--old-master", old.store.uri, exit_status=9)
+        new.job("promote", START_MS, "--old-master", old.store.uri, exit_status=9)
     way_out = ["promote", "--store", new.store.uri, "--old-master", old.store.uri]
     for follower, followed in ((old, new), (new, old)):
         refused = replicate(follower.store.uri, followed.store.uri, exit_status=2)
         assert " ".join(["commitlake", *way_out]) in refused.stderr
-    assert run_job([*way_out, "--now", str(B)]).exit_status == 0
+    assert run_job([*way_out, "--now", str(START_MS)]).exit_status == 0
     replicate(old.store.uri, new.store.uri)
 
 
 def test_a_slave_of_a_store_whose_promotion_was_stopped_is_not_taken_for_its_old_master(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = life()
-    store.put(B, message("a"))
+    store = harness()
+    store.put(START_MS, message("a"))
     its_slave, its_master = (slave_of(store, tmp_path / name) for name in ("slave", "master"))
-    its_master.job("promote", B, "--old-master", store.store.uri)
+    its_master.job("promote", START_MS, "--old-master", store.store.uri)
     replicate(store.store.uri, its_master.store.uri)
     with killed_at(monkeypatch, promote, "_plan_epoch"):
-        store.job("promote", B, exit_status=9)
+        store.job("promote", START_MS, exit_status=9)
     refused = replicate(its_slave.store.uri, store.store.uri, exit_status=2)
     assert f"`commitlake promote --store {store.store.uri}`" in refused.stderr
 
 
-def test_a_path_in_which_delta_makes_no_table_is_refused(life: Callable[..., Life], tmp_path: Path) -> None:
+def test_a_path_in_which_delta_makes_no_table_is_refused(
+    harness: Callable[..., StoreHarness], tmp_path: Path
+) -> None:
     made = run_job(["create_store", "--store", str(tmp_path / "a`b" / "store")])
     assert (made.exit_status, "backtick" in made.stderr) == (2, True)
     assert not (tmp_path / "a`b").exists()

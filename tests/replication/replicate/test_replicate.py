@@ -25,14 +25,14 @@ from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG, HOLES, REPLICAS, SUBSCRIPTION_GROUPS, SUBSCRIPTIONS, TOPICS
 from tests.conftest import JobRun, run_job
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
 from tests.storage.store.test_planned import has_every_row_twice, written
 
 COPIED = [name for name in COMMITLOG.names if name != "append_seq"]
 
 
-def replicate(slave: str, master: str, *more: Any, now: int = B, exit_status: int = 0) -> JobRun:
+def replicate(slave: str, master: str, *more: Any, now: int = START_MS, exit_status: int = 0) -> JobRun:
     run = run_job(
         ["replicate", "--store", slave, "--master", master, "--now", str(now), "--quiet", *map(str, more)]
     )
@@ -40,9 +40,9 @@ def replicate(slave: str, master: str, *more: Any, now: int = B, exit_status: in
     return run
 
 
-def slave_of(master: Life, directory: Path, *more: Any) -> Life:
+def slave_of(master: StoreHarness, directory: Path, *more: Any) -> StoreHarness:
     replicate(str(directory), master.store.uri, *more)
-    return Life(master.commitlake, Store(master.store.spark, str(directory)), master.directory)
+    return StoreHarness(master.commitlake, Store(master.store.spark, str(directory)), master.directory)
 
 
 def log_of(store: Store, since: int = 0) -> list[tuple[Any, ...]]:
@@ -57,19 +57,21 @@ def bounds_of(store: Store) -> dict[tuple[str, int], tuple[int, int]]:
 
 @pytest.mark.slow
 def test_a_slave_has_what_its_master_has(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Listeners(tmp_path, monkeypatch)
-    master = life(mappedFileSizeCommitLog="1024")
+    master = harness(mappedFileSizeCommitLog="1024")
     for topic in ("T", "U", "V"):
-        master.job("topics", B, "create", topic, "--queues", "2")
-    master.put(B, *[{"topic": "T", "body": f"b{n}" * n} for n in range(9)])
+        master.job("topics", START_MS, "create", topic, "--queues", "2")
+    master.put(START_MS, *[{"topic": "T", "body": f"b{n}" * n} for n in range(9)])
     master.put(
-        B + 1, {"topic": "U", "delay_level": 1}, {"topic": "T", "transaction": True, "producer_group": "p"}
+        START_MS + 1,
+        {"topic": "U", "delay_level": 1},
+        {"topic": "T", "transaction": True, "producer_group": "p"},
     )
-    master.job("dispatch", B + 1)
-    master.job("reset_offsets", B + 1, "--group", "g", "--topic", "T", "--to-offset", "1")
-    master.job("subscribe", B + 1, "--group", "g", "--topic", "T", "--filter", "a")
+    master.job("dispatch", START_MS + 1)
+    master.job("reset_offsets", START_MS + 1, "--group", "g", "--topic", "T", "--to-offset", "1")
+    master.job("subscribe", START_MS + 1, "--group", "g", "--topic", "T", "--filter", "a")
 
     slave = slave_of(master, tmp_path / "slave", "--replica-id", "1")
     assert log_of(slave.store) == log_of(master.store)
@@ -81,15 +83,15 @@ def test_a_slave_has_what_its_master_has(
     assert sorted(slave.store.consumer_offsets.collect()) == sorted(master.store.consumer_offsets.collect())
     end = read_head(master.store.snapshot()).next_offset
     assert [tuple(row) for row in master.store.replicas.collect()] == [
-        ("1", slave.store.uri, "SLAVE", end, True, B)
+        ("1", slave.store.uri, "SLAVE", end, True, START_MS)
     ]
 
     # A topic is gone, a delayed message is back, and a master's offset is lower than the slave's own.
-    master.job("topics", B + 2, "delete", "V")
-    master.deliver(B + 5_000)
-    slave.job("dispatch", B)
-    slave.job("consume", B, "--group", "h", "--topic", "T", "--listener", "listeners_of_a_test:accept")
-    slave.job("consume", B, "--group", "g", "--topic", "T", "--listener", "listeners_of_a_test:accept")
+    master.job("topics", START_MS + 2, "delete", "V")
+    master.deliver(START_MS + 5_000)
+    slave.job("dispatch", START_MS)
+    slave.job("consume", START_MS, "--group", "h", "--topic", "T", "--listener", "listeners_of_a_test:accept")
+    slave.job("consume", START_MS, "--group", "g", "--topic", "T", "--listener", "listeners_of_a_test:accept")
     again = replicate(slave.store.uri, master.store.uri).result
     assert (again["copied"], again["truncated_from"]) == (1, None)
     assert log_of(slave.store) == log_of(master.store)
@@ -100,16 +102,20 @@ def test_a_slave_has_what_its_master_has(
     }
     assert offsets["g", "T", 0] == 1
     assert offsets["h", "T", 0] > 1
-    slave.job("dispatch", B)
-    slave.expect_promises()
+    slave.job("dispatch", START_MS)
+    slave.assert_log_invariants()
     nothing_new = replicate(slave.store.uri, master.store.uri).result
     assert (nothing_new["copied"], nothing_new["max_offset"]) == (0, again["max_offset"])
 
 
 @pytest.mark.slow
-def test_a_new_slave_may_begin_with_the_last_segment(life: Callable[..., Life], tmp_path: Path) -> None:
-    master = life(mappedFileSizeCommitLog="1024")
-    master.put(B, {"topic": "Early", "body": "b"}, *[{"topic": "T", "body": f"b{n}"} for n in range(20)])
+def test_a_new_slave_may_begin_with_the_last_segment(
+    harness: Callable[..., StoreHarness], tmp_path: Path
+) -> None:
+    master = harness(mappedFileSizeCommitLog="1024")
+    master.put(
+        START_MS, {"topic": "Early", "body": "b"}, *[{"topic": "T", "body": f"b{n}"} for n in range(20)]
+    )
     slave = slave_of(master, tmp_path / "slave", "--from-last-file")
     end = read_head(master.store.snapshot()).next_offset
     assert log_of(slave.store) == log_of(master.store, end - end % 1024)
@@ -119,19 +125,19 @@ def test_a_new_slave_may_begin_with_the_last_segment(life: Callable[..., Life], 
         queue: end for queue, (_, end) in bounds_of(master.store).items()
     }
     assert bounds_of(slave.store)["Early", 0][0] == 1
-    master.put(B, {"topic": "Early", "queue_id": 0}, {"topic": "New"})
+    master.put(START_MS, {"topic": "Early", "queue_id": 0}, {"topic": "New"})
     assert replicate(slave.store.uri, master.store.uri).result["copied"] == 2
-    slave.job("dispatch", B)
-    slave.job("validate", B, "--suite", "log", "--suite", "caches", "--suite", "queues")
+    slave.job("dispatch", START_MS)
+    slave.job("validate", START_MS, "--suite", "log", "--suite", "caches", "--suite", "queues")
 
 
 @pytest.mark.slow
 def test_a_large_log_is_copied_in_parts_of_whole_appends(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    master = life(mappedFileSizeCommitLog="1024")
+    master = harness(mappedFileSizeCommitLog="1024")
     for number in range(5):
-        master.put(B, *[{"topic": "T", "body": f"{number}-{n}"} for n in range(3)])
+        master.put(START_MS, *[{"topic": "T", "body": f"{number}-{n}"} for n in range(3)])
     monkeypatch.setattr(copy_log, "PART_BYTES", 700)
     slave = slave_of(master, tmp_path / "slave")
     assert log_of(slave.store) == log_of(master.store)
@@ -141,27 +147,27 @@ def test_a_large_log_is_copied_in_parts_of_whole_appends(
     rows = [row.rows for row in of_commits.orderBy("append_seq").collect()]
     assert len(rows) > 1
     assert all(count % 3 == 0 for count in rows)
-    slave.job("dispatch", B)
-    slave.expect_promises()
+    slave.job("dispatch", START_MS)
+    slave.assert_log_invariants()
 
 
 @pytest.mark.slow
 def test_what_a_repair_will_cut_off_is_not_copied(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    master = life()
-    master.put(B, {"topic": "T"})
+    master = harness()
+    master.put(START_MS, {"topic": "T"})
     slave = slave_of(master, tmp_path / "slave")
     source = master.input(*[{"topic": "T", "body": str(n)} for n in range(3)])
     with monkeypatch.context() as killed:  # before it looked at what it had written
         written(killed, put.Put, "log_rows", has_every_row_twice)
         killed.setattr(committing, "expect_as_planned", lambda *_: None)
-        master.job("put_messages", B, "--input", source)
+        master.job("put_messages", START_MS, "--input", source)
     refused = replicate(slave.store.uri, master.store.uri, exit_status=1)
     assert "validate --repair" in refused.stderr
     assert slave.store.commitlog.count() == 1
-    master.job("validate", B, "--suite", "log", "--repair")
-    master.job("put_messages", B, "--input", source)
+    master.job("validate", START_MS, "--suite", "log", "--repair")
+    master.job("put_messages", START_MS, "--input", source)
     replicate(slave.store.uri, master.store.uri)
     assert log_of(slave.store) == log_of(master.store)
 
@@ -177,12 +183,12 @@ def test_what_a_repair_will_cut_off_is_not_copied(
     ids=["crc", "length", "queue"],
 )
 def test_rows_that_are_not_right_are_not_copied(
-    life: Callable[..., Life], tmp_path: Path, broken: dict[str, str], reason: str
+    harness: Callable[..., StoreHarness], tmp_path: Path, broken: dict[str, str], reason: str
 ) -> None:
-    master = life()
-    master.put(B, {"topic": "T", "queue_id": 0})
+    master = harness()
+    master.put(START_MS, {"topic": "T", "queue_id": 0})
     slave = slave_of(master, tmp_path / "slave")
-    master.put(B, *[{"topic": "T", "queue_id": 0}] * 3)
+    master.put(START_MS, *[{"topic": "T", "queue_id": 0}] * 3)
     is_middle = F.col("queue_offset") == 2
     at = master.store.snapshot()
     rows = at.read(COMMITLOG).where("append_seq = 1")
@@ -198,12 +204,12 @@ def test_rows_that_are_not_right_are_not_copied(
     assert slave.store.commitlog.count() == 1
 
 
-def lose_an_append(master: Life, append_seq: int) -> None:
+def lose_an_append(master: StoreHarness, append_seq: int) -> None:
     """As `validate --cut-damaged` leaves a log that has lost an append."""
     spark, condition = master.store.spark, f"append_seq = {append_seq}"
     lost = [row for row in master.rows() if row.append_seq == append_seq]
     first, end = lost[0], lost[-1].physical_offset + lost[-1].size_bytes
-    hole = (first.physical_offset, end, "", -1, None, None, "a file", B)
+    hole = (first.physical_offset, end, "", -1, None, None, "a file", START_MS)
     spark.sql(
         f"ALTER TABLE delta.`{master.store.path(COMMITLOG)}` SET TBLPROPERTIES ('delta.appendOnly' = 'false')"
     )
@@ -215,10 +221,10 @@ def lose_an_append(master: Life, append_seq: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("append_id", ["put", "import:1"])
 def test_what_a_master_has_lost_is_not_passed_over(
-    life: Callable[..., Life], tmp_path: Path, append_id: str
+    harness: Callable[..., StoreHarness], tmp_path: Path, append_id: str
 ) -> None:
     """Also of what an import brought, which may have gaps of its own."""
-    master = life()
+    master = harness()
     master.append({"append_id": append_id})
     lacking = slave_of(master, tmp_path / "lacking")
     master.append({"append_id": append_id})
@@ -250,7 +256,10 @@ def followed(
     source = directory / "one.jsonl"
     source.write_text('{"topic": "T", "body": "b"}\n')
     assert (
-        run_job(["put_messages", "--store", master, "--input", str(source), "--now", str(B)]).exit_status == 0
+        run_job(
+            ["put_messages", "--store", master, "--input", str(source), "--now", str(START_MS)]
+        ).exit_status
+        == 0
     )
     replicate(slave, master)
     return master, slave
@@ -267,7 +276,9 @@ def test_it_follows_no_store_that_is_not_its_master(
     source = tmp_path / "own.jsonl"
     source.write_text('{"topic": "T", "body": "other"}\n' * 2)
     assert (
-        run_job(["put_messages", "--store", own.uri, "--input", str(source), "--now", str(B)]).exit_status
+        run_job(
+            ["put_messages", "--store", own.uri, "--input", str(source), "--now", str(START_MS)]
+        ).exit_status
         == 0
     )
     for store, of, reason in (
@@ -299,10 +310,10 @@ def test_an_id_is_not_one_that_means_something_else(followed: tuple[str, str], t
 
 @pytest.mark.slow
 def test_of_two_slaves_that_were_given_one_id_the_second_is_told_before_it_copies(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    master = life()
-    master.put(B, {"topic": "T", "body": "b"})
+    master = harness()
+    master.put(START_MS, {"topic": "T", "body": "b"})
     one, two = (Store(master.store.spark, str(tmp_path / name)) for name in ("one", "two"))
     named = acks.replica_id_of
 
@@ -329,9 +340,9 @@ def test_of_two_slaves_that_were_given_one_id_the_second_is_told_before_it_copie
 
 @pytest.mark.slow
 def test_a_slave_has_one_row_at_its_master_by_whichever_path_it_is_named(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    master = life()
+    master = harness()
     slave = slave_of(master, tmp_path / "slave")
     link = tmp_path / "link"
     link.symlink_to(slave.store.uri)
@@ -343,7 +354,7 @@ def test_a_slave_without_messages_is_told_that_what_it_lacks_has_expired(
     followed: tuple[str, str], new_store: Callable[..., Store]
 ) -> None:
     empty, master = new_store(), Store(new_store().spark, followed[0])
-    commit(empty, lambda at: plan_role(at, Master.read(master), "3", empty.settings, B))
+    commit(empty, lambda at: plan_role(at, Master.read(master), "3", empty.settings, START_MS))
     commit(empty, lambda at: plan_fence(at, master.uri))
     known = Master.read(master)
     assert expect_joins(empty.snapshot(), known) == 0
@@ -356,21 +367,21 @@ def test_a_slave_without_messages_is_told_that_what_it_lacks_has_expired(
 
 @pytest.mark.slow
 def test_a_first_put_that_was_planned_before_an_empty_store_became_a_slave_is_refused(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    master, empty = life(), life()
-    master.put(B, {"topic": "T", "body": "master's"})
-    empty.job("topics", B, "create", "T")
+    master, empty = harness(), harness()
+    master.put(START_MS, {"topic": "T", "body": "master's"})
+    empty.job("topics", START_MS, "create", "T")
     source, write = empty.input({"topic": "T", "body": "in flight"}), committing._write
 
     def after_it_follows(store: Store, writes: Any, committed: Any) -> None:
         if store.uri == empty.store.uri and any(each.table is COMMITLOG for each in writes):
             monkeypatch.setattr(committing, "_write", write)
-            replication.join_master(empty.store, replication.ReplicationOptions(master.store.uri), B)
+            replication.join_master(empty.store, replication.ReplicationOptions(master.store.uri), START_MS)
         write(store, writes, committed)
 
     monkeypatch.setattr(committing, "_write", after_it_follows)
-    refused = empty.run("put_messages", B, "--input", source)
+    refused = empty.run("put_messages", START_MS, "--input", source)
     assert refused.exit_status == 2
     assert f"is a slave of {master.store.uri}" in refused.stderr
     ended = replicate(empty.store.uri, master.store.uri).result
@@ -380,9 +391,9 @@ def test_a_first_put_that_was_planned_before_an_empty_store_became_a_slave_is_re
 
 
 @pytest.mark.slow
-def test_an_empty_store_begins_where_its_master_does(life: Callable[..., Life]) -> None:
-    master, empty = (life(mappedFileSizeCommitLog="1024") for _ in range(2))
-    master.put(B, *[{"topic": "T", "queue_id": 0, "body": "b" * 300}] * 5)
+def test_an_empty_store_begins_where_its_master_does(harness: Callable[..., StoreHarness]) -> None:
+    master, empty = (harness(mappedFileSizeCommitLog="1024") for _ in range(2))
+    master.put(START_MS, *[{"topic": "T", "queue_id": 0, "body": "b" * 300}] * 5)
     ended = replicate(empty.store.uri, master.store.uri, "--from-last-file").result
     assert ended["copied"] == 1
     assert log_of(empty.store) == log_of(master.store)[-1:]
@@ -391,25 +402,25 @@ def test_an_empty_store_begins_where_its_master_does(life: Callable[..., Life]) 
 
 @pytest.mark.slow
 def test_the_rest_of_a_segment_is_not_taken_for_messages_that_have_expired(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     message = {"topic": "T", "queue_id": 0, "body": "b" * 300}
-    master = life(mappedFileSizeCommitLog="1024")
-    master.put(B, message)
+    master = harness(mappedFileSizeCommitLog="1024")
+    master.put(START_MS, message)
     lacking = slave_of(master, tmp_path / "lacking")
-    master.put(B, message)
+    master.put(START_MS, message)
     whole = slave_of(master, tmp_path / "whole")
-    master.put(B, message)
-    master.job("dispatch", B)
+    master.put(START_MS, message)
+    master.job("dispatch", START_MS)
     # So long as it knows them it keeps what they lack.
     commit(master.store, lambda at: Plan((at.replace(REPLICAS, at.read(REPLICAS).limit(0)),)))
-    expired = master.job("maintain", B + 2 * HOUR_MS, "--retention-hours", 1, "--force").result
+    expired = master.job("maintain", START_MS + 2 * HOUR_MS, "--retention-hours", 1, "--force").result
     assert (expired["segments_expired"], read_head(master.store.snapshot()).min_offset) == (1, 1024)
     refused = replicate(lacking.store.uri, master.store.uri, exit_status=2)
     assert refused.result["error_code"] == "REPLICA_OUT_OF_RANGE"
     assert replicate(whole.store.uri, master.store.uri).result["copied"] == 1
-    whole.job("dispatch", B)
-    whole.expect_promises()
+    whole.job("dispatch", START_MS)
+    whole.assert_log_invariants()
 
 
 WRITERS = """
@@ -437,7 +448,7 @@ def test_a_slave_refuses_what_its_master_does_not_have(followed: tuple[str, str]
     named = {name: tmp_path / f"{name}.jsonl" for name in files} | {"directory": tmp_path}
     for command in WRITERS:
         job, *arguments = command.format(**named).split()
-        run = run_job([job, "--store", slave, "--now", str(B), "--quiet", *arguments])
+        run = run_job([job, "--store", slave, "--now", str(START_MS), "--quiet", *arguments])
         assert run.exit_status == 2, (command, run.stderr)
         assert f"is a slave of {master}" in run.stderr, command
 
@@ -467,10 +478,10 @@ def test_a_slave_is_read_and_kept_by_its_own_jobs(
 
 @pytest.mark.slow
 def test_a_slave_that_is_made_again_has_nothing_of_the_log_for_its_master(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    master = life()
-    master.put(B, {"topic": "T"})
+    master = harness()
+    master.put(START_MS, {"topic": "T"})
     slave = slave_of(master, tmp_path / "slave")
 
     def acked() -> list[tuple[int, bool]]:

@@ -22,46 +22,46 @@ from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import REPLICAS
 from tests.conftest import JobRun, run_job
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
 from tests.replication.replicate.test_replicate import replicate, slave_of
 
 
-def put(master: Life, *arguments: Any, exit_status: int = 0) -> JobRun:
+def put(master: StoreHarness, *arguments: Any, exit_status: int = 0) -> JobRun:
     source = master.input({"topic": "T", "body": "b", "queue_id": 0})
-    return master.job("put_messages", B, "--input", source, *arguments, exit_status=exit_status)
+    return master.job("put_messages", START_MS, "--input", source, *arguments, exit_status=exit_status)
 
 
-def read_by(store: Life, group: str, listeners: Listeners) -> int:
-    store.job("dispatch", B)
-    consume = ("consume", B, "--group", group, "--topic", "T", "--listener", listeners.name("accept"))
+def read_by(store: StoreHarness, group: str, listeners: Listeners) -> int:
+    store.job("dispatch", START_MS)
+    consume = ("consume", START_MS, "--group", group, "--topic", "T", "--listener", listeners.name("accept"))
     return int(store.job(*consume).result["consumed"])
 
 
-def end_of(store: Life) -> int:
+def end_of(store: StoreHarness) -> int:
     return read_head(store.store.snapshot()).next_offset
 
 
-def entries_of(store: Life) -> int:
-    store.job("dispatch", B)
+def entries_of(store: StoreHarness) -> int:
+    store.job("dispatch", START_MS)
     return store.store.consume_queue.count()
 
 
-def acks_of(master: Life) -> dict[str, tuple[int, bool]]:
+def acks_of(master: StoreHarness) -> dict[str, tuple[int, bool]]:
     return {row.replica_id: (row.acked_offset, row.in_sync) for row in master.store.replicas.collect()}
 
 
 @pytest.mark.slow
 def test_a_sync_master_says_whether_its_slaves_have_what_was_put(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    master = life(brokerRole="SYNC_MASTER", inSyncReplicas="2")
+    master = harness(brokerRole="SYNC_MASTER", inSyncReplicas="2")
     source = master.input({"topic": "T", "body": "b"})
-    first = master.job("put_messages", B, "--input", source)
+    first = master.job("put_messages", START_MS, "--input", source)
     assert first.result["send_status"] == "SLAVE_NOT_AVAILABLE"
     assert "no slave has reported" in first.stderr
     slave = slave_of(master, tmp_path / "slave")
-    again = master.job("put_messages", B, "--input", source).result
+    again = master.job("put_messages", START_MS, "--input", source).result
     assert (again["appended"], again["send_status"]) == (0, "SEND_OK")
 
     waiting = put(master, "--wait-for-replicas", 50)
@@ -73,9 +73,11 @@ def test_a_sync_master_says_whether_its_slaves_have_what_was_put(
     def comes_at_the_third_look(at: Snapshot, offset: int) -> bool:
         looks.append(offset)
         if len(looks) == 3:
-            run = Run("replicate", slave.store.uri, B, quiet=True)
+            run = Run("replicate", slave.store.uri, START_MS, quiet=True)
             follow(
-                run, join_master(slave.store, ReplicationOptions(master.store.uri), B), from_last_file=False
+                run,
+                join_master(slave.store, ReplicationOptions(master.store.uri), START_MS),
+                from_last_file=False,
             )
         return is_acknowledged(at, offset)
 
@@ -85,23 +87,23 @@ def test_a_sync_master_says_whether_its_slaves_have_what_was_put(
     assert end_of(slave) == end_of(master)
     # A put that is made again waits for its own messages, not for those of others after it.
     put(master)
-    again = master.job("put_messages", B, "--input", source).result
+    again = master.job("put_messages", START_MS, "--input", source).result
     assert (again["appended"], again["send_status"]) == (0, "SEND_OK")
 
 
-def test_an_async_master_waits_only_where_it_is_asked_to(life: Callable[..., Life]) -> None:
-    master = life(inSyncReplicas="2")
+def test_an_async_master_waits_only_where_it_is_asked_to(harness: Callable[..., StoreHarness]) -> None:
+    master = harness(inSyncReplicas="2")
     assert put(master).result["send_status"] == "SEND_OK"
     assert put(master, "--wait-for-replicas", 1).result["send_status"] == "FLUSH_SLAVE_TIMEOUT"
-    alone = life()
+    alone = harness()
     assert put(alone, "--wait-for-replicas", 60_000).result["send_status"] == "SEND_OK"
 
 
 @pytest.mark.slow
 def test_a_sync_master_with_too_few_copies_in_sync_takes_nothing(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    master = life(brokerRole="SYNC_MASTER", minInSyncReplicas="2", haMaxGapNotInSync="0")
+    master = harness(brokerRole="SYNC_MASTER", minInSyncReplicas="2", haMaxGapNotInSync="0")
     assert "IN_SYNC_REPLICAS_NOT_ENOUGH: 1 of" in put(master, exit_status=1).stderr
     assert master.rows() == []
     slave_of(master, tmp_path / "slave")
@@ -111,10 +113,10 @@ def test_a_sync_master_with_too_few_copies_in_sync_takes_nothing(
 
 @pytest.mark.slow
 def test_consumers_see_what_all_copies_in_sync_have(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     listeners = Listeners(tmp_path, monkeypatch)
-    master = life(brokerRole="SYNC_MASTER", allAckInSyncStateSet="true")
+    master = harness(brokerRole="SYNC_MASTER", allAckInSyncStateSet="true")
     put(master)
     assert read_by(master, "g", listeners) == 1, "the master is the only copy"
     one = slave_of(master, tmp_path / "one", "--replica-id", "1")
@@ -125,7 +127,7 @@ def test_consumers_see_what_all_copies_in_sync_have(
     put(master)
 
     assert read_by(master, "g", listeners) == 0
-    dispatched = master.job("dispatch", B).result
+    dispatched = master.job("dispatch", START_MS).result
     assert (
         dispatched["dispatched_to"] == confirm_offset(master.store.snapshot(), end_of(master)) < end_of(one)
     )
@@ -135,27 +137,27 @@ def test_consumers_see_what_all_copies_in_sync_have(
     # It took over the second message with two that slave one lacks, in one append.
     assert read_by(two, "own", listeners) == 1
     assert read_by(master, "g", listeners) == 1
-    master.job("dispatch", B, "--rebuild")
+    master.job("dispatch", START_MS, "--rebuild")
     assert master.store.consume_queue.count() == 2
 
     # A slave that is gone for good is waited for, until it is forgotten.
     replicate(two.store.uri, master.store.uri)
     assert read_by(master, "g", listeners) == 0
-    refused = master.job("maintain", B, "--forget-replica", "7", exit_status=2)
+    refused = master.job("maintain", START_MS, "--forget-replica", "7", exit_status=2)
     assert "slaves: 1, 2" in refused.stderr
-    master.job("maintain", B, "--forget-replica", "1", "--dry-run")
+    master.job("maintain", START_MS, "--forget-replica", "1", "--dry-run")
     assert read_by(master, "g", listeners) == 0
-    master.job("maintain", B, "--forget-replica", "1")
+    master.job("maintain", START_MS, "--forget-replica", "1")
     assert read_by(master, "g", listeners) == 2
-    master.job("validate", B, "--full")
+    master.job("validate", START_MS, "--full")
 
 
 @pytest.mark.slow
 def test_a_slave_shows_nothing_before_its_first_run_has_ended(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It does not know yet what its master's consumers may read."""
-    master = life(allAckInSyncStateSet="true")
+    master = harness(allAckInSyncStateSet="true")
     put(master)
     one = slave_of(master, tmp_path / "one", "--replica-id", "1")
     put(master)  # slave one lacks it
@@ -163,7 +165,7 @@ def test_a_slave_shows_nothing_before_its_first_run_has_ended(
     with monkeypatch.context() as killed:
         killed.setattr(replication, "plan_ack", lambda *_, **__: sys.exit(9))
         replicate(uri, master.store.uri, "--replica-id", "2", exit_status=9)
-    two = Life(master.commitlake, Store(master.store.spark, uri), tmp_path)
+    two = StoreHarness(master.commitlake, Store(master.store.spark, uri), tmp_path)
     assert two.store.commitlog.count() == 2
     assert (entries_of(two), entries_of(master)) == (0, 1)
     for each in (one.store.uri, uri):
@@ -173,9 +175,9 @@ def test_a_slave_shows_nothing_before_its_first_run_has_ended(
 
 @pytest.mark.slow
 def test_a_slave_is_in_sync_once_it_has_what_consumers_have_seen(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    master = life(allAckInSyncStateSet="true")
+    master = harness(allAckInSyncStateSet="true")
     put(master)
     one = slave_of(master, tmp_path / "one", "--replica-id", "1")
     plan_ack = replication.plan_ack
@@ -201,9 +203,9 @@ def test_a_slave_is_in_sync_once_it_has_what_consumers_have_seen(
 
 @pytest.mark.slow
 def test_what_a_slave_has_of_a_log_that_was_put_back_counts_for_no_other_message(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    master = life(brokerRole="SYNC_MASTER", inSyncReplicas="2", allAckInSyncStateSet="true")
+    master = harness(brokerRole="SYNC_MASTER", inSyncReplicas="2", allAckInSyncStateSet="true")
     put(master)
     end, earlier = end_of(master), tmp_path / "earlier"
     for name in ("commitlog", "queue_bounds"):
@@ -216,7 +218,7 @@ def test_what_a_slave_has_of_a_log_that_was_put_back_counts_for_no_other_message
         shutil.copytree(earlier / name, Path(master.store.uri) / name)
     master.store = Store(master.store.spark, master.store.uri)
     source = master.input({"topic": "T", "body": "other", "queue_id": 0})
-    late = master.job("put_messages", B, "--input", source)
+    late = master.job("put_messages", START_MS, "--input", source)
     assert late.result["send_status"] == "FLUSH_SLAVE_TIMEOUT"
     assert acks_of(master) == {"1": (end, True)}
     assert entries_of(master) == 1
@@ -224,23 +226,23 @@ def test_what_a_slave_has_of_a_log_that_was_put_back_counts_for_no_other_message
 
 @pytest.mark.slow
 def test_a_promoted_slave_is_not_its_own_slave(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A run of replicate that is still to write the set of its master comes too late."""
-    master = life(allAckInSyncStateSet="true")
+    master = harness(allAckInSyncStateSet="true")
     put(master)
     uri, write = str(tmp_path / "slave"), committing._write
 
     def after_a_promotion(store: Store, writes: Any, committed: Any) -> None:
         if store.uri == uri and any(each.table is REPLICAS for each in writes):
             monkeypatch.setattr(committing, "_write", write)
-            assert run_job(["promote", "--store", uri, "--now", str(B), "--quiet"]).exit_status == 0
+            assert run_job(["promote", "--store", uri, "--now", str(START_MS), "--quiet"]).exit_status == 0
         write(store, writes, committed)
 
     monkeypatch.setattr(committing, "_write", after_a_promotion)
     late = replicate(uri, master.store.uri, exit_status=2)
     assert "does not follow" in late.stderr
-    promoted = Life(master.commitlake, Store(master.store.spark, uri), tmp_path)
+    promoted = StoreHarness(master.commitlake, Store(master.store.spark, uri), tmp_path)
     assert acks_of(promoted) == {}
     put(promoted)
     assert entries_of(promoted) == 2
@@ -248,20 +250,22 @@ def test_a_promoted_slave_is_not_its_own_slave(
 
 @pytest.mark.slow
 def test_a_confirm_offset_that_goes_back_gives_no_entry_twice(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    master = life()
+    master = harness()
     message = {"topic": "T", "queue_id": 0, "keys": ["k"]}
-    master.put(B, message)
+    master.put(START_MS, message)
     slave = slave_of(master, tmp_path / "slave")
-    master.put(B + 1, message)
-    master.job("dispatch", B)
-    master.put(B + 2, message)
+    master.put(START_MS + 1, message)
+    master.job("dispatch", START_MS)
+    master.put(START_MS + 2, message)
     # A dispatch that was killed between its rows and its progress.
     commit(master.store, lambda at: Plan(plan_dispatch(at).writes[:-1]))
-    master.job("settings", B, "set", "allAckInSyncStateSet=true")  # the slave has the first message only
-    master.job("dispatch", B)
+    master.job(
+        "settings", START_MS, "set", "allAckInSyncStateSet=true"
+    )  # the slave has the first message only
+    master.job("dispatch", START_MS)
     replicate(slave.store.uri, master.store.uri)
-    master.job("dispatch", B)
+    master.job("dispatch", START_MS)
     assert sorted(row.queue_offset for row in master.store.consume_queue.collect()) == [0, 1, 2]
-    master.expect_promises()
+    master.assert_log_invariants()

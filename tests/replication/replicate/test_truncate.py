@@ -27,7 +27,7 @@ from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG, CUT_ROWS, CUTS, STORE_SETTINGS
 from tests.conftest import run_job
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.maintenance.validate.damages import lose_data
 from tests.replication.replicate.conftest import Split
 from tests.replication.replicate.test_replicate import log_of, replicate, slave_of
@@ -37,23 +37,23 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def pair(life: Callable[..., Life], tmp_path: Path) -> Split:
+def pair(harness: Callable[..., StoreHarness], tmp_path: Path) -> Split:
     """A master with a message, and its slave."""
-    master = life()
-    master.put(B, {"topic": "T"})
+    master = harness()
+    master.put(START_MS, {"topic": "T"})
     return master, slave_of(master, tmp_path / "new")
 
 
-def cut_rows(store: Life) -> list[str]:
+def cut_rows(store: StoreHarness) -> list[str]:
     return sorted(bytes(row.body).decode() for row in store.store.cut_rows.collect())
 
 
-def expect_one_log(old: Life, new: Life) -> None:
+def expect_one_log(old: StoreHarness, new: StoreHarness) -> None:
     assert log_of(old.store) == log_of(new.store)
     assert cut_rows(old) == ["old-0", "old-1"]
-    old.job("dispatch", B)
+    old.job("dispatch", START_MS)
     assert old.store.consume_queue.count() == old.store.commitlog.count()
-    assert old.job("validate", B, "--full").result["broken"] == 0
+    assert old.job("validate", START_MS, "--full").result["broken"] == 0
 
 
 # Once the bounds have gone back it is refused.
@@ -83,7 +83,7 @@ def test_a_dispatch_beside_the_cut_leaves_nothing_of_what_was_cut_off(
 def test_an_orderly_message_that_is_cut_off_leaves_its_tries_to_no_other(split: Split) -> None:
     old, new = split
     for group, queue_offset in (("cut", 2), ("kept", 1)):
-        waits = {("T", 0): ((queue_offset, 2, B),)}
+        waits = {("T", 0): ((queue_offset, 2, START_MS),)}
         commit(old.store, partial(plan_in_flight, group=group, changes=waits, reached=()))
     replicate(old.store.uri, new.store.uri)
     assert [(row.group, row.queue_offset) for row in old.store.in_flight.collect()] == [("kept", 1)]
@@ -159,21 +159,21 @@ def test_a_put_that_was_planned_while_the_store_was_master_is_refused_once_it_fo
     pair: Split, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, new = pair
-    new.job("promote", B)
-    new.put(B, {"topic": "T", "body": "new"})
+    new.job("promote", START_MS)
+    new.put(START_MS, {"topic": "T", "body": "new"})
     source, write = old.input({"topic": "T", "body": "old"}), committing._write
     copied = list[int]()
 
     def after_it_follows(store: Store, writes: Any, *arguments: Any) -> None:
         if store.uri == old.store.uri and writes[0].table.name == "commitlog":
             monkeypatch.setattr(committing, "_write", write)
-            joined = follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), B)
+            joined = follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), START_MS)
             copied.append(joined.master.end)
             assert joined.replica_id == "1"
         write(store, writes, *arguments)
 
     monkeypatch.setattr(committing, "_write", after_it_follows)
-    assert old.run("put_messages", B, "--input", source).exit_status == 2
+    assert old.run("put_messages", START_MS, "--input", source).exit_status == 2
     assert copied
     replicate(old.store.uri, new.store.uri)
     assert log_of(old.store) == log_of(new.store)
@@ -188,13 +188,13 @@ def test_a_store_that_is_promoted_while_it_joins_stays_a_master(
     def then_promoted(at: Any, master: Master) -> int:
         point = joins(at, master)
         monkeypatch.setattr(follow, "expect_joins", joins)
-        new.job("promote", B)
+        new.job("promote", START_MS)
         return point
 
     monkeypatch.setattr(follow, "expect_joins", then_promoted)
     refused = replicate(new.store.uri, old.store.uri, exit_status=1)
     assert refused.result["error_code"] == "ROLE_CHANGED"
-    new.put(B, {"topic": "T", "body": "new"})
+    new.put(START_MS, {"topic": "T", "body": "new"})
 
 
 def test_two_runs_that_join_at_once_both_end_well(split: Split, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -216,32 +216,32 @@ def test_after_a_fail_back_what_the_cut_took_of_a_delivery_is_delivered_again(sp
     old, new = split
     wait = {"topic": "T", "queue_id": 0, "body": "delayed", "delay_level": 1}
     replicate(old.store.uri, new.store.uri)
-    new.put(B + 3, wait)
+    new.put(START_MS + 3, wait)
     replicate(old.store.uri, new.store.uri)
-    assert new.job("deliver", B + 10_000).result["delivered"] == 1
+    assert new.job("deliver", START_MS + 10_000).result["delivered"] == 1
     # Its copy is beyond what the old master has when that is promoted.
-    old.job("promote", B + 20_000, "--epoch", "9")
-    old.put(B + 20_000, {"topic": "T", "queue_id": 0, "body": "after"})
+    old.job("promote", START_MS + 20_000, "--epoch", "9")
+    old.put(START_MS + 20_000, {"topic": "T", "queue_id": 0, "body": "after"})
     assert replicate(new.store.uri, old.store.uri).result["truncated_from"]
-    new.job("promote", B + 30_000, "--epoch", "10")
-    assert new.job("deliver", B + 40_000).result["delivered"] == 1
-    assert new.job("deliver", B + 50_000).result["delivered"] == 0
+    new.job("promote", START_MS + 30_000, "--epoch", "10")
+    assert new.job("deliver", START_MS + 40_000).result["delivered"] == 1
+    assert new.job("deliver", START_MS + 50_000).result["delivered"] == 0
     assert [bytes(row.body) for row in new.rows()].count(b"delayed") == 2  # parked, and delivered once
 
 
 def test_a_master_that_was_put_back_as_it_was_earlier_cuts_nothing_off(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     """Its log had a cut long ago: that says nothing about what it has lost since."""
-    master = life()
-    master.put(B, {"topic": "T", "body": "one"})
-    master.put(B, {"topic": "T", "body": "two"})
+    master = harness()
+    master.put(START_MS, {"topic": "T", "body": "one"})
+    master.put(START_MS, {"topic": "T", "body": "two"})
     second = master.rows()[1].physical_offset
     cut = master.store.spark.createDataFrame([(1, second)], CUTS.columns)
     commit(master.store, lambda at: Plan((at.replace(CUTS, cut, where="append_seq = 1"),)))
     slave = slave_of(master, tmp_path / "slave")
     earlier = master.copied("earlier")
-    master.put(B, {"topic": "T", "body": "three"})
+    master.put(START_MS, {"topic": "T", "body": "three"})
     replicate(slave.store.uri, master.store.uri)
     refused = replicate(slave.store.uri, earlier.store.uri, exit_status=2)
     assert refused.result["error_code"] == "SLAVE_AHEAD"
@@ -272,7 +272,7 @@ def test_a_cut_that_another_run_has_recorded_is_made_where_it_was_recorded(split
     recorded, further = ends[2], ends[1]
     commit(old.store, lambda at: truncate._plan_record(at, recorded))
     commit(old.store, lambda at: truncate._plan_bounds(at, recorded))
-    follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), B)
+    follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), START_MS)
     assert truncate.truncate(old.store, lambda _: further, new.store.uri) == further
     assert read_head(old.store.snapshot()).next_offset == further
     replicate(old.store.uri, new.store.uri)
@@ -281,7 +281,7 @@ def test_a_cut_that_another_run_has_recorded_is_made_where_it_was_recorded(split
 
 def test_a_run_that_follows_another_master_by_now_cuts_nothing(split: Split) -> None:
     old, new = split
-    follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), B)
+    follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), START_MS)
     with pytest.raises(BadInput, match="does not follow"):
         truncate.truncate(old.store, lambda _: 0, f"{new.store.uri}-of-before")
     assert len(old.rows()) == 4
@@ -292,12 +292,12 @@ def test_a_put_in_flight_is_refused_also_where_the_run_was_killed_once_it_had_ta
     pair: Split, monkeypatch: pytest.MonkeyPatch, has_followed_it_before: bool
 ) -> None:
     old, new = pair
-    new.job("promote", B)
+    new.job("promote", START_MS)
     if has_followed_it_before:
         replicate(old.store.uri, new.store.uri)
-        old.job("promote", B)
+        old.job("promote", START_MS)
         replicate(new.store.uri, old.store.uri)
-        new.job("promote", B)
+        new.job("promote", START_MS)
     source, write = old.input({"topic": "T", "body": "old"}), committing._write
     steps = list[str]()
 
@@ -313,9 +313,9 @@ def test_a_put_in_flight_is_refused_also_where_the_run_was_killed_once_it_had_ta
         write(store, writes, *arguments)
 
     monkeypatch.setattr(committing, "_write", after_it_follows)
-    assert old.run("put_messages", B, "--input", source).exit_status == 2
+    assert old.run("put_messages", START_MS, "--input", source).exit_status == 2
     assert steps == ["killed", "made again"]
-    new.put(B, {"topic": "T", "body": "new"})
+    new.put(START_MS, {"topic": "T", "body": "new"})
     assert replicate(old.store.uri, new.store.uri).result["truncated_from"] is None
     assert log_of(old.store) == log_of(new.store)
 
@@ -327,7 +327,7 @@ def test_a_job_that_finds_a_cut_half_made_names_the_job_that_makes_it(
     with monkeypatch.context() as killed:
         killed.setattr(truncate, "take_out", lambda *_: sys.exit(9))
         replicate(old.store.uri, new.store.uri, exit_status=9)
-    refused = old.run("dispatch", B)
+    refused = old.run("dispatch", START_MS)
     assert refused.exit_status == 1
     assert refused.result["error_code"] == "TRUNCATION_INCOMPLETE"
     replicate(old.store.uri, new.store.uri)
@@ -366,13 +366,13 @@ def test_a_run_whose_store_was_promoted_while_it_recorded_a_cut_cuts_nothing(
 
     def after_a_promotion(*arguments: Any) -> None:
         monkeypatch.setattr(committing, "_write", write)
-        slave.job("promote", B)
+        slave.job("promote", START_MS)
         write(*arguments)
 
     monkeypatch.setattr(committing, "_write", after_a_promotion)
     with pytest.raises(BadInput, match="does not follow"):
         truncate.truncate(slave.store, lambda _: 0, master.store.uri)
-    slave.put(B, {"topic": "T"})
+    slave.put(START_MS, {"topic": "T"})
     assert len(slave.rows()) == 2
 
 
@@ -381,7 +381,7 @@ def test_a_cut_that_another_run_has_recorded_since_is_made_before_a_run_goes_on(
 ) -> None:
     old, new = split
     own = old.rows()[2].physical_offset
-    follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), B)
+    follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), START_MS)
     join_master = follow.join_master
 
     def then_recorded(*arguments: Any) -> Any:
@@ -416,9 +416,9 @@ def failed_back(split: Split) -> Split:
     """The old master follows the new one, is promoted again, and takes messages in five segments; its log has a cut."""
     old, new = split
     replicate(old.store.uri, new.store.uri)
-    old.job("promote", B, "--old-master", new.store.uri)
+    old.job("promote", START_MS, "--old-master", new.store.uri)
     for number in range(7):
-        old.put(B + number, {"topic": "T", "queue_id": 0, "body": "b" * 300})
+        old.put(START_MS + number, {"topic": "T", "queue_id": 0, "body": "b" * 300})
     replicate(new.store.uri, old.store.uri)
     assert old.store.cuts.count() == 1
     return old, new
@@ -428,10 +428,10 @@ def failed_back(split: Split) -> Split:
 def test_a_cut_of_long_ago_says_nothing_of_logs_that_begin_after_it(split: Split, expires: str) -> None:
     old, new = failed_back(split)
     one = old if expires == "master" else new
-    one.job("dispatch", B)
-    assert one.job("maintain", B + 5 * HOUR_MS, "--retention-hours", 1).result["segments_expired"]
+    one.job("dispatch", START_MS)
+    assert one.job("maintain", START_MS + 5 * HOUR_MS, "--retention-hours", 1).result["segments_expired"]
     for number in range(2):
-        old.put(B + 6 * HOUR_MS, {"topic": "T", "queue_id": 0, "body": f"later-{number}"})
+        old.put(START_MS + 6 * HOUR_MS, {"topic": "T", "queue_id": 0, "body": f"later-{number}"})
         ended = replicate(new.store.uri, old.store.uri).result
         assert (ended["copied"], ended["truncated_from"]) == (1, None)
     assert [row.body for row in new.rows()][-2:] == [b"later-0", b"later-1"]
@@ -447,20 +447,28 @@ def test_nor_of_a_slave_that_began_with_the_last_segment(split: Split, tmp_path:
 
 
 def test_a_slave_that_begins_after_what_it_shares_with_its_master_keeps_its_rows(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     message = {"topic": "T", "queue_id": 0, "body": "b" * 300}
-    old = life(mappedFileSizeCommitLog="1024")
-    old.put(B, message)
+    old = harness(mappedFileSizeCommitLog="1024")
+    old.put(START_MS, message)
     lagging = slave_of(old, tmp_path / "lagging")
     for _ in range(3):
-        old.put(B, message, message)
+        old.put(START_MS, message, message)
     replicate(str(tmp_path / "last"), old.store.uri, "--from-last-file")
-    lagging.job("promote", B)
+    lagging.job("promote", START_MS)
     for _ in range(3):
-        lagging.put(B, message)
+        lagging.put(START_MS, message)
     refused = run_job(
-        ["replicate", "--store", str(tmp_path / "last"), "--master", lagging.store.uri, "--now", str(B)]
+        [
+            "replicate",
+            "--store",
+            str(tmp_path / "last"),
+            "--master",
+            lagging.store.uri,
+            "--now",
+            str(START_MS),
+        ]
     )
     assert refused.exit_status == 2
     assert refused.result["error_code"] == "REPLICA_OUT_OF_RANGE"
@@ -482,7 +490,7 @@ def test_a_run_whose_master_has_gone_on_since_it_read_it_takes_what_another_run_
     def then_another_run(*arguments: Any) -> Any:
         joined = join_master(*arguments)
         monkeypatch.setattr("commitlake.pipelines.replication.replicate.operation.join_master", join_master)
-        master.put(B, {"topic": "T", "body": "more"})
+        master.put(START_MS, {"topic": "T", "body": "more"})
         assert replicate(slave.store.uri, master.store.uri).result["copied"] == 1
         return joined
 
@@ -496,23 +504,25 @@ def test_a_cut_planned_before_a_promotion_is_not_recorded_after_it(
     split: Split, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     old, new = split
-    follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), B)
+    follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), START_MS)
     write = committing._write
 
     def after_a_promotion(store: Store, writes: Any, committed: Any) -> None:
         if store.uri == old.store.uri and writes[0].table is CUT_ROWS:
             monkeypatch.setattr(committing, "_write", write)
-            old.job("promote", B)
+            old.job("promote", START_MS)
         write(store, writes, committed)
 
     monkeypatch.setattr(committing, "_write", after_a_promotion)
-    refused = run_job(["replicate", "--store", old.store.uri, "--master", new.store.uri, "--now", str(B)])
+    refused = run_job(
+        ["replicate", "--store", old.store.uri, "--master", new.store.uri, "--now", str(START_MS)]
+    )
     assert refused.exit_status == 2, refused.stderr
     assert old.store.cuts.count() == 0
     third = slave_of(old, tmp_path / "third")
-    old.put(B, {"topic": "T", "queue_id": 0, "body": "acknowledged"})
-    third.job("promote", B, "--old-master", old.store.uri)
-    old.job("promote", B)  # the third one is lost
+    old.put(START_MS, {"topic": "T", "queue_id": 0, "body": "acknowledged"})
+    third.job("promote", START_MS, "--old-master", old.store.uri)
+    old.job("promote", START_MS)  # the third one is lost
     assert [row.body for row in old.rows()] == [b"both-0", b"both-1", b"old-0", b"old-1", b"acknowledged"]
 
 
@@ -533,28 +543,36 @@ def test_a_cut_is_reported_also_where_the_run_that_made_it_was_killed(
 
 def test_a_promotion_says_which_cut_it_has_made(split: Split) -> None:
     old, new = split
-    follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), B)
+    follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), START_MS)
     offset = old.rows()[2].physical_offset
     commit(old.store, lambda at: truncate._plan_record(at, offset))
-    promoted = run_job(["promote", "--store", old.store.uri, "--now", str(B), "--quiet"])
+    promoted = run_job(["promote", "--store", old.store.uri, "--now", str(START_MS), "--quiet"])
     assert promoted.exit_status == 0, promoted.stderr
     assert f"truncation of the log at byte {offset}" in promoted.stderr
     assert cut_rows(old) == ["old-0", "old-1"]
 
 
 def test_a_damaged_append_of_a_slave_is_not_hidden_by_a_fence(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    master = life()
-    master.put(B, *({"topic": "T", "body": str(number)} for number in range(3)))
-    command = ["replicate", "--store", str(tmp_path / "slave"), "--master", master.store.uri, "--now", str(B)]
+    master = harness()
+    master.put(START_MS, *({"topic": "T", "body": str(number)} for number in range(3)))
+    command = [
+        "replicate",
+        "--store",
+        str(tmp_path / "slave"),
+        "--master",
+        master.store.uri,
+        "--now",
+        str(START_MS),
+    ]
     with monkeypatch.context() as patched:
         written(patched, copy_log, "copied_rows", has_every_row_twice)
         assert run_job(command).exit_status == 1
     again = run_job(command)
     assert again.exit_status == 1
     assert "validate" in again.stderr
-    repaired = run_job(["validate", "--store", str(tmp_path / "slave"), "--repair", "--now", str(B)])
+    repaired = run_job(["validate", "--store", str(tmp_path / "slave"), "--repair", "--now", str(START_MS)])
     assert (repaired.exit_status, repaired.result["repaired"]) == (0, 3), repaired.stderr
     assert run_job(command).exit_status == 0
     assert log_of(Store(master.store.spark, str(tmp_path / "slave"))) == log_of(master.store)
@@ -572,31 +590,31 @@ def test_a_master_named_by_another_path_is_the_same(pair: Split, tmp_path: Path)
     assert at.version(STORE_SETTINGS) == before.version(STORE_SETTINGS)
     other = tmp_path / "other"
     other.symlink_to(slave.store.uri)
-    slave.job("promote", B, "--old-master", str(link))
-    again = run_job(["promote", "--store", str(other), "--old-master", str(link), "--now", str(B)])
+    slave.job("promote", START_MS, "--old-master", str(link))
+    again = run_job(["promote", "--store", str(other), "--old-master", str(link), "--now", str(START_MS)])
     assert again.exit_status == 0, again.stderr
 
 
 # The row after the cut begins at it, or, as it does not fit there, with the next segment.
 @pytest.mark.parametrize("body", ["b0", "b0" * 400], ids=["at the cut", "in the next segment"])
 def test_a_cut_in_bytes_that_the_master_has_lost_cuts_no_slave(
-    life: Callable[..., Life], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, body: str
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, body: str
 ) -> None:
-    master = life(mappedFileSizeCommitLog="1024")
-    master.put(B, {"topic": "T", "queue_id": 0, "body": "a"})
+    master = harness(mappedFileSizeCommitLog="1024")
+    master.put(START_MS, {"topic": "T", "queue_id": 0, "body": "a"})
     damaged = master.input({"topic": "T", "queue_id": 0, "body": "x"})
     written(monkeypatch, put.Put, "log_rows", has_every_row_twice)
-    master.job("put_messages", B, "--input", damaged, exit_status=1)
+    master.job("put_messages", START_MS, "--input", damaged, exit_status=1)
     monkeypatch.undo()
-    master.job("validate", B, "--repair")
+    master.job("validate", START_MS, "--repair")
     bodies = [body, "b1", "b2"]
     for each in bodies:
-        master.put(B + 1, {"topic": "T", "queue_id": 0, "body": each})
+        master.put(START_MS + 1, {"topic": "T", "queue_id": 0, "body": each})
     (cut,) = master.store.cuts.collect()
     (_, follows) = sorted(row.physical_offset for row in master.rows())[:2]
     assert follows == (cut.physical_offset if body == "b0" else 1024)
     slave = slave_of(master, tmp_path / "slave")
     lose_data("commitlog", -len(bodies))(Path(master.store.uri))
-    master.job("validate", B, "--cut-damaged")
+    master.job("validate", START_MS, "--cut-damaged")
     assert replicate(slave.store.uri, master.store.uri).result["copied"] == 0
     assert slave.bodies() == ["a", *bodies]

@@ -9,7 +9,7 @@ import pytest
 from commitlake import BadInput, Cluster, Store
 from commitlake.pipelines.engine.spark_internals.sessions import cloned
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED
-from tests.harness import B
+from tests.harness import START_MS
 from tests.storage.body_schemas.samples import avro_body, avro_schema, descriptor_set, protobuf_body
 from tests.storage.views.test_session_settings import UNUSUAL
 
@@ -19,8 +19,8 @@ TOPIC, VIEW = "shop%Order-Events", "topic_shop_order_events"
 
 
 @pytest.fixture
-def orders(life):
-    scenario = life()
+def orders(harness):
+    scenario = harness()
     scenario.append(
         {"topic": TOPIC, "body": b'{"amount": 1, "message": "hi", "flag": "red"}'},
         {"topic": TOPIC, "body": zlib.compress(b'{"amount": 2}'), "sys_flag": COMPRESSED},
@@ -38,14 +38,16 @@ def test_infer_record_query_and_delete(orders, tmp_path):
     def sql(statement):
         return [
             tuple(json.loads(line).values())
-            for line in orders.job("sql", B, statement, "--output", "json").lines
+            for line in orders.job("sql", START_MS, statement, "--output", "json").lines
         ]
 
     def record(topic):
-        return orders.run("topics", B, "body-schema", topic, "--format", "json", "--schema", file).result
+        return orders.run(
+            "topics", START_MS, "body-schema", topic, "--format", "json", "--schema", file
+        ).result
 
     file = tmp_path / "orders.ddl"
-    inferred = orders.job("topics", B, "infer-schema", TOPIC, "--out", file).result
+    inferred = orders.job("topics", START_MS, "infer-schema", TOPIC, "--out", file).result
     assert (inferred["schema"], inferred["skipped"]) == ("amount BIGINT, flag STRING, message STRING", 1)
     assert [record(TOPIC)["topics"] for _ in range(2)] == [1, 0]
     totals = "SELECT sum(amount), max(body_message), count(body_error), max(message.queue_offset) FROM "
@@ -55,8 +57,8 @@ def test_infer_record_query_and_delete(orders, tmp_path):
     assert [row[0] for row in sql("SHOW VIEWS LIKE 'topic_shop*'")] == [VIEW, other]
     file.write_text("amount STRING")
     assert record(TOPIC)["error_code"] == "BODY_SCHEMA_INCOMPATIBLE"
-    orders.job("topics", B, "delete-body-schema", TOPIC)
-    assert orders.run("sql", B, f"TABLE {VIEW}").result["error_code"] == "SQL_UNKNOWN_TABLE"
+    orders.job("topics", START_MS, "delete-body-schema", TOPIC)
+    assert orders.run("sql", START_MS, f"TABLE {VIEW}").result["error_code"] == "SQL_UNKNOWN_TABLE"
 
 
 def test_view_prunes_the_scan_in_any_session(orders, spark, capsys):
@@ -81,8 +83,8 @@ def test_view_prunes_the_scan_in_any_session(orders, spark, capsys):
         assert scan.endswith("struct<topic:string,queue_id:int,sys_flag:int,body:binary>")
 
 
-def test_check_body_rejects_or_quarantines(life):
-    scenario = life()
+def test_check_body_rejects_or_quarantines(harness):
+    scenario = harness()
     compressed = base64.b64encode(zlib.compress(b'{"amount": 2}')).decode()
     source = scenario.input(
         {"topic": TOPIC, "body": '{"amount": 1}'},
@@ -90,7 +92,7 @@ def test_check_body_rejects_or_quarantines(life):
         {"topic": TOPIC, "body": '{"amount": "many"}'},
         {"topic": "Untyped", "body": "text"},
     )
-    put = ("put_messages", B, "--input", source, "--check-body")
+    put = ("put_messages", START_MS, "--input", source, "--check-body")
     assert scenario.run(*put).result["error_code"] == "BODY_SCHEMA_NOT_FOUND"
     api(scenario).set_body_schema(TOPIC, "amount INT")
     rejected = scenario.run(*put)
@@ -140,8 +142,8 @@ def test_registered_views_follow_the_schemas(orders, spark):
         spark.sql("DROP DATABASE IF EXISTS typed CASCADE")
 
 
-def test_cluster_applies_one_schema_to_every_broker(orders, life, spark):
-    second = life()
+def test_cluster_applies_one_schema_to_every_broker(orders, harness, spark):
+    second = harness()
     second.append({"topic": TOPIC, "body": b'{"amount": 10}'})
     api(orders).set_body_schema(TOPIC, "amount INT")
     cluster = Cluster(spark, {"a": orders.store.uri, "b": second.store.uri})

@@ -18,11 +18,11 @@ from commitlake.pipelines.storage.log.copies import (
     plan_copies,
 )
 from commitlake.pipelines.storage.store.head import LogHead
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.model.log import read_properties
 from tests.storage.dispatch.log_rows import log_rows
 
-HEAD = LogHead(4, 0, 950, B, {("T", 0): 7, ("T", -2): 1})
+HEAD = LogHead(4, 0, 950, START_MS, {("T", 0): 7, ("T", -2): 1})
 COPY = {
     "source_offset": 0,
     "rank": 0,
@@ -34,7 +34,9 @@ COPY = {
 }
 
 
-def placed(*rows: dict[str, Any], now: int = B, segment_bytes: int = 1_000) -> tuple[list[tuple], LogHead]:
+def placed(
+    *rows: dict[str, Any], now: int = START_MS, segment_bytes: int = 1_000
+) -> tuple[list[tuple], LogHead]:
     """(source, offset, queue offset) of each copy in the order of the log, and the head after them."""
     slim = pa.Table.from_pylist([COPY | row for row in rows])
     table, after = assign_offsets(slim, HEAD, segment_bytes, now)
@@ -107,7 +109,7 @@ def test_a_body_s_length_is_told_from_its_record_s(
     assert row.bytes == 3
 
 
-def copied(store: Life, now: int, *chosen: dict[str, Any]) -> CopyPlan:
+def copied(store: StoreHarness, now: int, *chosen: dict[str, Any]) -> CopyPlan:
     """A plan of copies as they are; of rows chosen without a purpose none."""
     columns = {"order": 0, "claim": "x", "purpose": "copy"}
     types = {"source_offset": pa.int64(), "order": pa.int64(), "claim": pa.string(), "purpose": pa.string()}
@@ -118,41 +120,52 @@ def copied(store: Life, now: int, *chosen: dict[str, Any]) -> CopyPlan:
 
 
 @pytest.mark.parametrize("ranks", [(0, 0), (0, 1)], ids=["the same twice", "two of one claim"])
-def test_what_is_chosen_twice_is_not_copied(life: Callable[..., Life], ranks: tuple[int, int]) -> None:
-    store = life()
+def test_what_is_chosen_twice_is_not_copied(
+    harness: Callable[..., StoreHarness], ranks: tuple[int, int]
+) -> None:
+    store = harness()
     store.append({"topic": "orders"})
     with pytest.raises(StoreError, match="offset 0 was selected 2 times"):
-        copied(store, B, *[{"source_offset": 0, "order": n, "rank": rank} for n, rank in enumerate(ranks)])
+        copied(
+            store, START_MS, *[{"source_offset": 0, "order": n, "rank": rank} for n, rank in enumerate(ranks)]
+        )
 
 
-def test_two_copies_of_a_source_that_claim_different_things_are_made(life: Callable[..., Life]) -> None:
-    store = life()
+def test_two_copies_of_a_source_that_claim_different_things_are_made(
+    harness: Callable[..., StoreHarness],
+) -> None:
+    store = harness()
     (row,) = store.append({"topic": "orders"})
     settle, mark = {"rank": 0, "claim": "settle"}, {"rank": 1, "claim": "mark"}
-    plan = copied(store, B, *[{"source_offset": 0, **each} for each in (mark, settle)])
+    plan = copied(store, START_MS, *[{"source_offset": 0, **each} for each in (mark, settle)])
     found = sorted(plan.writes[0].rows.collect(), key=lambda row: row.physical_offset)
     assert [(each.claim, each.queue_offset) for each in found] == [("settle", 1), ("mark", 2)]
     assert found[0].physical_offset == row.size_bytes
 
 
 def test_what_is_gone_or_is_not_to_be_copied_gives_none_and_a_slow_clock_stores_nothing_earlier(
-    life: Callable[..., Life],
+    harness: Callable[..., StoreHarness],
 ) -> None:
-    store = life()
+    store = harness()
     first, second = store.append({"topic": "orders"}, {"topic": "orders"})
     end = second.physical_offset + second.size_bytes
     plan = copied(
         store,
-        B - 1_000,
+        START_MS - 1_000,
         {"source_offset": first.physical_offset},
         {"source_offset": second.physical_offset, "purpose": None},
         {"source_offset": 77},
     )
     assert (plan.rows_by_purpose, plan.passed_over) == ({"copy": 1}, 1)
-    assert (plan.head.next_offset, plan.head.last_store_timestamp) == (end + first.size_bytes, B)
+    assert (plan.head.next_offset, plan.head.last_store_timestamp) == (end + first.size_bytes, START_MS)
     [row] = plan.writes[0].rows.collect()
-    assert (row.physical_offset, row.source_offset, row.queue_offset, row.store_timestamp) == (end, 0, 2, B)
-    nothing = copied(store, B, {"source_offset": 77}, {"source_offset": 0, "purpose": None})
+    assert (row.physical_offset, row.source_offset, row.queue_offset, row.store_timestamp) == (
+        end,
+        0,
+        2,
+        START_MS,
+    )
+    nothing = copied(store, START_MS, {"source_offset": 77}, {"source_offset": 0, "purpose": None})
     assert (nothing.writes, nothing.passed_over) == ((), 1)
 
 
@@ -166,7 +179,7 @@ def test_what_is_gone_or_is_not_to_be_copied_gives_none_and_a_slow_clock_stores_
     ],
 )
 def test_bodies_are_moved_only_where_the_order_changes_or_few_are_read_from_afar(
-    life: Callable[..., Life], monkeypatch: pytest.MonkeyPatch, waits: list[int], is_moved: bool
+    harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch, waits: list[int], is_moved: bool
 ) -> None:
     monkeypatch.setattr(copies, "TARGET_FILE_BYTES", 200)
     moved = []
@@ -177,17 +190,22 @@ def test_bodies_are_moved_only_where_the_order_changes_or_few_are_read_from_afar
 
     partition_by_offset = copies.partition_by_offset
     monkeypatch.setattr(copies, "partition_by_offset", move)
-    store = life()
+    store = harness()
     store.put(
-        B,
+        START_MS,
         *[
-            {"topic": "T", "queue_id": 0, "unique_key": f"k{n}", "deliver_at_ms": B + 10_000 + wait * 1_000}
+            {
+                "topic": "T",
+                "queue_id": 0,
+                "unique_key": f"k{n}",
+                "deliver_at_ms": START_MS + 10_000 + wait * 1_000,
+            }
             for n, wait in enumerate(waits)
         ],
     )
     offset = sum(row.size_bytes for row in store.rows())
     due = sorted((wait, n) for n, wait in enumerate(waits) if wait < 99)
-    assert store.deliver(B + 60_000)["delivered"] == len(due)
+    assert store.deliver(START_MS + 60_000)["delivered"] == len(due)
     assert bool(moved) == is_moved
     delivered = [row for row in store.rows() if row.topic == "T"]
     assert [read_properties(row.properties)["UNIQ_KEY"] for row in delivered] == [f"k{n}" for _, n in due]

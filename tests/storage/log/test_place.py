@@ -8,7 +8,7 @@ import pytest
 
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.storage.log.place import relative_queue_offsets, rolls
-from tests.harness import WHEEL, B, Life, raw
+from tests.harness import START_MS, WHEEL, StoreHarness, raw
 from tests.model.log import Message, record_size
 
 
@@ -38,15 +38,15 @@ def test_a_record_stays_in_its_segment_where_8_bytes_are_left_after_it(
 
 @pytest.mark.parametrize(("free", "offsets"), [(8, (0, 1, 2)), (7, (0, 2, 4))])
 def test_a_message_that_fits_its_segment_exactly_stays_in_it(
-    life: Callable[..., Life], free: int, offsets: tuple[int, ...]
+    harness: Callable[..., StoreHarness], free: int, offsets: tuple[int, ...]
 ) -> None:
     """Two of three messages fit a segment with 8 bytes free; with 7 each opens one."""
     message: dict[str, Any] = {"topic": "T", "queue_id": 0, "unique_key": "K", "body": "b"}
     size = record_size(Message("T", b"b", raw(UNIQ_KEY="K")))
     segment = 2 * size + free
-    exact = life(mappedFileSizeCommitLog=str(segment))
-    exact.put(B, message, message)
-    exact.put(B, message)
+    exact = harness(mappedFileSizeCommitLog=str(segment))
+    exact.put(START_MS, message, message)
+    exact.put(START_MS, message)
     lies_at = {0: 0, 1: size, 2: segment, 4: 2 * segment}
     assert [row.physical_offset for row in exact.rows()] == [lies_at[each] for each in offsets]
 
@@ -58,14 +58,14 @@ def test_a_record_larger_than_a_segment_is_an_error_that_says_so() -> None:
 
 
 @pytest.mark.slow
-def test_what_waits_has_room_for_what_its_copies_gain(life: Callable[..., Life]) -> None:
-    small = life(mappedFileSizeCommitLog="4096")
-    timed = {"topic": "T" * 100, "unique_key": "K", "deliver_at_ms": B + 10_000}
+def test_what_waits_has_room_for_what_its_copies_gain(harness: Callable[..., StoreHarness]) -> None:
+    small = harness(mappedFileSizeCommitLog="4096")
+    timed = {"topic": "T" * 100, "unique_key": "K", "deliver_at_ms": START_MS + 10_000}
     too_long = small.input({**timed, "body": "b" * 3_780})
-    refused = small.job("put_messages", B, "--input", too_long, exit_status=2)
+    refused = small.job("put_messages", START_MS, "--input", too_long, exit_status=2)
     assert "3576 (mappedFileSizeCommitLog" in refused.stderr
-    small.put(B, {**timed, "body": "b" * 3_200})
-    assert small.deliver(B + 20_000)["delivered"] == 1
+    small.put(START_MS, {**timed, "body": "b" * 3_200})
+    assert small.deliver(START_MS + 20_000)["delivered"] == 1
     assert [(row.topic, row.physical_offset) for row in small.rows()] == [(WHEEL, 0), ("T" * 100, 4_096)]
 
 

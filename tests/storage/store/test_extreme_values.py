@@ -12,13 +12,13 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from commitlake.pipelines.storage.views.read import VIEWS
-from tests.harness import HALF, SCHEDULE, WHEEL, B, Life, raw
+from tests.harness import HALF, SCHEDULE, START_MS, WHEEL, StoreHarness, raw
 
-LONGS = (-(2**63), -(2**53) - 1, -1, 0, B, 253_402_300_799_999, 2**53 + 1, 2**63 - 1)
+LONGS = (-(2**63), -(2**53) - 1, -1, 0, START_MS, 253_402_300_799_999, 2**53 + 1, 2**63 - 1)
 INTS = (-(2**31), -1, 0, 2**31 - 1)
 
 
-def expect_answers(one: Life, now: int) -> None:
+def expect_answers(one: StoreHarness, now: int) -> None:
     """Every view can be read, and the jobs that read the log end as they do over any other."""
     one.job("dispatch", now)
     for name in VIEWS:
@@ -31,8 +31,8 @@ def expect_answers(one: Life, now: int) -> None:
 
 
 @pytest.mark.slow
-def test_a_log_with_any_numbers_is_read_by_everyone(life: Callable[..., Life]) -> None:
-    one = life()
+def test_a_log_with_any_numbers_is_read_by_everyone(harness: Callable[..., StoreHarness]) -> None:
+    one = harness()
     half = raw(REAL_TOPIC="T", REAL_QID=0, TRAN_MSG="true", PGROUP="p")
     rows: list[dict[str, Any]] = []
     for number in LONGS:
@@ -42,7 +42,7 @@ def test_a_log_with_any_numbers_is_read_by_everyone(life: Callable[..., Life]) -
             {
                 "topic": HALF,
                 "sys_flag": 4,
-                "due_ms": B,
+                "due_ms": START_MS,
                 "properties": half
                 + raw(CHECK_IMMUNITY_TIME_IN_SECONDS=number, TRANSACTION_CHECK_TIMES=number),
             },
@@ -59,7 +59,7 @@ def test_a_log_with_any_numbers_is_read_by_everyone(life: Callable[..., Life]) -
             },
             {
                 "topic": WHEEL,
-                "due_ms": B,
+                "due_ms": START_MS,
                 "properties": raw(REAL_TOPIC="T", REAL_QID=0, TIMER_OUT_MS="x" * 40),
             },
         ]
@@ -69,17 +69,17 @@ def test_a_log_with_any_numbers_is_read_by_everyone(life: Callable[..., Life]) -
             {
                 "topic": SCHEDULE,
                 "queue_id": 2**31 - 1,
-                "due_ms": B,
+                "due_ms": START_MS,
                 "properties": raw(REAL_TOPIC="T", REAL_QID=number),
             },
         ]
     rows += [{"topic": "T", "store_host": "1.2.3.4:4294967295", "born_host": "1.2.3.4:4294967295"}]
     rows += [{"topic": "T", "store_timestamp": number} for number in LONGS]
     one.append(*rows)
-    expect_answers(one, B + 10_000)
-    one.job("query", B + 10_000, "by-time", "--topic", "T", "--queue-id", 0, "--timestamp", B)
-    one.job("report", B + 10_000, "--out", one.directory / "report.html")
-    found = one.commitlake("validate", "--store", one.store.uri, "--now", B + 10_000, "--quiet")
+    expect_answers(one, START_MS + 10_000)
+    one.job("query", START_MS + 10_000, "by-time", "--topic", "T", "--queue-id", 0, "--timestamp", START_MS)
+    one.job("report", START_MS + 10_000, "--out", one.directory / "report.html")
+    found = one.commitlake("validate", "--store", one.store.uri, "--now", START_MS + 10_000, "--quiet")
     assert found.exit_status in (0, 3), found.stderr
 
 
@@ -113,8 +113,10 @@ INPUT_ROWS = st.one_of(
 
 
 @pytest.mark.nightly
-def test_whatever_numbers_are_given_a_quarantine_puts_the_good_rows(life: Callable[..., Life]) -> None:
-    one = life()
+def test_whatever_numbers_are_given_a_quarantine_puts_the_good_rows(
+    harness: Callable[..., StoreHarness],
+) -> None:
+    one = harness()
     puts = 0
 
     @settings(max_examples=2, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
@@ -130,9 +132,9 @@ def test_whatever_numbers_are_given_a_quarantine_puts_the_good_rows(life: Callab
                 for number, row in enumerate(rows)
             ]
         )
-        found = one.job("put_messages", B + puts, "--input", source, "--on-bad", "quarantine").result
+        found = one.job("put_messages", START_MS + puts, "--input", source, "--on-bad", "quarantine").result
         assert found["appended"] + found["rejected"] == len(rows)
         assert found["rejected"] > 0
 
     quarantine()
-    expect_answers(one, B + 10_000)
+    expect_answers(one, START_MS + 10_000)

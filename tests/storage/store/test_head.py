@@ -20,7 +20,7 @@ from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import COMMITLOG, Table
 from tests.conftest import JobRun, write_jsonl
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.storage.dispatch.log_rows import append
 
 
@@ -54,39 +54,41 @@ def test_the_head_is_the_same_from_bounds_and_from_the_appends(
 
 @pytest.mark.slow
 def test_bounds_of_appends_that_the_log_does_not_have_stop_whoever_appends(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     """A copy in the order of names: its log is older than its bounds, from which offsets would be given twice."""
-    first = life()
-    first.put(B, {"topic": "T", "queue_id": 0, "body": "kept"})
+    first = harness()
+    first.put(START_MS, {"topic": "T", "queue_id": 0, "body": "kept"})
     shutil.copytree(first.store.path(COMMITLOG), tmp_path / "older")
-    first.put(B, *[{"topic": "T", "queue_id": 0, "body": "lost"}] * 3)
-    first.put(B, {"topic": "lost", "queue_id": 0})
+    first.put(START_MS, *[{"topic": "T", "queue_id": 0, "body": "lost"}] * 3)
+    first.put(START_MS, {"topic": "lost", "queue_id": 0})
     commit(first.store, lambda at: Plan((bounds_write(at, read_head(at)),)))
-    copy = Life(first.commitlake, Store(first.store.spark, str(tmp_path / "copy")), tmp_path)
+    copy = StoreHarness(first.commitlake, Store(first.store.spark, str(tmp_path / "copy")), tmp_path)
     shutil.copytree(first.store.uri, copy.store.uri)
     shutil.rmtree(copy.store.path(COMMITLOG))
     shutil.copytree(tmp_path / "older", copy.store.path(COMMITLOG))
 
     source = copy.input({"topic": "T", "queue_id": 0, "body": "new"})
-    refused = copy.job("put_messages", B, "--input", source, exit_status=1)
+    refused = copy.job("put_messages", START_MS, "--input", source, exit_status=1)
     assert "queue_bounds is as of append 2, but the log's last append is 0" in refused.stderr
     assert "validate" in refused.stderr
     assert [bytes(row.body) for row in copy.rows()] == [b"kept"]
 
-    copy.job("validate", B, "--suite", "caches", "--repair")
+    copy.job("validate", START_MS, "--suite", "caches", "--repair")
     for number in range(4):
-        copy.job("put_messages", B, "--input", source, "--batch-id", f"b{number}")
-    copy.expect_promises()
+        copy.job("put_messages", START_MS, "--input", source, "--batch-id", f"b{number}")
+    copy.assert_log_invariants()
     assert [row.queue_offset for row in copy.rows()] == list(range(5))
 
 
-def test_bounds_that_are_newer_than_a_snapshots_log_are_anothers_append(life: Callable[..., Life]) -> None:
-    store = life()
-    store.put(B, {"topic": "T"})
+def test_bounds_that_are_newer_than_a_snapshots_log_are_anothers_append(
+    harness: Callable[..., StoreHarness],
+) -> None:
+    store = harness()
+    store.put(START_MS, {"topic": "T"})
     at = store.store.snapshot()
     assert at.number(COMMITLOG) == 0  # pinned: another writer comes now
-    store.put(B, {"topic": "T"})
+    store.put(START_MS, {"topic": "T"})
     commit(store.store, lambda now: Plan((bounds_write(now, read_head(now)),)))
     assert read_head(at).bounds_append_seq == 1
     with pytest.raises(CommitConflictError):

@@ -21,7 +21,7 @@ from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.store import Store
 from commitlake.pipelines.storage.views.read import VIEWS
 from commitlake.schemas import TOPICS
-from tests.harness import B, Life, raw
+from tests.harness import START_MS, StoreHarness, raw
 
 
 @pytest.mark.slow
@@ -57,8 +57,8 @@ def test_a_time_before_the_store_was_made_is_refused(store: Store) -> None:
 
 
 @pytest.mark.slow
-def test_every_view_and_the_progress_of_groups_are_as_they_were(life: Callable[..., Life]) -> None:
-    at_work = life(messageDelayLevel="1s 5s")
+def test_every_view_and_the_progress_of_groups_are_as_they_were(harness: Callable[..., StoreHarness]) -> None:
+    at_work = harness(messageDelayLevel="1s 5s")
     store = at_work.store
 
     def views(of: Store) -> dict[str, list[str]]:
@@ -72,7 +72,7 @@ def test_every_view_and_the_progress_of_groups_are_as_they_were(life: Callable[.
         return found
 
     def progress(*more: Any) -> list[dict[str, Any]]:
-        run = at_work.job("query", B, "consumer-progress", "--group", "g", "--output", "json", *more)
+        run = at_work.job("query", START_MS, "consumer-progress", "--group", "g", "--output", "json", *more)
         return [json.loads(line) for line in run.lines]
 
     def fail_on(offset: int) -> None:
@@ -83,10 +83,10 @@ def test_every_view_and_the_progress_of_groups_are_as_they_were(life: Callable[.
         )
 
     half = {"topic": "T", "transaction": True, "producer_group": "p"}
-    at_work.put(B, {"topic": "T", "queue_id": 0}, {"topic": "T", "delay_level": 1}, half)
+    at_work.put(START_MS, {"topic": "T", "queue_id": 0}, {"topic": "T", "delay_level": 1}, half)
     fail_on(0)
-    at_work.job("dispatch", B)
-    commit(store, lambda at: plan_reset(at, "g", {("T", 0): 1}, B))
+    at_work.job("dispatch", START_MS)
+    commit(store, lambda at: plan_reset(at, "g", {("T", 0): 1}, START_MS))
     then, progress_then = views(store), progress()
     assert all(then.values())
     assert progress_then[0] == {
@@ -101,11 +101,13 @@ def test_every_view_and_the_progress_of_groups_are_as_they_were(life: Callable[.
     then_ms = time.time_ns() // 1_000_000
     time.sleep(0.01)
 
-    at_work.put(B + 1, half, {"topic": "T", "queue_id": 0}, {"topic": "T", "deliver_at_ms": B + 9_000})
-    at_work.deliver(B + 2_000)
+    at_work.put(
+        START_MS + 1, half, {"topic": "T", "queue_id": 0}, {"topic": "T", "deliver_at_ms": START_MS + 9_000}
+    )
+    at_work.deliver(START_MS + 2_000)
     fail_on(1)
-    at_work.job("dispatch", B + 2_000)
-    commit(store, lambda at: plan_reset(at, "g", {("T", 0): 0}, B))
+    at_work.job("dispatch", START_MS + 2_000)
+    commit(store, lambda at: plan_reset(at, "g", {("T", 0): 0}, START_MS))
     now = views(store)
     assert [name for name in VIEWS if now[name] == then[name]] == []
     assert views(Store(store.spark, store.uri, as_of=then_ms)) == then

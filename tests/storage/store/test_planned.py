@@ -18,7 +18,7 @@ from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.store import Store
 from commitlake.schemas import QUEUE_BOUNDS
 from tests.conftest import JobRun
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 
 
 def loses_its_first_row(rows: DataFrame) -> DataFrame:
@@ -43,12 +43,12 @@ def written(
 
 
 def test_an_append_that_misses_rows_is_told_by_the_job_that_wrote_it(
-    life: Callable[..., Life], monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store_life = life()
+    store_life = harness()
     source = store_life.input(*[{"topic": "orders", "body": str(n), "queue_id": 0} for n in range(3)])
     written(monkeypatch, put.Put, "log_rows", loses_its_first_row)
-    damaged = store_life.job("put_messages", B, "--input", source, exit_status=1)
+    damaged = store_life.job("put_messages", START_MS, "--input", source, exit_status=1)
     assert "append 0 of the log holds 2 rows" in damaged.stderr
     assert "expected 3 rows, the first at byte 0" in damaged.stderr
     assert "validate --repair" in damaged.stderr
@@ -56,23 +56,23 @@ def test_an_append_that_misses_rows_is_told_by_the_job_that_wrote_it(
 
 @pytest.mark.slow
 def test_an_append_that_is_not_as_planned_blocks_the_log_until_it_is_cut_off(
-    life: Callable[..., Life], monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = (store_life := life()).store
-    store_life.put(B, {"topic": "other"})
+    store = (store_life := harness()).store
+    store_life.put(START_MS, {"topic": "other"})
     source = store_life.input(*[{"topic": "orders", "body": str(n), "queue_id": 0} for n in range(3)])
     with monkeypatch.context() as killed:  # before it looked at what it had written
         written(killed, put.Put, "log_rows", has_every_row_twice)
         killed.setattr(committing, "expect_as_planned", lambda *_: None)
-        store_life.job("put_messages", B, "--input", source)
+        store_life.job("put_messages", START_MS, "--input", source)
 
     # Nobody goes on from it.
     for job in (["put_messages", "--input", source], ["dispatch"]):
-        refused = store_life.job(job[0], B, *job[1:], exit_status=1)
+        refused = store_life.job(job[0], START_MS, *job[1:], exit_status=1)
         assert "append 1 of the log holds 6 rows" in refused.stderr
     assert store.consume_queue.count() == 0
 
-    repaired = store_life.job("validate", B, "--suite", "log", "--repair")
+    repaired = store_life.job("validate", START_MS, "--suite", "log", "--repair")
     assert (repaired.result["broken"], repaired.result["repaired"] > 0) == (0, True)
     assert sorted(row.cut_seq for row in store.cut_rows.collect()) == [2] * 6
     [cut] = store.cuts.collect()
@@ -82,44 +82,44 @@ def test_an_append_that_is_not_as_planned_blocks_the_log_until_it_is_cut_off(
     )
     assert is_append_only(store.snapshot())
 
-    again = store_life.job("put_messages", B, "--input", source).result
+    again = store_life.job("put_messages", START_MS, "--input", source).result
     assert (again["appended"], again["already"]) == (3, 0)
     assert [row.append_seq for row in store_life.rows()] == [0, 3, 3, 3]
-    store_life.expect_promises()
-    assert store_life.job("dispatch", B).result["queue_entries"] == 4
+    store_life.assert_log_invariants()
+    assert store_life.job("dispatch", START_MS).result["queue_entries"] == 4
 
 
 @pytest.mark.slow
 def test_bounds_do_not_follow_an_append_that_is_not_as_planned(
-    life: Callable[..., Life], monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store_life = life()
+    store_life = harness()
     monkeypatch.setattr(append, "ROWS_BETWEEN_BOUNDS", 1)  # each append brings them up to the log's end
-    store_life.put(B, {"topic": "orders", "queue_id": 0})
+    store_life.put(START_MS, {"topic": "orders", "queue_id": 0})
     bounds = store_life.store.snapshot().version(QUEUE_BOUNDS)
     written(monkeypatch, put.Put, "log_rows", has_every_row_twice)
     source = store_life.input({"topic": "orders", "body": "b", "queue_id": 0})
-    store_life.job("put_messages", B, "--input", source, exit_status=1)
+    store_life.job("put_messages", START_MS, "--input", source, exit_status=1)
     assert store_life.store.snapshot().version(QUEUE_BOUNDS) == bounds
-    store_life.job("validate", B, "--suite", "log", "--repair")
-    store_life.job("put_messages", B, "--input", source)
+    store_life.job("validate", START_MS, "--suite", "log", "--repair")
+    store_life.job("put_messages", START_MS, "--input", source)
     assert store_life.store.snapshot().version(QUEUE_BOUNDS) > bounds
-    store_life.expect_promises()
+    store_life.assert_log_invariants()
 
 
 @pytest.mark.nightly
 @pytest.mark.slow
 def test_a_repair_that_was_cut_short_is_made_again(
-    life: Callable[..., Life], monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store = (store_life := life()).store
+    store = (store_life := harness()).store
     written(monkeypatch, put.Put, "log_rows", has_every_row_twice)
     monkeypatch.setattr(committing, "expect_as_planned", lambda *_: None)  # killed before it looked
-    store_life.put(B, {"topic": "orders"})
+    store_life.put(START_MS, {"topic": "orders"})
     monkeypatch.undo()
     commit(store, plan_save_cut_rows)
     set_append_only(store, False)
-    repair = ("validate", B, "--suite", "log", "--repair")
+    repair = ("validate", START_MS, "--suite", "log", "--repair")
     assert store_life.job(*repair).result["repaired"] >= 2
     assert (store.commitlog.count(), store.cut_rows.count(), store.cuts.count()) == (0, 2, 1)
     assert is_append_only(store.snapshot())
@@ -127,24 +127,24 @@ def test_a_repair_that_was_cut_short_is_made_again(
     set_append_only(store, False)
     assert store_life.job(*repair).result["repaired"] == 1
     assert is_append_only(store.snapshot())
-    assert store_life.put(B, {"topic": "orders"})["first_offset"] == 0
+    assert store_life.put(START_MS, {"topic": "orders"})["first_offset"] == 0
 
 
 @pytest.mark.nightly
 @pytest.mark.slow
 def test_copies_that_are_not_as_planned_are_cut_off_and_made_again(
-    life: Callable[..., Life], monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store_life = life(messageDelayLevel="1s 5s")
-    store_life.put(B, {"topic": "orders", "delay_level": 1}, {"topic": "orders", "delay_level": 1})
-    store_life.job("dispatch", B)
+    store_life = harness(messageDelayLevel="1s 5s")
+    store_life.put(START_MS, {"topic": "orders", "delay_level": 1}, {"topic": "orders", "delay_level": 1})
+    store_life.job("dispatch", START_MS)
     written(monkeypatch, copies, "log_rows_of", has_every_row_twice)
-    damaged = store_life.job("deliver", B + 9_000, exit_status=1)
+    damaged = store_life.job("deliver", START_MS + 9_000, exit_status=1)
     assert "append 1 of the log holds 4 rows" in damaged.stderr
-    store_life.job("validate", B, "--suite", "log", "--repair")
-    assert store_life.deliver(B + 9_000)["delivered"] == 2
-    assert store_life.deliver(B + 9_000)["delivered"] == 0
-    store_life.expect_promises()
+    store_life.job("validate", START_MS, "--suite", "log", "--repair")
+    assert store_life.deliver(START_MS + 9_000)["delivered"] == 2
+    assert store_life.deliver(START_MS + 9_000)["delivered"] == 0
+    store_life.assert_log_invariants()
 
 
 @pytest.mark.nightly
@@ -174,11 +174,11 @@ def test_an_import_that_is_not_as_planned_is_cut_off_and_goes_on(
 
 
 def test_a_dispatch_that_writes_other_rows_than_it_counted_says_so(
-    life: Callable[..., Life], monkeypatch: pytest.MonkeyPatch
+    harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store_life = life()
-    store_life.put(B, *[{"topic": "orders", "queue_id": 0}] * 3)
+    store_life = harness()
+    store_life.put(START_MS, *[{"topic": "orders", "queue_id": 0}] * 3)
     written(monkeypatch, follow, "consume_queue_entries", loses_its_first_row)
-    short = store_life.job("dispatch", B, exit_status=1)
+    short = store_life.job("dispatch", START_MS, exit_status=1)
     assert "commit 0 of consume_queue holds 2 rows; expected 3" in short.stderr
-    assert store_life.job("dispatch", B, "--rebuild").result["queue_entries"] == 3
+    assert store_life.job("dispatch", START_MS, "--rebuild").result["queue_entries"] == 3

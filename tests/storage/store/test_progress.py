@@ -43,7 +43,7 @@ from commitlake.schemas import (
     Table,
 )
 from tests.conftest import JobRun, MadeOnce
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
 from tests.scenarios.processes import Moment, kill_at
 from tests.storage.dispatch.log_rows import append, properties
@@ -164,16 +164,16 @@ def test_packing_keeps_what_covers_a_table_and_a_restore_shows_in_a_store_of_an_
 
 @pytest.mark.slow
 def test_what_was_done_of_a_log_that_is_restored_counts_again_once_its_rows_are_back(
-    life: Callable[..., Life],
+    harness: Callable[..., StoreHarness],
 ) -> None:
-    one = life()
-    one.put(B, {"topic": "A", "queue_id": 0})
-    one.put(B, {"topic": "A", "queue_id": 0, "unique_key": "late", "delay_level": 1})
-    one.job("dispatch", B)
+    one = harness()
+    one.put(START_MS, {"topic": "A", "queue_id": 0})
+    one.put(START_MS, {"topic": "A", "queue_id": 0, "unique_key": "late", "delay_level": 1})
+    one.job("dispatch", START_MS)
     before = one.store.snapshot().version(COMMITLOG)
-    assert one.deliver(B + 5_000)["delivered"] == 1
-    one.put(B + 6_000, {"topic": "A", "queue_id": 0})
-    one.job("dispatch", B + 6_000)
+    assert one.deliver(START_MS + 5_000)["delivered"] == 1
+    one.put(START_MS + 6_000, {"topic": "A", "queue_id": 0})
+    one.job("dispatch", START_MS + 6_000)
     seen, last = seen_by(one.store.snapshot(), "deliver"), one.store.snapshot().version(COMMITLOG)
 
     restore(one.store, COMMITLOG, before)  # the log's number stays, and so do the commits that prove progress
@@ -182,19 +182,19 @@ def test_what_was_done_of_a_log_that_is_restored_counts_again_once_its_rows_are_
     assert [followed_by(at, table).is_invalidated for table in DERIVED] == [True] * 4
     new = ("--input", one.input({"topic": "A", "queue_id": 0, "body": "new"}))
     for job, *arguments in (("deliver",), ("put_messages", *new), ("dispatch",)):
-        refused = one.job(job, B + 7_000, *arguments, exit_status=1)
+        refused = one.job(job, START_MS + 7_000, *arguments, exit_status=1)
         assert f"TO VERSION AS OF {last}" in refused.stderr
     for more in ((), ("--repair",)):
-        found = one.job("validate", B + 7_000, "--suite", "log", "--full", *more, exit_status=3)
+        found = one.job("validate", START_MS + 7_000, "--suite", "log", "--full", *more, exit_status=3)
         assert "the last append matches its plan" in found.stderr
 
     restore(one.store, COMMITLOG, last)
     assert seen_by(one.store.snapshot(), "deliver") == seen
-    assert one.deliver(B + 8_000)["delivered"] == 0
-    one.job("put_messages", B + 8_000, *new)
-    one.job("dispatch", B + 8_000)
-    one.expect_promises()
-    one.job("validate", B + 8_000, "--full")
+    assert one.deliver(START_MS + 8_000)["delivered"] == 0
+    one.job("put_messages", START_MS + 8_000, *new)
+    one.job("dispatch", START_MS + 8_000)
+    one.assert_log_invariants()
+    one.job("validate", START_MS + 8_000, "--full")
     entries = one.store.consume_queue.where("topic = 'A'").orderBy("queue_offset").collect()
     assert [row.queue_offset for row in entries] == [0, 1, 2, 3]
 
@@ -411,44 +411,46 @@ def test_progress_that_another_writer_has_brought_further_is_left_to_it(store: S
 
 
 @pytest.fixture
-def filled(life: Callable[..., Life], made_once: MadeOnce, tmp_path: Path) -> Life:
+def filled(harness: Callable[..., StoreHarness], made_once: MadeOnce, tmp_path: Path) -> StoreHarness:
     """Three messages dispatched, of which one was sent back."""
 
     def fill(directory: Path) -> None:
-        store = life()
-        store.put(B, *[{"topic": "T", "queue_id": 0} for _ in range(3)])
-        store.job("dispatch", B)
-        store.job("send_back", B, "--group", "g", "--input", store.input({"physical_offset": 0}))
-        store.job("dispatch", B)
+        store = harness()
+        store.put(START_MS, *[{"topic": "T", "queue_id": 0} for _ in range(3)])
+        store.job("dispatch", START_MS)
+        store.job("send_back", START_MS, "--group", "g", "--input", store.input({"physical_offset": 0}))
+        store.job("dispatch", START_MS)
         shutil.copytree(store.store.uri, directory / "store")
 
-    store = life()
+    store = harness()
     shutil.copytree(made_once("filled", fill) / "store", tmp_path / "filled")
-    return Life(store.commitlake, Store(store.store.spark, str(tmp_path / "filled")), tmp_path)
+    return StoreHarness(store.commitlake, Store(store.store.spark, str(tmp_path / "filled")), tmp_path)
 
 
 Consume = Callable[..., JobRun]
 
 
 @pytest.fixture
-def consume(filled: Life, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Consume:
+def consume(filled: StoreHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Consume:
     listener = Listeners(tmp_path, monkeypatch).name("accept")
     arguments = ("--group", "h", "--topic", "T", "--listener", listener)
-    return lambda exit_status=0: filled.job("consume", B, *arguments, exit_status=exit_status)
+    return lambda exit_status=0: filled.job("consume", START_MS, *arguments, exit_status=exit_status)
 
 
 @pytest.mark.nightly
 def test_after_a_rebuild_that_was_killed_nothing_is_skipped_and_nothing_done_again(
-    filled: Life, consume: Consume
+    filled: StoreHarness, consume: Consume
 ) -> None:
     delete(filled.store, *DERIVED)
     make_tables(filled.store)
     said = consume(exit_status=1).stderr
     assert "consume_queue does not have the rows that were dispatched to it" in said
     assert filled.store.consumer_offsets.where("`group` = 'h'").isEmpty()
-    again = filled.job("send_back", B, "--group", "g", "--input", filled.input({"physical_offset": 0})).result
+    again = filled.job(
+        "send_back", START_MS, "--group", "g", "--input", filled.input({"physical_offset": 0})
+    ).result
     assert (again["sent_back"], again["already"]) == (0, 1)
-    filled.job("dispatch", B, "--rebuild")
+    filled.job("dispatch", START_MS, "--rebuild")
     assert consume().result["consumed"] == 3
 
 
@@ -458,27 +460,31 @@ def test_after_a_rebuild_that_was_killed_nothing_is_skipped_and_nothing_done_aga
     [Moment.DURING, *(pytest.param(m, marks=pytest.mark.nightly) for m in (Moment.BEFORE, Moment.AFTER))],
 )
 def test_whenever_a_rebuild_is_killed_a_group_reads_every_message_once(
-    filled: Life, consume: Consume, moment: Moment
+    filled: StoreHarness, consume: Consume, moment: Moment
 ) -> None:
     uri = filled.store.uri
     kill_at(moment, Path(uri) / "consume_queue", "dispatch", "--store", uri, "--rebuild", with_jvm=True)
     assert consume().result["consumed"] == 3
     assert consume().result["consumed"] == 0
-    filled.job("dispatch", B, "--rebuild")
-    again = filled.job("send_back", B, "--group", "g", "--input", filled.input({"physical_offset": 0})).result
+    filled.job("dispatch", START_MS, "--rebuild")
+    again = filled.job(
+        "send_back", START_MS, "--group", "g", "--input", filled.input({"physical_offset": 0})
+    ).result
     assert (again["sent_back"], again["already"]) == (0, 1)
     assert consume().result["consumed"] == 0
-    filled.expect_promises()
+    filled.assert_log_invariants()
 
 
 @pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("job", ["dispatch", "create_store"])
-def test_deleted_tables_are_filled_again_by_any_dispatch(filled: Life, consume: Consume, job: str) -> None:
+def test_deleted_tables_are_filled_again_by_any_dispatch(
+    filled: StoreHarness, consume: Consume, job: str
+) -> None:
     delete(filled.store, *DERIVED, PROGRESS)
-    filled.job(job, B)
-    filled.put(B, {"topic": "T", "queue_id": 0})
-    filled.job("dispatch", B)
+    filled.job(job, START_MS)
+    filled.put(START_MS, {"topic": "T", "queue_id": 0})
+    filled.job("dispatch", START_MS)
     assert len(offsets(filled.store, CONSUME_QUEUE)) == filled.store.commitlog.count() == 5
     assert filled.store.claims.count() == 1
     assert consume().result["consumed"] == 4
@@ -488,19 +494,19 @@ def test_deleted_tables_are_filled_again_by_any_dispatch(filled: Life, consume: 
 @pytest.mark.parametrize(
     "job", [("dispatch", "--rebuild"), pytest.param(("create_store",), marks=pytest.mark.nightly)]
 )
-def test_a_table_whose_making_was_killed_is_made(filled: Life, job: tuple[str, ...]) -> None:
+def test_a_table_whose_making_was_killed_is_made(filled: StoreHarness, job: tuple[str, ...]) -> None:
     delete(filled.store, CLAIMS)
     log = Path(filled.store.path(CLAIMS), "_delta_log")
     log.mkdir(parents=True)
     (log / ".00000000000000000000.json.5f3c.tmp").write_text('{"commitInfo":')
-    filled.job(job[0], B, *job[1:])
-    filled.job("dispatch", B)
+    filled.job(job[0], START_MS, *job[1:])
+    filled.job("dispatch", START_MS)
     assert filled.store.claims.count() == 1
 
 
 @pytest.mark.slow
 def test_readers_beside_a_dispatch_that_writes_a_table_again_see_all_or_wait(
-    filled: Life, consume: Consume
+    filled: StoreHarness, consume: Consume
 ) -> None:
     delete(filled.store, *DERIVED)
     make_tables(filled.store)
@@ -508,7 +514,7 @@ def test_readers_beside_a_dispatch_that_writes_a_table_again_see_all_or_wait(
     def looked_at_while_planned(at: Snapshot) -> Plan:
         plan = plan_dispatch(at, rebuild=True)
         consume(exit_status=1)
-        found = filled.job("query", B, "by-key", "--topic", "%RETRY%g", "--key", "none").result
+        found = filled.job("query", START_MS, "by-key", "--topic", "%RETRY%g", "--key", "none").result
         assert found["complete"] is True
         return plan
 

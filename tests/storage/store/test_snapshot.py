@@ -31,7 +31,7 @@ from commitlake.schemas import (
     TOPICS,
     Table,
 )
-from tests.harness import B, Life
+from tests.harness import START_MS, StoreHarness
 
 GROUPS = {
     "one": ["T"],
@@ -143,11 +143,11 @@ def expect_jobs(spark: SparkSession, expected: int) -> Iterator[None]:
 
 
 @pytest.mark.slow
-def test_small_tables_have_the_rows_and_types_that_spark_reads(life: Callable[..., Life]) -> None:
-    one = life()
-    one.job("topics", B, "create", "quoted", "--queues", 3, "--attributes", "+message.type=DELAY")
-    one.put(B, {"topic": "T", "body": "b", "delay_level": 3}, {"topic": "T", "body": "b"})
-    one.job("dispatch", B)
+def test_small_tables_have_the_rows_and_types_that_spark_reads(harness: Callable[..., StoreHarness]) -> None:
+    one = harness()
+    one.job("topics", START_MS, "create", "quoted", "--queues", 3, "--attributes", "+message.type=DELAY")
+    one.put(START_MS, {"topic": "T", "body": "b", "delay_level": 3}, {"topic": "T", "body": "b"})
+    one.job("dispatch", START_MS)
     at = one.store.snapshot()
     for table in (TOPICS, STORE_SETTINGS, QUEUE_BOUNDS, PROGRESS, PARKED, SUBSCRIPTION_GROUPS):
         with expect_jobs(one.store.spark, 0):
@@ -169,10 +169,10 @@ def test_a_small_table_whose_file_is_damaged_is_an_error_as_of_any_table(store: 
 
 
 @pytest.mark.slow
-def test_rows_of_later_appends_are_those_that_delta_reads(life: Callable[..., Life]) -> None:
-    one = life(mappedFileSizeCommitLog="4096")
+def test_rows_of_later_appends_are_those_that_delta_reads(harness: Callable[..., StoreHarness]) -> None:
+    one = harness(mappedFileSizeCommitLog="4096")
     for number in range(4):
-        one.put(B + number, *({"topic": "T", "body": "b" * 300} for _ in range(5)))
+        one.put(START_MS + number, *({"topic": "T", "body": "b" * 300} for _ in range(5)))
     at = one.store.snapshot()
     for append in range(-1, 5):
         rows = at.read_after(COMMITLOG, append)
@@ -187,11 +187,11 @@ def test_rows_of_later_appends_are_those_that_delta_reads(life: Callable[..., Li
 
 @pytest.mark.slow
 def test_where_little_is_done_a_small_table_is_one_task_but_for_rows_of_users_code(
-    life: Callable[..., Life],
+    harness: Callable[..., StoreHarness],
 ) -> None:
-    one = life(mappedFileSizeCommitLog="4096")
+    one = harness(mappedFileSizeCommitLog="4096")
     for number in range(4):
-        one.put(B + number, *({"topic": "T", "body": "b" * 300} for _ in range(5)))
+        one.put(START_MS + number, *({"topic": "T", "body": "b" * 300} for _ in range(5)))
     spark = cloned(one.store.spark)
     spark.conf.set("spark.sql.shuffle.partitions", 1)
     at = Store(spark, one.store.uri).snapshot()
@@ -215,12 +215,12 @@ def plan_of(rows: DataFrame) -> str:
 
 @pytest.mark.slow
 def test_a_table_whose_path_spark_could_take_for_a_pattern_has_its_rows_once(
-    life: Callable[..., Life], tmp_path: Path
+    harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     """Its copy beside it has files of the same names, which the pattern would match too."""
-    one = life()
-    one.put(B, {"topic": "T", "body": "b", "delay_level": 3}, {"topic": "T", "body": "b"})
-    one.job("dispatch", B)
+    one = harness()
+    one.put(START_MS, {"topic": "T", "body": "b", "delay_level": 3}, {"topic": "T", "body": "b"})
+    one.job("dispatch", START_MS)
     store = copy(one.store, tmp_path / "st*re")
     copy(one.store, tmp_path / "store")
     at = store.snapshot()

@@ -50,9 +50,9 @@ def test_statements_that_need_decompression(statement, expected):
 
 
 @pytest.mark.slow
-def test_every_reader_decompresses(commitlake, life, monkeypatch):
+def test_every_reader_decompresses(commitlake, harness, monkeypatch):
     monkeypatch.setattr(bodies, "_BATCH_BYTES", 10)  # several output batches per input batch
-    scenario = life(maxUnpackedBytes=str(len(TEXT.encode())))
+    scenario = harness(maxUnpackedBytes=str(len(TEXT.encode())))
     stored = [(COMPRESSED | codec, compress(TEXT.encode())) for codec, compress in CODECS.items()]
     stored += [
         (0, b"plain"),
@@ -82,8 +82,8 @@ def test_every_reader_decompresses(commitlake, life, monkeypatch):
 
 
 @pytest.mark.slow
-def test_older_dataframe_never_hides_a_compressed_body(life):
-    scenario = life()
+def test_older_dataframe_never_hides_a_compressed_body(harness):
+    scenario = harness()
     older = scenario.store.messages
     scenario.append({"sys_flag": COMPRESSED, "body": zlib.compress(b"text")})
     assert older.count() == 1

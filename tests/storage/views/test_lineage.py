@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id_of
 from commitlake.pipelines.storage.store.store import Store
-from tests.harness import HALF, SCHEDULE, Life, raw
+from tests.harness import HALF, SCHEDULE, StoreHarness, raw
 
 
 def told(store: Store) -> dict[int, tuple[int, bool]]:
@@ -12,8 +12,10 @@ def told(store: Store) -> dict[int, tuple[int, bool]]:
     return {row.physical_offset: (row.origin_offset, row.inferred) for row in rows}
 
 
-def test_a_brokers_copies_share_the_origin_that_their_properties_name(life: Callable[..., Life]) -> None:
-    store = life()
+def test_a_brokers_copies_share_the_origin_that_their_properties_name(
+    harness: Callable[..., StoreHarness],
+) -> None:
+    store = harness()
     imported = {"append_id": "import:broker"}
     half, parked, plain = store.append(
         {"topic": HALF, "properties": raw(UNIQ_KEY="k1"), **imported},
