@@ -27,7 +27,6 @@ from commitlake.pipelines.storage.provisioning.create import make_store  # noqa:
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED  # noqa: E402
 from commitlake.pipelines.storage.store.commit import commit  # noqa: E402
 from commitlake.pipelines.storage.store.plan import Plan  # noqa: E402
-from commitlake.pipelines.storage.store.store import Store  # noqa: E402
 from commitlake.pipelines.storage.views.read import ViewReader  # noqa: E402
 from commitlake.pipelines.storage.views.read_only_sql import QuerySession  # noqa: E402
 from commitlake.schemas import COMMITLOG  # noqa: E402
@@ -36,7 +35,7 @@ SEARCH = "SELECT count(*) FROM {messages} WHERE body_text LIKE '%abcd%'"
 GROUP = "SELECT topic, count(*) FROM {messages} GROUP BY topic"
 
 
-def compare(store: Store, title: str, query: str, rounds: int) -> None:
+def compare(store: StoreTables, title: str, query: str, rounds: int) -> None:
     """Print the median time of a query through `sql` and through `store.messages`, each with its baseline."""
     spark, statement = store.spark, query.format(messages="messages")
     readers = {
@@ -65,7 +64,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
-        store = make_store(Store(session("bodies benchmark"), f"{directory}/store"))
+        store = make_store(StoreTables(session("bodies benchmark"), f"{directory}/store"))
         append(store, options.messages, 1, is_hot=False)
         compare(store, "body search", SEARCH, options.rounds)
         compare(store, "count by topic", GROUP, options.rounds)

@@ -47,7 +47,7 @@ def main() -> None:
     from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_create_topic
     from commitlake.pipelines.storage.provisioning.create import make_store
     from commitlake.pipelines.storage.store.commit import commit
-    from commitlake.pipelines.storage.store.store import Store
+    from commitlake.pipelines.storage.store.store import StoreTables
 
     spark = session("consume benchmark")
     listeners = tempfile.mkdtemp()
@@ -59,7 +59,7 @@ def main() -> None:
     )
     sys.path.insert(0, listeners)
     with tempfile.TemporaryDirectory() as work:
-        store = make_store(Store(spark, f"{work}/store"))
+        store = make_store(StoreTables(spark, f"{work}/store"))
         commit(store, lambda at: plan_create_topic(at, TopicConfig("topic-00", QUEUES, QUEUES)))
         append(store, asked.messages, 8, is_hot=True)
 

@@ -22,7 +22,7 @@ from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.session import session
 from commitlake.pipelines.messaging.delay.operation import DeliverResult, deliver
 from commitlake.pipelines.storage.dispatch.operation import dispatch
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 from benchmarks.figures import keep
@@ -34,7 +34,7 @@ WARMING, ROUNDS = 2, 3
 DAY_MS, HOUR_MS = 86_400_000, 3_600_000
 
 
-def run_at(store: Store, now_ms: int) -> Run:
+def run_at(store: StoreTables, now_ms: int) -> Run:
     return Run("deliver", store.uri, now_ms, quiet=True)
 
 
@@ -44,7 +44,7 @@ def timed(work: Callable[[], DeliverResult]) -> tuple[float, DeliverResult]:
     return time.monotonic() - started, result
 
 
-def parked_store(spark: SparkSession, work: Path, name: str, count: int, spread_ms: int = 1) -> Store:
+def parked_store(spark: SparkSession, work: Path, name: str, count: int, spread_ms: int = 1) -> StoreTables:
     """Create a store with `count` timed messages: 1,000 due in a minute and the rest in a day.
 
     Args:
@@ -79,7 +79,7 @@ def ticks(spark: SparkSession, work: Path, count: int) -> None:
     everything(spark, work, store, count)
 
 
-def everything(spark: SparkSession, work: Path, in_order: Store, count: int) -> None:
+def everything(spark: SparkSession, work: Path, in_order: StoreTables, count: int) -> None:
     in_any_order = parked_store(spark, work, "any-order", count, HOUR_MS)
     deliver(run_at(in_any_order, NOW + 61_000))
     source = work / "plain-input"
@@ -91,7 +91,7 @@ def everything(spark: SparkSession, work: Path, in_order: Store, count: int) -> 
         for number, (what, store) in enumerate(stores.items()):
             copy = work / f"copy-{turn}-{number}"
             shutil.copytree(store.uri, copy)
-            due = run_at(Store(spark, str(copy)), NOW + 2 * DAY_MS)
+            due = run_at(StoreTables(spark, str(copy)), NOW + 2 * DAY_MS)
             seconds, result = timed(lambda due=due: deliver(due))
             shutil.rmtree(copy)
             if turn >= WARMING:

@@ -84,7 +84,7 @@ def log_rows(spark: Any, first: int, end: int, append_seq: int, is_hot: bool, se
 def append(store: Any, messages: int, appends: int, is_hot: bool, before: int = 0) -> None:
     """Put `messages` into the log in N `appends`, and update the queues' bounds as a put does."""
     from commitlake.pipelines.storage.store.commit import commit
-    from commitlake.pipelines.storage.store.head import bounds_write, read_head
+    from commitlake.pipelines.storage.store.log_offsets import bounds_write, read_log_offsets
     from commitlake.pipelines.storage.store.plan import Plan
     from commitlake.schemas import COMMITLOG
 
@@ -92,12 +92,12 @@ def append(store: Any, messages: int, appends: int, is_hot: bool, before: int = 
     for first in range(before, before + size * appends, size):
 
         def plan(at: Any, first: int = first) -> Plan:
-            number = at.number(COMMITLOG) + 1
+            number = at.transaction_version(COMMITLOG) + 1
             rows = log_rows(store.spark, first, first + size, number, is_hot, store.settings.segment_bytes)
             return Plan((at.append(COMMITLOG, rows.coalesce(1) if size < 10_000 else rows),))
 
         commit(store, plan)
-    commit(store, lambda at: Plan((bounds_write(at, read_head(at)),)))
+    commit(store, lambda at: Plan((bounds_write(at, read_log_offsets(at)),)))
 
 
 def write_naively(log: Any, directory: str) -> None:
@@ -124,19 +124,19 @@ def bench_speed(spark: Any, work: Path, messages: int, is_hot: bool, rounds: int
     from commitlake.pipelines.storage.dispatch.follow import derived_rows, plan_dispatch, survey
     from commitlake.pipelines.storage.provisioning.create import make_store
     from commitlake.pipelines.storage.store.commit import commit
-    from commitlake.pipelines.storage.store.store import Store
+    from commitlake.pipelines.storage.store.store import StoreTables
     from commitlake.schemas import CONSUME_QUEUE, MESSAGE_INDEX
 
     print(f"\n{messages:,} messages, {'90 % in one queue' if is_hot else '160 even queues'}")
 
-    log_only = make_store(Store(spark, f"{work}/log_{is_hot}"))
+    log_only = make_store(StoreTables(spark, f"{work}/log_{is_hot}"))
     append(log_only, messages, APPENDS, is_hot)
 
-    def dispatched(name: str) -> tuple[Store, Callable[[], object]]:
+    def dispatched(name: str) -> tuple[StoreTables, Callable[[], object]]:
         """A copy of the store, and a function that dispatches it."""
         shutil.rmtree(work / name, ignore_errors=True)
         shutil.copytree(f"{work}/log_{is_hot}", work / name)
-        copied = Store.open(spark, f"{work}/{name}")
+        copied = StoreTables.open(spark, f"{work}/{name}")
 
         def dispatch() -> None:
             counts = commit(copied, plan_dispatch).counts
@@ -274,14 +274,14 @@ def main() -> None:
     asked = options.parse_args()
     from commitlake.jobs.launch.session import session
     from commitlake.pipelines.storage.provisioning.create import make_store
-    from commitlake.pipelines.storage.store.store import Store
+    from commitlake.pipelines.storage.store.store import StoreTables
 
     spark = session("dispatch benchmark")
     with tempfile.TemporaryDirectory() as work:
         for is_hot in (False, True):
             bench_speed(spark, Path(work), asked.messages, is_hot, asked.rounds)
         if asked.dispatches:
-            bench_files(make_store(Store(spark, f"{work}/small")), asked.dispatches)
+            bench_files(make_store(StoreTables(spark, f"{work}/small")), asked.dispatches)
     print(
         "\nWhat bounds it: processor time. Bodies are not read, rows are not moved, and no queue holds the others up. The "
         "index has two rows a message, each with a key that does not compress; to write them takes most, then to take the "

@@ -39,7 +39,7 @@ def bench(work: Path, log_bytes: int, segment_bytes: int, rounds: int, warm_ups:
     from commitlake.pipelines.brokers.export_store.directory import ExportDirectory
     from commitlake.pipelines.brokers.export_store.export import Export
     from commitlake.pipelines.brokers.export_store.segments import write_segments
-    from commitlake.pipelines.storage.store.store import Store
+    from commitlake.pipelines.storage.store.store import StoreTables
 
     messages = write_log(work / "broker", log_bytes, segment_bytes)
     spark = session("export_store benchmark")
@@ -48,7 +48,7 @@ def bench(work: Path, log_bytes: int, segment_bytes: int, rounds: int, warm_ups:
     for arguments in (["import_store", *at, "--from", str(work / "broker")], ["dispatch", *at]):
         with contextlib.suppress(SystemExit):
             commitlake(arguments)
-    store = Store(spark, str(work / "store"))
+    store = StoreTables(spark, str(work / "store"))
 
     def show(what: str, taken: tuple[float, float]) -> None:
         seconds, processor = taken

@@ -94,10 +94,10 @@ def new_store(spark: Any, path: Path, size: Size) -> Any:
     from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_make_topics
     from commitlake.pipelines.storage.provisioning.create import make_store
     from commitlake.pipelines.storage.store.commit import commit
-    from commitlake.pipelines.storage.store.store import Store
+    from commitlake.pipelines.storage.store.store import StoreTables
 
     segment_bytes = 1024**3 if size.segments == 1 else size.rows * RECORD_BYTES // size.segments
-    store = make_store(Store(spark, str(path)), {"mappedFileSizeCommitLog": str(segment_bytes)})
+    store = make_store(StoreTables(spark, str(path)), {"mappedFileSizeCommitLog": str(segment_bytes)})
     topics = [TopicConfig(topic_name(number), QUEUES, QUEUES) for number in range(size.topics)]
     commit(store, lambda at: plan_make_topics(at, topics))
     return store

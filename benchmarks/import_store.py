@@ -120,7 +120,7 @@ def bench(work: Path, log_bytes: int, segment_bytes: int, rounds: int, warm_ups:
     from commitlake.pipelines.brokers.broker_files.import_log import read_rows, waits
     from commitlake.pipelines.storage.provisioning.create import make_store
     from commitlake.pipelines.storage.rocketmq.settings import Settings
-    from commitlake.pipelines.storage.store.store import Store
+    from commitlake.pipelines.storage.store.store import StoreTables
 
     broker = work / "broker"
     messages = write_log(broker, log_bytes, segment_bytes)
@@ -162,7 +162,9 @@ def bench(work: Path, log_bytes: int, segment_bytes: int, rounds: int, warm_ups:
         again = spark.read.format("delta").load(str(plain))
         copied = timed(lambda: again.write.format("delta").partitionBy("segment").save(str(copy)))
         show("plain Delta read and append of the same rows", copied)
-        show("make the tables of a store", timed(lambda: make_store(Store(spark, str(store)), settings)))
+        show(
+            "make the tables of a store", timed(lambda: make_store(StoreTables(spark, str(store)), settings))
+        )
         imported = timed(lambda: run_import(store, broker, messages))
         show("import_store into it: recovery, state, log", imported)
         for made in (plain, copy, store):

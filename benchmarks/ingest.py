@@ -13,7 +13,7 @@ import tempfile
 from pathlib import Path
 
 from commitlake.jobs.launch.session import session
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 from benchmarks.figures import keep
@@ -35,7 +35,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="commitlake-bench-") as name:
         root, rounds = Path(name), options.warm_ups + options.rounds
         crowded, landing = new_store(spark, root / "crowded"), root / "landing"
-        empty = Store(spark, str(shutil.copytree(crowded.uri, root / "empty")))
+        empty = StoreTables(spark, str(shutil.copytree(crowded.uri, root / "empty")))
         for number in range(options.files):
             add_file(landing, f"old-{number:06d}")
         print(

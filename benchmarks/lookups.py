@@ -38,12 +38,12 @@ def main() -> None:
     from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_make_topics
     from commitlake.pipelines.storage.provisioning.create import make_store
     from commitlake.pipelines.storage.store.commit import commit
-    from commitlake.pipelines.storage.store.store import Store
+    from commitlake.pipelines.storage.store.store import StoreTables
     from commitlake.pipelines.storage.views.read import read_view
 
     spark = session("lookups benchmark")
     with tempfile.TemporaryDirectory() as work:
-        store = make_store(Store(spark, f"{work}/store"))
+        store = make_store(StoreTables(spark, f"{work}/store"))
         topics = [TopicConfig(f"topic-{number:02d}", QUEUES, QUEUES) for number in range(TOPICS)]
         commit(store, lambda at: plan_make_topics(at, topics))
         append(store, asked.messages, APPENDS, is_hot=False)

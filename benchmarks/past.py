@@ -63,10 +63,10 @@ def with_past(spark: Any, path: Path, segments: int, like: Any) -> Any:
     like  a store whose files have statistics to begin from
     """
     from commitlake.pipelines.storage.store.commit import commit
-    from commitlake.pipelines.storage.store.head import LogHead, bounds_write
+    from commitlake.pipelines.storage.store.log_offsets import LogOffsets, bounds_write
     from commitlake.pipelines.storage.store.plan import Plan
     from commitlake.pipelines.storage.store.progress import progress_write
-    from commitlake.pipelines.storage.store.store import Store
+    from commitlake.pipelines.storage.store.store import StoreTables
     from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, DERIVED, MESSAGE_INDEX
 
     store = new_store(spark, path, SMALL)
@@ -83,10 +83,10 @@ def with_past(spark: Any, path: Path, segments: int, like: Any) -> Any:
     link_index(
         Path(store.path(MESSAGE_INDEX)), index_files(segments, 2 * rows, template(like, MESSAGE_INDEX)), like
     )
-    store = Store(spark, str(path))
+    store = StoreTables(spark, str(path))
     each = rows // queues
     following = {(topic_name(topic), queue): each for topic in range(TOPICS) for queue in range(QUEUES)}
-    head = LogHead(segments - 1, 0, segments * GIB, NOW_MS - 1, following, dict.fromkeys(following, 0))
+    head = LogOffsets(segments - 1, 0, segments * GIB, NOW_MS - 1, following, dict.fromkeys(following, 0))
     commit(store, lambda at: Plan((bounds_write(at, head),)))
     followed = {table.name: segments - 1 for table in DERIVED}
     commit(store, lambda at: Plan((progress_write(at, followed),)))

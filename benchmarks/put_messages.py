@@ -27,7 +27,7 @@ from commitlake.pipelines.messaging.produce.operation import put_messages
 from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_first_topics, plan_make_topics
 from commitlake.pipelines.storage.provisioning.create import make_store
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.tables import PLAIN_DELTA
 from commitlake.schemas import COMMITLOG
 
@@ -58,16 +58,20 @@ def messages(spark: SparkSession, count: int, hot: bool) -> DataFrame:
     )
 
 
-def new_store(spark: SparkSession, directory: Path) -> Store:
+def new_store(spark: SparkSession, directory: Path) -> StoreTables:
     shutil.rmtree(directory, ignore_errors=True)
-    store = make_store(Store(spark, str(directory)))
+    store = make_store(StoreTables(spark, str(directory)))
     commit(store, lambda at: plan_first_topics(at, store.settings))
     commit(store, lambda at: plan_make_topics(at, [TopicConfig(f"topic-{n:02d}", 8, 8) for n in range(20)]))
     return store
 
 
 def put(
-    spark: SparkSession, store: Store, source: Path | DataFrame, batch_id: str | None, format: str = "parquet"
+    spark: SparkSession,
+    store: StoreTables,
+    source: Path | DataFrame,
+    batch_id: str | None,
+    format: str = "parquet",
 ) -> float:
     run = Run("put_messages", store.uri, 1_700_000_000_000, quiet=True)
     started = time.monotonic()
@@ -140,7 +144,7 @@ def small_appends(spark: SparkSession, work: Path) -> None:
     shutil.rmtree(source, ignore_errors=True)
     messages(spark, 10, False).coalesce(1).write.parquet(str(source))
     long = new_store(spark, work / "long")
-    short = Store(spark, str(work / "short"))
+    short = StoreTables(spark, str(work / "short"))
     for number in range(LONG_LOG):
         if number == SHORT_LOG:
             shutil.rmtree(short.uri, ignore_errors=True)

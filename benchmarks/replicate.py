@@ -43,7 +43,7 @@ def bench(work: Path, messages: int, rounds: int) -> None:
 
     from commitlake.jobs.launch.cli import run as commitlake
     from commitlake.jobs.launch.session import session
-    from commitlake.pipelines.storage.store.store import Store
+    from commitlake.pipelines.storage.store.store import StoreTables
     from commitlake.schemas import COMMITLOG
 
     def job(*arguments: object) -> None:
@@ -78,7 +78,7 @@ def bench(work: Path, messages: int, rounds: int) -> None:
     job("create_store", "--store", master)
     for part in range(8):
         put(messages // 8, f"part-{part}")
-    log = Store(spark, master).read(COMMITLOG)
+    log = StoreTables(spark, master).read(COMMITLOG)
     log_bytes = log.agg(F.sum("size_bytes")).first()[0]
     print(f"{log.count():,} messages, {log_bytes / MEGABYTE:,.0f} MB of log")
 

@@ -22,7 +22,7 @@ from commitlake.pipelines.engine.runtime.profiles import LOCAL_PROFILE, read_set
 from commitlake.pipelines.messaging.inputs import messages as inputs
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import STORE_SETTINGS
 from tests import shards
 from tests.paths import PROJECT
@@ -149,7 +149,7 @@ def store_template(spark: SparkSession, made_once: MadeOnce) -> Callable[..., Pa
     def make(directory: Path, **settings: str) -> None:
         if settings:
             shutil.copytree(template(), directory / "store")
-            store = Store(spark, str(directory / "store"))
+            store = StoreTables(spark, str(directory / "store"))
             rows = spark.createDataFrame(sorted(settings.items()), STORE_SETTINGS.columns)
             commit(store, lambda at: Plan((at.replace(STORE_SETTINGS, rows),)))
         else:
@@ -166,22 +166,22 @@ def store_template(spark: SparkSession, made_once: MadeOnce) -> Callable[..., Pa
 @pytest.fixture
 def new_store(
     spark: SparkSession, store_template: Callable[..., Path], tmp_path: Path
-) -> Callable[..., Store]:
+) -> Callable[..., StoreTables]:
     """A fresh store with these settings, as `create_store` makes it."""
     count = 0
 
-    def fresh(**settings: str) -> Store:
+    def fresh(**settings: str) -> StoreTables:
         nonlocal count
         count += 1
         directory = tmp_path / f"store{count}"
         shutil.copytree(store_template(**settings), directory)
-        return Store(spark, str(directory))
+        return StoreTables(spark, str(directory))
 
     return fresh
 
 
 @pytest.fixture
-def store(new_store: Callable[..., Store]) -> Store:
+def store(new_store: Callable[..., StoreTables]) -> StoreTables:
     return new_store()
 
 
@@ -197,19 +197,19 @@ def golden_broker(made_once: MadeOnce) -> Callable[[str], Path]:
 
 
 @pytest.fixture(scope="session")
-def golden(spark: SparkSession, made_once: MadeOnce) -> "Callable[[str], Store]":
+def golden(spark: SparkSession, made_once: MadeOnce) -> "Callable[[str], StoreTables]":
     """A real broker's messages as a store, followed by its queues and its index; only read."""
     from tests.reading.query.golden import golden_store
 
-    def store(name: str) -> Store:
+    def store(name: str) -> StoreTables:
         made = made_once(f"golden-{name}", lambda directory: golden_store(spark, name, directory / "store"))
-        return Store(spark, str(made / "store"))
+        return StoreTables(spark, str(made / "store"))
 
     return store
 
 
 @pytest.fixture(scope="session")
-def golden_a(golden: Callable[[str], Store]) -> Store:
+def golden_a(golden: Callable[[str], StoreTables]) -> StoreTables:
     return golden("a")
 
 
@@ -254,7 +254,7 @@ def imported_broker(
 @pytest.fixture(scope="session")
 def dispatched_broker(
     spark: SparkSession, imported_broker: "Callable[[str], tuple[Path, JobRun]]", made_once: MadeOnce
-) -> "Callable[[str], Store]":
+) -> "Callable[[str], StoreTables]":
     """Store a or b, imported and dispatched on the engine users run; only read."""
 
     def make(name: str, directory: Path) -> None:
@@ -263,9 +263,9 @@ def dispatched_broker(
             run = run_job(["dispatch", "--store", str(directory / "store")])
         assert run.exit_status == 0, run.stderr
 
-    def dispatched(name: str) -> Store:
+    def dispatched(name: str) -> StoreTables:
         made = made_once(f"dispatched-{name}", lambda directory: make(name, directory))
-        return Store(spark, str(made / "store"))
+        return StoreTables(spark, str(made / "store"))
 
     return dispatched
 
@@ -315,7 +315,7 @@ def commitlake(spark: SparkSession) -> Callable[..., JobRun]:
 @pytest.fixture
 def harness(
     commitlake: Callable[..., JobRun],
-    new_store: Callable[..., Store],
+    new_store: Callable[..., StoreTables],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> Callable[..., Any]:

@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, FLOORS
 from tests.conftest import JobRun, write_jsonl
 from tests.model.log import Message, read_properties, record_size, slots_taken
@@ -36,7 +36,7 @@ def lineage(row: Any) -> tuple[int | None, str | None, str | None]:
 class StoreHarness:
     """A store whose clock is set by hand."""
 
-    def __init__(self, commitlake: Commitlake, store: Store, directory: Path) -> None:
+    def __init__(self, commitlake: Commitlake, store: StoreTables, directory: Path) -> None:
         self.commitlake = commitlake
         self.store = store
         self.directory = directory
@@ -77,7 +77,7 @@ class StoreHarness:
     def append(self, *rows: dict[str, Any]) -> list[Any]:
         """Rows right into the log, as some earlier life left them: topic, properties, and what else is said."""
         at = self.store.snapshot()
-        head = read_head(at)
+        head = read_log_offsets(at)
         offset, taken = head.next_offset, dict(head.next_queue_offsets)
         stored = []
         for row in rows:
@@ -115,7 +115,9 @@ class StoreHarness:
         """A copy of the store as it is now, with a life of its own."""
         directory = self.directory / name
         shutil.copytree(self.store.uri, directory / "store")
-        return StoreHarness(self.commitlake, Store(self.store.spark, str(directory / "store")), directory)
+        return StoreHarness(
+            self.commitlake, StoreTables(self.store.spark, str(directory / "store")), directory
+        )
 
     def rows(self) -> list[Any]:
         return self.store.commitlog.orderBy("physical_offset").collect()

@@ -16,29 +16,29 @@ SECONDS = 60  # after which someone is not going to come
 def meet_before_saving(monkeypatch: pytest.MonkeyPatch, writers: int, table: str = "") -> None:
     """The first so many writes (of a table) wait for each other: planned and checked, but not saved yet."""
     barrier = threading.Barrier(writers)
-    expect_head = module.expect_head
+    expect_no_conflict = module.expect_no_conflict
     expected = iter(range(writers))
 
     def checked(store: Any, write: Any) -> Any:
-        newest = expect_head(store, write)
+        newest = expect_no_conflict(store, write)
         if table in ("", write.table.name) and next(expected, None) is not None:
             barrier.wait(SECONDS)
         return newest
 
-    monkeypatch.setattr(module, "expect_head", checked)
+    monkeypatch.setattr(module, "expect_no_conflict", checked)
 
 
 def killed_before_writing(monkeypatch: pytest.MonkeyPatch, table: str) -> None:
     """Whoever comes to write this table ends there, until the patch is undone."""
-    expect_head = module.expect_head
+    expect_no_conflict = module.expect_no_conflict
 
     def checked(store: Any, write: Any) -> Any:
-        newest = expect_head(store, write)
+        newest = expect_no_conflict(store, write)
         if write.table.name == table:
             raise RuntimeError("killed")
         return newest
 
-    monkeypatch.setattr(module, "expect_head", checked)
+    monkeypatch.setattr(module, "expect_no_conflict", checked)
 
 
 @contextmanager

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import PROJECT, JobRun, write_jsonl
 from tests.model.records import Record, place, write_commitlog
 from tests.test_documents import commands_of
@@ -90,7 +90,9 @@ def test_demo_writes_a_store_and_a_report(spark: SparkSession, commitlake: Commi
     run = commitlake("demo", "--dir", here / "demo")
     assert run.exit_status == 0, run.stderr
     assert "<html" in (here / "demo" / "report.html").read_text(encoding="utf-8")
-    assert Store(spark, run.result["store"]).commitlog.count() == 958 + 10 + 7  # imported, put, delivered
+    assert (
+        StoreTables(spark, run.result["store"]).commitlog.count() == 958 + 10 + 7
+    )  # imported, put, delivered
 
 
 @pytest.mark.nightly
@@ -114,7 +116,7 @@ def test_a_broker_moves_here_and_back(commitlake: Commitlake, here: Path) -> Non
 
 @pytest.mark.nightly
 def test_what_is_done_every_day_and_when_something_happens(
-    spark: SparkSession, commitlake: Commitlake, store: Store, here: Path
+    spark: SparkSession, commitlake: Commitlake, store: StoreTables, here: Path
 ) -> None:
     spark.createDataFrame([tuple(ORDER.values())] * 2, list(ORDER)).write.parquet(
         str(here / "exports/2026-11-23")
@@ -153,7 +155,7 @@ def python_page(here: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 @pytest.mark.nightly
 def test_the_python_of_its_page_runs(
-    commitlake: Commitlake, store: Store, here: Path, python_page: list[str]
+    commitlake: Commitlake, store: StoreTables, here: Path, python_page: list[str]
 ) -> None:
     def order(customer: str, body: dict[str, object], **properties: str) -> dict[str, object]:
         of_order = {"customer": customer, **properties}

@@ -12,7 +12,7 @@ import pytest
 import typer
 
 from commitlake.jobs.launch.cli import JOBS, application
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.read_only_sql import QuerySession
 from commitlake.schemas import TABLES
 from tests.paths import PROJECT
@@ -96,7 +96,7 @@ def test_a_command_of_the_documents_is_one_its_job_takes(
 
 
 @pytest.mark.slow
-def test_the_queries_of_the_cookbook_run(golden_a: Store) -> None:
+def test_the_queries_of_the_cookbook_run(golden_a: StoreTables) -> None:
     text = (PROJECT / "docs" / "cookbook.md").read_text(encoding="utf-8")
     queries = re.findall(r"^```sql\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     assert len(queries) > 10

@@ -10,7 +10,7 @@ import nbformat
 import pytest
 from nbclient import NotebookClient
 
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG
 from tests.conftest import PROJECT, JobRun, write_jsonl
 
@@ -19,7 +19,7 @@ Commitlake = Callable[..., JobRun]
 
 
 @pytest.fixture
-def demo(golden_a: Store, golden_broker: Callable[[str], Path], tmp_path: Path) -> Path:
+def demo(golden_a: StoreTables, golden_broker: Callable[[str], Path], tmp_path: Path) -> Path:
     """What `make demo` leaves: a broker's directory and the store made from it."""
     demo = tmp_path / "demo"
     shutil.copytree(golden_a.uri.removeprefix("file:"), demo / "store")
@@ -50,7 +50,7 @@ def test_the_notebook_runs(demo: Path, tmp_path: Path, monkeypatch: pytest.Monke
 
 
 def test_a_stream_reads_each_message_once_also_beside_compaction(
-    commitlake: Commitlake, store: Store, tmp_path: Path
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     def put(name: str) -> None:
         rows = [{"topic": "T", "body": f"{name}-{row}"} for row in range(5)]

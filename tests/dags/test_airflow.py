@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from commitlake.pipelines.engine.runtime.dag_files import copy_dags
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import JobRun, write_jsonl
 from tests.paths import PROJECT
 
@@ -174,7 +174,7 @@ def test_a_failure_is_told_in_the_jobs_own_sentence(airflow: Airflow) -> None:
 
 @pytest.mark.nightly
 def test_the_job_of_each_dag_runs(
-    airflow: Airflow, new_store: Callable[..., Store], commitlake: Callable[..., JobRun], tmp_path: Path
+    airflow: Airflow, new_store: Callable[..., StoreTables], commitlake: Callable[..., JobRun], tmp_path: Path
 ) -> None:
     store = new_store(messageDelayLevel="1s 5s")
     half = {"topic": "T", "body": "half", "transaction": True, "producer_group": "p"}
@@ -240,7 +240,7 @@ def test_the_job_of_each_dag_runs(
 
 
 def test_bad_input_fails_the_task_at_once_with_the_jobs_own_sentence(
-    airflow: Airflow, new_store: Callable[..., Store], tmp_path: Path
+    airflow: Airflow, new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     store = new_store()
     put = write_jsonl(tmp_path / "bad.jsonl", [{"topic": "T", "body": "good"}, {"topic": "T"}])
@@ -256,7 +256,7 @@ def test_bad_input_fails_the_task_at_once_with_the_jobs_own_sentence(
 
 
 def test_installed_ingest_dag_puts_only_new_files(
-    airflow: Airflow, store: Store, commitlake: Callable[..., JobRun], tmp_path: Path
+    airflow: Airflow, store: StoreTables, commitlake: Callable[..., JobRun], tmp_path: Path
 ) -> None:
     folder, landing = tmp_path / "dags", tmp_path / "landing"
     copy_dags(folder)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 
 CONF = "brokerName = broker-b\nmappedFileSizeCommitLog=65536\nflushDiskType=SYNC_FLUSH\n"
 
@@ -21,7 +21,7 @@ def test_a_store_is_made_from_a_broker_conf(commitlake, spark, conf, tmp_path):
     )
     assert (run.exit_status, run.result["status"], run.result["settings"]) == (0, "ok", 3)
     assert "flushDiskType" in run.stderr
-    store = Store.open(spark, str(tmp_path / "store"))
+    store = StoreTables.open(spark, str(tmp_path / "store"))
     assert store.settings.segment_bytes == 65_536
     assert store.settings["brokerName"] == "broker-c"  # --set wins
     assert {row.topic for row in store.topics.collect()} >= {"broker-c", "TBW102", "SCHEDULE_TOPIC_XXXX"}

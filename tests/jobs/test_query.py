@@ -6,11 +6,11 @@ import re
 
 import pytest
 
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.reading.query.golden import cases
 
 
-def ask(commitlake, store: Store, *arguments, output: str = "json"):
+def ask(commitlake, store: StoreTables, *arguments, output: str = "json"):
     return commitlake("query", "--store", store.uri, *arguments, "--output", output)
 
 

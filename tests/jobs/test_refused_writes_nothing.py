@@ -10,7 +10,7 @@ import pytest
 from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_make_topics
 from commitlake.pipelines.storage.rocketmq.names import TRACE_TOPIC
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import TABLES
 from tests.conftest import JobRun, run_job, write_jsonl
 from tests.harness import START_MS
@@ -59,7 +59,7 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def refusing(
     spark: Any, store_template: Callable[..., Path], directory: Path, tmp_path_factory: pytest.TempPathFactory
-) -> Store:
+) -> StoreTables:
     """A parked row at byte 0, topics and groups that may not be written to or read."""
     uri = str(tmp_path_factory.mktemp("refusing") / "store")
     shutil.copytree(store_template(), uri)
@@ -76,7 +76,7 @@ def refusing(
     ):
         done = run_job([*map(str, job), "--store", uri, "--now", str(START_MS), "--quiet"])
         assert done.exit_status == 0, done.stderr
-    store = Store(spark, uri)
+    store = StoreTables(spark, uri)
     # As an import may bring it.
     commit(store, lambda at: plan_make_topics(at, [TopicConfig(TRACE_TOPIC, 1, 1, perm=4)]))
     return store
@@ -192,7 +192,7 @@ REFUSALS: list[tuple[str, str]] = [
 ]  # fmt: skip
 
 
-def state_of(store: Store) -> dict[str, Any]:
+def state_of(store: StoreTables) -> dict[str, Any]:
     """Each table's version, and all files of the store."""
     at = store.snapshot()
     return {
@@ -202,7 +202,7 @@ def state_of(store: Store) -> dict[str, Any]:
 
 
 @pytest.fixture(scope="module")
-def untouched(refusing: Store) -> dict[str, Any]:
+def untouched(refusing: StoreTables) -> dict[str, Any]:
     """What the store is like before all of the refusals, and so before each."""
     return state_of(refusing)
 
@@ -210,7 +210,7 @@ def untouched(refusing: Store) -> dict[str, Any]:
 @pytest.mark.slow
 @pytest.mark.parametrize(("command", "code_or_text"), REFUSALS, ids=[command for command, _ in REFUSALS])
 def test_what_is_refused_is_not_begun(
-    refusing: Store,
+    refusing: StoreTables,
     untouched: dict[str, Any],
     directory: Path,
     commitlake: Callable[..., JobRun],

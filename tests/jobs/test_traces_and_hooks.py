@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from tests.harness import SCHEDULE, START_MS, StoreHarness, raw
 from tests.messaging.consume.listeners import Listeners
 from tests.model.log import read_properties
@@ -86,7 +86,10 @@ def test_a_put_is_told_to_its_hook_and_traced_once(
     )
     arguments = ("--input", source, "--hook", "send_hook:Hook", "--trace")
     first = store.job("put_messages", START_MS, *arguments).result
-    assert (first["appended"], first["next_offset"]) == (2, read_head(store.store.snapshot()).next_offset)
+    assert (first["appended"], first["next_offset"]) == (
+        2,
+        read_log_offsets(store.store.snapshot()).next_offset,
+    )
     told = [json.loads(line) for line in notes.read_text().splitlines()]
     assert told == [
         ["before", "T", "a", None],

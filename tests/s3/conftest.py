@@ -8,7 +8,7 @@ import pytest
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.harness import Commitlake, StoreHarness
 from tests.s3.server import OFFLINE, FaultProxy, minio
 
@@ -39,4 +39,6 @@ def on_s3(
     tmp_path: Path,
 ) -> StoreHarness:
     """An empty store on S3."""
-    return StoreHarness(commitlake, Store(spark, s3.upload(store_template(), f"{bucket}/store")), tmp_path)
+    return StoreHarness(
+        commitlake, StoreTables(spark, s3.upload(store_template(), f"{bucket}/store")), tmp_path
+    )

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG
 from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
@@ -59,7 +59,7 @@ def test_backups_beside_busy_writers_are_stores(
     try:
         appends = -1
         for backups in range(3):
-            while store.store.snapshot().number(COMMITLOG) < appends + 3:
+            while store.store.snapshot().transaction_version(COMMITLOG) < appends + 3:
                 assert all(writer.poll() is None for writer in writers)
                 time.sleep(0.2)
             if backups == 1:  # one that is killed while it copies, wherever it is by then
@@ -71,7 +71,7 @@ def test_backups_beside_busy_writers_are_stores(
         for writer in writers:
             os.killpg(writer.pid, signal.SIGKILL)
             writer.wait()
-    copied = StoreHarness(store.commitlake, Store(store.store.spark, str(to)), tmp_path)
+    copied = StoreHarness(store.commitlake, StoreTables(store.store.spark, str(to)), tmp_path)
     assert copied.rows() == store.rows()[: 20 * (appends + 1)]
     assert copied.job("validate", START_MS, "--full").result["broken"] == 0
     copied.put(START_MS, {"topic": "T"})

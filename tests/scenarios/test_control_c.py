@@ -19,9 +19,9 @@ from tests.scenarios.processes import end, start, wait_for
 SLOW_COMMIT = """
 import pathlib, threading, time
 import commitlake.pipelines.storage.store.commit as module
-expect_head = module.expect_head
+expect_no_conflict = module.expect_no_conflict
 def slow(store, write):
-    newest = expect_head(store, write)
+    newest = expect_no_conflict(store, write)
     if write.table.name == "commitlog":
         held = threading.Event()
         def hold():
@@ -34,7 +34,7 @@ def slow(store, write):
         held.wait()
         pathlib.Path({flag!r}).touch()
     return newest
-module.expect_head = slow
+module.expect_no_conflict = slow
 """
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import JobRun, write_jsonl
 from tests.scenarios.processes import Moment, kill_at, kill_when, start
 
@@ -14,7 +14,7 @@ Commitlake = Callable[..., JobRun]
 
 @pytest.mark.slow
 def test_a_dispatch_killed_at_any_moment_gives_each_entry_once(
-    commitlake: Commitlake, store: Store, tmp_path: Path
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     def put(name: str) -> None:
         rows = [{"topic": f"T{n % 3}", "body": "", "keys": f"{name}{n}"} for n in range(20)]
@@ -55,7 +55,7 @@ def test_an_import_killed_at_any_moment_goes_on_where_it_stopped(
     kill_at(Moment.AFTER, directory / "commitlog", *arguments, with_jvm=False)
     again = commitlake(*arguments)
     assert again.exit_status == 0, again.stderr
-    log = Store(spark, str(directory)).commitlog  # type: ignore[arg-type]
+    log = StoreTables(spark, str(directory)).commitlog  # type: ignore[arg-type]
     assert log.count() == 958
     assert log.select("physical_offset").distinct().count() == 958
     assert commitlake(*arguments).result["messages"] == 0

@@ -11,7 +11,7 @@ from pathlib import Path
 import pyspark
 import pytest
 
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import PROJECT, JobRun, write_jsonl
 from tests.harness import StoreHarness
 from tests.scenarios.processes import SMALL_APPENDS, end, start
@@ -71,7 +71,7 @@ def test_puts_delivers_and_a_dispatch_side_by_side_one_of_them_killed(
     uri = f"{hdfs}/stores/orders"
     created = commitlake("create_store", "--store", uri, "--quiet")
     assert created.exit_status == 0, created.stderr
-    store = StoreHarness(commitlake, Store(spark, uri), tmp_path)
+    store = StoreHarness(commitlake, StoreTables(spark, uri), tmp_path)
     delayed = store.input(*[{"topic": "T", "body": f"late{n}", "delay_level": 1} for n in range(6)])
     put = commitlake("put_messages", "--store", uri, "--input", delayed)
     assert put.exit_status == 0, put.stderr

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import JobRun, write_jsonl
 from tests.races import in_threads
 from tests.scenarios.processes import SMALL_APPENDS, Moment, end, kill_at, start, wait_for
@@ -26,7 +26,7 @@ def write_input(directory: Path, name: str, files: int, rows: int) -> Path:
     return source
 
 
-def expect_log(store: Store, bodies: list[str]) -> None:
+def expect_log(store: StoreTables, bodies: list[str]) -> None:
     """Every body once; records lie one behind the other, and queues have no gap."""
     rows = store.commitlog.orderBy("physical_offset").collect()
     assert Counter(bytes(row.body).decode() for row in rows) == Counter(dict.fromkeys(bodies, 1))
@@ -49,7 +49,7 @@ def bodies_of(name: str, files: int, rows: int) -> list[str]:
 
 @pytest.mark.slow
 def test_a_put_killed_at_any_moment_goes_on_where_it_stopped(
-    commitlake: Commitlake, new_store: Callable[..., Store], tmp_path: Path
+    commitlake: Commitlake, new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     store = new_store(mappedFileSizeCommitLog=str(SEGMENT_BYTES))
     source = write_input(tmp_path, "a", 6, 20)
@@ -68,7 +68,9 @@ def test_a_put_killed_at_any_moment_goes_on_where_it_stopped(
 
 
 @pytest.mark.nightly
-def test_control_c_ends_a_put_with_one_sentence(new_store: Callable[..., Store], tmp_path: Path) -> None:
+def test_control_c_ends_a_put_with_one_sentence(
+    new_store: Callable[..., StoreTables], tmp_path: Path
+) -> None:
     store = new_store(mappedFileSizeCommitLog=str(SEGMENT_BYTES))
     source = write_input(tmp_path, "a", 6, 20)
     process = start("put_messages", "--store", store.uri, "--input", source, before=SMALL_APPENDS)
@@ -83,7 +85,7 @@ def test_control_c_ends_a_put_with_one_sentence(new_store: Callable[..., Store],
 
 @pytest.mark.nightly
 def test_two_processes_put_at_once_and_both_are_in_the_log(
-    new_store: Callable[..., Store], tmp_path: Path
+    new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     store = new_store(mappedFileSizeCommitLog=str(SEGMENT_BYTES))
     processes = [
@@ -103,7 +105,9 @@ def test_two_processes_put_at_once_and_both_are_in_the_log(
     expect_log(store, bodies_of("a", 3, 10) + bodies_of("b", 3, 10))
 
 
-def put_in_thread(store: Store, source: Path, batch_id: str | None = None) -> Callable[[], dict[str, Any]]:
+def put_in_thread(
+    store: StoreTables, source: Path, batch_id: str | None = None
+) -> Callable[[], dict[str, Any]]:
     from commitlake.jobs.launch.run import Run
     from commitlake.pipelines.messaging.produce.operation import put_messages
 
@@ -113,7 +117,7 @@ def put_in_thread(store: Store, source: Path, batch_id: str | None = None) -> Ca
 
 
 def test_two_threads_put_at_once_and_both_are_in_the_log(
-    new_store: Callable[..., Store], tmp_path: Path
+    new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     store = new_store(mappedFileSizeCommitLog=str(SEGMENT_BYTES))
     sources = [write_input(tmp_path, name, 1, 25) for name in ("a", "b")]
@@ -122,7 +126,7 @@ def test_two_threads_put_at_once_and_both_are_in_the_log(
 
 
 def test_the_same_input_put_by_two_at_once_goes_in_once(
-    new_store: Callable[..., Store], tmp_path: Path
+    new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     store = new_store(mappedFileSizeCommitLog=str(SEGMENT_BYTES))
     source = write_input(tmp_path, "a", 1, 25)
@@ -133,7 +137,7 @@ def test_the_same_input_put_by_two_at_once_goes_in_once(
 
 @pytest.mark.nightly
 def test_a_put_of_many_appends_ends_beside_small_ones_and_compaction(
-    new_store: Callable[..., Store], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    new_store: Callable[..., StoreTables], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import commitlake.pipelines.messaging.produce.counted_input as module
 

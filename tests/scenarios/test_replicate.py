@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.harness import START_MS, StoreHarness
 from tests.replication.replicate.test_promote import epochs
 from tests.replication.replicate.test_replicate import bounds_of, log_of, replicate, slave_of
@@ -65,7 +65,7 @@ def test_a_promotion_and_a_cut_that_are_killed_are_made_again(
     again = ("replicate", "--store", old.store.uri, "--quiet")
     kill_at(Moment.AFTER, Path(old.store.path_of(table)), *again, with_jvm=True)
     old.job("replicate", START_MS)
-    store = Store(old.store.spark, old.store.uri)
+    store = StoreTables(old.store.spark, old.store.uri)
     assert log_of(store) == log_of(new.store)
     assert [bytes(row.body) for row in store.cut_rows.collect()] == [b"lost"]
     old.job("dispatch", START_MS)

@@ -27,7 +27,7 @@ from commitlake.pipelines.brokers.broker_files.survey import (
     SurveyTask,
     survey_segments,
 )
-from commitlake.pipelines.storage.store.head import LogHead, Queue
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets, Queue
 from commitlake.pipelines.storage.store.plan import PlannedContents
 
 # The size of a split: a few seconds of work per task, and a table file of a few dozen megabytes.
@@ -161,7 +161,7 @@ class BrokerLog:
         surveyed = {(one.topic, one.queue_id): one.min_offset for one in reversed(self.extents())}
         return surveyed | {(queue.topic, queue.queue_id): queue.min_offset for queue in self.queues}
 
-    def detect_deleted_topics(self, configured: Collection[str] | None, imported: LogHead) -> None:
+    def detect_deleted_topics(self, configured: Collection[str] | None, imported: LogOffsets) -> None:
         """Find topics that the broker deleted, and rescan segments so that their old records join no queue.
 
         Args:

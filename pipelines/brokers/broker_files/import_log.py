@@ -27,7 +27,7 @@ from commitlake.pipelines.storage.metadata.topics import first_topics
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.commit import CommitResult
 from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX, LOG_END_WATERMARK
-from commitlake.pipelines.storage.store.head import LogHead, bounds_write, read_head
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets, bounds_write, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.role import settings_now
 from commitlake.pipelines.storage.store.small_tables import write_if_changed
@@ -60,7 +60,7 @@ class BrokerStore:
 
     log: BrokerLog
     config: BrokerConfig
-    heads: dict[tuple[int, int], LogHead] = field(default_factory=dict)
+    heads: dict[tuple[int, int], LogOffsets] = field(default_factory=dict)
 
     @property
     def gone_topics(self) -> set[str]:
@@ -110,7 +110,7 @@ def plan_broker_state(snapshot: Snapshot, broker: BrokerStore) -> Plan:
     checked_head(snapshot, broker)
     config = broker.config
     topics = config.topics
-    if topics is None and snapshot.number(TOPICS) < 0:
+    if topics is None and snapshot.transaction_version(TOPICS) < 0:
         topics = {one.topic: one for one in first_topics(snapshot.store.settings)}
     floors = {**broker.floors, "dispatch": broker.log.queues_end, LOG_END_WATERMARK: broker.log.end.offset}
     writes = (
@@ -126,7 +126,7 @@ def plan_broker_state(snapshot: Snapshot, broker: BrokerStore) -> Plan:
         ),
         *_first_bounds(snapshot, broker.log),
     )
-    return Plan(writes, side_by_side=len(writes))
+    return Plan(writes, concurrent_writes=len(writes))
 
 
 def plan_import(snapshot: Snapshot, broker: BrokerStore, append_bytes: int) -> Plan:
@@ -198,7 +198,7 @@ def _records(
     return spark.range(0, len(pieces), 1, len(pieces)).mapInArrow(rows_of_task, schema)
 
 
-def _plan_end(snapshot: Snapshot, head: LogHead, log: BrokerLog) -> Plan:
+def _plan_end(snapshot: Snapshot, head: LogOffsets, log: BrokerLog) -> Plan:
     """Plan to bring the stored log and queue end offsets up to the broker's once all records are imported.
 
     They can lag behind after end-of-segment padding or an interrupted import.
@@ -219,7 +219,7 @@ def _broker_queues(log: BrokerLog) -> list[tuple[str, int, int, int]]:
     return [(queue.topic, queue.queue_id, queue.min_offset, queue.next_offset) for queue in log.queues]
 
 
-def _with_queues(head: LogHead, queues: Iterable[tuple[str, int, int, int]]) -> LogHead:
+def _with_queues(head: LogOffsets, queues: Iterable[tuple[str, int, int, int]]) -> LogOffsets:
     """Extend the known queue offset ranges with (topic, queue id, first, next) tuples, keeping known starts."""
     least, following = dict(head.min_queue_offsets), dict(head.next_queue_offsets)
     for topic, queue_id, first, next_offset in queues:
@@ -229,21 +229,25 @@ def _with_queues(head: LogHead, queues: Iterable[tuple[str, int, int, int]]) -> 
     return replace(head, min_queue_offsets=least, next_queue_offsets=following)
 
 
-def checked_head(snapshot: Snapshot, broker: BrokerStore) -> LogHead:
+def checked_head(snapshot: Snapshot, broker: BrokerStore) -> LogOffsets:
     """Return the store's log and queue end offsets, after verifying that the broker's log continues from there."""
     # Pin the bounds first, so that they are never newer than the log.
     bounds_version = snapshot.version(QUEUE_BOUNDS)
-    as_of = snapshot.number(COMMITLOG), bounds_version
+    as_of = snapshot.transaction_version(COMMITLOG), bounds_version
     if as_of not in broker.heads:
-        head = read_head(snapshot) if snapshot.number(COMMITLOG) >= 0 else first_head(broker.log)
+        head = (
+            read_log_offsets(snapshot)
+            if snapshot.transaction_version(COMMITLOG) >= 0
+            else first_head(broker.log)
+        )
         expect_continuation(snapshot, head, broker.log)
         broker.heads[as_of] = head
     return broker.heads[as_of]
 
 
-def first_head(log: BrokerLog) -> LogHead:
+def first_head(log: BrokerLog) -> LogOffsets:
     """Return the log and queue offsets at which an empty store starts importing this broker."""
-    return LogHead(
+    return LogOffsets(
         append_seq=-1,
         min_offset=log.start_offset,
         next_offset=log.start_offset,
@@ -265,12 +269,12 @@ def import_next(
     """Import the broker's next batch of records, and cache the store's new end offsets for the following batch."""
     appended = commit(lambda snapshot: plan_import(snapshot, broker, append_bytes))
     if QUEUE_BOUNDS.name in appended.counts:  # otherwise a concurrent writer updated the bounds
-        head: LogHead = appended.result["head"]
+        head: LogOffsets = appended.result["head"]
         broker.heads[head.append_seq, appended.result["bounds_version"] + 1] = head
     return appended
 
 
-def expect_continuation(snapshot: Snapshot, head: LogHead, log: BrokerLog) -> None:
+def expect_continuation(snapshot: Snapshot, head: LogOffsets, log: BrokerLog) -> None:
     """Raise BadInput unless the broker's log continues the store's: the same broker, and no local appends."""
     settings = snapshot.store.settings
     if log.segments and settings.segment_bytes != log.segment_bytes:
@@ -278,7 +282,7 @@ def expect_continuation(snapshot: Snapshot, head: LogHead, log: BrokerLog) -> No
             f"the store's segments have {settings.segment_bytes} bytes (mappedFileSizeCommitLog), but the broker's have "
             f"{log.segment_bytes}"
         )
-    if snapshot.number(COMMITLOG) < 0:
+    if snapshot.transaction_version(COMMITLOG) < 0:
         return
     if not can_import(snapshot, head.next_offset):
         raise BadInput(
@@ -345,5 +349,9 @@ def _merged(snapshot: Snapshot, table: Table, rows: Iterable[Mapping[str, Any]])
 
 def _first_bounds(snapshot: Snapshot, log: BrokerLog) -> tuple[Write, ...]:
     """Return the write that records where the log and queues start, if nothing has been imported yet."""
-    is_first = snapshot.number(COMMITLOG) < 0 and log.segments and snapshot.number(QUEUE_BOUNDS) < 0
+    is_first = (
+        snapshot.transaction_version(COMMITLOG) < 0
+        and log.segments
+        and snapshot.transaction_version(QUEUE_BOUNDS) < 0
+    )
     return (bounds_write(snapshot, first_head(log)),) if is_first else ()

@@ -15,7 +15,7 @@ from commitlake.pipelines.storage.metadata.topics import TopicConfig, first_topi
 from commitlake.pipelines.storage.rocketmq.fastjson import parse_fastjson
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, LIGHT_PREFIX, OP_TOPIC, TRANSACTION_GROUP
 from commitlake.pipelines.storage.rocketmq.settings import RECOVERY_SETTINGS, STORAGE_ENGINE_SETTINGS
-from commitlake.pipelines.storage.store.head import LogHead
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets
 from commitlake.pipelines.storage.store.role import settings_now, without_role
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import CONSUMER_OFFSETS, SUBSCRIPTIONS
@@ -25,7 +25,7 @@ OFFSET_FILES = (f"{CONFIG}/consumerOffset.json", f"{CONFIG}/lmqConsumerOffset.js
 
 
 def config_files(
-    snapshot: Snapshot, head: LogHead, settled: ResumeOffsets, now_ms: int
+    snapshot: Snapshot, head: LogOffsets, settled: ResumeOffsets, now_ms: int
 ) -> Iterator[tuple[str, bytes]]:
     """Yield the path and content of each JSON config file."""
     version = {"counter": 1, "stateVersion": 0, "timestamp": now_ms}
@@ -80,7 +80,7 @@ def offsets_digest(files: Mapping[str, bytes | None]) -> str:
     return hashlib.sha256(json.dumps(tables, sort_keys=True).encode()).hexdigest()
 
 
-def checkpoint(head: LogHead, index_timestamp: int) -> bytes:
+def checkpoint(head: LogOffsets, index_timestamp: int) -> bytes:
     """Return the checkpoint file of a cleanly stopped, fully flushed broker.
 
     Args:
@@ -153,7 +153,9 @@ def _group(group: SubscriptionGroupConfig) -> dict[str, Any]:
     }
 
 
-def _consumer_offsets(snapshot: Snapshot, head: LogHead, settled: ResumeOffsets) -> dict[str, dict[str, int]]:
+def _consumer_offsets(
+    snapshot: Snapshot, head: LogOffsets, settled: ResumeOffsets
+) -> dict[str, dict[str, int]]:
     """Return the consumer offsets to export, as `{"TOPIC@GROUP": {queue id: offset}}`.
 
     Includes the internal group with which a broker checks open transactions. Offsets are capped at the exported queue

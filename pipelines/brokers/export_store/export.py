@@ -43,9 +43,9 @@ from commitlake.pipelines.maintenance.recovery.backup import REFER_TO_LOG
 from commitlake.pipelines.storage.log.one_row import last_row
 from commitlake.pipelines.storage.log.whole_import import expect_exportable
 from commitlake.pipelines.storage.store.floors import deleted_topics
-from commitlake.pipelines.storage.store.head import read_head
 from commitlake.pipelines.storage.store.holes import holes_of_log, lost_at
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, CUTS
 
 ABORT = "abort"
@@ -145,13 +145,13 @@ class Export:
         BadInput: If the directory contains anything else.
     """
 
-    def __init__(self, store: Store, to: str, now_ms: int) -> None:
+    def __init__(self, store: StoreTables, to: str, now_ms: int) -> None:
         self.to = ExportDirectory.of(store.spark, to)
         self._snapshot = store.snapshot()
         for table in REFER_TO_LOG:  # pin these first, so that they are never newer than the log
             self._snapshot.version(table)
         self._now_ms = now_ms
-        self.head = read_head(self._snapshot)
+        self.head = read_log_offsets(self._snapshot)
         self._log_id = self._snapshot.table_id(COMMITLOG)
         expect_outside_store(self._snapshot, to)
         expect_exportable(self._snapshot, self.head.next_offset)

@@ -24,8 +24,8 @@ from commitlake.pipelines.storage.rocketmq.record import FIXED_BYTES
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX, LONG_MAX
 from commitlake.pipelines.storage.rocketmq.times import clamp_time
 from commitlake.pipelines.storage.store.floors import in_deleted_queue, read_floors
-from commitlake.pipelines.storage.store.head import LogHead
-from commitlake.pipelines.storage.store.progress import covered, followed_rows
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets
+from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE
 from commitlake.schemas.queue_bounds import LOG_TOPIC
@@ -99,7 +99,7 @@ class QueueFileWriter:
 
 
 def write_queues(
-    snapshot: Snapshot, to: ExportDirectory, head: LogHead, from_offset: int, now_ms: int
+    snapshot: Snapshot, to: ExportDirectory, head: LogOffsets, from_offset: int, now_ms: int
 ) -> int:
     """Write the queue files that have entries at or after `from_offset`, and return how many were written.
 
@@ -152,8 +152,8 @@ def queue_entries(snapshot: Snapshot, now_ms: int) -> DataFrame:
     An imported delayed message that would wait longer than its delay level allows is due at once (see `is_too_far`). Its
     entry gets its store time as due time, because a later import of this export takes due times as they are.
     """
-    followed, entries = covered(snapshot, CONSUME_QUEUE), followed_rows(snapshot, CONSUME_QUEUE)
-    if followed < snapshot.number(COMMITLOG):
+    followed, entries = last_derived_append(snapshot, CONSUME_QUEUE), followed_rows(snapshot, CONSUME_QUEUE)
+    if followed < snapshot.transaction_version(COMMITLOG):
         waiting = snapshot.read_after(COMMITLOG, followed).where(~in_deleted_queue(snapshot))
         entries = entries.unionByName(consume_queue_entries(waiting, snapshot.store.settings.delay_levels_ms))
     if not read_floors(snapshot):
@@ -167,7 +167,7 @@ def queue_entries(snapshot: Snapshot, now_ms: int) -> DataFrame:
     )
 
 
-def topics_without_files(snapshot: Snapshot, head: LogHead) -> list[str]:
+def topics_without_files(snapshot: Snapshot, head: LogOffsets) -> list[str]:
     """Return the topics for which an export writes no consume queue files.
 
     These are RocketMQ's light message queues (LMQ) and BatchCQ topics (docs/rocketmq/store.md 3.3, 4.6), and topics whose
@@ -195,7 +195,7 @@ def is_directory_name(topic: str) -> bool:
     return topic not in ("", ".", "..") and not any(character in topic for character in "/\\\0")
 
 
-def _bounds(snapshot: Snapshot, head: LogHead, units: int) -> DataFrame:
+def _bounds(snapshot: Snapshot, head: LogOffsets, units: int) -> DataFrame:
     """List the consume queue files to export, one row each, with the queue's first and next offset.
 
     A queue whose messages have all expired still gets its last file, because a broker derives the queue's next offset from

@@ -22,7 +22,7 @@ from commitlake.pipelines.brokers.export_store.record_bytes import COLUMNS, blan
 from commitlake.pipelines.engine.spark_internals.hadoop_s3 import S3Options, s3_options
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.storage.rocketmq.record import ENTRY_HEADER_BYTES
-from commitlake.pipelines.storage.store.head import LogHead
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
@@ -60,7 +60,7 @@ def segment_path(segment: int) -> str:
     return f"commitlog/{segment:020d}"
 
 
-def write_segments(snapshot: Snapshot, to: ExportDirectory, head: LogHead, from_segment: int) -> DataFrame:
+def write_segments(snapshot: Snapshot, to: ExportDirectory, head: LogOffsets, from_segment: int) -> DataFrame:
     """Return a DataFrame that, when evaluated, writes the segment files from `from_segment` on and reports their sizes."""
     files = SegmentFiles(
         to,

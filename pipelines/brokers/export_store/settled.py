@@ -16,7 +16,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.storage.log.park import LEVEL_LIST, level_delay_ms
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, OP_TOPIC, SCHEDULE_TOPIC
 from commitlake.pipelines.storage.rocketmq.times import clamp_time
-from commitlake.pipelines.storage.store.head import LogHead
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import ViewReader
 from commitlake.schemas import COMMITLOG
@@ -42,14 +42,14 @@ class ResumeOffsets:
     sooner: int
 
 
-def read_settled(snapshot: Snapshot, head: LogHead) -> ResumeOffsets:
+def read_settled(snapshot: Snapshot, head: LogOffsets) -> ResumeOffsets:
     """Compute the offsets at which a broker started on the export resumes delayed deliveries and transaction checks."""
     levels, delayed_again, sooner = _delayed(snapshot, head)
     half, op, ended_again = _halves(snapshot, head)
     return ResumeOffsets(levels, half, op, delayed_again + ended_again, sooner)
 
 
-def _delayed(snapshot: Snapshot, head: LogHead) -> tuple[dict[int, int], int, int]:
+def _delayed(snapshot: Snapshot, head: LogOffsets) -> tuple[dict[int, int], int, int]:
     """Compute where a broker started on the export resumes delivering delayed messages.
 
     Returns:
@@ -67,7 +67,7 @@ def _delayed(snapshot: Snapshot, head: LogHead) -> tuple[dict[int, int], int, in
     return {queue_id + 1: position for queue_id, position in positions.items()}, again, sooner
 
 
-def _halves(snapshot: Snapshot, head: LogHead) -> tuple[int | None, int | None, int]:
+def _halves(snapshot: Snapshot, head: LogOffsets) -> tuple[int | None, int | None, int]:
     """Compute where a broker started on the export resumes checking open transactions.
 
     Returns:
@@ -89,7 +89,7 @@ def _halves(snapshot: Snapshot, head: LogHead) -> tuple[int | None, int | None, 
         return half, op, _settled_after(snapshot, HALF_TOPIC, {0: half}, halves, is_marked)
 
 
-def _has_messages(head: LogHead, topic: str) -> bool:
+def _has_messages(head: LogOffsets, topic: str) -> bool:
     """Return whether a topic has ever had a message, so that unused topics need no log scan."""
     return any(name == topic for name, _ in head.next_queue_offsets)
 
@@ -114,7 +114,7 @@ def _is_of_another_time(snapshot: Snapshot) -> Column:
     return is_other | F.map_contains_key("properties", F.lit(LEVEL_LIST))
 
 
-def _positions(head: LogHead, topic: str, open_rows: DataFrame) -> dict[int, int]:
+def _positions(head: LogOffsets, topic: str, open_rows: DataFrame) -> dict[int, int]:
     """Return the offset of each queue's first undelivered message, or its end offset if there is none."""
     first = open_rows.groupBy("queue_id").agg(F.min("queue_offset").alias("queue_offset")).collect()
     ends = {

@@ -20,7 +20,7 @@ from commitlake.pipelines.brokers.export_store.record_bytes import BLANK_MAGIC
 from commitlake.pipelines.storage.rocketmq.hashing import java_hash
 from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
-from commitlake.pipelines.storage.store.head import LogHead
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import ViewReader
 from commitlake.schemas import COMMITLOG
@@ -184,7 +184,7 @@ def log_bytes(units: int) -> int:
     return whole * LOG_FILE_BYTES + rest * UNIT.itemsize
 
 
-def write_timer(snapshot: Snapshot, to: ExportDirectory, head: LogHead, now_ms: int) -> TimerSummary:
+def write_timer(snapshot: Snapshot, to: ExportDirectory, head: LogOffsets, now_ms: int) -> TimerSummary:
     """Replace the export's timer files. Writes none if the store has never had a timed message."""
     for path in ("timerlog", "timerwheel", TIMER_CHECK):
         to.delete(path)

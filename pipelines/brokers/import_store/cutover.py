@@ -8,7 +8,7 @@ from commitlake.pipelines.storage.dispatch.operation import dispatch
 from commitlake.pipelines.storage.log.whole_import import expect_whole_import
 from commitlake.pipelines.storage.metadata.group_offsets import plan_partition_offsets
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.role import settings_now
 
 
@@ -31,7 +31,7 @@ def cut_over(context: JobContext) -> int:
     except BadInput as failure:
         context.warn(f"The final import failed, so messages since the last import are missing: {failure}")
     snapshot = context.store.snapshot()
-    log_end = read_head(snapshot).next_offset
+    log_end = read_log_offsets(snapshot).next_offset
     expect_whole_import(snapshot, log_end)
     dispatch(context)
     context.commit(plan_partition_offsets)

@@ -19,7 +19,12 @@ from commitlake.pipelines.storage.store.floors import (
     in_deleted_queue,
     read_floors,
 )
-from commitlake.pipelines.storage.store.head import LogHead, bounds_of, bounds_write, read_head
+from commitlake.pipelines.storage.store.log_offsets import (
+    LogOffsets,
+    bounds_of,
+    bounds_write,
+    read_log_offsets,
+)
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.progress import plan_invalidate_progress
 from commitlake.pipelines.storage.store.small_tables import whole_table_write, write_if_changed
@@ -36,7 +41,11 @@ def plan_record_deletions(snapshot: Snapshot, deleted: Mapping[str, int]) -> Pla
     """
     known = deleted_topics(snapshot)
     changed = {topic: offset for topic, offset in deleted.items() if known.get(topic) != offset}
-    prefixes = (DELETED_PREFIX, RESETTING_PREFIX) if snapshot.number(COMMITLOG) >= 0 else (DELETED_PREFIX,)
+    prefixes = (
+        (DELETED_PREFIX, RESETTING_PREFIX)
+        if snapshot.transaction_version(COMMITLOG) >= 0
+        else (DELETED_PREFIX,)
+    )
     added = {prefix + topic: offset for topic, offset in changed.items() for prefix in prefixes}
     writes = (_floors_write(snapshot, {**read_floors(snapshot), **added}),) if added else ()
     return Plan(writes, {"topics": changed})
@@ -64,12 +73,12 @@ def plan_reset_queues(snapshot: Snapshot, broker: BrokerStore, now_ms: int) -> P
     )
 
 
-def _recomputed_head(snapshot: Snapshot, topics: set[str]) -> LogHead:
+def _recomputed_head(snapshot: Snapshot, topics: set[str]) -> LogOffsets:
     """Return the store's log and queue offset ranges, corrected for the deletion of `topics`.
 
     The queues of those topics count only the messages appended after the topic was deleted.
     """
-    head, in_topics = read_head(snapshot), F.col("topic").isin(sorted(topics))
+    head, in_topics = read_log_offsets(snapshot), F.col("topic").isin(sorted(topics))
     starts = {queue: offset for queue, offset in head.min_queue_offsets.items() if queue[0] not in topics}
     ends = {queue: offset for queue, offset in head.next_queue_offsets.items() if queue[0] not in topics}
     current = snapshot.read(COMMITLOG).where(in_topics & ~in_deleted_queue(snapshot))

@@ -37,7 +37,7 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.floors import deleted_topics
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, OperationResult
 from commitlake.pipelines.storage.store.role import SLAVE, expect_master, is_mirror, without_role
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import HOLES
 
 RETENTION = "fileReservedTime"
@@ -148,9 +148,9 @@ class BrokerImport:
             messages, segments, log.end.truncated_at, log.lag_bytes(conf) if self._follow else None
         )
 
-    def _existing_store(self) -> Store | None:
+    def _existing_store(self) -> StoreTables | None:
         """Return the store if it exists, after checking that its role and settings allow this import."""
-        if not Store(self._context.spark, self._context.store_uri).exists():
+        if not StoreTables(self._context.spark, self._context.store_uri).exists():
             return None
         store = self._context.store
         store.read_settings_again()
@@ -169,7 +169,7 @@ class BrokerImport:
             )
         return store
 
-    def _read_conf(self, store: Store | None) -> dict[str, str]:
+    def _read_conf(self, store: StoreTables | None) -> dict[str, str]:
         """Return the broker's usable settings, with the overrides applied."""
         is_export = bool(read_export_note(self.directory)) and self.directory.exists(SETTINGS_FILE)
         if self._broker_conf is None and store is not None:
@@ -191,7 +191,7 @@ class BrokerImport:
 
     def _create_store(self, settings: Settings) -> None:
         role = {MIRROR_OF: self.directory.uri} if self._follow else {}
-        make_store(Store(self._context.spark, self._context.store_uri), {**settings.given, **role})
+        make_store(StoreTables(self._context.spark, self._context.store_uri), {**settings.given, **role})
         self._context.wrote = True
         if RETENTION in settings.given:
             self._info(f"`maintain` deletes messages older than {settings[RETENTION]} hours ({RETENTION}).")

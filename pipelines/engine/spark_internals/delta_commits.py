@@ -55,7 +55,7 @@ class DeltaCommit:
         files = (action.get("add") or action.get("remove") or {} for action in self.actions)
         return any(file.get("dataChange", False) for file in files)
 
-    def number(self, app_id: str) -> int | None:
+    def transaction_version(self, app_id: str) -> int | None:
         """Return the transaction version that the commit sets for `app_id`, if any."""
         transactions = (action["txn"] for action in self.actions if "txn" in action)
         return next((int(txn["version"]) for txn in transactions if txn["appId"] == app_id), None)

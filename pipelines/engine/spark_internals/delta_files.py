@@ -21,7 +21,7 @@ from commitlake.pipelines.engine.spark_internals.conflicts import is_conflict
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import EXTERNAL_OR_GLOB, ListedFile
 from commitlake.pipelines.engine.spark_internals.delta_log import (
     DeltaSnapshot,
-    DeltaTable,
+    TableLog,
     commit_file,
 )
 from commitlake.pipelines.engine.spark_internals.delta_log_stores import SessionLogStore
@@ -279,7 +279,7 @@ class TableFiles:
 
         Requires an intact Delta log. Holds the name and size of every file on the driver.
         """
-        newest = DeltaTable(self._spark, self.path).newest() if version is None else version
+        newest = TableLog(self._spark, self.path).newest() if version is None else version
         found: dict[str, dict[str, int]] = {}
         damaged = []
         for each in newest.all_files(self._spark):
@@ -398,7 +398,7 @@ def rows_of_files(spark: SparkSession, path: str, names: Sequence[str], like: Da
     return reader.parquet(*(literal_path(f"{path}/{name}") for name in names))
 
 
-def take_out(
+def remove_files(
     spark: SparkSession, path: str, names: Sequence[str], number: tuple[str, int] | None, token: str
 ) -> bool:
     """Remove data files from a table without reading them. Return False if the commit conflicts.

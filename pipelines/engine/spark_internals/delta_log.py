@@ -48,7 +48,7 @@ _log_stores: dict[str, str] = {}
 _verified: dict[str, tuple[str, int, int]] = {}
 
 
-class DeltaTable:
+class TableLog:
     """The transaction log of one table. With `as_of_ms`, `newest` returns the version at that time."""
 
     def __init__(self, spark: SparkSession, path: str, as_of_ms: int | None = None) -> None:
@@ -160,7 +160,7 @@ class DeltaTable:
     def commit_numbered(self, app_id: str, number: int, version: int) -> CommitInfo | None:
         """Find the commit, at or before `version`, that set `app_id`'s txnVersion to `number`. None if it has expired."""
         while (commit := self._commit(version)) is not None:
-            if commit.number(app_id) == number:
+            if commit.transaction_version(app_id) == number:
                 return commit.info
             version -= 1
         return None
@@ -212,7 +212,7 @@ class DeltaTable:
 class DeltaSnapshot:
     """One version of a table."""
 
-    def __init__(self, table: DeltaTable, snapshot: Any) -> None:
+    def __init__(self, table: TableLog, snapshot: Any) -> None:
         self._table, self._snapshot = table, snapshot
 
     @property
@@ -320,7 +320,7 @@ class DeltaSnapshot:
         checksum = self._checksum_file
         return not self.exists or (checksum is not None and checksum.numFiles() == 0)
 
-    def number(self, app_id: str) -> int:
+    def transaction_version(self, app_id: str) -> int:
         """Return the latest transaction version of `app_id`, or -1 if it has none."""
         known = self._known_numbers if self.exists else {}
         if known is not None:
@@ -331,7 +331,8 @@ class DeltaSnapshot:
     def has_other_changes(self, app_id: str, since: int) -> bool:
         """Return whether a writer other than `app_id` changed rows after version `since`, as RESTORE or UPDATE do."""
         return any(
-            commit.changes_rows and commit.number(app_id) is None for commit in self._commits_after(since)
+            commit.changes_rows and commit.transaction_version(app_id) is None
+            for commit in self._commits_after(since)
         )
 
     def lost_rows(self, app_id: str, column: str) -> LostRows | None:
@@ -339,7 +340,9 @@ class DeltaSnapshot:
 
         The per-partition maximum of `column`, which must have statistics, shows whether the latest rows remain.
         """
-        external = [*takewhile(lambda commit: commit.number(app_id) is None, self._commits_after(-1))][::-1]
+        external = [
+            *takewhile(lambda commit: commit.transaction_version(app_id) is None, self._commits_after(-1))
+        ][::-1]
         first = next((commit for commit in external if commit.changes_rows), None)
         if first is None or not loses_rows(
             [action for commit in external for action in commit.actions], column
@@ -480,7 +483,7 @@ def commit_file(version: int) -> str:
 
 def has_commit(spark: SparkSession, path: str, version: int) -> bool:
     """Return whether the table at `path` has the commit file of `version`."""
-    return DeltaTable(spark, path)._has_file(commit_file(version))
+    return TableLog(spark, path)._has_file(commit_file(version))
 
 
 def is_delta_table(spark: SparkSession, path: str) -> bool:
@@ -490,4 +493,4 @@ def is_delta_table(spark: SparkSession, path: str) -> bool:
     may_be_table = scheme_of(path) in S3_SCHEMES or jvm(spark).io.delta.tables.DeltaTable.isDeltaTable(
         java_session(spark), path
     )
-    return bool(may_be_table) and DeltaTable(spark, path).newest().exists
+    return bool(may_be_table) and TableLog(spark, path).newest().exists

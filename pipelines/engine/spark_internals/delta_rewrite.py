@@ -12,7 +12,7 @@ from typing import Any
 
 from pyspark.sql import DataFrame, SparkSession
 
-from commitlake.pipelines.engine.spark_internals.delta_log import DeltaTable
+from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.errors import StoreError
 
@@ -36,7 +36,7 @@ class RewriteTransaction:
     properties, does. `read` and `write` are thread-safe.
     """
 
-    def __init__(self, spark: SparkSession, table: DeltaTable) -> None:
+    def __init__(self, spark: SparkSession, table: TableLog) -> None:
         make_active(spark)
         self._table, self._java = table, table.java
         self._delta = table.java.org.apache.spark.sql.delta

@@ -19,7 +19,7 @@ from commitlake.pipelines.engine.spark_internals.sessions import cloned
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.lock import under_lock
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.threads import spark_thread_pool
 from commitlake.schemas import COMMITLOG
 
@@ -98,7 +98,7 @@ def plan_ranges(files: Iterable[AddAction], segment_bytes: int) -> list[FileRang
     ]
 
 
-def _begin(store: Store) -> tuple[RewriteTransaction, list[FileRange]]:
+def _begin(store: StoreTables) -> tuple[RewriteTransaction, list[FileRange]]:
     transaction = RewriteTransaction(store.spark, store.delta(COMMITLOG))
     return transaction, plan_ranges(transaction.files(), store.settings.segment_bytes)
 
@@ -145,7 +145,7 @@ def _write_sorted(
     return transaction.write(in_range.coalesce(1).sortWithinPartitions(*SORT_COLUMNS))
 
 
-def _writer_session(store: Store) -> SparkSession:
+def _writer_session(store: StoreTables) -> SparkSession:
     """Return a copy of the store's session with the Parquet settings for compacted files."""
     settings = {
         # Parquet counts finished pages at their compressed size. If no page fills up before its row group does, the row

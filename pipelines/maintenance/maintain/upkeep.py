@@ -8,7 +8,7 @@ from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.engine.spark_internals.sessions import cloned
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.sql_text import delta_table
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import Table
 
 # Files below the first size are compacted into files of up to the second. Delta's defaults of 1 GB exceed the compressed
@@ -23,7 +23,7 @@ MIN_COMMITS_PER_CHECKPOINT = 10
 VACUUM_RETENTION_HOURS = 168
 
 
-def small_files(store: Store, table: Table) -> int:
+def small_files(store: StoreTables, table: Table) -> int:
     """Count the files that compaction would merge: small files that share a partition with another small file."""
     snapshot = store.snapshot()
     if snapshot.file_count(table) < 2:
@@ -34,7 +34,7 @@ def small_files(store: Store, table: Table) -> int:
     return int(found[0] or 0) if found is not None else 0
 
 
-def compact_table(store: Store, table: Table, dry_run: bool = False) -> int:
+def compact_table(store: StoreTables, table: Table, dry_run: bool = False) -> int:
     """Compact small files with OPTIMIZE, and return how many were (in a dry run: would be) merged."""
     packed = small_files(store, table)
     if dry_run or not packed:
@@ -53,7 +53,7 @@ def compact_table(store: Store, table: Table, dry_run: bool = False) -> int:
     return int(metrics[0]) if metrics is not None else 0
 
 
-def _optimize(store: Store, table: Table, session: SparkSession) -> Row | None:
+def _optimize(store: StoreTables, table: Table, session: SparkSession) -> Row | None:
     newest = store.delta(table).newest()
     newest.load_state()
     with newest.with_files(session):
@@ -61,12 +61,12 @@ def _optimize(store: Store, table: Table, session: SparkSession) -> Row | None:
         return done.select("metrics.numFilesRemoved").first()
 
 
-def checkpoint(store: Store, table: Table) -> bool:
+def checkpoint(store: StoreTables, table: Table) -> bool:
     """Write a Delta checkpoint if enough commits have accumulated, and return whether one was written."""
     return under_lock(store.spark, store.uri, lambda: _checkpoint(store, table))
 
 
-def _checkpoint(store: Store, table: Table) -> bool:
+def _checkpoint(store: StoreTables, table: Table) -> bool:
     newest = store.delta(table).update()
     if newest.version - max(newest.checkpoint()[0], 0) < MIN_COMMITS_PER_CHECKPOINT:
         return False
@@ -75,7 +75,7 @@ def _checkpoint(store: Store, table: Table) -> bool:
     return True
 
 
-def vacuum(store: Store, table: Table, dry_run: bool, now_ms: int) -> int:
+def vacuum(store: StoreTables, table: Table, dry_run: bool, now_ms: int) -> int:
     """Delete files that no version of the last seven days references, and return their size in bytes.
 
     A dry run only measures them. Tables younger than seven days at `now_ms` are skipped.
@@ -93,11 +93,11 @@ def vacuum(store: Store, table: Table, dry_run: bool, now_ms: int) -> int:
     return max(0, before - _data_length(store, path))
 
 
-def _data_length(store: Store, path: str) -> int:
+def _data_length(store: StoreTables, path: str) -> int:
     """Return a table's size in bytes, excluding the Delta log, to which VACUUM itself adds commits."""
     return _length(store, path) - _length(store, f"{path}/_delta_log")
 
 
-def _length(store: Store, path: str) -> int:
+def _length(store: StoreTables, path: str) -> int:
     target, files = hadoop_path(store.spark, path)
     return int(files.getContentSummary(target).getLength())

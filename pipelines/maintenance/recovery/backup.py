@@ -23,7 +23,7 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.result import OperationResult
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import BACKUP_FILE, Store, absolute
+from commitlake.pipelines.storage.store.store import BACKUP_FILE, StoreTables, absolute
 from commitlake.schemas import (
     COMMITLOG,
     CONSUMER_OFFSETS,
@@ -113,7 +113,7 @@ class Backup:
         BadInput: If the directory holds anything other than an unmodified backup of this store.
     """
 
-    def __init__(self, store: Store, to: str, now_ms: int) -> None:
+    def __init__(self, store: StoreTables, to: str, now_ms: int) -> None:
         self.store, self.to, self.now_ms = store, absolute(store.spark, to), now_ms
         self._expect_no_overlap()
         self.before = self._read_manifest()
@@ -126,7 +126,7 @@ class Backup:
     @property
     def append_seq(self) -> int:
         """The sequence number of the last commit log write in the backup, or -1 if the log is empty."""
-        return self._snapshot.number(COMMITLOG)
+        return self._snapshot.transaction_version(COMMITLOG)
 
     @property
     def size(self) -> int:
@@ -273,7 +273,7 @@ class Backup:
         )
 
 
-def _pinned(store: Store) -> Snapshot:
+def _pinned(store: StoreTables) -> Snapshot:
     """Choose the version of every table to back up, in an order that leaves no reference to missing rows."""
     snapshot = store.snapshot()
     in_order = (*REFER_TO_LOG, COMMITLOG, *TABLES)  # pinning a table again has no effect

@@ -17,7 +17,7 @@ from commitlake.pipelines.storage.store.plan import Plan, PlannedContents
 from commitlake.pipelines.storage.store.planned import AppendMismatch, damage_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.sql_text import delta_table
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, CUT_ROWS, CUTS
 
 APPEND_ONLY = "delta.appendOnly"
@@ -25,22 +25,22 @@ APPEND_ONLY = "delta.appendOnly"
 T = TypeVar("T")
 
 
-def cut_damaged_append(store: Store) -> AppendMismatch | None:
+def cut_damaged_append(store: StoreTables) -> AppendMismatch | None:
     """Undo the log's last append if its rows differ from what its writer intended. Return the mismatch, if any."""
     damage = damage_of(store.snapshot())
     if damage is None:
         return None
     commit(store, plan_save_cut_rows)
-    take_out(store, plan_cut)
+    commit_log_deletion(store, plan_cut)
     return damage
 
 
-def take_out(store: Store, planner: Callable[[Snapshot], Plan]) -> CommitResult:
+def commit_log_deletion(store: StoreTables, planner: Callable[[Snapshot], Plan]) -> CommitResult:
     """Commit a plan that removes rows from the otherwise append-only log."""
     return with_deletes_allowed(store, lambda: commit(store, planner))
 
 
-def with_deletes_allowed(store: Store, delete: Callable[[], T]) -> T:
+def with_deletes_allowed(store: StoreTables, delete: Callable[[], T]) -> T:
     """Run `delete`, which deletes commit log rows, with the store locked and `delta.appendOnly` temporarily off."""
 
     def opened() -> T:
@@ -70,7 +70,7 @@ def plan_record_cut(
 
     If `planned` is given, the commit verifies the number of saved rows against it.
     """
-    cut_seq = snapshot.number(COMMITLOG) + 1
+    cut_seq = snapshot.transaction_version(COMMITLOG) + 1
     numbers = ", ".join(str(number) for number in sorted({cut_seq, *_earlier_tries(snapshot, rows)}))
     copied = rows.withColumn("cut_seq", F.lit(cut_seq).cast("long"))
     cut = frame_of(snapshot.store.spark, [(cut_seq, offset)], CUTS.columns)
@@ -108,7 +108,7 @@ def is_append_only(snapshot: Snapshot) -> bool:
     return snapshot.table_property(COMMITLOG, APPEND_ONLY) == "true"
 
 
-def set_append_only(store: Store, on: bool) -> None:
+def set_append_only(store: StoreTables, on: bool) -> None:
     """Turn `delta.appendOnly` on or off for the commit log. Idempotent."""
     if is_append_only(store.snapshot()) != on:
         store.expect_writable()

@@ -14,25 +14,25 @@ from pyspark.sql import DataFrame, Window
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
-from commitlake.pipelines.engine.spark_internals.delta_files import DataFile, rows_of_files, take_out
+from commitlake.pipelines.engine.spark_internals.delta_files import DataFile, remove_files, rows_of_files
 from commitlake.pipelines.errors import CommitConflictError
 from commitlake.pipelines.maintenance.recovery.cut import plan_save_cut_rows, with_deletes_allowed
 from commitlake.pipelines.maintenance.recovery.damaged import DamagedTable
 from commitlake.pipelines.storage.rocketmq.queue_slots import has_queue_slot, next_in_queue
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.floors import in_deleted_queue
-from commitlake.pipelines.storage.store.head import LogHead, Queue, bounds_of, bounds_write
 from commitlake.pipelines.storage.store.holes import in_ranges, joined
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets, Queue, bounds_of, bounds_write
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.planned import AppendMismatch, damage_of, expect_no_rows_lost, plan_of
 from commitlake.pipelines.storage.store.progress import (
-    covered,
     followed_by,
     followed_rows,
+    last_derived_append,
     plan_invalidate_progress,
 )
 from commitlake.pipelines.storage.store.snapshot import Snapshot, app_id
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, DERIVED, HOLES, QUEUE_BOUNDS, TOPICS
 from commitlake.schemas.queue_bounds import LOG_BOUNDS_QUEUE, LOG_CLOCK_QUEUE, LOG_TOPIC
 
@@ -82,7 +82,7 @@ class LostFiles:
         return rows_of_files(self.snapshot.store.spark, path, kept, self.snapshot.read(COMMITLOG))
 
     @cached_property
-    def head(self) -> LogHead:
+    def head(self) -> LogOffsets:
         """The offsets at which the log and each queue can resume without reusing those of lost rows."""
         rows = self.snapshot.rows(QUEUE_BOUNDS) if self.bounds_are_whole else ()  # one row per queue
         known = {(row.topic, row.queue_id): (row.min_offset, row.next_offset) for row in rows}
@@ -107,14 +107,14 @@ class LostFiles:
         times = [file.greatest("store_timestamp") or 0 for file in self.files]
         bounds.setdefault(clock, (0, 0))
         _, last_ms = bounds.pop(clock)
-        return LogHead(
-            append_seq=self.snapshot.number(COMMITLOG),
+        return LogOffsets(
+            append_seq=self.snapshot.transaction_version(COMMITLOG),
             min_offset=first,
             next_offset=max(end, self._log_end(as_of)),
             last_store_timestamp=max(last_ms, *times),
             next_queue_offsets={queue: following for queue, (_, following) in bounds.items()},
             min_queue_offsets={queue: least for queue, (least, _) in bounds.items()},
-            bounds_append_seq=self.snapshot.number(COMMITLOG),
+            bounds_append_seq=self.snapshot.transaction_version(COMMITLOG),
         )
 
     def _entries(self, as_of: int) -> Mapping[Queue, tuple[int, int]]:
@@ -269,7 +269,7 @@ def _bounds(bounds: DataFrame) -> dict[Queue, tuple[int, int]]:
     return {(row.topic, row.queue_id): (row.min_offset, row.next_offset) for row in bounds.collect()}
 
 
-def cut_out(store: Store, damaged: DamagedTable, queues_are_whole: bool, now_ms: int) -> None:
+def cut_out(store: StoreTables, damaged: DamagedTable, queues_are_whole: bool, now_ms: int) -> None:
     """Remove damaged data files from the commit log and record the lost offsets. The caller must rebuild the indexes."""
 
     def plan_ends(snapshot: Snapshot) -> Plan:
@@ -287,12 +287,12 @@ def cut_out(store: Store, damaged: DamagedTable, queues_are_whole: bool, now_ms:
     commit(store, plan_holes)
     # Invalidate first, so that a crash cannot leave valid index entries for removed rows.
     commit(store, lambda snapshot: plan_invalidate_progress(snapshot, DERIVED))
-    with_deletes_allowed(store, lambda: _take_out(store, damaged.data))
+    with_deletes_allowed(store, lambda: _remove_files(store, damaged.data))
     # A concurrent deliver may have recorded its progress meanwhile, and its re-appended messages may be among the lost.
     commit(store, lambda snapshot: plan_invalidate_progress(snapshot, DERIVED))
 
 
-def cut_out_last_append(store: Store, damaged: DamagedTable) -> AppendMismatch | None:
+def cut_out_last_append(store: StoreTables, damaged: DamagedTable) -> AppendMismatch | None:
     """Undo a last append that differs from what its writer declared, by removing its data files from the log.
 
     Used when damaged files prevent a normal delete. Call it before any other commit to the log: only the latest commit is
@@ -313,18 +313,18 @@ def cut_out_last_append(store: Store, damaged: DamagedTable) -> AppendMismatch |
         return None
     commit(store, plan_save_cut_rows)
     # Keep the other derived tables valid, because they still describe the lost rows.
-    followed = [table for table in DERIVED if covered(snapshot, table) >= damage.append_seq]
+    followed = [table for table in DERIVED if last_derived_append(snapshot, table) >= damage.append_seq]
     if followed:
         commit(store, lambda snapshot: plan_invalidate_progress(snapshot, followed))
-    with_deletes_allowed(store, lambda: _take_out(store, own))
+    with_deletes_allowed(store, lambda: _remove_files(store, own))
     return damage
 
 
-def _take_out(store: Store, files: Sequence[DataFile]) -> None:
+def _remove_files(store: StoreTables, files: Sequence[DataFile]) -> None:
     for _ in range(ATTEMPTS):
-        number = store.snapshot().number(COMMITLOG) + 1
+        number = store.snapshot().transaction_version(COMMITLOG) + 1
         names = [file.name for file in files]
-        if take_out(
+        if remove_files(
             store.spark, store.path(COMMITLOG), names, (app_id(COMMITLOG), number), str(uuid.uuid4())
         ):
             return

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 from commitlake.pipelines.engine.spark_internals.delta_files import DataFile, LogDamage, TableFiles
 from commitlake.pipelines.storage.provisioning.create import deleted_tables, recorded_generation
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.threads import spark_thread_pool
 from commitlake.schemas import COMMITLOG, DERIVED, PROGRESS, QUEUE_BOUNDS, STORE_SETTINGS, TABLES, Table
 
@@ -99,7 +99,7 @@ def describe_damage(damaged: Sequence[DamagedTable], uri: str) -> str:
     )
 
 
-def damaged_tables(store: Store) -> list[DamagedTable]:
+def damaged_tables(store: StoreTables) -> list[DamagedTable]:
     """Find the tables with missing or damaged files. Tables that the store never had are not reported."""
     with spark_thread_pool(store.spark, 4) as pool:
         found = [
@@ -112,21 +112,21 @@ def damaged_tables(store: Store) -> list[DamagedTable]:
     return [each for each in found if not each.is_gone or each.table in lost or _is_needed(store, each.table)]
 
 
-def _is_needed(store: Store, table: Table) -> bool:
+def _is_needed(store: StoreTables, table: Table) -> bool:
     return table in NEEDED or (table in (*DERIVED, PROGRESS) and _has_messages(store))
 
 
-def is_a_store(store: Store) -> bool:
+def is_a_store(store: StoreTables) -> bool:
     """Return whether the directory has any Delta log file of commitlog or store_settings."""
     return any(TableFiles(store.spark, store.path(table)).newest >= 0 for table in NEEDED)
 
 
-def _has_messages(store: Store) -> bool:
+def _has_messages(store: StoreTables) -> bool:
     """Return whether the log has a commit after version 0, which creates the table."""
     return TableFiles(store.spark, store.path(COMMITLOG)).newest > 0
 
 
-def _damage_of(store: Store, table: Table) -> DamagedTable | None:
+def _damage_of(store: StoreTables, table: Table) -> DamagedTable | None:
     files = TableFiles(store.spark, store.path(table))
     if files.newest < 0:
         return DamagedTable(table, is_gone=True)

@@ -17,7 +17,7 @@ from typing import Any
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.maintenance.recovery.cut import is_append_only, set_append_only, take_out
+from commitlake.pipelines.maintenance.recovery.cut import commit_log_deletion, is_append_only, set_append_only
 from commitlake.pipelines.maintenance.retention.losses import GroupLosses, describe_losses, group_losses
 from commitlake.pipelines.maintenance.retention.pending import count_pending, next_pending, plan_rolls
 from commitlake.pipelines.maintenance.retention.policy import HOUR_MS, ExpiryCandidates, expiring
@@ -29,10 +29,10 @@ from commitlake.pipelines.storage.log.ingestions import checkpoint_writes
 from commitlake.pipelines.storage.store.commit_in_parts import commit_in_parts
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.floors import in_deleted_queue
-from commitlake.pipelines.storage.store.head import LogHead, Queue, bounds_write, read_head
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets, Queue, bounds_write, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, PlannedContents
-from commitlake.pipelines.storage.store.planned import expect_whole
-from commitlake.pipelines.storage.store.progress import covered, followed_rows
+from commitlake.pipelines.storage.store.planned import expect_last_append_intact
+from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append
 from commitlake.pipelines.storage.store.role import is_mirror, is_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.times import format_time
@@ -82,7 +82,7 @@ def expire(context: JobContext, retention_hours: int | None) -> ExpiryOutcome:
     segments, expired = 0, expired_segments(snapshot)
     losses = _report_losses(context, snapshot, expired, dry_run=False)
     if expired:
-        segments = take_out(store, plan_delete_segments).result["segments"]
+        segments = commit_log_deletion(store, plan_delete_segments).result["segments"]
         context.wrote = True
         context.commit(_plan_expire_failures)
     elif not is_append_only(snapshot):
@@ -153,7 +153,7 @@ def plan_expiry(snapshot: Snapshot, now_ms: int, retention_hours: int, run_id: s
     """
     found = _expiring(snapshot, now_ms, retention_hours)
     result: dict[str, Any] = {"rolled": 0, "more": False, "kept_by": found.kept_by}
-    head = read_head(snapshot)
+    head = read_log_offsets(snapshot)
     if not found.segments or found.log_start <= head.min_offset:
         return Plan((), result)
     pending = next_pending(snapshot, found.log_start, MAX_COPIES_PER_APPEND)
@@ -187,14 +187,14 @@ def _expiring(snapshot: Snapshot, now_ms: int, retention_hours: int) -> ExpiryCa
     return found
 
 
-def _queue_starts(snapshot: Snapshot, head: LogHead, log_start: int) -> dict[Queue, int]:
+def _queue_starts(snapshot: Snapshot, head: LogOffsets, log_start: int) -> dict[Queue, int]:
     """Return each queue's first remaining offset once the log starts at `log_start` (docs/rocketmq/store.md 4.3).
 
     A queue that becomes empty starts at its end offset, so offsets are never reused.
     """
-    followed = covered(snapshot, CONSUME_QUEUE)
+    followed = last_derived_append(snapshot, CONSUME_QUEUE)
     entries = followed_rows(snapshot, CONSUME_QUEUE)
-    if followed < snapshot.number(COMMITLOG):
+    if followed < snapshot.transaction_version(COMMITLOG):
         later = snapshot.read_after(COMMITLOG, followed).where(~in_deleted_queue(snapshot))
         entries = entries.unionByName(consume_queue_entries(later, ()))
     left = entries.where(F.col("segment") >= log_start).groupBy("topic", "queue_id")
@@ -221,7 +221,7 @@ def expired_segments(snapshot: Snapshot) -> list[int]:
 
 def _log_start(snapshot: Snapshot) -> int:
     """Return the first offset of the segment that contains the log start offset."""
-    start = read_head(snapshot).min_offset
+    start = read_log_offsets(snapshot).min_offset
     return start - start % snapshot.store.settings.segment_bytes
 
 
@@ -230,7 +230,9 @@ def plan_delete_segments(snapshot: Snapshot) -> Plan:
     segments = expired_segments(snapshot)
     if not segments:
         return Plan(result={"segments": 0})
-    expect_whole(snapshot)  # only the last commit is verified, so this one would hide a damaged append
+    expect_last_append_intact(
+        snapshot
+    )  # only the last commit is verified, so this one would hide a damaged append
     nothing = snapshot.read(COMMITLOG).limit(0)
     write = snapshot.replace(COMMITLOG, nothing, where=f"segment < {_log_start(snapshot)}")
     return Plan((write,), {"segments": len(segments)})
@@ -242,7 +244,7 @@ def plan_delete_derived(snapshot: Snapshot, table: Table) -> Plan:
     Its files form sorted sets in log order, so at most one set is partly expired. That set's other rows are rewritten.
     """
     snapshot.version(table)  # pinned before the log, so that it is never ahead of it
-    followed, log_start = covered(snapshot, table), _log_start(snapshot)
+    followed, log_start = last_derived_append(snapshot, table), _log_start(snapshot)
     parts = [part for part in file_groups(snapshot, table) if part.run.last_append <= followed]
     last_append, left = -1, None
     for run in joined_runs([part.run for part in parts]):

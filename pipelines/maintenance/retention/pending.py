@@ -34,7 +34,7 @@ from commitlake.pipelines.storage.log.park import parked_rows
 from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import LONGEST, without
 from commitlake.pipelines.storage.rocketmq.record import property_pair
-from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.progress import seen_by
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
@@ -121,7 +121,9 @@ def _open_halves(snapshot: Snapshot, log_start: int) -> DataFrame:
         placed = log.select(F.col("physical_offset").alias("source_offset"), "queue_offset", "append_id")
         ended = settled_before_import(snapshot, left.join(placed, "source_offset"))
         left = left.join(ended, "source_offset", "left_anti")
-    return _in_log(snapshot, left.select("source_offset"), [(read_head(snapshot).min_offset, log_start - 1)])
+    return _in_log(
+        snapshot, left.select("source_offset"), [(read_log_offsets(snapshot).min_offset, log_start - 1)]
+    )
 
 
 def _expires(snapshot: Snapshot, log_start: int) -> Column:
@@ -130,7 +132,7 @@ def _expires(snapshot: Snapshot, log_start: int) -> Column:
     Segments that expired earlier are excluded. Their messages can stay listed in the `parked` table after the records
     of their delivery are deleted, and would then look undelivered.
     """
-    start = read_head(snapshot).min_offset
+    start = read_log_offsets(snapshot).min_offset
     return F.col("segment").between(start - start % snapshot.store.settings.segment_bytes, log_start - 1)
 
 

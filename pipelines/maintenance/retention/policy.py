@@ -11,7 +11,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.storage.log.claims import claims_taken
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.rocketmq.times import LAST_MS
-from commitlake.pipelines.storage.store.progress import covered, followed_rows
+from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append
 from commitlake.pipelines.storage.store.replicas import read_slaves
 from commitlake.pipelines.storage.store.role import is_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -68,7 +68,7 @@ def expiring(snapshot: Snapshot, now_ms: int, retention_hours: int) -> ExpiryCan
     has a longer retention (`topicReservedTime`).
     """
     *older, last = segments_of(snapshot) or [SegmentSummary(0, 0, 0)]
-    followed = min(covered(snapshot, table) for table in DERIVED)
+    followed = min(last_derived_append(snapshot, table) for table in DERIVED)
     acked = _acked(snapshot)
     old = [each for each in older if each.stored_ms <= now_ms - retention_hours * HOUR_MS]
     needed = _first_kept_for_a_topic(snapshot, now_ms, old) if old else None

@@ -23,7 +23,7 @@ def last_append(snapshot: Snapshot) -> InvariantCheck:
     )
     rows = frame_of(
         snapshot.store.spark,
-        [(snapshot.number(COMMITLOG), *violations)],
+        [(snapshot.transaction_version(COMMITLOG), *violations)],
         "append_seq long, planned string, append_only string",
     )
     columns = {PLANNED: F.col("planned"), APPEND_ONLY: F.col("append_only")}

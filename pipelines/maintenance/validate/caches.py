@@ -12,16 +12,16 @@ from commitlake.pipelines.messaging.transaction.halves import has_imports
 from commitlake.pipelines.storage.log.unfinished_cut import pending_truncation
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.floors import in_deleted_queue
-from commitlake.pipelines.storage.store.head import (
-    LogHead,
+from commitlake.pipelines.storage.store.holes import holes_of_log, lost_ends
+from commitlake.pipelines.storage.store.log_offsets import (
+    LogOffsets,
     Queue,
     bounds_of,
     bounds_write,
     expect_nothing_expired_since_bounds,
-    head_as_found,
     pending_truncation_message,
+    read_unverified_log_offsets,
 )
-from commitlake.pipelines.storage.store.holes import holes_of_log, lost_ends
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.planned import expect_no_rows_lost
 from commitlake.pipelines.storage.store.progress import progress_rows, progress_write
@@ -38,7 +38,7 @@ AHEAD = Invariant("ahead", "no watermark in progress is ahead of the log", "crit
 
 def queue_bounds(snapshot: Snapshot, scope: Scope, settings: Settings) -> InvariantCheck:
     """Check the cached start and end offset of each queue (`queue_bounds`) against the commit log."""
-    as_of = head_as_found(snapshot).bounds_append_seq
+    as_of = read_unverified_log_offsets(snapshot).bounds_append_seq
     rows = scope.of(snapshot.read(COMMITLOG)).where(F.col("append_seq") <= as_of)
     computed = bounds_of(rows, in_deleted_queue(snapshot)).withColumnsRenamed(
         {"min_offset": "first", "next_offset": "end"}
@@ -59,7 +59,7 @@ def queue_bounds(snapshot: Snapshot, scope: Scope, settings: Settings) -> Invari
         .when(F.col("topic") == LOG_TOPIC, F.lit("the last store time"))
         .otherwise(F.format_string("queue %s:%d", "topic", "queue_id"))
     )
-    last = snapshot.number(COMMITLOG)
+    last = snapshot.transaction_version(COMMITLOG)
     is_known = F.col("append_seq").isNotNull()
     return check(
         "caches",
@@ -106,7 +106,7 @@ def queue_bounds(snapshot: Snapshot, scope: Scope, settings: Settings) -> Invari
 
 def job_positions(snapshot: Snapshot) -> InvariantCheck:
     """Check that no job's saved position in the `progress` table is beyond the last commit of the log."""
-    last = snapshot.number(COMMITLOG)
+    last = snapshot.transaction_version(COMMITLOG)
     return check(
         "caches",
         frame_of(snapshot.store.spark, progress_rows(snapshot), PROGRESS.columns),
@@ -130,7 +130,7 @@ def plan_progress_reset(snapshot: Snapshot) -> Plan:
 
     Nothing is delivered twice, because the log records each delivery. Dispatch corrects its own position.
     """
-    remembered, last = progress_rows(snapshot), snapshot.number(COMMITLOG)
+    remembered, last = progress_rows(snapshot), snapshot.transaction_version(COMMITLOG)
     tables = {table.name for table in DERIVED}
     ahead = {row.follower: -1 for row in remembered if row.append_seq > last and row.follower not in tables}
     return Plan((progress_write(snapshot, ahead),) if ahead else ())
@@ -185,8 +185,8 @@ def plan_bounds(snapshot: Snapshot, settings: Settings) -> Plan:
     known_end = known[log][1] if log in known else end
     segment_end = end - end % settings.segment_bytes + settings.segment_bytes
     queues = {queue: bounds for queue, bounds in corrected.items() if queue[0] != LOG_TOPIC}
-    head = LogHead(
-        append_seq=snapshot.number(COMMITLOG),
+    head = LogOffsets(
+        append_seq=snapshot.transaction_version(COMMITLOG),
         min_offset=min(known[log][0], first) if log in known else first,
         next_offset=known_end if end and known_end == segment_end else end,
         last_store_timestamp=computed[clock][1],

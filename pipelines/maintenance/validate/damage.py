@@ -16,7 +16,7 @@ from commitlake.pipelines.engine.spark_internals.delta_files import (
     DataFile,
     TableFiles,
     forget_logs,
-    take_out,
+    remove_files,
 )
 from commitlake.pipelines.engine.spark_internals.delta_log import DeltaSnapshot
 from commitlake.pipelines.errors import StoreError
@@ -41,7 +41,7 @@ from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import ALL_GROUPS, Snapshot, app_id
 from commitlake.pipelines.storage.store.sql_text import quoted_name, text_literal
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import (
     COMMITLOG,
     CONSUME_QUEUE,
@@ -88,7 +88,7 @@ def holes_found(snapshot: Snapshot) -> list[Finding]:
 
 
 def repair_files(
-    context: JobContext, store: Store, damaged: Sequence[DamagedTable], dispatch: Callable[..., Any]
+    context: JobContext, store: StoreTables, damaged: Sequence[DamagedTable], dispatch: Callable[..., Any]
 ) -> None:
     """Rebuild damaged Delta log files, derived tables and caches. Other damage is left unchanged.
 
@@ -146,13 +146,13 @@ def cut_damaged_files(
         context.info("the rest of the log is unchanged, and the derived tables were rebuilt")
 
 
-def losses_found(store: Store, damaged: Sequence[DamagedTable]) -> list[Finding]:
+def losses_found(store: StoreTables, damaged: Sequence[DamagedTable]) -> list[Finding]:
     """Return a finding that lists the data `--cut-damaged` would discard, without writing."""
     losses = _losses(store, damaged)
     return [Finding(SUITE, WOULD_LOSE, len(losses), len(losses), tuple(losses))] if losses else []
 
 
-def _losses(store: Store, damaged: Sequence[DamagedTable]) -> list[str]:
+def _losses(store: StoreTables, damaged: Sequence[DamagedTable]) -> list[str]:
     log = _log_of(damaged)
     losses = _loss(store, log, damaged) if log is not None and log.data else []
     return losses + [_discard_damaged(store, each, is_dry_run=True) for each in _tables_with_losses(damaged)]
@@ -172,7 +172,7 @@ def _bounds_of(damaged: Sequence[DamagedTable]) -> DamagedTable | None:
     return next((each for each in damaged if each.table == QUEUE_BOUNDS), None)
 
 
-def _lost_files(store: Store, log: DamagedTable, damaged: Sequence[DamagedTable]) -> LostFiles:
+def _lost_files(store: StoreTables, log: DamagedTable, damaged: Sequence[DamagedTable]) -> LostFiles:
     return LostFiles(store.snapshot(), log.data, _queues_are_whole(damaged), _bounds_of(damaged) is None)
 
 
@@ -180,7 +180,7 @@ def _queues_are_whole(damaged: Sequence[DamagedTable]) -> bool:
     return not any(each.table in (CONSUME_QUEUE, PROGRESS) for each in damaged)
 
 
-def _loss(store: Store, log: DamagedTable, damaged: Sequence[DamagedTable]) -> list[str]:
+def _loss(store: StoreTables, log: DamagedTable, damaged: Sequence[DamagedTable]) -> list[str]:
     lost = _lost_files(store, log, damaged)
     rows = "an unknown number of" if lost.rows is None else f"{lost.rows}"
     losses = [f"commitlog: {rows} messages are lost: {lost.reason}"]
@@ -195,7 +195,7 @@ def _loss(store: Store, log: DamagedTable, damaged: Sequence[DamagedTable]) -> l
     return losses + ["… and further queues"] * (len(named) > QUEUES_NAMED)
 
 
-def _repair_log(context: JobContext, store: Store, damaged: DamagedTable) -> None:
+def _repair_log(context: JobContext, store: StoreTables, damaged: DamagedTable) -> None:
     """Reconstruct damaged Delta commit files and quarantine damaged checkpoints. Reports any that cannot be fixed."""
     name = damaged.name
     files = TableFiles(store.spark, store.path(damaged.table))
@@ -227,7 +227,7 @@ def _repair_log(context: JobContext, store: Store, damaged: DamagedTable) -> Non
         context.wrote = True
 
 
-def _quarantine_table(context: JobContext, store: Store, damaged: DamagedTable) -> None:
+def _quarantine_table(context: JobContext, store: StoreTables, damaged: DamagedTable) -> None:
     """Quarantine a derived table with an unreadable Delta log, so that it can be recreated."""
     store.move(damaged.name, f"{QUARANTINE_DIRECTORY}/{damaged.name}")
     context.info(
@@ -333,7 +333,7 @@ def _expect_not_after(first: int, begins: int) -> None:
         )
 
 
-def _discard_damaged(store: Store, damaged: DamagedTable, is_dry_run: bool) -> str:
+def _discard_damaged(store: StoreTables, damaged: DamagedTable, is_dry_run: bool) -> str:
     """Make a table readable by dropping damaged files, reverting it or recreating it. Returns a description of the loss."""
     table, names = damaged.table, [file.name for file in damaged.data]
     will = "will be" if is_dry_run else "were" if len(names) > 1 else "was"
@@ -344,7 +344,7 @@ def _discard_damaged(store: Store, damaged: DamagedTable, is_dry_run: bool) -> s
     if table.numbered_by == "nothing" or table in INDEPENDENT_ROW_TABLES:
         if not is_dry_run:
             application = None if table.numbered_by == "nothing" else app_id(table)
-            _take_out(store, table, names, application)
+            _remove_files(store, table, names, application)
         return f"{table.name}: {', '.join(names)} {will} removed; the table's other rows are kept"
     before = _last_intact_version(store, damaged)
     if before is None and table.numbered_by == "group":
@@ -352,7 +352,7 @@ def _discard_damaged(store: Store, damaged: DamagedTable, is_dry_run: bool) -> s
         if not is_dry_run:
             for group in groups:
                 own = [file.name for file in damaged.data if _group_of(file) == group]
-                _take_out(store, table, own, app_id(table, group))
+                _remove_files(store, table, own, app_id(table, group))
         return (
             f"{table.name}: {', '.join(names)} {will} removed; the rows of {', '.join(groups)} in it are lost"
         )
@@ -376,11 +376,11 @@ def _group_of(file: DataFile) -> str:
     return file.partition.get("group") or ALL_GROUPS
 
 
-def _take_out(store: Store, table: Table, names: Sequence[str], application: str | None) -> None:
+def _remove_files(store: StoreTables, table: Table, names: Sequence[str], application: str | None) -> None:
     def once() -> bool:
-        last = None if application is None else store.delta(table).newest().number(application)
+        last = None if application is None else store.delta(table).newest().transaction_version(application)
         numbered = None if application is None or last is None else (application, last + 1)
-        return take_out(store.spark, store.path(table), names, numbered, "damaged files taken out")
+        return remove_files(store.spark, store.path(table), names, numbered, "damaged files taken out")
 
     store.expect_writable()
     if not under_lock(store.spark, store.uri, once):
@@ -389,7 +389,7 @@ def _take_out(store: Store, table: Table, names: Sequence[str], application: str
         )
 
 
-def _restore(store: Store, damaged: DamagedTable, before: DeltaSnapshot) -> None:
+def _restore(store: StoreTables, damaged: DamagedTable, before: DeltaSnapshot) -> None:
     table = damaged.table
     rows = before.read(store.spark).select(*table.names)
     if not table.partition_by:
@@ -411,7 +411,7 @@ def _replaced(snapshot: Snapshot, table: Table, rows: DataFrame, where: str, key
     return Plan((snapshot.replace(table, rows.coalesce(1), where, key=key),))
 
 
-def _last_intact_version(store: Store, damaged: DamagedTable) -> DeltaSnapshot | None:
+def _last_intact_version(store: StoreTables, damaged: DamagedTable) -> DeltaSnapshot | None:
     """Return the latest earlier version in which the damaged partitions are intact, or None."""
     table = damaged.table
     files = TableFiles(store.spark, store.path(table))

@@ -14,8 +14,8 @@ from commitlake.pipelines.storage.log.claims import claims_of
 from commitlake.pipelines.storage.log.park import parked_messages
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.floors import in_deleted_queue
-from commitlake.pipelines.storage.store.head import head_as_found
-from commitlake.pipelines.storage.store.progress import covered, followed_rows
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
+from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import CLAIMS, COMMITLOG, CONSUME_QUEUE, MESSAGE_INDEX, PARKED, Table
 
@@ -89,8 +89,8 @@ def derived_table(
     Messages that are not dispatched yet and leftover rows of expired segments are ignored.
     """
     table = derived.table
-    followed = covered(snapshot, table)
-    log_start = head_as_found(snapshot).min_offset
+    followed = last_derived_append(snapshot, table)
+    log_start = read_unverified_log_offsets(snapshot).min_offset
     log = scope.of(snapshot.read(COMMITLOG)).where(F.col("append_seq") <= followed)
     actual = scope.of(followed_rows(snapshot, table)).where(
         F.coalesce(F.col("physical_offset") >= log_start, F.lit(True))

@@ -24,8 +24,8 @@ from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.rocketmq.times import clamp_time
 from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
-from commitlake.pipelines.storage.store.head import head_as_found
 from commitlake.pipelines.storage.store.holes import is_in_a_hole
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
@@ -111,7 +111,7 @@ def reappended_records(snapshot: Snapshot, scope: Scope, settings: Settings) -> 
     )
     joined = rows.join(sources, "source_offset", "left").join(claimants, ["source_offset", "claim"], "left")
     is_lost = is_in_a_hole(snapshot, F.col("source_offset"), F.col("source_offset") + 1)
-    violations = _violations(head_as_found(snapshot).min_offset, is_lost, settings)
+    violations = _violations(read_unverified_log_offsets(snapshot).min_offset, is_lost, settings)
     return check("lineage", joined, F.col("physical_offset"), violations)
 
 

@@ -39,7 +39,7 @@ from commitlake.pipelines.storage.dispatch.operation import dispatch
 from commitlake.pipelines.storage.provisioning.create import make_tables
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, PYTHON_ONLY, OperationResult
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.read_only_sql import sql_errors
 from commitlake.schemas import REJECTED_MESSAGES
 
@@ -211,9 +211,11 @@ def _check_files(context: JobContext, repair: bool, cut: bool) -> tuple[list[Dam
 
     Returns the tables that are still damaged, and a flag that is true if there was damage and none remains.
     """
-    store = Store(context.spark, context.store_uri)  # Store.open fails if store_settings is damaged
+    store = StoreTables(
+        context.spark, context.store_uri
+    )  # StoreTables.open fails if store_settings is damaged
     if not is_a_store(store):
-        Store.open(context.spark, context.store_uri)  # raises BadInput
+        StoreTables.open(context.spark, context.store_uri)  # raises BadInput
     before = damaged = damaged_tables(store)
     if damaged and (repair or cut):
         repair_files(context, store, damaged, partial(dispatch, context))

@@ -18,9 +18,9 @@ from commitlake.pipelines.storage.rocketmq.queue_slots import next_in_queue
 from commitlake.pipelines.storage.rocketmq.record import BLANK_BYTES, ENTRY_HEADER_BYTES, body_crc, is_ipv6
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.floors import in_deleted_queue
-from commitlake.pipelines.storage.store.head import head_as_found
 from commitlake.pipelines.storage.store.holes import is_in_a_hole, touches_a_hole
-from commitlake.pipelines.storage.store.progress import covered, followed_rows
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
+from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, QUEUE_BOUNDS
 
@@ -227,7 +227,7 @@ def _first_violation(snapshot: Snapshot) -> Column:
     segment, offset, log_start = (
         F.col("segment"),
         F.col("physical_offset"),
-        head_as_found(snapshot).min_offset,
+        read_unverified_log_offsets(snapshot).min_offset,
     )
     return F.coalesce(
         violation(
@@ -256,7 +256,7 @@ def _segment_ends(snapshot: Snapshot, scope: Scope, settings: Settings) -> DataF
 
 def queues_over_segments(snapshot: Snapshot, scope: Scope) -> InvariantCheck:
     """Check that each queue's first offset in a segment continues from its last offset in earlier segments."""
-    followed = covered(snapshot, CONSUME_QUEUE)
+    followed = last_derived_append(snapshot, CONSUME_QUEUE)
     log = snapshot.read(COMMITLOG).where(has_queue_entry() & ~in_deleted_queue(snapshot))
     by_segment = Window.partitionBy("topic", "queue_id").orderBy("segment")
     parts = (

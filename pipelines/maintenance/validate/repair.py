@@ -19,7 +19,7 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.holes import holes_without_rows
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.planned import damage_of
-from commitlake.pipelines.storage.store.progress import covered, plan_invalidate_progress
+from commitlake.pipelines.storage.store.progress import last_derived_append, plan_invalidate_progress
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import DERIVED, HOLES
 
@@ -66,7 +66,9 @@ def _truncate_last_append(context: JobContext, dispatch: Callable[..., Any]) -> 
     snapshot = context.store.snapshot()
     damage = damage_of(snapshot)
     dispatched = [
-        table for table in DERIVED if damage is not None and covered(snapshot, table) >= damage.append_seq
+        table
+        for table in DERIVED
+        if damage is not None and last_derived_append(snapshot, table) >= damage.append_seq
     ]
     if dispatched:
         # Invalidate first, so that a crash cannot leave valid-looking entries for truncated records.

@@ -42,7 +42,7 @@ class Scope:
 
 def scope_after(snapshot: Snapshot, after_append: int) -> Scope:
     """Select the log segments to validate so that every append after `after_append` is checked."""
-    to_append = snapshot.number(COMMITLOG)
+    to_append = snapshot.transaction_version(COMMITLOG)
     if after_append < 0 or after_append >= to_append:
         return Scope(max(after_append, -1), to_append, None)
     new = snapshot.read_after(COMMITLOG, after_append)
@@ -117,7 +117,7 @@ def scopes_of(
     Raises:
         BadInput: If `after_append` is beyond the log's last append.
     """
-    last = snapshot.number(COMMITLOG)
+    last = snapshot.transaction_version(COMMITLOG)
     if after_append is not None and after_append > max(last, -1):
         raise BadInput(
             f"--since-append-seq is {after_append}; the log's last append is {last}", code="INVALID_OPTION"

@@ -11,7 +11,7 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.maintenance.validate.invariant import Invariant, InvariantCheck, check, violation
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.floors import in_deleted_queue
-from commitlake.pipelines.storage.store.head import bounds_of, head_as_found
+from commitlake.pipelines.storage.store.log_offsets import bounds_of, read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import (
     BODY_SCHEMAS,
@@ -103,7 +103,7 @@ def in_flight(snapshot: Snapshot) -> InvariantCheck:
 def current_bounds(snapshot: Snapshot) -> DataFrame:
     """Return each queue's current `start` and `end` offsets, from `queue_bounds` plus later appends."""
     known = snapshot.read(QUEUE_BOUNDS).select("topic", "queue_id", "min_offset", "next_offset")
-    since = snapshot.read_after(COMMITLOG, head_as_found(snapshot).bounds_append_seq)
+    since = snapshot.read_after(COMMITLOG, read_unverified_log_offsets(snapshot).bounds_append_seq)
     return (
         known.unionByName(bounds_of(since, in_deleted_queue(snapshot)))
         .groupBy("topic", "queue_id")

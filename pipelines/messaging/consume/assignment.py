@@ -10,7 +10,7 @@ from commitlake.pipelines.messaging.consume.subscriptions import Selection
 from commitlake.pipelines.storage.metadata.groups import read_groups
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.names import dead_letter_topic, retry_topic
-from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
 
@@ -71,7 +71,7 @@ def retry_queues_of(snapshot: Snapshot, topic: str) -> list[Queue]:
 
     Those come from an imported broker, or from raising a group's retry queues without updating the topic.
     """
-    used = [queue_id + 1 for name, queue_id in read_head(snapshot).next_queue_offsets if name == topic]
+    used = [queue_id + 1 for name, queue_id in read_log_offsets(snapshot).next_queue_offsets if name == topic]
     return [(topic, queue_id) for queue_id in range(max([len(queues_of(snapshot, topic)), *used]))]
 
 

@@ -41,7 +41,7 @@ from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.names import TRACE_TOPIC
 from commitlake.pipelines.storage.store.context import JobContext, resolve_time
 from commitlake.pipelines.storage.store.result import OperationResult
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 
 
 @dataclass(frozen=True)
@@ -200,7 +200,7 @@ def consume(
     )
 
 
-def _choose_replica(context: JobContext, replica: str | None, group: str, topic: str | None) -> Store:
+def _choose_replica(context: JobContext, replica: str | None, group: str, topic: str | None) -> StoreTables:
     """Redirect the run's commits to the master, and return the store that serves the messages."""
     stores = consumer_stores(context.store, replica, group, topic)
     context.store = stores.home

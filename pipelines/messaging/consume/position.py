@@ -13,10 +13,10 @@ from commitlake.pipelines.messaging.consume.subscriptions import Selection
 from commitlake.pipelines.reading.query.queues import QueueState, read_queues
 from commitlake.pipelines.reading.query.replicas import expect_follows
 from commitlake.pipelines.storage.store.floors import read_floors
-from commitlake.pipelines.storage.store.head import read_head
 from commitlake.pipelines.storage.store.holes import lost_in_queue
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 
 # How long an orderly queue is suspended before a failed message is delivered again.
 SUSPEND_MS = 1_000
@@ -55,7 +55,7 @@ class ClientQueues:
     selection: Selection
     queues: Sequence[Queue]
     start: StartOptions
-    source: Store
+    source: StoreTables
     orderly: bool
 
     def locate(self, snapshot: Snapshot, committed: Mapping[Queue, Offset], now_ms: int) -> ConsumerPosition:
@@ -123,7 +123,7 @@ def _clamped_to_end(snapshot: Snapshot, queue: Queue, offset: int) -> int:
 
     An import writes offsets before messages, so the offset is kept while an import is incomplete.
     """
-    head = read_head(snapshot)
+    head = read_log_offsets(snapshot)
     end = head.next_of(*queue)
     is_beyond = offset > end and read_floors(snapshot).get("dispatch", 0) <= head.next_offset
     return end if is_beyond else offset

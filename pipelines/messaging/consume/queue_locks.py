@@ -15,7 +15,7 @@ from commitlake.pipelines.engine.spark_internals.process import is_gone
 from commitlake.pipelines.messaging.consume.offsets import Queue, keyed_write
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import QUEUE_LOCKS
 
 # RocketMQ's defaults for rebalance.lockMaxLiveTime and lockInterval.
@@ -99,7 +99,7 @@ def _plan(snapshot: Snapshot, group: str, known: Locks, after: Locks, result: Ma
     return Plan((keyed_write(snapshot, QUEUE_LOCKS, rows, group, None, is_first=not known),), result)
 
 
-def is_held(store: Store, lock: QueueLock, now_ms: int) -> bool:
+def is_held(store: StoreTables, lock: QueueLock, now_ms: int) -> bool:
     """Return whether a lock is still valid, taking renewals into account."""
     if lock.process is not None and is_gone(lock.process):
         return False
@@ -109,7 +109,7 @@ def is_held(store: Store, lock: QueueLock, now_ms: int) -> bool:
     return renewed is not None and not replace(lock, expires_ms=renewed).has_ended(now_ms)
 
 
-def renew(store: Store, holder: str, until_ms: int) -> None:
+def renew(store: StoreTables, holder: str, until_ms: int) -> None:
     """Extend all locks of a run by writing a marker file. The previous marker stays, so a concurrent listing finds one."""
     path = f"{store.path_of(RENEWALS)}/{holder}"
     target, files = hadoop_path(store.spark, f"{path}/{until_ms}")
@@ -119,18 +119,18 @@ def renew(store: Store, holder: str, until_ms: int) -> None:
         store.remove(f"{path}/{name}")
 
 
-def renewed_until(store: Store, holder: str) -> int | None:
+def renewed_until(store: StoreTables, holder: str) -> int | None:
     """Return the time, in epoch ms, to which a run has extended its queue locks, or None if it never renewed them."""
     ends = [int(name) for name in _names(store, f"{store.path_of(RENEWALS)}/{holder}") if name.isdigit()]
     return max(ends, default=None)
 
 
-def forget_renewals(store: Store, holder: str) -> None:
+def forget_renewals(store: StoreTables, holder: str) -> None:
     """Delete the marker files with which the consumer run `holder` extended its queue locks."""
     store.remove(f"{store.path_of(RENEWALS)}/{holder}")
 
 
-def _names(store: Store, path: str) -> list[str]:
+def _names(store: StoreTables, path: str) -> list[str]:
     directory, files = hadoop_path(store.spark, path)
     if not files.exists(directory):
         return []

@@ -21,12 +21,12 @@ from commitlake.pipelines.reading.query.replicas import (
 )
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig, read_groups
 from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX
-from commitlake.pipelines.storage.store.head import head_as_found
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.progress import followed_rows
 from commitlake.pipelines.storage.store.replicas import MASTERS_ID, Replica, read_slaves
 from commitlake.pipelines.storage.store.role import settings_now
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CONSUME_QUEUE
 
 
@@ -39,11 +39,11 @@ class ConsumerStores:
         source: Serves the messages.
     """
 
-    home: Store
-    source: Store
+    home: StoreTables
+    source: StoreTables
 
 
-def consumer_stores(store: Store, replica: str | None, group: str, topic: str | None) -> ConsumerStores:
+def consumer_stores(store: StoreTables, replica: str | None, group: str, topic: str | None) -> ConsumerStores:
     """Choose the store that serves a consumer's messages and the one that keeps its offsets, from `--replica`.
 
     Raises:
@@ -65,7 +65,7 @@ def consumer_stores(store: Store, replica: str | None, group: str, topic: str | 
     return ConsumerStores(master, source)
 
 
-def _suggested(home: Store, group: str, topic: str | None) -> Store:
+def _suggested(home: StoreTables, group: str, topic: str | None) -> StoreTables:
     """Choose a replica for `--replica auto`: as in RocketMQ, a group that lags far behind reads from a slave."""
     snapshot = home.snapshot()
     settings = settings_now(snapshot)
@@ -73,7 +73,7 @@ def _suggested(home: Store, group: str, topic: str | None) -> Store:
         return home
     config = read_groups(snapshot).get(group, SubscriptionGroupConfig(group))
     position = position_of(snapshot, group, topic)
-    lag = head_as_found(snapshot).next_offset - position
+    lag = read_unverified_log_offsets(snapshot).next_offset - position
     is_slow = lag > memory_bytes() * settings["accessMessageInMemoryMaxRatio"] / 100
     wanted = config.which_broker_when_consume_slowly if is_slow else config.broker_id
     slaves = read_slaves(snapshot)
@@ -101,7 +101,7 @@ def position_of(snapshot: Snapshot, group: str, topic: str | None) -> int:
 
     If `topic` is given, only that topic and the group's retry topic are considered.
     """
-    head = head_as_found(snapshot)
+    head = read_unverified_log_offsets(snapshot)
     offsets = {
         queue: known.next_offset
         for queue, known in read_offsets(snapshot, group).items()

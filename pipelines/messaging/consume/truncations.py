@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pyspark.sql import Row
 
 from commitlake.pipelines.errors import StoreError, TableMissingError
-from commitlake.pipelines.storage.store.head import head_as_found
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, CUTS
 
@@ -31,13 +31,17 @@ class KnownTruncations:
         """Remember the truncations so far. Call this before reading the commit log from the snapshot."""
         recorded = _recorded(snapshot)
         # A truncation is recorded before it is applied, so exclude one that is still pending.
-        pending = Snapshot(snapshot.store).number(COMMITLOG) + 1 if recorded else None
+        pending = Snapshot(snapshot.store).transaction_version(COMMITLOG) + 1 if recorded else None
         return cls(snapshot, frozenset(row for row in recorded if row.append_seq != pending))
 
     def expect_no_other(self, now: Snapshot, group: str) -> None:
         """Raise StoreError if a later truncation affects the part of the log that the run has read."""
         others = frozenset(_recorded(now)) - self.rows
-        if others and min(cut.physical_offset for cut in others) < head_as_found(self.snapshot).next_offset:
+        if (
+            others
+            and min(cut.physical_offset for cut in others)
+            < read_unverified_log_offsets(self.snapshot).next_offset
+        ):
             raise StoreError(
                 f"The log of {now.store.uri} was truncated while group {group} was reading it, or a truncation is "
                 "pending, so the offsets were not committed. Run `replicate` to completion, then consume again.",

@@ -182,4 +182,4 @@ def _combined(earlier: Any, later: Any, name: str = "") -> Any:
 
 
 def _last_append(context: JobContext) -> int:
-    return context.store.snapshot().number(COMMITLOG)
+    return context.store.snapshot().transaction_version(COMMITLOG)

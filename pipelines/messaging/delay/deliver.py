@@ -38,7 +38,7 @@ from commitlake.pipelines.storage.rocketmq.properties import LONGEST, NAME_END, 
 from commitlake.pipelines.storage.rocketmq.record import property_pair
 from commitlake.pipelines.storage.rocketmq.times import FARTHEST_MS, clamp_time
 from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX, OF_AN_EXPORT, read_floors
-from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.progress import ClockProgress, seen_by, seen_write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -96,7 +96,7 @@ def plan_deliver(
     # About 40 bytes per row. The extra row shows whether another append is needed.
     found = candidates.orderBy("due_ms", "source_offset").limit(limit + 1).toArrow()
     is_last = found.num_rows <= limit
-    first_append = snapshot.number(COMMITLOG) if after is None else after.first_append
+    first_append = snapshot.transaction_version(COMMITLOG) if after is None else after.first_append
     all_seen = partial(seen_write, job=FOLLOWER, seen=ClockProgress(first_append, now_ms))
     chunk = found.slice(0, limit)
     if not chunk.num_rows:
@@ -129,7 +129,7 @@ def plan_deliver(
     if not is_last:
         last = chunk.slice(limit - 1).to_pylist()[0]
         stopped = DeliveryCursor(last["due_ms"], last["source_offset"], first_append)
-    by_purpose, head = planned.rows_by_purpose, read_head(snapshot)
+    by_purpose, head = planned.rows_by_purpose, read_log_offsets(snapshot)
     pop_bookkeeping = sum(
         next_offset - head.next_of(topic, queue_id)
         for (topic, queue_id), next_offset in planned.head.next_queue_offsets.items()
@@ -159,14 +159,14 @@ def due_messages(snapshot: Snapshot, now_ms: int, since: ClockProgress) -> DataF
     log_ms = log_time_ms(snapshot, now_ms)
     if log_ms > now_ms:
         due = due.unionByName(_due_by_log_time(snapshot, now_ms, log_ms))
-    if since.append_seq < snapshot.number(COMMITLOG) and read_floors(snapshot):
+    if since.append_seq < snapshot.transaction_version(COMMITLOG) and read_floors(snapshot):
         due = due.unionByName(_too_far(snapshot, log_ms, since))
     return due.select(*delivery_columns())
 
 
 def log_time_ms(snapshot: Snapshot, now_ms: int) -> int:
     """Return the timestamp for new log rows: the clock, or the log's latest timestamp if that is later."""
-    return max(now_ms, read_head(snapshot).last_store_timestamp)
+    return max(now_ms, read_log_offsets(snapshot).last_store_timestamp)
 
 
 def _due_by_log_time(snapshot: Snapshot, now_ms: int, log_ms: int) -> DataFrame:

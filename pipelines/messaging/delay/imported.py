@@ -17,7 +17,7 @@ from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.times import clamp_time
 from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
-from commitlake.pipelines.storage.store.progress import covered, followed_rows
+from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.waiting import RETURNED_BY_BROKER, RETURNED_COLUMNS, is_returned_sql
 from commitlake.schemas import COMMITLOG, MESSAGE_INDEX
@@ -115,9 +115,9 @@ def _delivered_by_broker(snapshot: Snapshot, rows: DataFrame) -> DataFrame:
     Args:
         rows: Candidates with `source_offset`, `due_ms`, `real_topic` and `unique_key`.
     """
-    followed = covered(snapshot, MESSAGE_INDEX)
+    followed = last_derived_append(snapshot, MESSAGE_INDEX)
     entries = followed_rows(snapshot, MESSAGE_INDEX)
-    if followed < snapshot.number(COMMITLOG):
+    if followed < snapshot.transaction_version(COMMITLOG):
         entries = entries.unionByName(message_index_entries(snapshot.read_after(COMMITLOG, followed)))
     # The index splits a unique key at spaces.
     first_word = F.regexp_extract("row.unique_key", "[^ ]+", 0)

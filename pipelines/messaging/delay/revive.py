@@ -23,7 +23,7 @@ from commitlake.pipelines.storage.rocketmq.properties import LONGEST, property_v
 from commitlake.pipelines.storage.rocketmq.queue_slots import has_queue_slot
 from commitlake.pipelines.storage.rocketmq.record import property_pair, with_host_bits
 from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX, in_deleted_queue
-from commitlake.pipelines.storage.store.head import Queue, read_head
+from commitlake.pipelines.storage.store.log_offsets import Queue, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS
@@ -89,7 +89,7 @@ def unread_revive_ranges(snapshot: Snapshot) -> dict[Queue, range]:
     """Return the offsets still to process in each queue that logs POP receipts and acknowledgements."""
     ends = {
         queue: end
-        for queue, end in read_head(snapshot).next_queue_offsets.items()
+        for queue, end in read_log_offsets(snapshot).next_queue_offsets.items()
         if queue[0].startswith(REVIVE_PREFIX)
     }
     rows = snapshot.rows(CONSUMER_OFFSETS, group=REVIVE_GROUP) if ends else ()

@@ -12,7 +12,7 @@ import pyarrow as pa
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.engine.spark_internals.delta_log import DeltaTable, is_delta_table
+from commitlake.pipelines.engine.spark_internals.delta_log import TableLog, is_delta_table
 from commitlake.pipelines.engine.spark_internals.files import existing_path, hadoop_path
 from commitlake.pipelines.engine.spark_internals.jvm import innermost_text
 from commitlake.pipelines.errors import BadInput
@@ -114,7 +114,7 @@ def list_input(
         raise BadInput("No input path was given.", code="INVALID_OPTION")
     format_ = options.format if options else None
     if len(names) == 1 and format_ in (None, "delta") and _is_table(spark, names[0]):
-        version = DeltaTable(spark, names[0]).update().version if delta_version is None else delta_version
+        version = TableLog(spark, names[0]).update().version if delta_version is None else delta_version
         return InputListing(names[0], delta_files(spark, names[0], version), version)
     if format_ == "delta":
         raise BadInput(

@@ -13,7 +13,7 @@ from commitlake.pipelines.messaging.inputs.detection import FileLayout, detect_l
 from commitlake.pipelines.messaging.inputs.files import InputFile, InputListing, is_hidden, uri_hashes
 from commitlake.pipelines.messaging.inputs.json_reader import JsonReader, open_json
 from commitlake.pipelines.messaging.inputs.options import InputOptions
-from commitlake.pipelines.messaging.inputs.scan import FileScan, read_head
+from commitlake.pipelines.messaging.inputs.scan import FileScan, read_log_offsets
 from commitlake.pipelines.messaging.inputs.table_reader import (
     DeltaReader,
     ParquetReader,
@@ -49,7 +49,7 @@ def open_reader(
 
     @cache
     def detected(file: InputFile) -> FileLayout:
-        return detect_layout(read_head(spark, file), file.name, options, spec.vocabulary(options))
+        return detect_layout(read_log_offsets(spark, file), file.name, options, spec.vocabulary(options))
 
     first = next((file for file in files if detected(file).format), files[0])
     format_ = (

@@ -156,7 +156,7 @@ def read_range(spark: SparkSession, file: InputFile, start: int, length: int) ->
         ) from failure
 
 
-def read_head(spark: SparkSession, file: InputFile) -> bytes:
+def read_log_offsets(spark: SparkSession, file: InputFile) -> bytes:
     """Read the first decompressed bytes of a file."""
     head = read_range(spark, file, 0, SAMPLE_SIZE)
     if compression_of(file.name) is None or head.startswith(PARQUET_MAGIC):

@@ -14,7 +14,7 @@ from commitlake.pipelines.messaging.produce.put_topics import PutTopics
 from commitlake.pipelines.storage.log.count import CountedSplit, CountRules, counted_splits
 from commitlake.pipelines.storage.log.place import Placement, is_placed, place, with_offsets
 from commitlake.pipelines.storage.rocketmq.record import BLANK_BYTES
-from commitlake.pipelines.storage.store.head import LogHead
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets
 
 # Record bytes per append. This takes about ten seconds, which bounds both the lock time and the cost of a conflict.
 APPEND_BYTES = 2 * 1024**3
@@ -132,7 +132,7 @@ class CountedInput:
         self.source.expect_unchanged(self.given.spark, self._files_of(splits))
 
     def place(
-        self, splits: Sequence[CountedSplit], first_row: int, head: LogHead, store_timestamp: int
+        self, splits: Sequence[CountedSplit], first_row: int, head: LogOffsets, store_timestamp: int
     ) -> Placement:
         """Reserve offsets at the end of the log for these file splits, which begin at input row `first_row`."""
         segment_bytes = self.given.rules.settings.segment_bytes

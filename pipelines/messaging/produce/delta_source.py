@@ -9,7 +9,7 @@ from urllib.parse import unquote
 
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.engine.spark_internals.delta_log import DeltaTable
+from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
 from commitlake.pipelines.engine.spark_internals.files import length_of, read_bytes, sizes_and_times
 from commitlake.pipelines.messaging.inputs.files import InputFile, InputListing, PartitionValues, list_input
 
@@ -41,7 +41,7 @@ class DeltaSource:
     def __init__(self, spark: SparkSession, latest: InputListing) -> None:
         assert latest.version is not None
         self._spark, self.latest, self.version = spark, latest, latest.version
-        self.table = DeltaTable(spark, latest.path)
+        self.table = TableLog(spark, latest.path)
         self._commit = cache(self._read_commit)
 
     def commits(self, first: int, last: int) -> list[SourceCommit]:

@@ -12,7 +12,7 @@ from commitlake.pipelines.messaging.produce.put import InputRows, Put
 from commitlake.pipelines.messaging.produce.put_input import BatchCounts, PutOptions, put_input
 from commitlake.pipelines.storage.log.ingestions import Journal, JournalBatch, JournalInput, read_journal
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas.ingestions import INGESTIONS
@@ -77,7 +77,7 @@ class JournaledPut:
             if batch is None:
                 return Plan((journal.write(entries),))
             appends = journal.batches.get(batch.batch_id, batch).appends
-            verified = replace(batch, appends=appends, verified_offset=read_head(snapshot).next_offset)
+            verified = replace(batch, appends=appends, verified_offset=read_log_offsets(snapshot).next_offset)
             return Plan((journal.write(entries, verified),))
 
         self._context.commit(plan)

@@ -33,7 +33,7 @@ from commitlake.pipelines.storage.dispatch.operation import DispatchResult
 from commitlake.pipelines.storage.log.append_ids import expect_batch_id
 from commitlake.pipelines.storage.rocketmq.compression import Codec
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, OperationResult
 
 
@@ -246,7 +246,7 @@ def _finish(
         already=sum(batch.already for batch in batches),
         rejected=sum(batch.rejected for batch in batches),
         first_offset=next((batch.first_offset for batch in batches if batch.appended), None),
-        next_offset=next_offset or read_head(context.store.snapshot()).next_offset,
+        next_offset=next_offset or read_log_offsets(context.store.snapshot()).next_offset,
         send_status=str(status),
         dispatch=None,
         **ended,
@@ -274,7 +274,7 @@ def _expect_clock_near_log(context: JobContext) -> None:
     now_ms, limit_seconds = context.fixed_now_ms, context.store.settings["clockAheadMaxSec"]
     if now_ms is None or not limit_seconds:
         return
-    last_ms = read_head(context.store.snapshot()).last_store_timestamp
+    last_ms = read_log_offsets(context.store.snapshot()).last_store_timestamp
     if last_ms and now_ms - last_ms > limit_seconds * 1_000:
         raise BadInput(
             f"--now is {now_ms}, {duration(now_ms - last_ms)} ahead of the log's last message (stored at {last_ms}); "

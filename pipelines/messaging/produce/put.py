@@ -25,7 +25,7 @@ from commitlake.pipelines.storage.log.whole_import import expect_whole_import
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.properties import without
 from commitlake.pipelines.storage.rocketmq.record import body_crc
-from commitlake.pipelines.storage.store.head import EMPTY_HEAD, LogHead, read_head
+from commitlake.pipelines.storage.store.log_offsets import EMPTY_HEAD, LogOffsets, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, QUEUE_BOUNDS
@@ -53,7 +53,7 @@ class BatchProgress:
 
     append_seq: int
     bounds_version: int
-    head: LogHead
+    head: LogOffsets
     parts: Mapping[InputRows, int]
     same: Collection[InputRows] = ()
 
@@ -90,9 +90,9 @@ def read_batch_progress(
 
     `journaled` adds the row ranges recorded in `ingestions`, because retention may have deleted them from the log.
     """
-    head = read_head(snapshot)
+    head = read_log_offsets(snapshot)
     parts = {**appended_ranges(snapshot, batch_id), **(journaled or {})}
-    return BatchProgress(snapshot.number(COMMITLOG), snapshot.version(QUEUE_BOUNDS), head, parts)
+    return BatchProgress(snapshot.transaction_version(COMMITLOG), snapshot.version(QUEUE_BOUNDS), head, parts)
 
 
 @dataclass(frozen=True)
@@ -160,10 +160,10 @@ class Put:
         """
         # Pin queue_bounds first, so that it cannot be newer than the log.
         bounds_version = snapshot.version(QUEUE_BOUNDS)
-        if found.append_seq != snapshot.number(COMMITLOG):
+        if found.append_seq != snapshot.transaction_version(COMMITLOG):
             found = replace(read_batch_progress(snapshot, self.batch_id, self.journaled), same=found.same)
         elif found.bounds_version != bounds_version:
-            found = replace(found, head=read_head(snapshot), bounds_version=bounds_version)
+            found = replace(found, head=read_log_offsets(snapshot), bounds_version=bounds_version)
         if not self.is_user_id or found.is_compared:
             return found
         self._expect_same_content(snapshot, found.parts)
@@ -265,7 +265,7 @@ class Put:
 def _begins_the_log(snapshot: Snapshot, rows: DataFrame) -> bool:
     """Return whether these are the oldest retained rows, in which case earlier rows of their batch may have expired."""
     first = rows.agg(F.min("physical_offset")).collect()[0][0]
-    return first is not None and 0 < first == read_head(snapshot).min_offset
+    return first is not None and 0 < first == read_log_offsets(snapshot).min_offset
 
 
 def appended_ranges(snapshot: Snapshot, batch_id: str) -> dict[InputRows, int]:

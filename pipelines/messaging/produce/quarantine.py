@@ -10,7 +10,7 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.produce.counted_input import CountedInput
 from commitlake.pipelines.storage.log.count import CountedSplit
 from commitlake.pipelines.storage.log.place import input_row
-from commitlake.pipelines.storage.store.head import EMPTY_HEAD
+from commitlake.pipelines.storage.store.log_offsets import EMPTY_HEAD
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import REJECTED_MESSAGES

@@ -9,7 +9,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.log.claims import in_spans, spans_of_offsets
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
-from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.retries import OVERSIZED
@@ -46,7 +46,7 @@ def failure_writes(snapshot: Snapshot, group: str, failures: pa.Table, now_ms: i
             "group": F.lit(group),
             "attempt": F.least("reconsume_times", F.lit(INT_MAX - 1)) + 1,
             # The log's clock, because the views compare it with store timestamps.
-            "failed_ms": F.lit(max(now_ms, read_head(snapshot).last_store_timestamp)).cast("long"),
+            "failed_ms": F.lit(max(now_ms, read_log_offsets(snapshot).last_store_timestamp)).cast("long"),
             "error": F.substring("error", 1, ERROR_CHARS),
         }
     )

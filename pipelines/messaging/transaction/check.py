@@ -28,7 +28,7 @@ from commitlake.pipelines.storage.log.park import immunity_seconds, parked_messa
 from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC, HALF_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value, without
 from commitlake.pipelines.storage.rocketmq.record import property_pair
-from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.progress import ClockProgress, seen_by, seen_write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -67,7 +67,7 @@ def plan_check(
     due = halves(snapshot, is_new & (F.col("due_ms") < now_ms)).unionByName(
         _born_in_the_future(snapshot, now_ms, seen.append_seq)
     )
-    if read_head(snapshot).last_store_timestamp > now_ms or seen.clock_ms > now_ms:
+    if read_log_offsets(snapshot).last_store_timestamp > now_ms or seen.clock_ms > now_ms:
         due = halves(snapshot, F.lit(True))  # the clock went backwards, so any may now be born in the future
     candidates = due.select(
         "segment", F.col("physical_offset").alias("source_offset"), F.lit(SETTLE).alias("claim")
@@ -149,9 +149,9 @@ def plan_check(
         left = decided.filter(is_left)
         first_left = pa.compute.min(left.column("append_seq")).as_py()
         covered = (
-            snapshot.number(COMMITLOG)
+            snapshot.transaction_version(COMMITLOG)
             if first_left is None
-            else min(snapshot.number(COMMITLOG), first_left - 1)
+            else min(snapshot.transaction_version(COMMITLOG), first_left - 1)
         )
         all_seen = partial(seen_write, job=FOLLOWER, seen=ClockProgress(covered, now_ms))
     counts = planned.rows_by_purpose

@@ -156,7 +156,7 @@ def check_transactions(
     """
     with spooled_requests(context, outcomes) as rows:
         source = state_source(context, checker, rows, producer_group, check_timeout_seconds, input_options)
-        return check_halves(context, source, context.store.snapshot().number(COMMITLOG))
+        return check_halves(context, source, context.store.snapshot().transaction_version(COMMITLOG))
 
 
 def check_halves(context: JobContext, source: StateSource, checked_to: int) -> CheckTransactionsResult:
@@ -167,7 +167,9 @@ def check_halves(context: JobContext, source: StateSource, checked_to: int) -> C
         context.info("this store is a mirror, so transaction checks are left to the broker")
         return CheckTransactionsResult()
     # A run id can span many rounds, so this call's rows are also identified by their append number.
-    is_own = (F.col("append_seq") > snapshot.number(COMMITLOG)) & (F.col("append_id") == context.run_id)
+    is_own = (F.col("append_seq") > snapshot.transaction_version(COMMITLOG)) & (
+        F.col("append_id") == context.run_id
+    )
     groups: set[str] = set()
 
     def after_each(part: Mapping[str, Any]) -> None:

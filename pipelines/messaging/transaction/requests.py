@@ -30,7 +30,7 @@ from commitlake.pipelines.storage.log.append_ids import is_put_by
 from commitlake.pipelines.storage.rocketmq.message_ids import OFFSET_DIGITS, message_id, offset_in_id
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value
-from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
 
@@ -80,7 +80,7 @@ def with_expired_redirected(snapshot: Snapshot, requests: DataFrame) -> DataFram
 
     The original queue offset has expired too, so it is not verified for these requests.
     """
-    log_start = read_head(snapshot).min_offset
+    log_start = read_log_offsets(snapshot).min_offset
     if not log_start:
         return requests
     survivors = (

@@ -10,7 +10,7 @@ from commitlake.pipelines.monitoring.doctor.session import session_checks
 from commitlake.pipelines.monitoring.doctor.store import store_checks, tables
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.result import PYTHON_ONLY, OperationResult
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 
 
 @dataclass(frozen=True)
@@ -56,7 +56,7 @@ def session_and_store_checks(context: JobContext, class_archive: Path | None = N
         return
     yield from run_checks(session_checks(context.spark, class_archive))
     if context.store_uri:
-        store = Store(context.spark, context.store_uri)
+        store = StoreTables(context.spark, context.store_uri)
         yield from run_checks([("tables", lambda: tables(store))])
         if store.exists():
             yield from run_checks(store_checks(store, context.now_ms))

@@ -23,11 +23,11 @@ from commitlake.pipelines.storage.store.commit_safety import (
 )
 from commitlake.pipelines.storage.store.floors import read_floors
 from commitlake.pipelines.storage.store.lock import LOCK_FILE
-from commitlake.pipelines.storage.store.progress import covered
+from commitlake.pipelines.storage.store.progress import last_derived_append
 from commitlake.pipelines.storage.store.role import is_mirror
 from commitlake.pipelines.storage.store.snapshot import remedy_for_missing
 from commitlake.pipelines.storage.store.sql_text import delta_table
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.tables import PLAIN_DELTA
 from commitlake.pipelines.uris import local_path
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, DERIVED, JOB_RUNS, PROGRESS, TABLES, Table
@@ -37,7 +37,7 @@ STAGING = "_staging"
 TRANSACTION_RETENTION = "delta.setTransactionRetentionDuration"
 
 
-def store_checks(store: Store, now_ms: int) -> list[tuple[str, CheckFunction]]:
+def store_checks(store: StoreTables, now_ms: int) -> list[tuple[str, CheckFunction]]:
     """Return the named checks of an existing store."""
     return [
         ("files", partial(files, store)),
@@ -50,7 +50,7 @@ def store_checks(store: Store, now_ms: int) -> list[tuple[str, CheckFunction]]:
     ]
 
 
-def tables(store: Store) -> Check:
+def tables(store: StoreTables) -> Check:
     """Check that every table exists with the expected columns, partitioning and properties."""
     with ThreadPoolExecutor(4) as pool:
         violations = [
@@ -76,7 +76,7 @@ def tables(store: Store) -> Check:
     return ok("tables", "all have the expected columns and properties")
 
 
-def _violations(store: Store, table: Table) -> Sequence[str]:
+def _violations(store: StoreTables, table: Table) -> Sequence[str]:
     path = store.path(table)
     if not is_delta_table(store.spark, path):
         return ()
@@ -84,7 +84,7 @@ def _violations(store: Store, table: Table) -> Sequence[str]:
     return (*_column_violations(store, table), *_layout_violations(table, detail))
 
 
-def _column_violations(store: Store, table: Table) -> list[str]:
+def _column_violations(store: StoreTables, table: Table) -> list[str]:
     found = {column.name: column.dataType for column in store.read(table).schema}
     violations = []
     for column in table.columns:
@@ -125,7 +125,7 @@ def _layout_violations(table: Table, detail: Row) -> list[str]:
     return violations
 
 
-def files(store: Store) -> Check:
+def files(store: StoreTables) -> Check:
     """Check that every file referenced by a Delta log exists with its recorded size."""
     damaged = damaged_tables(store)
     if not damaged:
@@ -135,7 +135,7 @@ def files(store: Store) -> Check:
     return bad("files", f"{violations[0]}{more}", f"`commitlake validate --store {store.uri}` lists them all")
 
 
-def settings(store: Store) -> Check:
+def settings(store: StoreTables) -> Check:
     try:
         given = store.settings.given
     except BadInput as wrong:
@@ -148,7 +148,7 @@ def settings(store: Store) -> Check:
     )
 
 
-def retention(store: Store) -> Check:
+def retention(store: StoreTables) -> Check:
     """Report the retention period. Warn if it would delete messages that were imported from a RocketMQ broker."""
     snapshot = store.snapshot()
     subject = "this mirror of a broker" if is_mirror(snapshot) else "this store"
@@ -164,7 +164,7 @@ def retention(store: Store) -> Check:
     )
 
 
-def writing(store: Store) -> Check:
+def writing(store: StoreTables) -> Check:
     """Check a local store's write permission and commit lock, or that a remote store's commits are atomic."""
     directory = local_path(store.uri)
     if directory is None:
@@ -189,7 +189,7 @@ def writing(store: Store) -> Check:
     return ok("writing", "the directory is writable and the lock is free")
 
 
-def _commit_safety(store: Store) -> Check:
+def _commit_safety(store: StoreTables) -> Check:
     reason = unsafe_commit_reason(store.spark, store.uri)
     if reason is None:
         return ok("writing", "commits are atomic")
@@ -200,10 +200,10 @@ def _commit_safety(store: Store) -> Check:
     return verdict("writing", f"concurrent writers can lose commits: {reason}", REMEDY)
 
 
-def dispatch(store: Store) -> Check:
+def dispatch(store: StoreTables) -> Check:
     snapshot = store.snapshot()
-    followed = {table.name: covered(snapshot, table) for table in DERIVED}
-    newest = snapshot.number(COMMITLOG)
+    followed = {table.name: last_derived_append(snapshot, table) for table in DERIVED}
+    newest = snapshot.transaction_version(COMMITLOG)
     behind = {name: newest - append_seq for name, append_seq in followed.items() if append_seq < newest}
     if not behind:
         return ok("dispatch", "the derived tables are up to date")
@@ -211,7 +211,7 @@ def dispatch(store: Store) -> Check:
     return warn("dispatch", found, f"`commitlake dispatch --store {store.uri}`")
 
 
-def job_runs(store: Store, now_ms: int) -> Check:
+def job_runs(store: StoreTables, now_ms: int) -> Check:
     """Warn about jobs whose last recorded run failed. Read-only commands are ignored."""
     newest = (
         store.read(JOB_RUNS)
@@ -231,7 +231,7 @@ def job_runs(store: Store, now_ms: int) -> Check:
     )
 
 
-def leftovers(store: Store) -> Check:
+def leftovers(store: StoreTables) -> Check:
     """Warn about temporary copies of input that interrupted `put_messages` runs left in `_staging`."""
     staging, files = hadoop_path(store.spark, store.path_of(STAGING))
     runs = (

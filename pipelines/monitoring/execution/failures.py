@@ -7,7 +7,7 @@ from commitlake.pipelines.engine.spark_internals.jvm import is_java_failure
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.maintenance.recovery.damaged import damaged_tables, describe_damage
 from commitlake.pipelines.monitoring.execution.run import BaseRun
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 
 # Exceptions that indicate a programming error. Their text is often only a key or a name.
 _BUGS = (ArithmeticError, AssertionError, AttributeError, LookupError, NameError, StopIteration, TypeError)
@@ -115,7 +115,7 @@ def _find_damage(run: BaseRun) -> str | None:
     if not run.store_uri:
         return None
     try:
-        damaged = damaged_tables(Store(run.spark, run.store_uri))
+        damaged = damaged_tables(StoreTables(run.spark, run.store_uri))
     except (Exception, KeyboardInterrupt):
         return None  # the original failure is more informative
     return describe_damage(damaged, run.store_uri) if damaged else None

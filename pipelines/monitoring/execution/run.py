@@ -15,7 +15,7 @@ from commitlake.pipelines.storage.rocketmq.times import FIRST_MS, LAST_MS
 from commitlake.pipelines.storage.store.commit import CommitResult, commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.times import parse_time
 
 
@@ -33,25 +33,25 @@ class BaseRun(ABC):
     fixed_now_ms: int | None = None
     run_id: str = field(default_factory=lambda: uuid.uuid4().hex, kw_only=True)
     wrote: bool = field(default=False, kw_only=True)
-    _store: Store | None = field(default=None, init=False)
+    _store: StoreTables | None = field(default=None, init=False)
 
     @property
     @abstractmethod
     def spark(self) -> SparkSession: ...
 
     @property
-    def store(self) -> Store:
+    def store(self) -> StoreTables:
         if self._store is None:
-            self._store = Store.open(self.spark, self.store_uri)
+            self._store = StoreTables.open(self.spark, self.store_uri)
             self._fit_batches(self._store)
         return self._store
 
     @store.setter
-    def store(self, store: Store) -> None:
+    def store(self, store: StoreTables) -> None:
         self._store = store
         self._fit_batches(store)
 
-    def _fit_batches(self, store: Store) -> None:
+    def _fit_batches(self, store: StoreTables) -> None:
         # `validate` must open stores whose settings are invalid or damaged. Other jobs fail when they first read them.
         with suppress(Exception):
             shrink_batches(self.spark, store.settings["maxMessageSize"])
@@ -63,7 +63,7 @@ class BaseRun(ABC):
     def fix_clock(self, name: str, value: int | str) -> None:
         """Fix the clock at the time given as argument `name`. Raises BadInput outside the years 1970 to 9999."""
         # Only mqadmin's format needs the store's time zone, and the store may not exist yet.
-        is_local = "#" in str(value) and self.store_uri and Store(self.spark, self.store_uri).exists()
+        is_local = "#" in str(value) and self.store_uri and StoreTables(self.spark, self.store_uri).exists()
         zone = self.store.settings["timeZone"] if is_local else "UTC"
         now_ms = parse_time(value, name=name, now_ms=system_time_ms(), zone=zone)
         if not FIRST_MS <= now_ms <= LAST_MS:

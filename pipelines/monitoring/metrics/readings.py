@@ -11,7 +11,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.reading.query.queues import coverage_if_behind
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
-from commitlake.pipelines.storage.store.head import head_as_found
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import VIEWS, ViewReader
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, TABLES_BY_NAME
@@ -63,7 +63,7 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
     snapshot.version(CONSUME_QUEUE)  # pinned before the log, so that it cannot be ahead of it
     return StoreReadings(
         read_ms=now_ms,
-        log_end_offset=head_as_found(snapshot).next_offset,
+        log_end_offset=read_unverified_log_offsets(snapshot).next_offset,
         undispatched=_undispatched(snapshot),
         scheduled=Backlog(*aggregate("scheduled_messages", (), "count(*)", "min(due_ms)")[0]),
         transactions=Backlog(*aggregate("half_messages", (), "count(*)", "min(born_timestamp)")[0]),

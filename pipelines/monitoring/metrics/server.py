@@ -14,7 +14,7 @@ from commitlake.pipelines.errors import BadInput, describe_failure
 from commitlake.pipelines.monitoring.metrics.gauges import gauges, registry_of
 from commitlake.pipelines.monitoring.metrics.readings import StoreReadings, take_readings
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.threads import spark_thread_pool
 
 LOOPBACK = "127.0.0.1"
@@ -64,7 +64,9 @@ class _LiveMetrics:
     def __init__(self, context: JobContext, job: str) -> None:
         self._context, self._job = context, job
         self._broker = context.store.settings["brokerName"]
-        self._store = Store(context.spark, context.store.uri)  # with its own cache, for the background thread
+        self._store = StoreTables(
+            context.spark, context.store.uri
+        )  # with its own cache, for the background thread
         self._readings: StoreReadings | None = None
         self._succeeded_ms = 0
         self._refresh: Future[None] | None = None

@@ -16,7 +16,7 @@ from commitlake.pipelines.storage.provisioning.create import make_tables
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.result import OperationResult
 from commitlake.pipelines.storage.store.sql_text import delta_table, quoted_name, text_literal
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.read import BROKER_NAME, RELATIONS, VIEWS
 from commitlake.schemas import COMMITLOG, TABLES, Table
 
@@ -77,7 +77,7 @@ def broker_databases(database: str, brokers: Iterable[str]) -> dict[str, str]:
     return names
 
 
-def _register_cluster(spark: SparkSession, stores: dict[str, Store], database: str) -> None:
+def _register_cluster(spark: SparkSession, stores: dict[str, StoreTables], database: str) -> None:
     databases = broker_databases(database, stores)
     _create_database(spark, database, for_cluster=True)
     for broker, store in stores.items():
@@ -96,7 +96,7 @@ def _register_cluster(spark: SparkSession, stores: dict[str, Store], database: s
         _create_view(spark, database, name, " UNION ALL ".join(branches), RELATIONS[name].comment)
 
 
-def _register_store(store: Store, database: str) -> None:
+def _register_store(store: StoreTables, database: str) -> None:
     _create_database(store.spark, database, for_cluster=False)
     make_tables(store)  # a store of an earlier format lacks some
     for table in TABLES:
@@ -138,7 +138,7 @@ def _create_view(spark: SparkSession, database: str, name: str, query: str, comm
     spark.sql(f"CREATE OR REPLACE VIEW {_in(database, name)} COMMENT '{comment}' AS {query}")
 
 
-def _register_table(store: Store, database: str, table: Table) -> None:
+def _register_table(store: StoreTables, database: str, table: Table) -> None:
     spark, path = store.spark, store.path(table)
     name = _in(database, table.name)
     if not spark.catalog.tableExists(name):

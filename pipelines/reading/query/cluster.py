@@ -11,7 +11,7 @@ from pyspark.sql import DataFrame, SparkSession
 from commitlake.pipelines.errors import BadInput, StoreError, describe_failure
 from commitlake.pipelines.storage.body_schemas.topic_views import TopicViews
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.read import RELATIONS, STANDALONE, union_by_broker
 from commitlake.pipelines.uris import expect_no_secret, local_path, normalize_uri
 
@@ -51,16 +51,16 @@ class StoreCluster:
         """
         return TopicViews(self._stores()).read_topic(name)
 
-    def _stores(self) -> dict[str, Store]:
+    def _stores(self) -> dict[str, StoreTables]:
         stores = {}
         for broker, uri in self.uris.items():
             with _naming_broker(broker, uri):
-                stores[broker] = Store(self.spark, uri)
+                stores[broker] = StoreTables(self.spark, uri)
                 _ = stores[broker].store_settings.schema  # Spark Connect resolves a path only on demand
         return stores
 
 
-def open_stores(context: JobContext, cluster: ClusterSpec | None) -> dict[str, Store]:
+def open_stores(context: JobContext, cluster: ClusterSpec | None) -> dict[str, StoreTables]:
     """Open each broker's store, keyed by broker name. Without a cluster, return the job's store under an empty name.
 
     Raises:
@@ -72,7 +72,7 @@ def open_stores(context: JobContext, cluster: ClusterSpec | None) -> dict[str, S
     for broker, uri in broker_uris(cluster).items():
         spark = context.spark
         with _naming_broker(broker, uri):
-            stores[broker] = Store.open(spark, uri)
+            stores[broker] = StoreTables.open(spark, uri)
     return stores
 
 

@@ -34,7 +34,7 @@ from commitlake.pipelines.reading.query.replicas import election
 from commitlake.pipelines.storage.rocketmq.message_ids import is_message_id
 from commitlake.pipelines.storage.store.holes import lost_at, lost_in_queue
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.answer import LookupResult
 from commitlake.pipelines.storage.views.read import read_view
 
@@ -205,7 +205,7 @@ def _read_queue_view(snapshot: Snapshot, request: QueryRequest, view: str) -> tu
     """Read `topic_status` or `consumer_progress`, and report whether it reflects every message in the log."""
     if request.as_of is None:
         return read_view(snapshot, view), is_up_to_date(snapshot)
-    past = Store(snapshot.store.spark, snapshot.store.uri, request.as_of).snapshot()
+    past = StoreTables(snapshot.store.spark, snapshot.store.uri, request.as_of).snapshot()
     return read_view(past, view), was_up_to_date(past)
 
 

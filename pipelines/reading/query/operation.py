@@ -18,7 +18,7 @@ from commitlake.pipelines.reading.query.queues import awaiting_dispatch, dispatc
 from commitlake.pipelines.reading.query.sources import resolve_as_of, stores_to_read
 from commitlake.pipelines.storage.store.context import JobContext, resolve_time
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, PYTHON_ONLY, OperationResult
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.answer import LookupResult, cut
 from commitlake.pipelines.storage.views.read import BROKER_NAME, STANDALONE, union_by_broker
 
@@ -154,7 +154,7 @@ def query(
     )
 
 
-def _answers(stores: Mapping[str, Store], request: QueryRequest) -> dict[str, LookupResult]:
+def _answers(stores: Mapping[str, StoreTables], request: QueryRequest) -> dict[str, LookupResult]:
     """Query every store. A topic or queue needs to exist on only one of them."""
     answers, absent = {}, {}
     for broker, store in stores.items():
@@ -170,7 +170,7 @@ def _answers(stores: Mapping[str, Store], request: QueryRequest) -> dict[str, Lo
 
 
 def _merge(
-    stores: Mapping[str, Store], answers: Mapping[str, LookupResult], request: QueryRequest
+    stores: Mapping[str, StoreTables], answers: Mapping[str, LookupResult], request: QueryRequest
 ) -> tuple[DataFrame, int, bool]:
     """Combine the brokers' query results. Returns the rows, their number and whether the limit truncated them."""
     frames, found, limit = {}, 0, request.row_limit
@@ -196,7 +196,7 @@ def _in_cluster_order(rows: DataFrame, request: QueryRequest) -> DataFrame:
     return rows.orderBy(*keys, direction("store_timestamp"), BROKER_NAME, direction("physical_offset"))
 
 
-def _report_undispatched(context: JobContext, store: Store, request: QueryRequest) -> int:
+def _report_undispatched(context: JobContext, store: StoreTables, request: QueryRequest) -> int:
     if request.as_broker or request.as_of is not None:  # dispatching would not change these answers
         return 0
     count = awaiting_dispatch(store.snapshot(), None if request.topic is None else [request.topic])

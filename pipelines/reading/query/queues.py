@@ -12,8 +12,8 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.metadata.topics import read_topics
-from commitlake.pipelines.storage.store.head import LogHead, head_as_found
-from commitlake.pipelines.storage.store.progress import covered, expect_intact, followed_rows
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_unverified_log_offsets
+from commitlake.pipelines.storage.store.progress import expect_intact, followed_rows, last_derived_append
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import TableSource
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, Table
@@ -49,7 +49,7 @@ class QueueState:
 
 def read_queue(snapshot: Snapshot, topic: str, queue_id: int) -> QueueState:
     """Read one queue's start and end offsets. Raises BadInput if the topic or queue does not exist."""
-    _expect_queue(snapshot, head_as_found(snapshot), topic, queue_id)
+    _expect_queue(snapshot, read_unverified_log_offsets(snapshot), topic, queue_id)
     return read_queues(snapshot, [(topic, queue_id)])[topic, queue_id]
 
 
@@ -60,7 +60,7 @@ def read_queues(snapshot: Snapshot, queues: Collection[tuple[str, int]]) -> dict
         StoreError: If `consume_queue` has lost entries, which would otherwise make every queue look empty.
     """
     expect_intact(snapshot, CONSUME_QUEUE)
-    head = head_as_found(snapshot)
+    head = read_unverified_log_offsets(snapshot)
     followed = coverage_if_behind(snapshot, CONSUME_QUEUE)
     ends = {queue: head.next_of(*queue) for queue in queues}
     if followed is not None:
@@ -87,8 +87,8 @@ def coverage_if_behind(snapshot: Snapshot, derived: Table) -> int | None:
 
     The position is the sequence number (`append_seq`) of the last log commit that the table includes.
     """
-    followed = covered(snapshot, derived)
-    return followed if followed < snapshot.number(COMMITLOG) else None
+    followed = last_derived_append(snapshot, derived)
+    return followed if followed < snapshot.transaction_version(COMMITLOG) else None
 
 
 def is_up_to_date(snapshot: Snapshot) -> bool:
@@ -121,12 +121,12 @@ def was_up_to_date(tables: TableSource) -> bool:
     return lags.isEmpty()
 
 
-def expect_topic(snapshot: Snapshot, topic: str, head: LogHead | None = None) -> None:
+def expect_topic(snapshot: Snapshot, topic: str, head: LogOffsets | None = None) -> None:
     """Raise BadInput if the topic is not configured and never had a message."""
     known = {*read_topics(snapshot)}
     if topic in known:
         return
-    known |= {name for name, _ in (head or head_as_found(snapshot)).next_queue_offsets}
+    known |= {name for name, _ in (head or read_unverified_log_offsets(snapshot)).next_queue_offsets}
     if topic in known:
         return
     nearest = difflib.get_close_matches(topic, sorted(known), n=1, cutoff=0.5)
@@ -134,7 +134,7 @@ def expect_topic(snapshot: Snapshot, topic: str, head: LogHead | None = None) ->
     raise BadInput(f"no topic {topic!r} in this store; {hint}", code="TOPIC_NOT_FOUND")
 
 
-def _expect_queue(snapshot: Snapshot, head: LogHead, topic: str, queue_id: int) -> None:
+def _expect_queue(snapshot: Snapshot, head: LogOffsets, topic: str, queue_id: int) -> None:
     if (topic, queue_id) in head.next_queue_offsets:
         return
     expect_topic(snapshot, topic, head)

@@ -13,8 +13,8 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.storage.log.one_row import diverging_record, last_row
 from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
 from commitlake.pipelines.storage.store.epochs import read_epochs
-from commitlake.pipelines.storage.store.head import head_as_found
 from commitlake.pipelines.storage.store.lock import is_same_directory
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.replicas import (
     MASTERS_ID,
     Replica,
@@ -24,7 +24,7 @@ from commitlake.pipelines.storage.store.replicas import (
 )
 from commitlake.pipelines.storage.store.role import follows, is_slave, master_of, settings_now
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.answer import LookupResult
 
 MASTER, AUTO = "master", "auto"
@@ -35,16 +35,16 @@ ELECTION = (
 )
 
 
-def open_replica(spark: SparkSession, uri: str) -> Store | None:
+def open_replica(spark: SparkSession, uri: str) -> StoreTables | None:
     """Open a replica. Returns None if it is unreachable or no longer exists."""
-    replica = Store(spark, uri)
+    replica = StoreTables(spark, uri)
     try:
         return replica if replica.exists() else None
     except Exception:  # each file system raises its own exceptions when unreachable
         return None
 
 
-def master_store(store: Store) -> Store | None:
+def master_store(store: StoreTables) -> StoreTables | None:
     """Open the master that `store` replicates, or return None if it is unreachable. A master returns itself.
 
     Raises:
@@ -72,7 +72,7 @@ def master_store(store: Store) -> Store | None:
     return master
 
 
-def replica_by_id(store: Store, replica_id: str) -> Store:
+def replica_by_id(store: StoreTables, replica_id: str) -> StoreTables:
     """Open the replica with this id. `0` and `master` name the master.
 
     Raises:
@@ -126,7 +126,7 @@ def _divergence(snapshot: Snapshot, master_uri: str) -> str | None:
             f"the store at {uri} has not completed a replication from {master_uri}, so the logs may have diverged. "
             f"Run `commitlake replicate --store {uri}` first, or choose another replica"
         )
-    end = head_as_found(snapshot).next_offset
+    end = read_unverified_log_offsets(snapshot).next_offset
     last_row(
         snapshot, end
     )  # raises here if the replica is damaged; errors below are attributed to the master
@@ -136,7 +136,7 @@ def _divergence(snapshot: Snapshot, master_uri: str) -> str | None:
         return None
     theirs = master.snapshot()
     try:
-        ends_before = end > head_as_found(theirs).next_offset
+        ends_before = end > read_unverified_log_offsets(theirs).next_offset
         apart = None if ends_before else diverging_record(snapshot, end, theirs)
     except Exception:  # a missing or corrupt table can raise anything
         return None
@@ -152,7 +152,7 @@ def _divergence(snapshot: Snapshot, master_uri: str) -> str | None:
     )
 
 
-def replica_to_query(store: Store, replica: str | None, info: Callable[[str], None]) -> Store:
+def replica_to_query(store: StoreTables, replica: str | None, info: Callable[[str], None]) -> StoreTables:
     """Resolve `--replica` to the store that a query reads. None means the given store.
 
     `auto` offloads the master: with `slaveReadEnable` it picks the in-sync slave with the longest log. It falls back to
@@ -168,12 +168,12 @@ def replica_to_query(store: Store, replica: str | None, info: Callable[[str], No
     return chosen
 
 
-def _known_slaves(store: Store) -> dict[str, Replica]:
+def _known_slaves(store: StoreTables) -> dict[str, Replica]:
     """List the slaves, from the master's records if it is reachable."""
     return dict(read_slaves((master_store(store) or store).snapshot()))
 
 
-def _least_behind(store: Store) -> Store | None:
+def _least_behind(store: StoreTables) -> StoreTables | None:
     master = master_store(store) or store
     if not settings_now(master.snapshot())["slaveReadEnable"]:
         return None
@@ -183,12 +183,12 @@ def _least_behind(store: Store) -> Store | None:
     )
 
 
-def _master_uri(store: Store) -> str:
+def _master_uri(store: StoreTables) -> str:
     """Return the URI of the store's master, or its own if it is the master."""
     return master_of(store.snapshot()) or store.uri
 
 
-def allows_consumers(replica: Store, master_uri: str) -> bool:
+def allows_consumers(replica: StoreTables, master_uri: str) -> bool:
     """Return whether consumers may read a replica. A slave needs `slaveReadEnable` in its own settings."""
     return is_same_directory(replica.uri, master_uri) or bool(
         settings_now(replica.snapshot())["slaveReadEnable"]
@@ -197,7 +197,7 @@ def allows_consumers(replica: Store, master_uri: str) -> bool:
 
 def first_that_serves(
     spark: SparkSession, uris: Iterable[str], master_uri: str, position: int = LONG_MAX
-) -> Store | None:
+) -> StoreTables | None:
     """Return the first replica in `uris` that can serve a consumer, or None if none can.
 
     The replica must be healthy and allow consumer reads, and its log must start at or before `position`.
@@ -216,10 +216,10 @@ def first_that_serves(
     )
 
 
-def _serves_from(replica: Store, master_uri: str, position: int) -> bool:
+def _serves_from(replica: StoreTables, master_uri: str, position: int) -> bool:
     try:
         snapshot = replica.snapshot()
-        begins = head_as_found(snapshot).min_offset
+        begins = read_unverified_log_offsets(snapshot).min_offset
         return (
             allows_consumers(replica, master_uri)
             and begins <= position
@@ -317,7 +317,7 @@ def _refreshed(candidate: Candidate, snapshot: Snapshot) -> Candidate:
             # After a change of master, its log may have diverged until it is truncated.
             in_sync=candidate.in_sync and (master is None or _divergence(snapshot, master) is None),
             epoch=max(read_epochs(snapshot)).epoch,
-            max_offset=head_as_found(snapshot).next_offset,
+            max_offset=read_unverified_log_offsets(snapshot).next_offset,
             priority=settings_now(snapshot)["brokerElectionPriority"],
         )
     except Exception:  # a missing or corrupt table can raise anything

@@ -7,16 +7,18 @@ from commitlake.pipelines.reading.query.cluster import ClusterSpec, open_stores
 from commitlake.pipelines.reading.query.replicas import replica_to_query
 from commitlake.pipelines.storage.store.context import JobContext, resolve_time
 from commitlake.pipelines.storage.store.past import epoch_ms
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 
 
-def stores_to_read(context: JobContext, cluster: ClusterSpec | None, replica: str | None) -> dict[str, Store]:
+def stores_to_read(
+    context: JobContext, cluster: ClusterSpec | None, replica: str | None
+) -> dict[str, StoreTables]:
     """Open the stores that a query should read, by broker name, replacing each with its requested replica."""
     stores = open_stores(context, cluster)
     return {broker: replica_to_query(store, replica, context.info) for broker, store in stores.items()}
 
 
-def resolve_as_of(context: JobContext, store: Store, as_of: int | str | datetime | None) -> int | None:
+def resolve_as_of(context: JobContext, store: StoreTables, as_of: int | str | datetime | None) -> int | None:
     """Convert `as_of` to epoch milliseconds. Unlike other time options, it also accepts any Spark timestamp literal."""
     is_year = isinstance(as_of, str) and len(as_of) == len("2026") and as_of.isdigit()
     try:

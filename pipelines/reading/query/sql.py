@@ -13,7 +13,7 @@ from commitlake.pipelines.reading.query.sources import resolve_as_of, stores_to_
 from commitlake.pipelines.storage.body_schemas.topic_views import TopicViews
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.result import PYTHON_ONLY, OperationResult
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.read import VIEWS
 from commitlake.pipelines.storage.views.read_only_sql import QuerySession
 from commitlake.schemas import TABLES
@@ -60,7 +60,7 @@ def sql(
     stores = stores_to_read(context, cluster, replica)
     as_of_ms = resolve_as_of(context, next(iter(stores.values())), as_of)
     if as_of_ms is not None:
-        stores = {broker: Store(context.spark, store.uri, as_of_ms) for broker, store in stores.items()}
+        stores = {broker: StoreTables(context.spark, store.uri, as_of_ms) for broker, store in stores.items()}
     snapshots = {broker: store.snapshot() for broker, store in stores.items()}
     topic_views = TopicViews(snapshots)
     session = QuerySession(context.spark, snapshots, topic_views.read_view)

@@ -17,8 +17,8 @@ from commitlake.pipelines.reading.query.queues import expect_topic
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 from commitlake.pipelines.storage.store.connect import is_connect
-from commitlake.pipelines.storage.store.head import head_as_found
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.bodies import with_decompressed_text
 from commitlake.pipelines.storage.views.read import as_messages
 from commitlake.schemas import COMMITLOG, CUTS, QUEUE_BOUNDS
@@ -30,7 +30,7 @@ _LOSSY_SETTINGS = ("spark.sql.files.ignoreMissingFiles", "spark.sql.files.ignore
 
 
 def stream_topic(
-    store: Store,
+    store: StoreTables,
     topic: str,
     *,
     filter: str | None = None,
@@ -43,10 +43,12 @@ def stream_topic(
     _expect_integer("max_files_per_trigger", max_files_per_trigger, 1, INT_MAX)
     _expect_streamable(store)
     matches = _filter_condition(filter, filter_type)
-    snapshot = Store.open(store.spark, store.uri).snapshot()
+    snapshot = StoreTables.open(store.spark, store.uri).snapshot()
     expect_topic(snapshot, topic)
     # Not an error, because a restarted query passes the same offset long after it has read those messages.
-    if from_offset is not None and from_offset < (log_start := head_as_found(snapshot).min_offset):
+    if from_offset is not None and from_offset < (
+        log_start := read_unverified_log_offsets(snapshot).min_offset
+    ):
         log.warning(
             "from_offset %d has expired; a stream with a new checkpoint starts at %d", from_offset, log_start
         )
@@ -65,7 +67,7 @@ def stream_topic(
     return with_decompressed_text(messages, snapshot.store.settings["maxUnpackedBytes"])
 
 
-def _fail_on_deleted(messages: DataFrame, store: Store) -> DataFrame:
+def _fail_on_deleted(messages: DataFrame, store: StoreTables) -> DataFrame:
     """Fail any micro-batch that contains a message which retention or truncation has since removed from the log.
 
     Spark reads the static side of a join again for each micro-batch, so this also sees deletions while the query runs.
@@ -122,7 +124,7 @@ def _expect_integer(name: str, value: int | None, minimum: int, maximum: int) ->
         )
 
 
-def _expect_streamable(store: Store) -> None:
+def _expect_streamable(store: StoreTables) -> None:
     if store.as_of_ms is not None:
         raise BadInput(
             "a store opened with as_of is fixed at a past time and cannot be streamed; open the store without as_of",

@@ -10,7 +10,7 @@ from commitlake.pipelines.reading.query.evaluate import materialize
 from commitlake.pipelines.reading.query.queues import expect_topic
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.head import LogHead, head_as_found
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_unverified_log_offsets
 from commitlake.pipelines.storage.store.result import PYTHON_ONLY, OperationResult
 from commitlake.pipelines.storage.views.read import as_messages
 from commitlake.schemas import COMMITLOG
@@ -54,7 +54,7 @@ def tail(context: JobContext, topic: str, *, count: int = 10, from_offset: int |
             f"the requested message count is {count}; expected 0 to {MAX_COUNT:,}", code="INVALID_OPTION"
         )
     snapshot = context.store.snapshot()
-    head = head_as_found(snapshot)
+    head = read_unverified_log_offsets(snapshot)
     expect_topic(snapshot, topic, head)
     log = snapshot.read(COMMITLOG).where((F.col("topic") == topic) & has_queue_entry())
     if from_offset is None:
@@ -70,7 +70,7 @@ def tail(context: JobContext, topic: str, *, count: int = 10, from_offset: int |
     return TailResult(*materialize(newest, context.store.settings), head.next_offset)
 
 
-def _start_of_newest(log: DataFrame, head: LogHead, count: int) -> int:
+def _start_of_newest(log: DataFrame, head: LogOffsets, count: int) -> int:
     """Find the physical offset at which the last `count` rows start, reading as little of the log as possible."""
     offset, window = F.col("physical_offset"), FIRST_WINDOW_BYTES
     while True:

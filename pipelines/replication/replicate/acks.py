@@ -9,8 +9,8 @@ from typing import Any
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.reading.query.replicas import AUTO, MASTER
-from commitlake.pipelines.storage.store.head import head_as_found, read_head
 from commitlake.pipelines.storage.store.lock import is_same_directory
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets, read_unverified_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.replicas import (
     MASTERS_ID,
@@ -22,14 +22,14 @@ from commitlake.pipelines.storage.store.replicas import (
 from commitlake.pipelines.storage.store.role import NO_MASTER, SLAVE, is_slave, settings_now
 from commitlake.pipelines.storage.store.small_tables import write_if_changed
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import REPLICAS
 
 # Minimum interval between the acknowledgements of an idle slave, like RocketMQ's heartbeat.
 HEARTBEAT_MS = 60_000
 
 
-def replica_id_of(snapshot: Snapshot, slave: Store, given: str | None, broker_id: int) -> str:
+def replica_id_of(snapshot: Snapshot, slave: StoreTables, given: str | None, broker_id: int) -> str:
     """Choose a slave's id: `given`, else its registered id, else its brokerId, else the next free number.
 
     Args:
@@ -66,7 +66,7 @@ def _expect_of_no_other(snapshot: Snapshot, known: Mapping[str, Replica], replic
     if (
         other is None
         or is_same_directory(other.uri, uri)
-        or not Store(snapshot.store.spark, other.uri).exists()
+        or not StoreTables(snapshot.store.spark, other.uri).exists()
     ):
         return
     raise BadInput(
@@ -89,7 +89,9 @@ def plan_ack(
     known = read_replicas(snapshot)
     _expect_of_no_other(snapshot, known, replica_id, uri)
     # Compare with the current log end, because the master may have grown during the copy.
-    in_sync = is_whole and is_in_sync(snapshot, acked_offset, head_as_found(snapshot).next_offset)
+    in_sync = is_whole and is_in_sync(
+        snapshot, acked_offset, read_unverified_log_offsets(snapshot).next_offset
+    )
     now = Replica(replica_id, uri, SLAVE, acked_offset, in_sync, now_ms)
     others = {name: each for name, each in known.items() if not is_same_directory(each.uri, uri)}
     return Plan(_write_changes(snapshot, known, {**others, replica_id: now}))
@@ -121,7 +123,7 @@ def demotion_writes(snapshot: Snapshot, now_ms: int) -> tuple[Write, ...]:
     """
     known = read_replicas(snapshot)
     if not is_slave(snapshot):
-        confirmed = confirm_offset(snapshot, head_as_found(snapshot).next_offset)
+        confirmed = confirm_offset(snapshot, read_unverified_log_offsets(snapshot).next_offset)
         before = Replica(
             MASTERS_ID, NO_MASTER, str(settings_now(snapshot)["brokerRole"]), confirmed, True, now_ms
         )
@@ -138,7 +140,7 @@ def plan_replica_list(snapshot: Snapshot, master: Snapshot, now_ms: int) -> Plan
     Args:
         master: A snapshot of the master taken after this slave's acknowledgement.
     """
-    confirmed = confirm_offset(master, read_head(master).next_offset)
+    confirmed = confirm_offset(master, read_log_offsets(master).next_offset)
     role = str(settings_now(master)["brokerRole"])
     itself = Replica(MASTERS_ID, master.store.uri, role, confirmed, True, now_ms)
     writes = _write_changes(snapshot, read_replicas(snapshot), {**read_replicas(master), MASTERS_ID: itself})

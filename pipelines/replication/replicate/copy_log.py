@@ -25,15 +25,15 @@ from commitlake.pipelines.storage.rocketmq.queue_slots import has_queue_slot
 from commitlake.pipelines.storage.rocketmq.record import body_crc
 from commitlake.pipelines.storage.rocketmq.times import LAST_MS
 from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX, in_deleted_queue
-from commitlake.pipelines.storage.store.head import (
-    LogHead,
+from commitlake.pipelines.storage.store.holes import holes_of_log
+from commitlake.pipelines.storage.store.log_offsets import (
+    LogOffsets,
     Queue,
     bounds_of,
     bounds_write,
     has_begun,
-    read_head,
+    read_log_offsets,
 )
-from commitlake.pipelines.storage.store.holes import holes_of_log
 from commitlake.pipelines.storage.store.plan import Plan, PlannedContents
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
@@ -109,7 +109,7 @@ def start_of(snapshot: Snapshot, master: Master, from_last_file: bool) -> int:
     An empty slave starts at the master's log start offset or, with `from_last_file`, at the master's last segment.
     """
     if has_begun(snapshot):
-        return read_head(snapshot).next_offset
+        return read_log_offsets(snapshot).next_offset
     if from_last_file:
         return master.end - master.end % master.store.settings.segment_bytes
     return master.head.min_offset
@@ -122,8 +122,8 @@ def plan_start(snapshot: Snapshot, master: Master, from_last_file: bool) -> Plan
     start = start_of(snapshot, master, from_last_file)
     # If the log starts at byte 0, every queue starts at offset 0.
     begins = master.queues_from(start) if start else {}
-    found = read_head(snapshot)  # a fence may already have advanced append_seq
-    head = LogHead(found.append_seq, start, start, 0, begins, begins, found.bounds_append_seq)
+    found = read_log_offsets(snapshot)  # a fence may already have advanced append_seq
+    head = LogOffsets(found.append_seq, start, start, 0, begins, begins, found.bounds_append_seq)
     if found == head:
         return Plan()
     return Plan((bounds_write(snapshot, head),), follows_master=master.uri)
@@ -139,7 +139,7 @@ def plan_copy(
     Args:
         ahead: A prefetched batch, used if it still starts at the slave's log end offset.
     """
-    head = read_head(snapshot)
+    head = read_log_offsets(snapshot)
     master = master.reaching(head.next_offset)
     part = ahead
     if part is None or part.start != head.next_offset:
@@ -265,7 +265,7 @@ def _segment_spans(groups: Sequence[Any]) -> list[SegmentSpan]:
     return spans
 
 
-def _expect_contiguous(head: LogHead, found: BatchSummary, master: Master) -> None:
+def _expect_contiguous(head: LogOffsets, found: BatchSummary, master: Master) -> None:
     """Raise StoreError unless the batch is contiguous and continues the slave's log.
 
     Gaps that were already in a log imported from a RocketMQ broker are accepted. Gaps left by the master's own data loss
@@ -315,7 +315,7 @@ def _lost(master: Master, what: str) -> StoreError:
     )
 
 
-def _first_gap(head: LogHead, found: BatchSummary, segment_bytes: int) -> str | None:
+def _first_gap(head: LogOffsets, found: BatchSummary, segment_bytes: int) -> str | None:
     """Describe the first discontinuity in physical or queue offsets, or return None if there is none."""
     ends_at = head.next_offset
     for span in found.spans:
@@ -339,7 +339,7 @@ def _first_gap(head: LogHead, found: BatchSummary, segment_bytes: int) -> str | 
     return None
 
 
-def _head_after(head: LogHead, found: BatchSummary) -> LogHead:
+def _head_after(head: LogOffsets, found: BatchSummary) -> LogOffsets:
     following = dict(head.next_queue_offsets)
     least = dict(head.min_queue_offsets)
     for queue, rows in found.queues.items():
@@ -354,7 +354,7 @@ def _head_after(head: LogHead, found: BatchSummary) -> LogHead:
     return replace(after, bounds_append_seq=after.append_seq)
 
 
-def _with_master_bounds(head: LogHead, master: Master) -> LogHead:
+def _with_master_bounds(head: LogOffsets, master: Master) -> LogOffsets:
     """Give a caught-up slave the master's start and end offsets where the copied records do not imply them.
 
     This applies to queues without records, and to a log that ends with segment padding.
@@ -379,7 +379,7 @@ def _with_master_bounds(head: LogHead, master: Master) -> LogHead:
     )
 
 
-def _plan_end(snapshot: Snapshot, head: LogHead, master: Master) -> Plan:
+def _plan_end(snapshot: Snapshot, head: LogOffsets, master: Master) -> Plan:
     """Plan aligning the slave's log and queue end offsets with the master's when no records are left to copy."""
     result = {"copied": 0, "reached": head.next_offset, "more": False}
     if head.next_offset > master.end:

@@ -2,7 +2,7 @@
 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.storage.store.plan import Plan, PlannedContents
-from commitlake.pipelines.storage.store.planned import expect_whole
+from commitlake.pipelines.storage.store.planned import expect_last_append_intact
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, CUTS
 
@@ -27,5 +27,5 @@ def plan_verified_fence(snapshot: Snapshot, master_uri: str) -> Plan:
         StoreError: If the last append's rows differ from what its writer declared. Only the latest commit is ever
             verified, so an empty commit on top would hide the mismatch.
     """
-    expect_whole(snapshot)
+    expect_last_append_intact(snapshot)
     return plan_fence(snapshot, master_uri)

@@ -34,13 +34,13 @@ from commitlake.pipelines.storage.provisioning.create import make_store, make_ta
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.commit_in_parts import commit_in_parts
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.head import has_begun, head_as_found
 from commitlake.pipelines.storage.store.holes import holes_of_log, joined
+from commitlake.pipelines.storage.store.log_offsets import has_begun, read_unverified_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.replicas import has_followed
 from commitlake.pipelines.storage.store.role import follows, is_slave, master_of, settings_now
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.threads import spark_thread_pool
 
 
@@ -53,7 +53,7 @@ class ReplicationOptions:
     from_last_file: bool = False
 
 
-def expect_named(slave: Store, master_uri: str | None) -> str:
+def expect_named(slave: StoreTables, master_uri: str | None) -> str:
     """Return `master_uri`, defaulting to the slave's current master. Raises BadInput if there is neither."""
     if master_uri is not None:
         return master_uri
@@ -79,7 +79,7 @@ class ReplicationLink:
     cut_from: int | None = None
 
 
-def join_master(slave: Store, options: ReplicationOptions, now_ms: int) -> ReplicationLink:
+def join_master(slave: StoreTables, options: ReplicationOptions, now_ms: int) -> ReplicationLink:
     """Create the store if needed, give it the slave role and register it with the master.
 
     Raises:
@@ -128,7 +128,7 @@ def _first_of(cuts: Iterable[int | None]) -> int | None:
     return min((cut for cut in cuts if cut is not None), default=None)
 
 
-def _fence(slave: Store, master: Master) -> int | None:
+def _fence(slave: StoreTables, master: Master) -> int | None:
     """Commit an empty append, so that writes prepared before this store became a slave conflict and are rejected.
 
     If a log truncation is pending, complete it afterwards and return its offset.
@@ -140,7 +140,7 @@ def _fence(slave: Store, master: Master) -> int | None:
 def follow(context: JobContext, joined: ReplicationLink, from_last_file: bool) -> dict[str, Any]:
     """Copy everything in the master's snapshot and acknowledge it. Returns the fields of ReplicateResult."""
     slave = context.store
-    master = joined.master.reaching(head_as_found(slave.snapshot()).next_offset)
+    master = joined.master.reaching(read_unverified_log_offsets(slave.snapshot()).next_offset)
     truncated_from = _truncate_to_master(context, master, joined.cut_from)
     part_bytes = copy_log.PART_BYTES
     start = start_of(slave.snapshot(), master, from_last_file)
@@ -221,7 +221,7 @@ def _plan_before_rows(snapshot: Snapshot, master: Master, from_last_file: bool) 
         plan_epochs(snapshot, master),
     )
     writes = tuple(write for part in parts for write in part.writes)
-    return Plan(writes, side_by_side=len(writes), follows_master=master.uri)
+    return Plan(writes, concurrent_writes=len(writes), follows_master=master.uri)
 
 
 def _truncate_to_master(context: JobContext, master: Master, made_before: int | None) -> int | None:
@@ -235,7 +235,10 @@ def _truncate_to_master(context: JobContext, master: Master, made_before: int | 
     # A concurrent run may have recorded a truncation since this one joined.
     cuts = [made_before, finish_truncation(context.store, master)]
     snapshot = context.store.snapshot()
-    if has_begun(snapshot) and expect_joins(snapshot, master) < head_as_found(snapshot).next_offset:
+    if (
+        has_begun(snapshot)
+        and expect_joins(snapshot, master) < read_unverified_log_offsets(snapshot).next_offset
+    ):
         point = partial(expect_joins, master=master)
         cuts.append(truncate(context.store, point, master.uri, master))
     cut_from = _first_of(cuts)
@@ -250,7 +253,7 @@ def _truncate_to_master(context: JobContext, master: Master, made_before: int | 
     return cut_from
 
 
-def setting_differences(slave: Store, master: Master) -> list[str]:
+def setting_differences(slave: StoreTables, master: Master) -> list[str]:
     """Describe the settings that differ between slave and master, except those that identify a broker."""
     own = settings_now(slave.snapshot())
     of_a_broker = ("broker", "haMasterAddress", "storeHost", "listenPort")

@@ -11,9 +11,9 @@ from commitlake.pipelines.replication.replicate.master import Master, queues_fro
 from commitlake.pipelines.storage.log.one_row import diverging_record, first_records_differ, last_row
 from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX, Settings
 from commitlake.pipelines.storage.store.epochs import LOG_BEGINS, Epoch, Epochs, consistent_point, read_epochs
-from commitlake.pipelines.storage.store.head import has_begun, head_as_found
 from commitlake.pipelines.storage.store.holes import holes_of_log
 from commitlake.pipelines.storage.store.lock import is_same_directory
+from commitlake.pipelines.storage.store.log_offsets import has_begun, read_unverified_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.replicas import read_replicas
 from commitlake.pipelines.storage.store.role import SLAVE, follows, settings_now, without_role
@@ -76,7 +76,7 @@ def expect_joins(snapshot: Snapshot, master: Master) -> int:
         BadInput: If the segment sizes differ, the logs are unrelated or diverged without a promotion, or the master has
             deleted records that the slave needs.
     """
-    head = head_as_found(snapshot)
+    head = read_unverified_log_offsets(snapshot)
     master = master.reaching(head.next_offset)
     point = joining_point(snapshot, master)
     if point < head.next_offset:
@@ -90,7 +90,7 @@ def _expect_no_expired_claims(snapshot: Snapshot, point: int, master: Master) ->
     Truncation can remove the record of a scheduled message's delivery, so the message must be delivered again. That is
     impossible if retention on the slave has already deleted the original.
     """
-    begins, masters = head_as_found(snapshot).min_offset, master.head.min_offset
+    begins, masters = read_unverified_log_offsets(snapshot).min_offset, master.head.min_offset
     source = F.col("source_offset")
     is_pending = F.col("claim").isNotNull() & (source >= masters) & (source < begins)
     pending = rows_from(snapshot, point).where(is_pending).agg(F.min(source).alias("first")).first()
@@ -106,7 +106,7 @@ def _expect_no_expired_claims(snapshot: Snapshot, point: int, master: Master) ->
 def joining_point(snapshot: Snapshot, master: Master) -> int:
     """Return the offset at which the slave's log diverges from the given snapshot of the master."""
     _expect_same_segments(snapshot, master)
-    head = head_as_found(snapshot)
+    head = read_unverified_log_offsets(snapshot)
     if not has_begun(snapshot):
         return head.next_offset
     if snapshot.is_empty(COMMITLOG) and not holes_of_log(snapshot):
@@ -200,7 +200,10 @@ def _is_blank(snapshot: Snapshot, end: int, master: Master) -> bool:
     begins, segment_bytes = master.head.min_offset, settings_now(master.snapshot).segment_bytes
     if begins % segment_bytes or begins - end >= segment_bytes:
         return False
-    own, masters = queues_from(snapshot, head_as_found(snapshot), end), master.queues_from(begins)
+    own, masters = (
+        queues_from(snapshot, read_unverified_log_offsets(snapshot), end),
+        master.queues_from(begins),
+    )
     return all(own.get(queue, 0) == masters.get(queue, 0) for queue in {**own, **masters})
 
 
@@ -278,7 +281,7 @@ def _cuts_of(snapshot: Snapshot, own_end: int, master: Master) -> list[int]:
     Comparing records distinguishes a truncated master from a restored one, which is shorter but has the same records.
     Truncations before the start of either log cannot be compared; the check of the slave's last record covers those.
     """
-    begins = max(head_as_found(snapshot).min_offset, master.head.min_offset)
+    begins = max(read_unverified_log_offsets(snapshot).min_offset, master.head.min_offset)
     cuts = [
         row.physical_offset for row in master.snapshot.rows(CUTS) if begins <= row.physical_offset < own_end
     ]

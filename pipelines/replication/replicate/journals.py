@@ -6,7 +6,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.replication.replicate.master import Master
-from commitlake.pipelines.storage.store.head import head_as_found
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import Table
@@ -28,7 +28,7 @@ def plan_failures(snapshot: Snapshot, master: Master) -> Plan:
 
     Errors of later messages are left out, because a failover could give their offsets to different messages.
     """
-    log_end = head_as_found(snapshot).next_offset
+    log_end = read_unverified_log_offsets(snapshot).next_offset
     writes = _synchronize(
         snapshot, master, FAILURES, lambda rows: rows.where(F.col("source_offset") < log_end)
     )

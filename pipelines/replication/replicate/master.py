@@ -9,11 +9,11 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.storage.store.epochs import Epochs, read_epochs
 from commitlake.pipelines.storage.store.floors import in_deleted_queue
-from commitlake.pipelines.storage.store.head import LogHead, Queue, bounds_of, read_head
 from commitlake.pipelines.storage.store.lock import is_inside, is_same_directory
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets, Queue, bounds_of, read_log_offsets
 from commitlake.pipelines.storage.store.role import is_slave, master_of, settings_now
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS
 from commitlake.schemas.queue_bounds import LOG_TOPIC
 
@@ -27,13 +27,13 @@ class Master:
         epochs: Its epoch history. For a slave that is being promoted, this includes the new epoch.
     """
 
-    store: Store
+    store: StoreTables
     snapshot: Snapshot
-    head: LogHead
+    head: LogOffsets
     epochs: Epochs
 
     @classmethod
-    def read(cls, store: Store) -> "Master":
+    def read(cls, store: StoreTables) -> "Master":
         """Pin the current state of a master.
 
         Raises:
@@ -50,7 +50,7 @@ class Master:
         # Pinned before the log, so that no consumer offset points beyond the copied records.
         snapshot.version(CONSUMER_OFFSETS)
         try:
-            return cls(store, snapshot, read_head(snapshot), read_epochs(snapshot))
+            return cls(store, snapshot, read_log_offsets(snapshot), read_epochs(snapshot))
         except StoreError as failure:
             raise StoreError(
                 f"the master at {store.uri} must be repaired first: {failure}", code="MASTER_DAMAGED"
@@ -89,7 +89,7 @@ def rows_from(snapshot: Snapshot, offset: int) -> DataFrame:
     )
 
 
-def queues_from(snapshot: Snapshot, head: LogHead, offset: int) -> Mapping[Queue, int]:
+def queues_from(snapshot: Snapshot, head: LogOffsets, offset: int) -> Mapping[Queue, int]:
     """Return, per queue, the queue offset of the first message at or after the physical offset `offset`.
 
     A queue without such a message gets its end offset.
@@ -104,7 +104,7 @@ def _of(snapshot: Snapshot) -> str:
     return "" if master is None else f" (of {master})"
 
 
-def open_master(slave: Store, uri: str) -> Store:
+def open_master(slave: StoreTables, uri: str) -> StoreTables:
     """Open the store that a slave is to replicate.
 
     Raises:
@@ -115,7 +115,7 @@ def open_master(slave: Store, uri: str) -> Store:
             "--master is empty; give the URI of the store to replicate, or omit it to use the current master",
             code="INVALID_OPTION",
         )
-    master = Store(slave.spark, uri)
+    master = StoreTables(slave.spark, uri)
     if is_same_directory(slave.uri, master.uri):
         raise BadInput(
             f"--master is {master.uri}, which is the slave's own directory; give the master's URI",

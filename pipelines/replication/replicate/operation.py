@@ -15,7 +15,7 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.epochs import read_epochs
 from commitlake.pipelines.storage.store.result import OperationResult
 from commitlake.pipelines.storage.store.role import is_mirror
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 
 
 @dataclass(frozen=True)
@@ -66,7 +66,7 @@ def replicate(
     Raises:
         BadInput: If the master is missing, the logs are unrelated, or the master has deleted segments that the slave needs.
     """
-    slave = Store(context.spark, context.store_uri)
+    slave = StoreTables(context.spark, context.store_uri)
     link = join_master(slave, ReplicationOptions(master, replica_id, from_last_file), context.now_ms)
     for difference in setting_differences(slave, link.master):
         context.info(f"the slave keeps its own settings: {difference} at the master")
@@ -100,13 +100,13 @@ def promote(context: JobContext, *, epoch: int | None = None, old_master: str | 
     return PromoteResult(started.epoch, started.start_offset)
 
 
-def _open_old_master(context: JobContext, uri: str) -> Store:
+def _open_old_master(context: JobContext, uri: str) -> StoreTables:
     if not uri.strip():
         raise BadInput(
             "--old-master is empty; give the current master's URI, or omit it if that store is lost",
             code="INVALID_OPTION",
         )
-    old = Store(context.spark, uri)
+    old = StoreTables(context.spark, uri)
     if not old.exists():
         raise BadInput(
             f"--old-master: there is no store at {old.uri}; omit the option if that store is lost",

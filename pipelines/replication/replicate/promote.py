@@ -34,9 +34,9 @@ from commitlake.pipelines.storage.store.epochs import (
     read_epochs,
     with_promotion,
 )
-from commitlake.pipelines.storage.store.head import head_as_found, read_head
 from commitlake.pipelines.storage.store.holes import holes_of_log
 from commitlake.pipelines.storage.store.lock import is_same_directory
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets, read_unverified_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.replicas import MASTERS_ID, has_followed, read_replicas
 from commitlake.pipelines.storage.store.role import (
@@ -50,11 +50,11 @@ from commitlake.pipelines.storage.store.role import (
 )
 from commitlake.pipelines.storage.store.small_tables import whole_table_write, write_if_changed
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CUT_ROWS, CUTS, EPOCHS, REPLICAS, STORE_SETTINGS
 
 
-def promote_slave(context: JobContext, epoch: int | None, old: Store | None) -> Epoch:
+def promote_slave(context: JobContext, epoch: int | None, old: StoreTables | None) -> Epoch:
     """Promote the context's store to master, and return its current epoch.
 
     A store that is already a master starts a new epoch if `epoch` is higher than its own. This resolves a split brain,
@@ -101,7 +101,7 @@ def promote_slave(context: JobContext, epoch: int | None, old: Store | None) -> 
     # Validate the epoch number before the first write.
     epochs = _promotion(snapshot, number)
     if old is not None:
-        _expect_one_log(context, Master(store, snapshot, read_head(snapshot), epochs), old)
+        _expect_one_log(context, Master(store, snapshot, read_log_offsets(snapshot), epochs), old)
         _depose(context, old, settings_now(snapshot)["brokerId"] or 1)
     context.commit(_plan_detach)
     context.commit(partial(plan_verified_fence, master_uri=NO_MASTER))
@@ -124,7 +124,7 @@ def _expect_room_after(epoch: int | None) -> None:
         )
 
 
-def _depose(context: JobContext, old: Store, broker_id: int) -> None:
+def _depose(context: JobContext, old: StoreTables, broker_id: int) -> None:
     """Demote and fence the old master, and warn if it has unreplicated records.
 
     If its last append is damaged, that append is truncated first. Fencing adds an empty commit, which would hide the
@@ -140,7 +140,9 @@ def _depose(context: JobContext, old: Store, broker_id: int) -> None:
         )
     commit(old, partial(_plan_demotion, new_uri=new_uri, broker_id=broker_id, now_ms=context.now_ms))
     commit(old, partial(plan_verified_fence, master_uri=new_uri))
-    begins, ends = (head_as_found(store.snapshot()).next_offset for store in (context.store, old))
+    begins, ends = (
+        read_unverified_log_offsets(store.snapshot()).next_offset for store in (context.store, old)
+    )
     if begins < ends:
         context.warn(
             f"the old master at {old.uri} has {ends - begins} bytes from byte {begins} on that were not replicated. They "
@@ -186,7 +188,7 @@ def _current_epoch(snapshot: Snapshot) -> Epoch:
     return max(read_epochs(snapshot))
 
 
-def _promoted_before(snapshot: Snapshot, epoch: int | None, old: Store | None) -> Epoch:
+def _promoted_before(snapshot: Snapshot, epoch: int | None, old: StoreTables | None) -> Epoch:
     """Return the current epoch if the arguments repeat a completed promotion; otherwise raise BadInput."""
     last = max(read_epochs(snapshot))
     is_fenced = old is not None and follows(old.snapshot(), snapshot.store.uri)
@@ -206,7 +208,7 @@ def _promoted_before(snapshot: Snapshot, epoch: int | None, old: Store | None) -
     )
 
 
-def _expect_its_master(snapshot: Snapshot, old: Store) -> None:
+def _expect_its_master(snapshot: Snapshot, old: StoreTables) -> None:
     known = master_of(snapshot)
     if is_same_directory(old.uri, snapshot.store.uri):
         raise BadInput(
@@ -222,7 +224,7 @@ def _expect_its_master(snapshot: Snapshot, old: Store) -> None:
     _expect_not_promoted_over(old.snapshot(), snapshot.store.uri)
 
 
-def _expect_one_log(context: JobContext, new: Master, old: Store) -> None:
+def _expect_one_log(context: JobContext, new: Master, old: StoreTables) -> None:
     """Raise BadInput unless this store's log derives from the old master's, so that the two can swap roles.
 
     Args:
@@ -236,7 +238,9 @@ def _expect_one_log(context: JobContext, new: Master, old: Store) -> None:
     elif has_followed(new.snapshot, old.uri):
         _expect_not_diverged(context, new.snapshot, before)
     else:
-        _expect_has_joined(new.snapshot, Master(old, before, head_as_found(before), read_epochs(before)))
+        _expect_has_joined(
+            new.snapshot, Master(old, before, read_unverified_log_offsets(before), read_epochs(before))
+        )
 
 
 def _expect_would_follow(old: Snapshot, new: Master) -> None:
@@ -257,7 +261,7 @@ def _expect_not_diverged(context: JobContext, snapshot: Snapshot, old: Snapshot)
     A restored master without new messages is merely behind and can catch up. If the old master's log is unreadable, this
     only warns, so that the promotion can still fence it.
     """
-    shared_end = min(head_as_found(each).next_offset for each in (snapshot, old))
+    shared_end = min(read_unverified_log_offsets(each).next_offset for each in (snapshot, old))
     last_row(snapshot, shared_end)  # outside the try, so that damage in the slave is not ignored
     try:
         apart = diverging_record(snapshot, shared_end, old)
@@ -279,7 +283,7 @@ def _expect_not_diverged(context: JobContext, snapshot: Snapshot, old: Snapshot)
 def _expect_has_joined(snapshot: Snapshot, old: Master) -> None:
     """Raise BadInput if a newly demoted slave still has records that its master lacks."""
     try:
-        is_part = joining_point(snapshot, old) == head_as_found(snapshot).next_offset
+        is_part = joining_point(snapshot, old) == read_unverified_log_offsets(snapshot).next_offset
     except BadInput:
         is_part = False
     if not is_part:
@@ -349,7 +353,7 @@ def _plan_epoch(snapshot: Snapshot, number: int | None, of: str | None) -> Plan:
 
 def _promotion(snapshot: Snapshot, number: int | None) -> Epochs:
     """Return the epoch history after the promotion, which an interrupted run may already have recorded."""
-    epochs, log_end = read_epochs(snapshot), read_head(snapshot).next_offset
+    epochs, log_end = read_epochs(snapshot), read_log_offsets(snapshot).next_offset
     is_recorded = max(epochs) == Epoch(number or 0, log_end) != FIRST_EPOCH
     return epochs if is_recorded else with_promotion(epochs, log_end, number)
 

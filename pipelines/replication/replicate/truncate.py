@@ -18,7 +18,7 @@ from functools import partial
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.maintenance.recovery.cut import plan_record_cut, take_out
+from commitlake.pipelines.maintenance.recovery.cut import commit_log_deletion, plan_record_cut
 from commitlake.pipelines.messaging.consume.offsets import keyed_write
 from commitlake.pipelines.replication.replicate.master import Master
 from commitlake.pipelines.storage.log.one_row import diverging_record, last_row
@@ -28,15 +28,20 @@ from commitlake.pipelines.storage.rocketmq.queue_slots import has_queue_slot
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.epochs import epochs_before, read_epochs
 from commitlake.pipelines.storage.store.floors import in_deleted_queue
-from commitlake.pipelines.storage.store.head import LogHead, Queue, bounds_write, head_as_found
 from commitlake.pipelines.storage.store.holes import ends_in_holes, holes_before
+from commitlake.pipelines.storage.store.log_offsets import (
+    LogOffsets,
+    Queue,
+    bounds_write,
+    read_unverified_log_offsets,
+)
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.progress import plan_invalidate_progress
 from commitlake.pipelines.storage.store.replicas import MASTERS_ID, acks_up_to, read_replicas
 from commitlake.pipelines.storage.store.role import expect_role
 from commitlake.pipelines.storage.store.small_tables import whole_table_write, write_if_changed
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, CUTS, DERIVED, EPOCHS, HOLES, IN_FLIGHT, REPLICAS
 from commitlake.schemas.failures import FAILURES
 
@@ -46,7 +51,7 @@ NOT_REPORTED = -1
 
 
 def truncate(
-    store: Store, point: Callable[[Snapshot], int], master_uri: str, master: Master | None = None
+    store: StoreTables, point: Callable[[Snapshot], int], master_uri: str, master: Master | None = None
 ) -> int | None:
     """Truncate the log and return the offset, or None if a concurrent run has already done so.
 
@@ -76,7 +81,7 @@ def truncate(
     return recorded.get("offset")
 
 
-def finish_truncation(store: Store, master: Master | None = None) -> int | None:
+def finish_truncation(store: StoreTables, master: Master | None = None) -> int | None:
     """Finish a log truncation that was started but not completed, and return its offset, or None if there is none.
 
     Args:
@@ -104,12 +109,12 @@ def unreported_truncation(snapshot: Snapshot) -> int | None:
     itself = read_replicas(snapshot).get(MASTERS_ID)
     if itself is None or itself.updated_timestamp != NOT_REPORTED:
         return None
-    last = snapshot.number(COMMITLOG)
+    last = snapshot.transaction_version(COMMITLOG)
     cuts = [(row.append_seq, row.physical_offset) for row in snapshot.rows(CUTS) if row.append_seq <= last]
     return max(cuts)[1] if cuts else None
 
 
-def _truncate_at(store: Store, offset: int, master: Master | None) -> None:
+def _truncate_at(store: StoreTables, offset: int, master: Master | None) -> None:
     """Rewind the state that depends on the log to `offset`, then delete the log records from there on.
 
     A concurrent commit to the log can prevent the deletion; the caller then tries again.
@@ -127,7 +132,7 @@ def _truncate_at(store: Store, offset: int, master: Master | None) -> None:
     commit(store, lambda snapshot: _plan_epochs(snapshot, offset))
     commit(store, lambda snapshot: _plan_holes(snapshot, offset))
     commit(store, lambda snapshot: _plan_failures(snapshot, offset))
-    take_out(store, lambda snapshot: _plan_cut(snapshot, offset))
+    commit_log_deletion(store, lambda snapshot: _plan_cut(snapshot, offset))
     # If another commit took the version, the bounds stopped blocking and a dispatch may have run in between.
     commit(store, partial(plan_invalidate_progress, tables=DERIVED))
 
@@ -138,7 +143,7 @@ def _plan_record(snapshot: Snapshot, offset: int) -> Plan:
     The plan is empty if the log ends at `offset`. If it ends later, the truncation is recorded even if file damage has
     left no records to save.
     """
-    log_end, rows = head_as_found(snapshot).next_offset, _rows_from(snapshot, offset)
+    log_end, rows = read_unverified_log_offsets(snapshot).next_offset, _rows_from(snapshot, offset)
     if log_end <= offset and rows.isEmpty():
         return Plan()
     return _recorded(snapshot, offset)
@@ -159,7 +164,7 @@ def _plan_record_again(snapshot: Snapshot, offset: int) -> Plan:
 
 def _is_next(snapshot: Snapshot) -> bool:
     """Whether a pending truncation, listed in the `cuts` table, is due to be the log's next commit."""
-    return any(row.append_seq == snapshot.number(COMMITLOG) + 1 for row in snapshot.rows(CUTS))
+    return any(row.append_seq == snapshot.transaction_version(COMMITLOG) + 1 for row in snapshot.rows(CUTS))
 
 
 def _rows_from(snapshot: Snapshot, offset: int) -> DataFrame:
@@ -168,10 +173,10 @@ def _rows_from(snapshot: Snapshot, offset: int) -> DataFrame:
 
 def _plan_bounds(snapshot: Snapshot, offset: int, master: Master | None = None) -> Plan:
     """Plan rewinding the log's and each queue's end offset to the values they had when the log ended at `offset`."""
-    cut_seq = snapshot.number(COMMITLOG) + 1
+    cut_seq = snapshot.transaction_version(COMMITLOG) + 1
     if not _is_next(snapshot) or pending_truncation(snapshot) != offset:
         return Plan()
-    head = head_as_found(snapshot)
+    head = read_unverified_log_offsets(snapshot)
     if head.bounds_append_seq >= cut_seq:
         return Plan()
     cut_off = (
@@ -187,7 +192,7 @@ def _plan_bounds(snapshot: Snapshot, offset: int, master: Master | None = None) 
     for queue, end in [*of_rows, *_ends_without_rows(snapshot, offset, master).items()]:
         ends[queue] = min(end, ends.get(queue, end))
     before = last_row(snapshot, offset)
-    after = LogHead(
+    after = LogOffsets(
         append_seq=cut_seq,
         min_offset=min(head.min_offset, offset),
         next_offset=min(head.next_offset, offset),
@@ -213,7 +218,8 @@ def _ends_without_rows(snapshot: Snapshot, offset: int, master: Master | None) -
         return ends_in_holes(snapshot, offset)
     ends = master.queues_from(offset)
     return {
-        queue: ends.get(queue, least) for queue, least in head_as_found(snapshot).min_queue_offsets.items()
+        queue: ends.get(queue, least)
+        for queue, least in read_unverified_log_offsets(snapshot).min_queue_offsets.items()
     }
 
 
@@ -237,7 +243,7 @@ def _plan_offsets(snapshot: Snapshot, group: str) -> Plan:
     New messages will reuse the truncated offsets. `consumer_offsets` and `in_flight` are written even if unchanged, so
     that a consumer's commit planned before the truncation conflicts.
     """
-    ends = head_as_found(snapshot).next_queue_offsets
+    ends = read_unverified_log_offsets(snapshot).next_queue_offsets
     offsets = []
     for row in snapshot.rows(CONSUMER_OFFSETS, group=group):
         values = row.asDict()
@@ -271,7 +277,7 @@ def _is_bounded(snapshot: Snapshot) -> bool:
 
     A concurrent repair can move them forward again before the records are deleted.
     """
-    return head_as_found(snapshot).bounds_append_seq > snapshot.number(COMMITLOG)
+    return read_unverified_log_offsets(snapshot).bounds_append_seq > snapshot.transaction_version(COMMITLOG)
 
 
 def _plan_holes(snapshot: Snapshot, offset: int) -> Plan:

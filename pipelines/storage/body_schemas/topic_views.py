@@ -12,7 +12,7 @@ from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory, hi
 from commitlake.pipelines.storage.metadata.topics import nearest
 from commitlake.pipelines.storage.store.connect import is_connect
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.read import ViewReader, union_by_broker
 from commitlake.schemas import BODY_SCHEMAS
 
@@ -25,7 +25,7 @@ class TopicViews:
     A schema that any broker records applies to the topic's messages on all brokers.
     """
 
-    def __init__(self, sources: Mapping[str, Store | Snapshot]) -> None:
+    def __init__(self, sources: Mapping[str, StoreTables | Snapshot]) -> None:
         self._sources = sources
 
     @cached_property
@@ -100,7 +100,7 @@ class TopicViews:
         return None if topic is None else self.read_topic(topic)
 
 
-def _read_histories(source: Store | Snapshot) -> Mapping[str, SchemaHistory]:
+def _read_histories(source: StoreTables | Snapshot) -> Mapping[str, SchemaHistory]:
     if isinstance(source, Snapshot):
         return read_histories(source)
     if is_connect(source.spark):

@@ -27,7 +27,7 @@ from commitlake.pipelines.storage.dispatch.layout import (
 from commitlake.pipelines.storage.log.claims import claims_of
 from commitlake.pipelines.storage.log.park import parked_messages
 from commitlake.pipelines.storage.store.floors import in_deleted_queue
-from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, PlannedContents, Write
 from commitlake.pipelines.storage.store.progress import (
     DerivedProgress,
@@ -75,7 +75,7 @@ def plan_dispatch(snapshot: Snapshot, rebuild: bool = False) -> Plan:
         snapshot.version(table)
     followed = {table.name: followed_by(snapshot, table) for table in DERIVED}
     reached = confirmed(snapshot)
-    if read_head(snapshot).bounds_append_seq > snapshot.number(COMMITLOG):
+    if read_log_offsets(snapshot).bounds_append_seq > snapshot.transaction_version(COMMITLOG):
         # A truncation in progress may remove rows that this plan would dispatch.
         raise CommitConflictError("the commit log changed while the dispatch was being planned")
     last_append = reached.append_seq
@@ -105,7 +105,7 @@ def plan_dispatch(snapshot: Snapshot, rebuild: bool = False) -> Plan:
         for table in lagging
     }
     progress = progress_write(snapshot, reached_by, writes)
-    return Plan((*writes, progress), result, side_by_side=len(writes))
+    return Plan((*writes, progress), result, concurrent_writes=len(writes))
 
 
 @dataclass(frozen=True)
@@ -121,7 +121,7 @@ def confirmed(snapshot: Snapshot) -> HighWatermark:
 
     Dispatching no further hides unreplicated messages from consumers (docs/rocketmq/consume-filter-ha.md 5.5).
     """
-    last_append, log_end = snapshot.number(COMMITLOG), read_head(snapshot).next_offset
+    last_append, log_end = snapshot.transaction_version(COMMITLOG), read_log_offsets(snapshot).next_offset
     confirm = confirm_offset(snapshot, log_end)
     if confirm >= log_end:
         return HighWatermark(last_append, log_end)
@@ -137,7 +137,11 @@ def confirmed(snapshot: Snapshot) -> HighWatermark:
 
 def _up_to(snapshot: Snapshot, log: DataFrame, last_append: int) -> DataFrame:
     """Filter log rows to appends up to and including `last_append`."""
-    return log if last_append >= snapshot.number(COMMITLOG) else log.where(F.col("append_seq") <= last_append)
+    return (
+        log
+        if last_append >= snapshot.transaction_version(COMMITLOG)
+        else log.where(F.col("append_seq") <= last_append)
+    )
 
 
 def survey(snapshot: Snapshot, log: DataFrame) -> NewRows:

@@ -44,7 +44,10 @@ def dispatch(context: JobContext, *, rebuild: bool = False) -> DispatchResult:
         make_tables(context.store)  # derived tables may have been deleted
         committed = context.commit(lambda snapshot: plan_dispatch(snapshot, rebuild))
     for table in DERIVED:
-        if committed.counts.get(table.name) and context.store.snapshot().number(table) % FAN_IN == 0:
+        if (
+            committed.counts.get(table.name)
+            and context.store.snapshot().transaction_version(table) % FAN_IN == 0
+        ):
             context.commit(partial(plan_merge, table=table))
     return DispatchResult(
         queue_entries=committed.counts.get(CONSUME_QUEUE.name, 0),

@@ -15,7 +15,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.dispatch.layout import arranged
 from commitlake.pipelines.storage.store.plan import Plan, PlannedContents
-from commitlake.pipelines.storage.store.progress import covered
+from commitlake.pipelines.storage.store.progress import last_derived_append
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import Table
 
@@ -144,7 +144,7 @@ def plan_merge(snapshot: Snapshot, table: Table, fan_in: int = FAN_IN) -> Plan:
 
     Files left by an interrupted dispatch are skipped, because the next dispatch replaces them.
     """
-    followed = covered(snapshot, table)
+    followed = last_derived_append(snapshot, table)
     merged = mergeable([run for run in runs_of(snapshot, table) if run.last_append <= followed], fan_in)
     if not merged:
         return Plan(result={"files_compacted": 0})

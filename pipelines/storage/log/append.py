@@ -11,7 +11,12 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.catalyst import runtime_literal
 from commitlake.pipelines.storage.rocketmq.times import FARTHEST_MS
-from commitlake.pipelines.storage.store.head import APPENDS_BETWEEN_BOUNDS, LogHead, Queue, bounds_write
+from commitlake.pipelines.storage.store.log_offsets import (
+    APPENDS_BETWEEN_BOUNDS,
+    LogOffsets,
+    Queue,
+    bounds_write,
+)
 from commitlake.pipelines.storage.store.plan import PlannedContents, Write
 from commitlake.pipelines.storage.store.replicas import acks_within_log
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -22,8 +27,8 @@ ROWS_BETWEEN_BOUNDS = 100_000
 
 
 def head_after(
-    head: LogHead, next_offset: int, store_timestamp: int, next_queue_offsets: Mapping[Queue, int]
-) -> LogHead:
+    head: LogOffsets, next_offset: int, store_timestamp: int, next_queue_offsets: Mapping[Queue, int]
+) -> LogOffsets:
     """Return the end offsets of the log and its queues after one more append. New queues start at offset 0."""
     return replace(
         head,
@@ -36,7 +41,7 @@ def head_after(
 
 
 def append_writes(
-    snapshot: Snapshot, rows: DataFrame, planned: PlannedContents, after: LogHead
+    snapshot: Snapshot, rows: DataFrame, planned: PlannedContents, after: LogOffsets
 ) -> tuple[Write, ...]:
     """Return the Delta writes that append `rows` to the commit log. `after` holds the resulting end offsets.
 
@@ -56,7 +61,7 @@ def append_columns(append_seq: int, append_id: str) -> dict[str, Column]:
 
 
 def log_rows(
-    placed: DataFrame, columns: Mapping[str, Column], after: LogHead, append_id: str, segment_bytes: int
+    placed: DataFrame, columns: Mapping[str, Column], after: LogOffsets, append_id: str, segment_bytes: int
 ) -> DataFrame:
     """Project rows onto the commit log schema.
 

@@ -16,7 +16,7 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.catalyst import search
-from commitlake.pipelines.storage.store.progress import covered, followed_rows
+from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import CLAIMS, COMMITLOG
 
@@ -70,12 +70,12 @@ def claims_taken(snapshot: Snapshot) -> DataFrame:
 
     Reads the `claims` table plus the part of the log that dispatch has not yet indexed.
     """
-    followed = covered(snapshot, CLAIMS)
+    followed = last_derived_append(snapshot, CLAIMS)
     derived = followed_rows(snapshot, CLAIMS)
     if snapshot.is_empty(CLAIMS):
         # Spark optimizes away a relation that it knows is empty, and joins with it. Delta would still list files.
         derived = derived.limit(0)
-    if followed >= snapshot.number(COMMITLOG):
+    if followed >= snapshot.transaction_version(COMMITLOG):
         return derived
     return derived.unionByName(claims_of(snapshot.read_after(COMMITLOG, followed)))
 

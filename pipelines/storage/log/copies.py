@@ -32,7 +32,7 @@ from commitlake.pipelines.storage.rocketmq.record import (
     v2_bytes,
 )
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.head import LogHead, read_head
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_log_offsets
 from commitlake.pipelines.storage.store.plan import PlannedContents, Write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
@@ -77,7 +77,7 @@ class CopyPlan:
 
     writes: tuple[Write, ...]
     rows_by_purpose: Mapping[str, int]
-    head: LogHead
+    head: LogOffsets
     passed_over: int = 0
     too_large: tuple[tuple[int, int], ...] = ()
 
@@ -160,7 +160,7 @@ def plan_copies(
         leaves_out_too_large: Skip and report messages that would not fit a segment, instead of failing. A re-appended
             message can outgrow its source through a longer topic and additional properties.
     """
-    head = read_head(snapshot)
+    head = read_log_offsets(snapshot)
     spans = spans_of_offsets(chosen.column("source_offset").to_numpy())
     if not spans:
         return CopyPlan((), {}, head)
@@ -252,8 +252,8 @@ def _expect_once(projected: pa.Table) -> None:
 
 
 def assign_offsets(
-    projected: pa.Table, head: LogHead, segment_bytes: int, store_timestamp: int
-) -> tuple[pa.Table, LogHead]:
+    projected: pa.Table, head: LogOffsets, segment_bytes: int, store_timestamp: int
+) -> tuple[pa.Table, LogOffsets]:
     """Assign log and queue offsets to the messages being re-appended. Also return the new end offsets."""
     last_key_first = ("rank", "source_offset", "order")
     ordered = projected.take(np.lexsort([projected.column(name).to_numpy() for name in last_key_first]))
@@ -314,7 +314,7 @@ def partition_by_offset(copies: DataFrame, first_offset: int, next_offset: int, 
     return repartition_by_id(copies, files, file).sortWithinPartitions("copy_offset")
 
 
-def log_rows_of(copies: DataFrame, after: LogHead, segment_bytes: int, append_id: str) -> DataFrame:
+def log_rows_of(copies: DataFrame, after: LogOffsets, segment_bytes: int, append_id: str) -> DataFrame:
     """Project re-appended messages with assigned offsets onto the commit log schema."""
     columns = {
         "physical_offset": F.col("copy_offset"),

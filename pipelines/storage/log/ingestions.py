@@ -21,7 +21,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.storage.log.append_ids import is_put_by
-from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, PlannedContents, Write
 from commitlake.pipelines.storage.store.role import is_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -138,7 +138,7 @@ class Journal:
         batch = self.batches.get(entry.batch_id or "")
         if batch is None or batch.is_complete:
             return None
-        if batch.verified_offset < read_head(self.snapshot).min_offset:
+        if batch.verified_offset < read_log_offsets(self.snapshot).min_offset:
             raise StoreError(
                 f"Cannot tell whether {entry.name} was fully ingested: retention deleted log segments before batch "
                 f"{batch.batch_id} was recorded as complete. This can happen on a replica or with an older release. To "
@@ -281,13 +281,13 @@ def _reconciled(snapshot: Snapshot, batches: Sequence[JournalBatch]) -> dict[str
     """Update each batch's list of appends from the log, keeping recorded appends that retention has since deleted."""
     if not batches:
         return {}
-    head = read_head(snapshot)
+    head = read_log_offsets(snapshot)
     is_wanted = F.col("append_id").rlike(r":[0-9]+-[0-9]+\z")
     if len(batches) <= _MAX_PREDICATES:
         is_wanted = reduce(or_, (is_put_by(batch.batch_id) for batch in batches))
     in_log = _batches_in_log(snapshot, is_wanted)
     # Retention raises the start offset before it deletes rows, so read the offset after the log was pinned.
-    log_start = cache(lambda: read_head(Snapshot(snapshot.store)).min_offset)
+    log_start = cache(lambda: read_log_offsets(Snapshot(snapshot.store)).min_offset)
     reconciled = {}
     for batch in batches:
         present = in_log[batch.batch_id].appends if batch.batch_id in in_log else ()

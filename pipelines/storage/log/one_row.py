@@ -6,8 +6,8 @@ from pyspark.sql import Column, Row
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
-from commitlake.pipelines.storage.store.head import head_as_found
 from commitlake.pipelines.storage.store.holes import hole_at
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.role import settings_now
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
@@ -72,7 +72,7 @@ def diverging_record(snapshot: Snapshot, point: int, other: Snapshot) -> Row | N
     own = last_row(snapshot, point)
     while own is not None and (hole := hole_at(other, own.physical_offset)) is not None:
         own = last_row(snapshot, hole.from_offset)
-    if own is None or own.physical_offset < head_as_found(other).min_offset:
+    if own is None or own.physical_offset < read_unverified_log_offsets(other).min_offset:
         return None
     is_same = last_row(other, own.physical_offset + 1, own.physical_offset) == own
     return None if is_same else own

@@ -13,7 +13,7 @@ from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, SCHEDULE_TOP
 from commitlake.pipelines.storage.rocketmq.properties import property_value, without
 from commitlake.pipelines.storage.rocketmq.record import property_pair
 from commitlake.pipelines.storage.rocketmq.times import FARTHEST_MS, clamp_time
-from commitlake.pipelines.storage.store.progress import covered, followed_rows
+from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, PARKED
 
@@ -128,9 +128,9 @@ def parked_messages(log: DataFrame) -> DataFrame:
 
 def parked_rows(snapshot: Snapshot, condition: Column) -> DataFrame:
     """Return the scheduled and transactional messages that match `condition`, including those not yet indexed."""
-    followed = covered(snapshot, PARKED)
+    followed = last_derived_append(snapshot, PARKED)
     derived = followed_rows(snapshot, PARKED).where(condition)
-    if followed >= snapshot.number(COMMITLOG):
+    if followed >= snapshot.transaction_version(COMMITLOG):
         return derived
     later = snapshot.read_after(COMMITLOG, followed).where(F.col("due_ms").isNotNull())
     return derived.unionByName(parked_messages(later).where(condition))

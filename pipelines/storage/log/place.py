@@ -23,7 +23,7 @@ from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.storage.log.append import head_after
 from commitlake.pipelines.storage.log.count import CountedSplit, Queue, SplitId, extra_digits
 from commitlake.pipelines.storage.rocketmq.record import BLANK_BYTES
-from commitlake.pipelines.storage.store.head import LogHead
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets
 from commitlake.pipelines.storage.store.plan import PlannedContents
 
 
@@ -97,7 +97,7 @@ class Placement:
     rows: int
     first_offset: int | None
     last_offset: int | None
-    head: LogHead
+    head: LogOffsets
 
     @property
     def planned(self) -> PlannedContents:
@@ -108,7 +108,7 @@ class Placement:
 def place(
     splits: Sequence[CountedSplit],
     from_row: int,
-    head: LogHead,
+    head: LogOffsets,
     segment_bytes: int,
     queue_nums: Mapping[str, int],
     store_timestamp: int,

@@ -3,8 +3,8 @@
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.log.one_row import RECORD_IDENTITY
-from commitlake.pipelines.storage.store.head import head_as_found
 from commitlake.pipelines.storage.store.holes import holes_of_log
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, CUT_ROWS, CUTS, QUEUE_BOUNDS
 
@@ -19,7 +19,7 @@ def pending_truncation(snapshot: Snapshot) -> int | None:
 
 def _unfinished(snapshot: Snapshot, lost_end: int) -> int | None:
     # A log restored to an earlier version must ignore later truncations, even after it has grown again.
-    last = snapshot.number(COMMITLOG) + 1
+    last = snapshot.transaction_version(COMMITLOG) + 1
     cuts = {row.append_seq: row.physical_offset for row in snapshot.rows(CUTS) if row.append_seq <= last}
     if not cuts:
         return None
@@ -51,7 +51,7 @@ def _is_hole_truncation_pending(snapshot: Snapshot, number: int, offset: int, lo
         number: The log's transaction version that was recorded for the truncation.
         lost_end: The log offset, in bytes, at which the last lost range ends.
     """
-    head = head_as_found(snapshot)
+    head = read_unverified_log_offsets(snapshot)
     is_before_bounds = head.bounds_append_seq < number and offset < head.next_offset
-    is_next = head.bounds_append_seq == number > snapshot.number(COMMITLOG)
+    is_next = head.bounds_append_seq == number > snapshot.transaction_version(COMMITLOG)
     return is_before_bounds or is_next or (head.next_offset == offset < lost_end)

@@ -115,7 +115,7 @@ def plan_delete_group(snapshot: Snapshot, name: str) -> Plan:
 
 def plan_first_groups(snapshot: Snapshot) -> Plan:
     """Plan creating a new store's system groups. The plan is empty if `subscription_groups` has ever been written."""
-    if snapshot.number(SUBSCRIPTION_GROUPS) >= 0:
+    if snapshot.transaction_version(SUBSCRIPTION_GROUPS) >= 0:
         return Plan()
     return _plan_groups(snapshot, lambda _: {name: SubscriptionGroupConfig(name) for name in FIRST_GROUPS})
 

@@ -6,7 +6,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, RETRY_PREFIX, SCHEDULE_TOPIC, TIMER_TOPIC
-from commitlake.pipelines.storage.store.head import head_as_found
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import read_view
 
@@ -22,7 +22,7 @@ def shrink_warnings(snapshot: Snapshot, topic: str, read_queues: int) -> Iterato
     """Yield warnings about stored, scheduled and half messages that shrinking a topic to `read_queues` queues hides."""
     if topic.startswith(RETRY_PREFIX):
         return  # a group always reads every queue of its retry topic
-    head = head_as_found(snapshot)
+    head = read_unverified_log_offsets(snapshot)
     hidden = sorted(
         queue_id
         for (name, queue_id), end in head.next_queue_offsets.items()
@@ -57,7 +57,7 @@ def _pending(snapshot: Snapshot, topic: str, first_queue: int) -> Iterator[tuple
     Yields a pair for each kind found: text such as "3 scheduled messages", and the number of queues that the topic needs
     for all of them to be consumed.
     """
-    topics_in_log = {name for name, _ in head_as_found(snapshot).next_queue_offsets}
+    topics_in_log = {name for name, _ in read_unverified_log_offsets(snapshot).next_queue_offsets}
     queue_id = F.col("real_queue_id")
     for view, (noun, system_topics) in PENDING_VIEWS.items():
         if system_topics & topics_in_log:

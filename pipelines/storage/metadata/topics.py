@@ -259,7 +259,7 @@ def plan_delete_topic(snapshot: Snapshot, name: str) -> Plan:
 
 def plan_first_topics(snapshot: Snapshot, settings: Settings) -> Plan:
     """Plan creating the system topics of a new store. The plan is empty if `topics` has ever been written."""
-    if snapshot.number(TOPICS) >= 0:
+    if snapshot.transaction_version(TOPICS) >= 0:
         return Plan()
     return _plan_topics(snapshot, lambda _: {config.topic: config for config in first_topics(settings)})
 

@@ -117,7 +117,7 @@ def plan_change(snapshot: Snapshot, changes: Mapping[str, str | None]) -> Plan:
             code="SETTING_MANAGED_BY_REPLICATION",
         )
     fixed = [name for name in changed if name in FIXED_BY_MESSAGES]
-    if fixed and snapshot.number(COMMITLOG) >= 0:
+    if fixed and snapshot.transaction_version(COMMITLOG) >= 0:
         raise BadInput(
             f"{', '.join(fixed)} cannot be changed once the store has messages, because their offsets or due times depend "
             "on it. Nothing was changed. Create a new store and put or import the messages there",

@@ -26,7 +26,7 @@ from commitlake.pipelines.storage.store.role import is_slave
 from commitlake.pipelines.storage.store.small_tables import whole_table_write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.sql_text import delta_table
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.tables import (
     GENERATION,
     NEWEST_GENERATION,
@@ -70,7 +70,7 @@ def create_store(
     requested = Settings.of(from_file | explicit)
     for line in requested.ignored_setting_notices:
         context.info(line)
-    store = make_store(Store(context.spark, context.store_uri), requested.given)
+    store = make_store(StoreTables(context.spark, context.store_uri), requested.given)
     # A new store is checked too, because a concurrent run may have created it with different settings.
     differences = store.settings.differences(requested)
     if differences:
@@ -105,10 +105,10 @@ def _read_settings(context: JobContext, broker_conf: Path) -> dict[str, str]:
 def _plan_system_metadata(snapshot: Snapshot, settings: Settings) -> Plan:
     """Compute the writes that add RocketMQ's system topics and groups, unless an earlier run has added them."""
     writes = (*plan_first_topics(snapshot, settings).writes, *plan_first_groups(snapshot).writes)
-    return Plan(writes, side_by_side=len(writes))
+    return Plan(writes, concurrent_writes=len(writes))
 
 
-def make_store(store: Store, settings: Mapping[str, str] | None = None) -> Store:
+def make_store(store: StoreTables, settings: Mapping[str, str] | None = None) -> StoreTables:
     """Create the tables and record the settings, resuming an interrupted creation. Adds no topics or groups.
 
     Raises:
@@ -147,12 +147,12 @@ def _expect_java_time_zone(spark: SparkSession, zone: str) -> None:
 
 def _plan_settings(snapshot: Snapshot, given: Mapping[str, str]) -> Plan:
     """Compute the write that saves a new store's settings, unless a concurrent run has saved them."""
-    if snapshot.number(STORE_SETTINGS) >= 0:
+    if snapshot.transaction_version(STORE_SETTINGS) >= 0:
         return Plan()
     return Plan((whole_table_write(snapshot, STORE_SETTINGS, sorted(given.items())),))
 
 
-def make_tables(store: Store) -> None:
+def make_tables(store: StoreTables) -> None:
     """Create the missing tables that can be rebuilt from the log, or that a later release introduced.
 
     Raises:
@@ -161,13 +161,13 @@ def make_tables(store: Store) -> None:
     _make_tables(store, TABLES)
 
 
-def make_table(store: Store, table: Table) -> None:
+def make_table(store: StoreTables, table: Table) -> None:
     """Upgrade a store from an older release by creating this table, and any tables introduced no later than it."""
     if not store.has_table(table):
         _make_tables(store, [each for each in TABLES if each.generation <= table.generation])
 
 
-def recreate_tables(store: Store, tables: Sequence[Table]) -> None:
+def recreate_tables(store: StoreTables, tables: Sequence[Table]) -> None:
     """Create the given tables if they are missing, even if they were deleted and their rows are lost."""
     with_creation_lock(store, lambda: create_missing(store, tables))
 
@@ -197,14 +197,14 @@ def deleted_tables(missing: Sequence[Table], recorded: int) -> list[Table]:
     ]
 
 
-def recorded_generation(store: Store) -> int:
+def recorded_generation(store: StoreTables) -> int:
     """Return the schema version recorded in the store, which determines the tables it should have; 0 if none is."""
     if not store.has_table(STORE_SETTINGS):
         return 0
     return int(store.snapshot().table_property(STORE_SETTINGS, GENERATION) or 0)
 
 
-def _make_tables(store: Store, tables: Sequence[Table]) -> None:
+def _make_tables(store: StoreTables, tables: Sequence[Table]) -> None:
     def create() -> None:
         missing = missing_tables(store, TABLES)
         lost = ", ".join(table.name for table in deleted_tables(missing, recorded_generation(store)))
@@ -221,7 +221,7 @@ def _make_tables(store: Store, tables: Sequence[Table]) -> None:
     with_creation_lock(store, create)
 
 
-def _record_generation(store: Store) -> None:
+def _record_generation(store: StoreTables) -> None:
     """Record that the store now has all tables of this release, so that a later deletion can be detected."""
     if recorded_generation(store) >= NEWEST_GENERATION:
         return

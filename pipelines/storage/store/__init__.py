@@ -1,5 +1,7 @@
 """Versioned reads of a store's tables, and conflict-checked commits to them."""
 
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 
-__all__ = ["Store"]
+Store = StoreTables  # its name in version 0.2
+
+__all__ = ["Store", "StoreTables"]

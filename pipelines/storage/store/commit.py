@@ -27,13 +27,13 @@ from commitlake.pipelines.engine.spark_internals.delta_log import DeltaSnapshot,
 from commitlake.pipelines.engine.spark_internals.sessions import cloned, moved
 from commitlake.pipelines.errors import CommitConflictError, StoreError
 from commitlake.pipelines.storage.store.floors import LOG_END_WATERMARK, read_floors
-from commitlake.pipelines.storage.store.head import head_as_found
 from commitlake.pipelines.storage.store.lock import under_lock
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.planned import expect_as_planned, expect_no_rows_lost_by, with_plan
 from commitlake.pipelines.storage.store.role import expect_role, is_local_append, is_promoted_mirror
 from commitlake.pipelines.storage.store.snapshot import ALL_GROUPS, Snapshot, app_id
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.tables import create_missing
 from commitlake.pipelines.storage.store.threads import spark_thread_pool
 from commitlake.pipelines.storage.store.transaction_versions import expect_no_retention
@@ -66,7 +66,7 @@ class CommitResult:
         return bool(self.counts)
 
 
-def commit(store: Store, planner: Callable[[Snapshot], Plan], attempts: int = ATTEMPTS) -> CommitResult:
+def commit(store: StoreTables, planner: Callable[[Snapshot], Plan], attempts: int = ATTEMPTS) -> CommitResult:
     """Call `planner` on a snapshot and commit the writes it returns. After a conflict, repeat with a new snapshot.
 
     The planner may be called several times and must have no side effects. Each write is atomic, but a plan is not: if one
@@ -95,7 +95,9 @@ def commit(store: Store, planner: Callable[[Snapshot], Plan], attempts: int = AT
             committed.plan = planner(snapshot)
             # Check the role after the plan has pinned the log. A later demotion fences the log, so the plan conflicts.
             expect_role(store.snapshot(), committed.plan)
-            snapshot.preload(*(write.table for write in committed.plan.writes if write.number is not None))
+            snapshot.preload(
+                *(write.table for write in committed.plan.writes if write.transaction_version is not None)
+            )
             ends_import = is_local_append(committed.plan) and _is_unmodified_import(snapshot)
             for writes in committed.plan.stages:
                 _write(store, writes, committed)
@@ -111,7 +113,7 @@ def commit(store: Store, planner: Callable[[Snapshot], Plan], attempts: int = AT
 
 def _is_unmodified_import(snapshot: Snapshot) -> bool:
     imported_to = read_floors(snapshot).get(LOG_END_WATERMARK)
-    return imported_to is not None and imported_to == head_as_found(snapshot).next_offset
+    return imported_to is not None and imported_to == read_unverified_log_offsets(snapshot).next_offset
 
 
 def _raise_retries_exhausted(state: RetryCallState) -> NoReturn:
@@ -123,7 +125,7 @@ def _raise_retries_exhausted(state: RetryCallState) -> NoReturn:
     ) from last
 
 
-def _write(store: Store, writes: Sequence[Write], committed: CommitResult) -> None:
+def _write(store: StoreTables, writes: Sequence[Write], committed: CommitResult) -> None:
     """Perform the writes concurrently. A failure is raised after all of them have finished."""
     store.expect_writable()
     outcomes = under_lock(store.spark, store.uri, lambda: _outcomes(store, writes))
@@ -142,24 +144,24 @@ def _write(store: Store, writes: Sequence[Write], committed: CommitResult) -> No
         raise failure
 
 
-def _outcomes(store: Store, writes: Sequence[Write]) -> list[CommitInfo | Exception]:
+def _outcomes(store: StoreTables, writes: Sequence[Write]) -> list[CommitInfo | Exception]:
     if len(writes) == 1:
         return [_outcome(store, writes[0])]
     with spark_thread_pool(store.spark, len(writes)) as threads:
         return list(threads.map(partial(_outcome, store), writes))
 
 
-def _outcome(store: Store, write: Write) -> CommitInfo | Exception:
+def _outcome(store: StoreTables, write: Write) -> CommitInfo | Exception:
     try:
         return _write_once(store, write)
     except Exception as failure:
         return failure
 
 
-def _write_once(store: Store, write: Write) -> CommitInfo:
+def _write_once(store: StoreTables, write: Write) -> CommitInfo:
     if write.base_version < 0:
         create_missing(store, (write.table,))
-    newest = expect_head(store, write)
+    newest = expect_no_conflict(store, write)
     token = with_plan(str(uuid.uuid4()), write.planned)
     try:
         save(store, write, newest, token)
@@ -177,14 +179,18 @@ def _write_once(store: Store, write: Write) -> CommitInfo:
     return ours
 
 
-def save(store: Store, write: Write, newest: DeltaSnapshot | None, token: str) -> None:
+def save(store: StoreTables, write: Write, newest: DeltaSnapshot | None, token: str) -> None:
     """Write the rows to Delta, with the unique `token` as the commit's userMetadata.
 
     Delta silently skips the write if another writer has used its `txnVersion`, so callers must confirm it with
-    `find_commit`. `newest` is the table's latest Delta snapshot, as returned by `expect_head`.
+    `find_commit`. `newest` is the table's latest Delta snapshot, as returned by `expect_no_conflict`.
     """
     rows, is_whole = _with_row_group_limit(write).select(*write.table.names), write.replace_where == "true"
-    number = None if write.number is None else (app_id(write.table, write.key), write.number)
+    number = (
+        None
+        if write.transaction_version is None
+        else (app_id(write.table, write.key), write.transaction_version)
+    )
     if (
         newest
         and number
@@ -227,7 +233,7 @@ def _with_row_group_limit(write: Write) -> DataFrame:
     return moved(write.rows, session)
 
 
-def expect_head(store: Store, write: Write) -> DeltaSnapshot | None:
+def expect_no_conflict(store: StoreTables, write: Write) -> DeltaSnapshot | None:
     """Check for conflicts just before a write, and load the Delta state that its commit needs.
 
     Returns:
@@ -245,7 +251,9 @@ def expect_head(store: Store, write: Write) -> DeltaSnapshot | None:
     return newest
 
 
-def _files_known(store: Store, write: Write, newest: DeltaSnapshot | None) -> AbstractContextManager[object]:
+def _files_known(
+    store: StoreTables, write: Write, newest: DeltaSnapshot | None
+) -> AbstractContextManager[object]:
     """Return a context in which an overwrite reuses the table's known file list instead of replaying the Delta log.
 
     For an append, the context does nothing.
@@ -253,7 +261,7 @@ def _files_known(store: Store, write: Write, newest: DeltaSnapshot | None) -> Ab
     return nullcontext() if newest is None or write.replace_where is None else newest.with_files(store.spark)
 
 
-def _expect_last(store: Store, write: Write, newest: DeltaSnapshot) -> None:
+def _expect_last(store: StoreTables, write: Write, newest: DeltaSnapshot) -> None:
     table = store.delta(write.table)
     expect_no_retention(table.path, newest)
     if table.has_lost_commit(newest.version):
@@ -267,19 +275,19 @@ def _expect_last(store: Store, write: Write, newest: DeltaSnapshot) -> None:
         )
     if write.table is COMMITLOG:
         expect_no_rows_lost_by(store.path(COMMITLOG), newest)
-    found = newest.number(app_id(write.table, write.key))
+    found = newest.transaction_version(app_id(write.table, write.key))
     if found != write.after:
         raise CommitConflictError(
-            f"another writer committed first: this write planned transaction version {write.number} of "
+            f"another writer committed first: this write planned transaction version {write.transaction_version} of "
             f"{write.table.name}, but the table is at {found}"
         )
     if write.key == ALL_GROUPS and newest.version != write.base_version:
         raise CommitConflictError(f"a consumer group committed to {write.table.name} concurrently")
-    if write.key and newest.number(app_id(write.table, ALL_GROUPS)) != write.all_groups_after:
+    if write.key and newest.transaction_version(app_id(write.table, ALL_GROUPS)) != write.all_groups_after:
         raise CommitConflictError(f"an import committed to {write.table.name} concurrently")
 
 
-def find_commit(store: Store, write: Write, token: str) -> CommitInfo | None:
+def find_commit(store: StoreTables, write: Write, token: str) -> CommitInfo | None:
     """Check whether our write succeeded, by searching recent Delta commits for its unique token."""
     commits = store.delta(write.table).commits_since(write.base_version)
     return next((info for info in commits if info.token == token), None)
@@ -287,5 +295,5 @@ def find_commit(store: Store, write: Write, token: str) -> CommitInfo | None:
 
 def _conflict(write: Write) -> CommitConflictError:
     return CommitConflictError(
-        f"another writer committed transaction version {write.number} of {write.table.name}"
+        f"another writer committed transaction version {write.transaction_version} of {write.table.name}"
     )

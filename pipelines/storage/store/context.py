@@ -10,7 +10,7 @@ from pyspark.sql import SparkSession
 from commitlake.pipelines.storage.store.commit import CommitResult
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.times import format_time, parse_time
 
 
@@ -34,11 +34,11 @@ class JobContext(Protocol):
         """A session with the settings that the engine requires. Operations may change its settings."""
 
     @property
-    def store(self) -> Store:
+    def store(self) -> StoreTables:
         """The store, opened on first use. Raises BadInput if it does not exist."""
 
     @store.setter
-    def store(self, store: Store) -> None:
+    def store(self, store: StoreTables) -> None:
         """Redirect the rest of the run to another store, such as the master of a replica."""
 
     @property
@@ -64,7 +64,7 @@ class JobContext(Protocol):
 
 
 def resolve_time(
-    context: JobContext, name: str, value: int | str | datetime | None, store: Store | None = None
+    context: JobContext, name: str, value: int | str | datetime | None, store: StoreTables | None = None
 ) -> int | None:
     """Convert a time argument to epoch milliseconds in the store's time zone, and log the result. See `parse_time`."""
     if value is None:

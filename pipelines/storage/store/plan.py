@@ -57,7 +57,7 @@ class Write:
     repartition_by: tuple[str, ...] | None = None
 
     @property
-    def number(self) -> int | None:
+    def transaction_version(self) -> int | None:
         return None if self.after is None else self.after + 1
 
 
@@ -68,7 +68,7 @@ class Plan:
     Attributes:
         writes: In commit order: data first, caches last.
         result: Values for the job's result.
-        side_by_side: How many leading writes run concurrently. They must be independent and target different tables.
+        concurrent_writes: How many leading writes run concurrently. They must be independent and target different tables.
         afterwards: Plans a final cache write from a snapshot taken after the other writes.
         follows_master: For replication, the master's URI. Only a slave of that master accepts the plan.
         is_import: The plan imports a broker's records, so a mirror accepts it.
@@ -76,7 +76,7 @@ class Plan:
 
     writes: tuple[Write, ...] = ()
     result: Mapping[str, Any] = field(default_factory=dict)
-    side_by_side: int = 0
+    concurrent_writes: int = 0
     afterwards: Callable[[Any], Write] | None = None
     follows_master: str | None = None
     is_import: bool = False
@@ -84,7 +84,7 @@ class Plan:
     @property
     def stages(self) -> Iterator[Sequence[Write]]:
         """The writes, grouped into stages that run one after another. Writes within a stage run concurrently."""
-        if self.side_by_side:
-            yield self.writes[: self.side_by_side]
-        for write in self.writes[self.side_by_side :]:
+        if self.concurrent_writes:
+            yield self.writes[: self.concurrent_writes]
+        for write in self.writes[self.concurrent_writes :]:
             yield (write,)

@@ -19,7 +19,7 @@ from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.storage.store.plan import PlannedContents, Write
 from commitlake.pipelines.storage.store.snapshot import Snapshot, app_id
 from commitlake.pipelines.storage.store.sql_text import delta_table
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, DERIVED
 
 
@@ -73,23 +73,23 @@ def is_as_planned(planned: PlannedContents, found: AddedRows) -> bool:
     )
 
 
-def expect_as_planned(store: Store, write: Write, ours: CommitInfo) -> None:
+def expect_as_planned(store: StoreTables, write: Write, ours: CommitInfo) -> None:
     """Raise StoreError if the commit just written has a different row count or offsets than expected."""
-    if write.planned is None or write.number is None:
+    if write.planned is None or write.transaction_version is None:
         return
     name = write.table.name
     is_log = write.table is COMMITLOG
     found = store.delta(write.table).added_rows(ours.version, "physical_offset" if is_log else None)
     if found is None and is_log:
-        found = _scan_append(store.snapshot(), write.number)
+        found = _scan_append(store.snapshot(), write.transaction_version)
     if found is None or is_as_planned(write.planned, found):
         return
     if is_log:
-        raise _mismatch_error(AppendMismatch(write.number, write.planned, found))
+        raise _mismatch_error(AppendMismatch(write.transaction_version, write.planned, found))
     remedy = "run `commitlake dispatch --rebuild`" if write.table in DERIVED else "run this again"
     raise StoreError(
-        f"commit {write.number} of {name} holds {found.rows} rows; expected {write.planned.rows}. The commit log is "
-        f"unaffected: {remedy}",
+        f"commit {write.transaction_version} of {name} holds {found.rows} rows; expected {write.planned.rows}. "
+        f"The commit log is unaffected: {remedy}",
         code="COMMIT_MISMATCH",
     )
 
@@ -133,7 +133,7 @@ def _describe_loss(path: str, lost: LostRows | None) -> str | None:
     )
 
 
-def expect_whole(snapshot: Snapshot) -> None:
+def expect_last_append_intact(snapshot: Snapshot) -> None:
     """Raise StoreError if the log's last append has a different row count or offsets than its writer intended.
 
     Earlier appends need no check, because each writer verifies its predecessor.
@@ -149,7 +149,7 @@ def damage_of(snapshot: Snapshot) -> AppendMismatch | None:
 
 
 def _damage_of(snapshot: Snapshot) -> AppendMismatch | None:
-    append_seq = snapshot.number(COMMITLOG)
+    append_seq = snapshot.transaction_version(COMMITLOG)
     if append_seq < 0:
         return None
     table = snapshot.store.delta(COMMITLOG)

@@ -56,7 +56,7 @@ class DerivedProgress:
     is_invalidated: bool = False
 
 
-def covered(snapshot: Snapshot, table: Table) -> int:
+def last_derived_append(snapshot: Snapshot, table: Table) -> int:
     """Return the sequence number of the last log append that a derived table fully contains, or -1."""
     return followed_by(snapshot, table).append_seq
 
@@ -95,7 +95,7 @@ def greatest_append(snapshot: Snapshot, table: Table) -> int:
 
 def _derived_progress(snapshot: Snapshot, table: Table) -> DerivedProgress:
     row = next((row for row in progress_rows(snapshot) if row.follower == table.name), None)
-    last_append = snapshot.number(COMMITLOG)
+    last_append = snapshot.transaction_version(COMMITLOG)
     if row is None or row.log_id is None:
         # No progress row, or an unverifiable one from an earlier release: use the table's own rows.
         greatest = greatest_append(snapshot, table)
@@ -108,13 +108,13 @@ def _derived_progress(snapshot: Snapshot, table: Table) -> DerivedProgress:
     is_proven = (
         row.follower in _valid_checkpoints(snapshot)
         and row.table_id == snapshot.table_id(table)
-        and row.table_number <= snapshot.number(table)
+        and row.table_number <= snapshot.transaction_version(table)
         and not snapshot.has_other_changes(table, _version_of(row, snapshot.version(table)))
     )
     if not is_proven:
         return DerivedProgress(-1, snapshot.is_empty(table), is_invalidated=True)
     # The log may have been pinned before the row was written.
-    is_exact = row.append_seq <= last_append and row.table_number == snapshot.number(table)
+    is_exact = row.append_seq <= last_append and row.table_number == snapshot.transaction_version(table)
     return DerivedProgress(min(row.append_seq, last_append), is_exact)
 
 
@@ -164,7 +164,7 @@ def progress_write(
         clock_ms: The clock of a scheduled job, in epoch milliseconds.
     """
     log = _log_of(snapshot)
-    numbers = {write.table.name: write.number for write in writes}
+    numbers = {write.table.name: write.transaction_version for write in writes}
     kept, proven = {row.follower: row for row in progress_rows(snapshot)}, _valid_checkpoints(snapshot)
     rows = []
     for follower in sorted({*kept, *followed}):
@@ -173,7 +173,7 @@ def progress_write(
             of_table: tuple[str | None, int | None, int | None] = (None, None, None)
             if table is not None:
                 # Record the version before the writes, so that concurrent external commits are detected too.
-                number = numbers.get(follower, snapshot.number(table))
+                number = numbers.get(follower, snapshot.transaction_version(table))
                 of_table = (snapshot.table_id(table), number, snapshot.version(table))
             rows.append((follower, followed[follower], *of_table, *log, clock_ms))
             continue

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.storage.store.head import head_as_found
 from commitlake.pipelines.storage.store.lock import is_same_directory
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.role import NO_MASTER, is_slave, settings_now
 from commitlake.pipelines.storage.store.small_tables import write_if_changed
@@ -126,11 +126,11 @@ def acks_within_log(snapshot: Snapshot) -> tuple[Write, ...]:
         settings["inSyncReplicas"] <= 1 and not settings["allAckInSyncStateSet"]
     ):  # acknowledgements are unused
         return ()
-    log_end = head_as_found(snapshot).next_offset
+    log_end = read_unverified_log_offsets(snapshot).next_offset
     if all(each.acked_offset <= log_end for each in read_replicas(snapshot).values()):
         return ()
     # Use a new snapshot: a slave may have acknowledged rows appended after the log was pinned.
-    return acks_up_to(snapshot, head_as_found(Snapshot(snapshot.store)).next_offset)
+    return acks_up_to(snapshot, read_unverified_log_offsets(Snapshot(snapshot.store)).next_offset)
 
 
 def acks_up_to(snapshot: Snapshot, offset: int) -> tuple[Write, ...]:

@@ -50,7 +50,7 @@ def without_role(given: Mapping[str, str]) -> dict[str, str]:
 
 
 def settings_now(snapshot: Snapshot) -> Settings:
-    """Return the settings in the snapshot. `Store.settings`, by contrast, is read once and cached."""
+    """Return the settings in the snapshot. `StoreTables.settings`, by contrast, is read once and cached."""
 
     def find() -> Settings:
         return Settings.of({row.name: row.value for row in snapshot.rows(STORE_SETTINGS)})

@@ -14,7 +14,7 @@ from pyspark.sql.types import StringType, StructType
 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.engine.spark_internals.delta_file_lists import ListedFile
-from commitlake.pipelines.engine.spark_internals.delta_log import STRICT_READ, DeltaSnapshot, DeltaTable
+from commitlake.pipelines.engine.spark_internals.delta_log import STRICT_READ, DeltaSnapshot, TableLog
 from commitlake.pipelines.engine.spark_internals.files import read_bytes
 from commitlake.pipelines.engine.spark_internals.lost_rows import LostRows
 from commitlake.pipelines.errors import TableMissingError
@@ -40,7 +40,7 @@ MAX_DIRECT_FILES, MAX_DIRECT_BYTES = 32, 4 * 1024**2
 
 
 class OpenStore(Protocol):
-    """The attributes of `Store` that a snapshot needs, declared as a protocol to avoid a circular import."""
+    """The attributes of `StoreTables` that a snapshot needs, declared as a protocol to avoid a circular import."""
 
     spark: SparkSession
     uri: str
@@ -52,7 +52,7 @@ class OpenStore(Protocol):
 
     def path(self, table: Table) -> str: ...
 
-    def delta(self, table: Table) -> DeltaTable: ...
+    def delta(self, table: Table) -> TableLog: ...
 
 
 class Snapshot:
@@ -69,10 +69,10 @@ class Snapshot:
         """Return the pinned Delta version, or -1 for an optional table that does not exist."""
         return self._pin(table).version
 
-    def number(self, table: Table, key: str = "") -> int:
+    def transaction_version(self, table: Table, key: str = "") -> int:
         """Return the last Delta `txnVersion` committed for the table, or for consumer group `key`; -1 if there is none."""
         pinned = self._pin(table)
-        number = pinned.number(app_id(table, key))
+        number = pinned.transaction_version(app_id(table, key))
         if number < 0 and pinned.version > 0:
             expect_not_expired(table, self.store.path(table), pinned)
         return number
@@ -285,7 +285,7 @@ class Snapshot:
         planned: PlannedContents | None = None,
     ) -> Write:
         """Plan an append that conflicts if another writer advances the Delta `txnVersion` after this snapshot."""
-        number, version = self.number(table, key), self.version(table)
+        number, version = self.transaction_version(table, key), self.version(table)
         return Write(
             table, rows, number, version, None, key, may_lose, planned, None, self._all_groups(table)
         )
@@ -304,7 +304,7 @@ class Snapshot:
         planned: PlannedContents | None = None,
     ) -> Write:
         """Plan to replace the rows that match `where` (default: all) with `rows`."""
-        number, version = self.number(table, key), self.version(table)
+        number, version = self.transaction_version(table, key), self.version(table)
         whole: Mapping[str, Sequence[str]] | None = {} if where == "true" else None
         return Write(
             table, rows, number, version, where, key, may_lose, planned, whole, self._all_groups(table)
@@ -327,7 +327,7 @@ class Snapshot:
             # Every write replaces the same file, so all writers must compete for one transaction version.
             others = self.read(table).where(f"NOT ({where})")
             return self.replace(table, others.unionByName(rows).coalesce(1), key=ALL_GROUPS)
-        number, version = self.number(table, key), self.version(table)
+        number, version = self.transaction_version(table, key), self.version(table)
         return Write(
             table,
             rows,
@@ -340,7 +340,7 @@ class Snapshot:
         )
 
     def _all_groups(self, table: Table) -> int | None:
-        return self.number(table, ALL_GROUPS) if table.numbered_by == "group" else None
+        return self.transaction_version(table, ALL_GROUPS) if table.numbered_by == "group" else None
 
     def _pin(self, table: Table) -> DeltaSnapshot:
         if table.name not in self._pinned:

@@ -1,4 +1,4 @@
-"""The `Store` class: all tables under one directory."""
+"""The `StoreTables` class: all tables under one directory."""
 
 import os
 from datetime import datetime
@@ -8,7 +8,7 @@ from pyspark.sql import DataFrame, SparkSession
 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.engine.spark_internals.delta_files import TableFiles
-from commitlake.pipelines.engine.spark_internals.delta_log import DeltaTable, is_delta_table
+from commitlake.pipelines.engine.spark_internals.delta_log import TableLog, is_delta_table
 from commitlake.pipelines.engine.spark_internals.files import default_scheme, hadoop_path, move_path
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.storage.rocketmq.settings import Settings
@@ -33,7 +33,7 @@ from commitlake.schemas import COMMITLOG, STORE_SETTINGS, TABLES_BY_NAME, Table
 BACKUP_FILE = "_backup.json"
 
 
-class Store:
+class StoreTables:
     """The tables of a message store.
 
     Every table and view is a DataFrame attribute, such as `store.commitlog` or `store.messages`. Tables are committed
@@ -60,7 +60,7 @@ class Store:
             self._expect_history(self.as_of_ms)
 
     @classmethod
-    def open(cls, spark: SparkSession, uri: str) -> "Store":
+    def open(cls, spark: SparkSession, uri: str) -> "StoreTables":
         """Open a store, checking that it exists.
 
         Raises:
@@ -81,7 +81,7 @@ class Store:
     def exists(self) -> bool:
         """Return whether the store has been fully created. Committing its settings is the last step of creation."""
         return self.has_table(STORE_SETTINGS) and (
-            is_connect(self.spark) or self.snapshot().number(STORE_SETTINGS) >= 0
+            is_connect(self.spark) or self.snapshot().transaction_version(STORE_SETTINGS) >= 0
         )
 
     def has_table(self, table: Table) -> bool:
@@ -100,9 +100,7 @@ class Store:
             return FORMAT_VERSION
         path = self.path(STORE_SETTINGS)
         table = (
-            ConnectTable(self.spark, path)
-            if is_connect(self.spark)
-            else DeltaTable(self.spark, path).newest()
+            ConnectTable(self.spark, path) if is_connect(self.spark) else TableLog(self.spark, path).newest()
         )
         return supported_format(self.uri, table.table_property(FORMAT_PROPERTY))
 
@@ -111,7 +109,7 @@ class Store:
 
         This prevents creating a new store over one that has lost its settings.
         """
-        if self.has_table(COMMITLOG) and self.snapshot().number(COMMITLOG) >= 0:
+        if self.has_table(COMMITLOG) and self.snapshot().transaction_version(COMMITLOG) >= 0:
             raise StoreError(
                 f"the store at {self.uri} has messages but has lost its settings, the table store_settings. Restore that "
                 "table's directory from a backup; the settings cannot be reconstructed",
@@ -122,7 +120,7 @@ class Store:
         if not self.has_table(STORE_SETTINGS):
             raise BadInput(f"no store at {self.uri}; check the location", code="STORE_NOT_FOUND")
         path = self.path(STORE_SETTINGS)
-        table = ConnectTable(self.spark, path) if is_connect(self.spark) else DeltaTable(self.spark, path)
+        table = ConnectTable(self.spark, path) if is_connect(self.spark) else TableLog(self.spark, path)
         first_ms = table.first_commit_ms()
         if timestamp_ms < first_ms:
             raise BadInput(
@@ -198,9 +196,9 @@ class Store:
             return ConnectTable(self.spark, self.path(table)).read(self.as_of_ms)
         return self.delta(table).newest().read(self.spark, pinned=self.as_of_ms is not None)
 
-    def delta(self, table: Table) -> DeltaTable:
+    def delta(self, table: Table) -> TableLog:
         """Return the Delta transaction log of a table."""
-        return DeltaTable(self.spark, self.path(table), self.as_of_ms)
+        return TableLog(self.spark, self.path(table), self.as_of_ms)
 
     def snapshot(self) -> Snapshot:
         """Return a repeatable-read view of the store, which fixes each table's Delta version when it is first read."""
@@ -248,3 +246,6 @@ def absolute(spark: SparkSession, uri: str) -> str:
     path = os.path.abspath(local)
     # A local path needs its scheme if the default file system is remote or, over Connect, unknown.
     return path if not is_connect(spark) and default_scheme(spark) == "file" else f"file:{path}"
+
+
+Store = StoreTables  # its name in version 0.2

@@ -5,14 +5,14 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
-from delta.tables import DeltaTable as DeltaTableBuilder
+from delta.tables import DeltaTable
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.engine.spark_internals.sessions import cloned
 from commitlake.pipelines.storage.store.format_version import FORMAT_PROPERTY, FORMAT_VERSION
 from commitlake.pipelines.storage.store.lock import under_lock
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.threads import spark_thread_pool
 from commitlake.pipelines.uris import local_path
 from commitlake.schemas import STORE_SETTINGS, TABLES, Table
@@ -35,12 +35,12 @@ GENERATION = "commitlake.generation"
 NEWEST_GENERATION = max(table.generation for table in TABLES if not table.optional)
 
 
-def missing_tables(store: Store, tables: Sequence[Table]) -> list[Table]:
+def missing_tables(store: StoreTables, tables: Sequence[Table]) -> list[Table]:
     """Return the given tables that do not exist in the store."""
     return [table for table in tables if not store.has_table(table)]
 
 
-def with_creation_lock(store: Store, create: Callable[[], None]) -> None:
+def with_creation_lock(store: StoreTables, create: Callable[[], None]) -> None:
     """Call `create` while holding the store's lock, even if the store's directory does not exist yet."""
     store.expect_now()
     local = local_path(store.uri)
@@ -50,7 +50,7 @@ def with_creation_lock(store: Store, create: Callable[[], None]) -> None:
     under_lock(store.spark, store.uri, create)
 
 
-def create_missing(store: Store, tables: Sequence[Table]) -> None:
+def create_missing(store: StoreTables, tables: Sequence[Table]) -> None:
     """Create the given tables unless they exist. The caller holds the store's lock.
 
     Tables are created in the order in which releases introduced them. After an interruption, a missing table would
@@ -70,9 +70,9 @@ def create_missing(store: Store, tables: Sequence[Table]) -> None:
             list(pool.map(partial(_create, store, session), batch))
 
 
-def _create(store: Store, session: SparkSession, table: Table) -> None:
+def _create(store: StoreTables, session: SparkSession, table: Table) -> None:
     builder = (
-        DeltaTableBuilder.createIfNotExists(session)
+        DeltaTable.createIfNotExists(session)
         .location(store.path(table))
         .comment(table.comment)
         .addColumns(table.columns)
@@ -94,7 +94,7 @@ def _create(store: Store, session: SparkSession, table: Table) -> None:
             raise
 
 
-def _clear_unfinished(store: Store, table: Table) -> None:
+def _clear_unfinished(store: StoreTables, table: Table) -> None:
     """Remove a `_delta_log` without commits. An interrupted creation leaves one, and Delta refuses to reuse it."""
     target, files = hadoop_path(store.spark, f"{store.path(table)}/_delta_log")
     if not files.exists(target):

@@ -54,11 +54,11 @@ from commitlake.pipelines.storage.metadata.operation import (
 )
 from commitlake.pipelines.storage.provisioning.change_settings import change_settings, show_settings
 from commitlake.pipelines.storage.provisioning.create import create_store
-from commitlake.pipelines.storage.store import store as tables
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.read import STANDALONE
 
 
-class Store(tables.Store):
+class Store(StoreTables):
     """A message store.
 
     Every table and view is a DataFrame attribute, such as `store.messages`. Every command that works on a store is a method

@@ -10,7 +10,7 @@ from typing import Any
 
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import JobRun, MadeOnce, run_job
 from tests.paths import DATA
 
@@ -41,18 +41,20 @@ class RealBroker:
         return json.loads(gzip.decompress((BROKERS / f"{self.name}.json.gz").read_bytes()))
 
     @property
-    def store(self) -> Store:
+    def store(self) -> StoreTables:
         """The imported and dispatched store."""
-        return Store(self.spark, str(self._imported() / "store"))
+        return StoreTables(self.spark, str(self._imported() / "store"))
 
     @property
     def import_run(self) -> JobRun:
         """The result and warnings of the import."""
         return JobRun.load(self._imported() / "run.json")
 
-    def copy_store(self, directory: Path) -> Store:
+    def copy_store(self, directory: Path) -> StoreTables:
         """Return a writable copy of the store, created inside `directory`."""
-        return Store(self.spark, str(shutil.copytree(self._imported() / "store", directory / self.name)))
+        return StoreTables(
+            self.spark, str(shutil.copytree(self._imported() / "store", directory / self.name))
+        )
 
     def _imported(self) -> Path:
         def import_and_dispatch(directory: Path) -> None:

@@ -18,13 +18,13 @@ from commitlake.pipelines.brokers.broker_files.data_source import (
     register_data_source,
 )
 from commitlake.pipelines.storage.rocketmq.properties import properties_map
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 
 FORMAT = "rocketmq_store"
 
 
 def test_its_rows_are_as_the_broker_decodes_them(
-    spark: SparkSession, golden_a: Store, golden_broker: Callable[[str], Path]
+    spark: SparkSession, golden_a: StoreTables, golden_broker: Callable[[str], Path]
 ) -> None:
     read = spark.read.format(FORMAT).load(str(golden_broker("a")))
     assert read.columns == SCHEMA.names

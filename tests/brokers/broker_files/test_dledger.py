@@ -15,7 +15,7 @@ from commitlake.pipelines.brokers.broker_files.columns import LogColumns
 from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
 from commitlake.pipelines.brokers.broker_files.rows import piece_rows
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import PROJECT, JobRun
 from tests.model.records import (
     ENTRY_HEADER_BYTES,
@@ -169,7 +169,7 @@ def test_an_entry_without_a_record_may_be_the_next_one_to_import(spark: SparkSes
 
 @pytest.mark.slow
 def test_an_import_goes_on_after_an_entry_without_a_record(
-    commitlake: Commitlake, new_store: Callable[..., Store], member: Member
+    commitlake: Commitlake, new_store: Callable[..., StoreTables], member: Member
 ):
     store = new_store(mappedFileSizeCommitLog=str(SEGMENT_BYTES))
     for number in (16, 19):
@@ -260,7 +260,7 @@ def test_which_member_and_how_far_has_to_be_known(spark: SparkSession, member: M
 
 @pytest.mark.slow
 def test_an_import_follows_what_the_group_agrees_on(
-    commitlake: Commitlake, new_store: Callable[..., Store], member: Member
+    commitlake: Commitlake, new_store: Callable[..., StoreTables], member: Member
 ):
     store = new_store(mappedFileSizeCommitLog=str(SEGMENT_BYTES))
     arguments = ("import_store", "--store", store.uri, "--from", member.root)
@@ -308,7 +308,7 @@ def test_what_rocketmq_wrote_with_dledger_imports_whole(
     imported = commitlake("import_store", "--store", store, "--from", broker)
     assert imported.exit_status == 0, imported.stderr
     assert (imported.result["messages"], imported.result["truncated_at"]) == (plain + 300, None)
-    log = Store(spark, str(store)).commitlog
+    log = StoreTables(spark, str(store)).commitlog
     rows = log.select(
         "physical_offset", "queue_id", "queue_offset", "size_bytes", "body", "body_crc"
     ).collect()

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from commitlake.pipelines.storage.rocketmq.times import LAST_MS
-from commitlake.pipelines.storage.store.head import read_head
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.read import VIEWS
 from tests.conftest import JobRun
 from tests.harness import HALF, OP, SCHEDULE, START_MS, WHEEL
@@ -72,7 +72,10 @@ def records() -> list[Record]:
 @pytest.mark.nightly
 @pytest.mark.slow
 def test_whatever_a_record_says_every_command_answers(
-    commitlake: Callable[..., JobRun], new_store: Callable[..., Store], tmp_path: Path, records: list[Record]
+    commitlake: Callable[..., JobRun],
+    new_store: Callable[..., StoreTables],
+    tmp_path: Path,
+    records: list[Record],
 ):
     store = new_store(mappedFileSizeCommitLog=str(SEGMENT_BYTES), messageDelayLevel="1s 5s")
     write_commitlog(tmp_path / "broker", records, SEGMENT_BYTES)
@@ -95,7 +98,7 @@ def test_whatever_a_record_says_every_command_answers(
 
     imported = run("import_store", "--from", tmp_path / "broker")
     assert imported.result.get("messages") == len(records), imported.stderr
-    head = read_head(store.snapshot())
+    head = read_log_offsets(store.snapshot())
     assert head.next_offset == records[-1].physical_offset + records[-1].size_bytes
     assert 0 <= head.last_store_timestamp <= LAST_MS
     assert all(offset >= 0 for offset in head.next_queue_offsets.values())

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.storage.store.head import read_head
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, FLOORS, JOB_RUNS, QUEUE_BOUNDS, TOPICS
 from tests.conftest import JobRun, run_job
 from tests.paths import DATA
@@ -28,7 +28,7 @@ WRITTEN = (COMMITLOG, CONSUMER_OFFSETS, FLOORS, JOB_RUNS, QUEUE_BOUNDS, TOPICS)
 class Imported:
     """A golden store, its import, and what the broker answered."""
 
-    store: Store
+    store: StoreTables
     broker: Path
     run: JobRun
     answers: dict[str, list[dict[str, Any]]]
@@ -51,7 +51,7 @@ def imported(
         for line in lines:
             answer = json.loads(line)
             answers.setdefault(answer["kind"], []).append(answer)
-    return Imported(Store(spark, str(store)), golden_broker(request.param), run, answers, request.param)
+    return Imported(StoreTables(spark, str(store)), golden_broker(request.param), run, answers, request.param)
 
 
 def properties_of(stored: str) -> dict[str, str]:
@@ -122,7 +122,7 @@ def queue_files(broker: Path) -> dict[tuple[str, int], list[Unit]]:
 
 
 def test_consume_queues_equal_the_broker_s_files_entry_by_entry_in_order(
-    imported: Imported, dispatched_broker: Callable[[str], Store]
+    imported: Imported, dispatched_broker: Callable[[str], StoreTables]
 ) -> None:
     queues: dict[tuple[str, int], list[Unit]] = {}
     rows = dispatched_broker(imported.name).consume_queue.collect()
@@ -156,7 +156,7 @@ def test_parked_rows_are_due_when_the_broker_s_queue_entry_says(imported: Import
 
 
 def test_the_log_goes_on_where_the_broker_s_would(imported: Imported):
-    head = read_head(imported.store.snapshot())
+    head = read_log_offsets(imported.store.snapshot())
     (said,) = imported.answers["store"]
     assert (head.min_offset, head.next_offset) == (said["minPhyOffset"], said["maxPhyOffset"])
     assert head.bounds_append_seq == head.append_seq == 0

@@ -7,9 +7,9 @@ import pytest
 
 from commitlake.pipelines.storage.rocketmq.queue_slots import LAST_OFFSET
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.head import bounds_of, bounds_write, read_head
+from commitlake.pipelines.storage.store.log_offsets import bounds_of, bounds_write, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import JobRun
 from tests.harness import SCHEDULE, START_MS, StoreHarness, raw
 from tests.model.log import slots_taken
@@ -28,7 +28,7 @@ SAID = (
 
 @pytest.mark.usefixtures("short_or_long")
 def test_head_import_and_model_count_alike_whatever_a_record_says(
-    commitlake: Callable[..., JobRun], new_store: Callable[..., Store], tmp_path: Path
+    commitlake: Callable[..., JobRun], new_store: Callable[..., StoreTables], tmp_path: Path
 ):
     """A record without the flag, and one with, a queue for each thing it may say."""
     store = new_store(mappedFileSizeCommitLog=str(SEGMENT_BYTES))
@@ -48,7 +48,7 @@ def test_head_import_and_model_count_alike_whatever_a_record_says(
         ("orders", queue_id): 6 + slots_taken(BATCH, said.decode()) for queue_id, said in enumerate(SAID)
     }
     assert expected["orders", 0] == 9
-    assert read_head(store.snapshot()).next_queue_offsets == expected
+    assert read_log_offsets(store.snapshot()).next_queue_offsets == expected
     told = bounds_of(store.commitlog).where("topic <> ''").collect()
     assert {(row.topic, row.queue_id): row.next_offset for row in told} == expected
     assert {row.min_offset for row in told} == {5}
@@ -82,7 +82,7 @@ def test_copies_of_an_inner_batch_take_as_many_offsets_as_it(harness: Callable[.
     store.assert_log_invariants()
     assert store.job("dispatch", START_MS + 6_000).exit_status == 0
     # The head is what the rows say, also from bounds; nothing else of the store is at odds.
-    assert read_head(store.store.snapshot()).next_of("T", 0) == 8
+    assert read_log_offsets(store.store.snapshot()).next_of("T", 0) == 8
     validated = store.commitlake("validate", "--store", store.store.uri, "--quiet")
     assert validated.exit_status == 0, validated.lines
 
@@ -101,7 +101,7 @@ def test_a_copy_for_a_queue_below_0_lies_there(harness: Callable[..., StoreHarne
         ("T", -7, 0),
         ("T", -7, step),
     ]
-    assert read_head(store.store.snapshot()).next_of("T", -7) == 2 * step
+    assert read_log_offsets(store.store.snapshot()).next_of("T", -7) == 2 * step
 
 
 @pytest.mark.slow
@@ -124,4 +124,4 @@ def test_pages_of_one_message_pass_over_nothing_behind_an_inner_batch(harness: C
     for _ in range(2):
         (queue,) = store.store.topic_status.where("topic = 'T' AND queue_id = 0").collect()
         assert (queue.min_offset, queue.max_offset) == (0, 8)
-        commit(store.store, lambda at: Plan((bounds_write(at, read_head(at)),)))
+        commit(store.store, lambda at: Plan((bounds_write(at, read_log_offsets(at)),)))

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.storage.store.head import read_head
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.brokers.import_store.test_import_store import SEGMENT_BYTES, small_log, write_broker
 from tests.conftest import JobRun
 from tests.model.records import Record, place, write_commitlog, write_queue
@@ -22,12 +22,12 @@ def broker(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def store(new_store: Callable[..., Store]) -> Store:
+def store(new_store: Callable[..., StoreTables]) -> StoreTables:
     return new_store(mappedFileSizeCommitLog=str(SEGMENT_BYTES))
 
 
 @pytest.fixture
-def imported(commitlake: Callable[..., JobRun], store: Store, broker: Path) -> Import:
+def imported(commitlake: Callable[..., JobRun], store: StoreTables, broker: Path) -> Import:
     def run() -> JobRun:
         done = commitlake("import_store", "--store", store.uri, "--from", broker, "--quiet")
         assert done.exit_status == 0, done.stderr
@@ -44,7 +44,7 @@ def again(records: Sequence[Record], count: int) -> list[Record]:
 
 @pytest.mark.parametrize(("before", "after"), [(20, 2), (2, 20)])
 def test_queues_of_a_topic_that_was_made_again_are_named(
-    imported: Import, store: Store, broker: Path, before: int, after: int
+    imported: Import, store: StoreTables, broker: Path, before: int, after: int
 ) -> None:
     """Whether what came before is more than what came after it, or less."""
     records = again(small_log(before), after)
@@ -52,7 +52,7 @@ def test_queues_of_a_topic_that_was_made_again_are_named(
     new = [(one.physical_offset, one.size_bytes, 0) for one in records[before:]]
     write_queue(broker, "orders", 0, new)
     assert "deleted and recreated topic orders" in imported().stderr
-    assert read_head(store.snapshot()).next_queue_offsets == {("orders", 0): after}
+    assert read_log_offsets(store.snapshot()).next_queue_offsets == {("orders", 0): after}
 
 
 def test_reused_offsets_without_queue_files_are_reported(imported: Import, broker: Path) -> None:
@@ -86,7 +86,7 @@ def test_what_pop_consumers_hold_is_said(imported: Import, broker: Path, worked_
 
 @pytest.mark.slow
 def test_light_queues_are_named_and_not_exported(
-    imported: Import, commitlake: Callable[..., JobRun], store: Store, broker: Path
+    imported: Import, commitlake: Callable[..., JobRun], store: StoreTables, broker: Path
 ) -> None:
     """Fillers in their place would tell a broker that all of their messages have expired."""
     records = small_log(2)
@@ -110,7 +110,7 @@ def test_light_queues_are_named_and_not_exported(
 
 @pytest.mark.parametrize("has_expired", [True, False])
 def test_a_queue_of_batches_goes_on_where_the_broker_s_files_end(
-    imported: Import, store: Store, broker: Path, has_expired: bool
+    imported: Import, store: StoreTables, broker: Path, has_expired: bool
 ) -> None:
     """Units of 46 bytes; the log may have no message of the queue any more."""
     records = small_log(4)
@@ -126,6 +126,6 @@ def test_a_queue_of_batches_goes_on_where_the_broker_s_files_end(
     if has_expired:  # the log begins after them
         (broker / "commitlog" / f"{0:020d}").rename(broker / "commitlog" / f"{SEGMENT_BYTES:020d}")
     imported()
-    head = read_head(store.snapshot())
+    head = read_log_offsets(store.snapshot())
     assert head.next_of("batches", 0) == 500
     assert head.min_queue_offsets["batches", 0] == (500 if has_expired else 490)

@@ -17,7 +17,7 @@ from commitlake.pipelines.brokers.broker_files.store_settings import (
 )
 from commitlake.pipelines.storage.rocketmq.broker_conf import usable_settings
 from commitlake.pipelines.storage.rocketmq.settings import Settings
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.brokers.broker_files.real_brokers import BROKERS, RealBroker
 from tests.conftest import JobRun, run_job
 
@@ -25,7 +25,7 @@ Brokers = Callable[[str], RealBroker]
 YEAR_MS = 365 * 86_400_000
 
 
-def succeed(job: str, store: Store, *arguments: object) -> JobRun:
+def succeed(job: str, store: StoreTables, *arguments: object) -> JobRun:
     run = run_job([job, "--store", store.uri, *map(str, arguments)])
     assert run.exit_status == 0, run.stderr
     return run
@@ -37,7 +37,7 @@ def accept(message: object) -> Any:
     return ConsumeStatus.CONSUME_SUCCESS
 
 
-def consumed(store: Store, group: str, topic: str, *arguments: object) -> int:
+def consumed(store: StoreTables, group: str, topic: str, *arguments: object) -> int:
     options = ("--group", group, "--topic", topic, "--listener", f"{__name__}:accept", *arguments)
     return int(succeed("consume", store, *options).result["consumed"])
 
@@ -82,7 +82,7 @@ def test_tutorial_conf_with_bom_and_gbk_imports(
 ) -> None:
     broker, store, conf = (
         real_broker("4.9.7-tutorial"),
-        Store(spark, str(tmp_path / "store")),
+        StoreTables(spark, str(tmp_path / "store")),
         tmp_path / "broker.conf",
     )
     header = "brokerId=0\n".encode("utf-8-sig") + "# 所属集群名字\n".encode("gbk")
@@ -107,7 +107,7 @@ def test_tutorial_conf_with_bom_and_gbk_imports(
 def test_archive_ignores_the_brokers_retention(
     spark: SparkSession, golden_broker: Callable[[str], Path], tmp_path: Path
 ) -> None:
-    store = Store(spark, str(tmp_path / "store"))
+    store = StoreTables(spark, str(tmp_path / "store"))
     run = succeed(
         "import_store",
         store,
@@ -182,7 +182,7 @@ def test_unacknowledged_pop_messages_are_revived(real_broker: Brokers, tmp_path:
 def test_pop_messages_revived_by_the_broker_are_not_repeated(
     spark: SparkSession, real_broker: Brokers, tmp_path: Path
 ) -> None:
-    broker, store = real_broker("5.5.0-plain-pop"), Store(spark, str(tmp_path / "store"))
+    broker, store = real_broker("5.5.0-plain-pop"), StoreTables(spark, str(tmp_path / "store"))
     source = shutil.copytree(
         broker.files / "store",
         tmp_path / "broker",

@@ -17,10 +17,10 @@ from commitlake.pipelines.engine.spark_internals.delta_files import forget_logs
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CUTS
 from tests.brokers.export_store.test_export_store import files_of
 from tests.conftest import JobRun, write_jsonl
@@ -31,7 +31,7 @@ from tests.scenarios.processes import end, start
 
 @pytest.mark.slow
 def test_exported_again_only_what_is_new_is_written(
-    commitlake: Callable[..., JobRun], new_store: Callable[..., Store], tmp_path: Path
+    commitlake: Callable[..., JobRun], new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     store = new_store(
         mappedFileSizeCommitLog="4096", mappedFileSizeConsumeQueue="200", maxIndexNum="8", maxHashSlotNum="4"
@@ -78,7 +78,7 @@ def test_exported_again_only_what_is_new_is_written(
     assert (back.exit_status, back.result["messages"]) == (0, 50), back.stderr
     columns = [name for name in store.commitlog.columns if name not in ("append_seq", "append_id")]
     log, imported = (
-        Store(store.spark, uri).commitlog.select(columns).orderBy("physical_offset").collect()
+        StoreTables(store.spark, uri).commitlog.select(columns).orderBy("physical_offset").collect()
         for uri in (store.uri, str(again))
     )
     assert imported == log
@@ -118,7 +118,7 @@ def test_a_note_that_no_export_writes_is_refused(changed: dict[str, Any], compla
 
 
 def test_an_export_that_has_changed_since_it_was_looked_at_is_refused(
-    commitlake: Callable[..., JobRun], store: Store, tmp_path: Path
+    commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     late = Export(store, str(tmp_path / "export"), 0)
     assert commitlake("export_store", "--store", store.uri, "--to", tmp_path / "export").exit_status == 0
@@ -129,7 +129,7 @@ def test_an_export_that_has_changed_since_it_was_looked_at_is_refused(
 
 
 def test_an_export_that_a_broker_went_on_with_is_refused(
-    commitlake: Callable[..., JobRun], new_store: Callable[..., Store], tmp_path: Path
+    commitlake: Callable[..., JobRun], new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     store = new_store(mappedFileSizeCommitLog="4096")
     at, to = ("--store", store.uri), ("--to", tmp_path / "export")
@@ -148,7 +148,7 @@ def test_an_export_that_a_broker_went_on_with_is_refused(
 
 
 def test_an_export_whose_groups_have_read_on_with_a_broker_is_refused(
-    commitlake: Callable[..., JobRun], store: Store, tmp_path: Path
+    commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     """Reading appends nothing; a broker writes the file again also where nobody has read."""
     at, to = ("--store", store.uri), ("--to", tmp_path / "export")
@@ -168,7 +168,9 @@ def test_an_export_whose_groups_have_read_on_with_a_broker_is_refused(
 
 
 @pytest.mark.nightly
-def test_a_half_made_export_goes_on(commitlake: Callable[..., JobRun], store: Store, tmp_path: Path) -> None:
+def test_a_half_made_export_goes_on(
+    commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
+) -> None:
     at, to = ("--store", store.uri), ("--to", tmp_path / "export")
     commitlake(
         "put_messages", *at, "--input", write_jsonl(tmp_path / "m.jsonl", [{"topic": "T", "body": "a"}])
@@ -185,7 +187,7 @@ def test_a_half_made_export_goes_on(commitlake: Callable[..., JobRun], store: St
 
 
 def test_after_a_cut_all_is_written_again(
-    commitlake: Callable[..., JobRun], store: Store, tmp_path: Path
+    commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     at, to = ("--store", store.uri), ("--to", tmp_path / "export")
     rows = [{"topic": "T", "queue_id": 0, "body": "a"}]
@@ -203,7 +205,7 @@ def test_after_a_cut_all_is_written_again(
 
 @pytest.mark.slow
 def test_an_export_that_lacks_a_segment_is_written_again_also_after_it_was_cut_short(
-    commitlake: Callable[..., JobRun], store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     at, export = ("--store", store.uri), tmp_path / "export"
     rows = [{"topic": "T", "queue_id": 0, "body": "a"}]
@@ -222,7 +224,7 @@ def test_an_export_that_lacks_a_segment_is_written_again_also_after_it_was_cut_s
 
 @pytest.mark.nightly
 def test_a_second_export_that_was_cut_short_goes_on(
-    commitlake: Callable[..., JobRun], store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     at, to = ("--store", store.uri), ("--to", tmp_path / "export")
     for name in ("first", "second"):
@@ -246,7 +248,7 @@ def test_a_second_export_that_was_cut_short_goes_on(
 @pytest.mark.parametrize("is_first", [True, False])
 def test_an_export_that_was_cut_short_and_that_a_broker_was_started_on_is_refused(
     commitlake: Callable[..., JobRun],
-    store: Store,
+    store: StoreTables,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     is_first: bool,
@@ -284,7 +286,7 @@ def test_an_export_that_was_cut_short_and_that_a_broker_was_started_on_is_refuse
 
 
 def test_an_export_from_which_rows_were_cut_off_is_refused_where_a_broker_went_on_with_it(
-    commitlake: Callable[..., JobRun], store: Store, tmp_path: Path
+    commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     export = tmp_path / "export"
     at = ("--store", store.uri)
@@ -303,7 +305,7 @@ def test_an_export_from_which_rows_were_cut_off_is_refused_where_a_broker_went_o
 
 
 def test_an_export_whose_last_segment_a_broker_has_let_expire_is_refused(
-    commitlake: Callable[..., JobRun], new_store: Callable[..., Store], tmp_path: Path
+    commitlake: Callable[..., JobRun], new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     store = new_store(mappedFileSizeCommitLog="4096")
     at, to = ("--store", store.uri), ("--to", tmp_path / "export")
@@ -330,7 +332,7 @@ def test_partly_filled_index_is_outdated_by_a_new_capacity(tmp_path: Path) -> No
 @pytest.mark.slow
 def test_an_export_again_reads_only_keys_of_index_files_that_it_writes(
     commitlake: Callable[..., JobRun],
-    new_store: Callable[..., Store],
+    new_store: Callable[..., StoreTables],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -366,7 +368,7 @@ def test_an_export_again_reads_only_keys_of_index_files_that_it_writes(
     assert whole == [0] * len(whole)
     assert later[len(keys_of_puts)] == 0
     # A file is of eleven items, about as many as a segment has.
-    assert later[-1] >= read_head(store.snapshot()).next_offset - 4 * 2048
+    assert later[-1] >= read_log_offsets(store.snapshot()).next_offset - 4 * 2048
 
 
 # Ends itself and its JVM, as if killed, once the log's segments are written and its queues are not.
@@ -379,7 +381,7 @@ module.write_queues = lambda *_: os.killpg(os.getpgid(0), signal.SIGKILL)
 
 @pytest.mark.slow
 def test_a_second_export_that_is_killed_goes_on(
-    commitlake: Callable[..., JobRun], new_store: Callable[..., Store], tmp_path: Path
+    commitlake: Callable[..., JobRun], new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     store = new_store(mappedFileSizeCommitLog="4096", mappedFileSizeConsumeQueue="200")
     at, export, whole = ("--store", store.uri), tmp_path / "export", tmp_path / "whole"
@@ -399,7 +401,7 @@ def test_a_second_export_that_is_killed_goes_on(
 
 @pytest.mark.slow
 def test_an_export_whose_last_record_is_given_up_in_the_log_stays(
-    commitlake: Callable[..., JobRun], store: Store, tmp_path: Path
+    commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     at, to = ("--store", store.uri), ("--to", tmp_path / "export")
     for name in ("first", "second"):

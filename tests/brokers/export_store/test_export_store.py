@@ -19,7 +19,7 @@ from commitlake.pipelines.brokers.export_store.directory import ExportDirectory
 from commitlake.pipelines.brokers.export_store.index import HEADER, ITEM
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.storage.store.floors import OF_AN_EXPORT
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.brokers.import_store.test_import_store import SEGMENT_BYTES, small_log, write_broker
 from tests.conftest import JobRun, MadeOnce, run_job, write_jsonl
 
@@ -106,7 +106,7 @@ def test_nothing_is_left_of_the_way(broker_and_export: tuple[Path, Path, JobRun]
 
 
 def test_a_directory_that_holds_something_else_is_refused(
-    commitlake: Callable[..., JobRun], store: Store, tmp_path: Path
+    commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine" / "letter.txt").write_text("dear")
@@ -118,7 +118,7 @@ def test_a_directory_that_holds_something_else_is_refused(
 
 @pytest.mark.slow
 def test_a_directory_that_a_broker_or_another_export_has_open_is_refused(
-    commitlake: Callable[..., JobRun], store: Store, tmp_path: Path
+    commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     at, to, export = ("--store", store.uri), ("--to", tmp_path / "export"), tmp_path / "export"
     export.mkdir()
@@ -135,7 +135,7 @@ def test_a_directory_that_a_broker_or_another_export_has_open_is_refused(
 @pytest.mark.slow
 def test_a_directory_is_the_same_for_the_job_its_jvm_and_its_executors(
     commitlake: Callable[..., JobRun],
-    new_store: Callable[..., Store],
+    new_store: Callable[..., StoreTables],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -209,7 +209,7 @@ def test_a_timer_that_is_exported_has_what_waits() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("format", ["jsonl", "parquet"])
 def test_rows_of_a_part_are_put_elsewhere_as_they_were(
-    format: str, commitlake: Callable[..., JobRun], new_store: Callable[..., Store], tmp_path: Path
+    format: str, commitlake: Callable[..., JobRun], new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     store, other = new_store(), new_store()
     rows = [
@@ -271,14 +271,14 @@ def test_rows_of_a_part_are_put_elsewhere_as_they_were(
 
 
 def test_options_that_choose_rows_are_refused_for_a_broker(
-    commitlake: Callable[..., JobRun], store: Store, tmp_path: Path
+    commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     run = commitlake("export_store", "--store", store.uri, "--to", tmp_path / "x", "--topic", "T")
     assert run.exit_status == 2
     assert not (tmp_path / "x").exists()
 
 
-def test_a_directory_in_the_store_is_refused(commitlake: Callable[..., JobRun], store: Store) -> None:
+def test_a_directory_in_the_store_is_refused(commitlake: Callable[..., JobRun], store: StoreTables) -> None:
     encoded = f"file:{store.uri[:-1]}%{ord(store.uri[-1]):02x}/export"
     for to in (f"{store.uri}/export", encoded):
         for more in ((), ("--format", "jsonl")):
@@ -288,7 +288,7 @@ def test_a_directory_in_the_store_is_refused(commitlake: Callable[..., JobRun], 
 
 
 def test_rows_are_not_written_over_a_table(
-    commitlake: Callable[..., JobRun], store: Store, new_store: Callable[..., Store]
+    commitlake: Callable[..., JobRun], store: StoreTables, new_store: Callable[..., StoreTables]
 ) -> None:
     for to in (f"{new_store().uri}/topics", f"{store.uri}/topics"):
         run = commitlake("export_store", "--store", store.uri, "--to", to, "--format", "parquet")
@@ -298,7 +298,7 @@ def test_rows_are_not_written_over_a_table(
 
 @pytest.mark.slow
 def test_rows_go_where_the_uri_says_and_one_run_writes_them(
-    commitlake: Callable[..., JobRun], store: Store, tmp_path: Path
+    commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     source = write_jsonl(tmp_path / "m.jsonl", [{"topic": "T", "body": "a"}])
     assert commitlake("put_messages", "--store", store.uri, "--input", source).exit_status == 0
@@ -319,7 +319,7 @@ def test_rows_go_where_the_uri_says_and_one_run_writes_them(
 
 @pytest.mark.slow
 def test_rows_that_were_cut_short_are_written_again_and_nothing_else_is_deleted(
-    commitlake: Callable[..., JobRun], store: Store, tmp_path: Path
+    commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     source = write_jsonl(tmp_path / "m.jsonl", [{"topic": "T", "body": "a"}])
     assert commitlake("put_messages", "--store", store.uri, "--input", source).exit_status == 0
@@ -411,7 +411,7 @@ def test_a_packed_file_of_the_log_is_read_in_the_logs_order(
 
 @pytest.mark.slow
 def test_a_segment_without_a_record_is_a_gap(
-    commitlake: Callable[..., JobRun], new_store: Callable[..., Store], tmp_path: Path
+    commitlake: Callable[..., JobRun], new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     """An import steps over one that is damage from end to end, and a broker's log has each of its segments."""
     broker, at = write_broker(tmp_path / "broker", small_log(40)), ("--store", tmp_path / "store")
@@ -422,7 +422,9 @@ def test_a_segment_without_a_record_is_a_gap(
     assert f"no record from byte {SEGMENT_BYTES} to {2 * SEGMENT_BYTES}" in run.stderr
 
 
-def test_the_settings_of_another_kind_of_store_are_not_exported(new_store: Callable[..., Store]) -> None:
+def test_the_settings_of_another_kind_of_store_are_not_exported(
+    new_store: Callable[..., StoreTables],
+) -> None:
     """A broker with RocksDB would not look at the queue files."""
     store = new_store(storeType="defaultRocksDB", messageIndexEnable="false")
     assert broker_conf(store.snapshot()) == b"messageIndexEnable=false\n"

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from commitlake.pipelines.brokers.export_store.long_properties import PADDING_TOPIC, trim_properties
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.brokers.export_store.test_rocketmq_opens_it import asked, needs_rocketmq
 from tests.harness import START_MS, StoreHarness, raw
 
@@ -34,7 +34,7 @@ def test_broker_reads_past_a_trimmed_retry(harness: Callable[..., StoreHarness],
         maxIndexNum="1000",
     )
     _, retry, last = one.append({}, {"topic": "%RETRY%g", "properties": raw(large="x" * 32_750) + RETRY}, {})
-    export, restored = tmp_path / "export", Store(one.store.spark, str(tmp_path / "restored"))
+    export, restored = tmp_path / "export", StoreTables(one.store.spark, str(tmp_path / "restored"))
     run = one.job("export_store", START_MS, "--to", export)
     assert (run.result["messages"], run.result["properties_trimmed"]) == (3, 1)
     assert f"byte {retry.physical_offset}" in run.stderr

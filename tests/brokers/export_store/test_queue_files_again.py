@@ -10,7 +10,7 @@ import pytest
 from commitlake.pipelines.brokers.broker_files.queue_files import UNIT
 from commitlake.pipelines.brokers.export_store import queues
 from commitlake.pipelines.brokers.export_store.directory import ExportDirectory
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.brokers.export_store.test_export_store import files_of
 from tests.conftest import JobRun, write_jsonl
 
@@ -71,7 +71,7 @@ DAMAGES: Sequence[Callable[[Path], object]] = (
 @pytest.mark.slow
 def test_only_new_entries_are_read_where_the_files_have_the_earlier_ones(
     commitlake: Callable[..., JobRun],
-    new_store: Callable[..., Store],
+    new_store: Callable[..., StoreTables],
     put: PUT,
     written: list[bool],
     tmp_path: Path,
@@ -98,7 +98,7 @@ def test_only_new_entries_are_read_where_the_files_have_the_earlier_ones(
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_a_store_that_was_put_back_and_has_gone_on_is_not_added_to_an_export(
     commitlake: Callable[..., JobRun],
-    store: Store,
+    store: StoreTables,
     put: PUT,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

@@ -13,7 +13,7 @@ from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.maintenance.retention.expire import plan_expiry
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.floors import LOG_END_WATERMARK
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.harness import SCHEDULE, START_MS, StoreHarness, raw
 from tests.maintenance.retention.test_expire import HOUR, SETTINGS, messages
 from tests.maintenance.validate.damages import data_files
@@ -25,7 +25,7 @@ QUEUE = {"topic": "T", "queue_id": 0}
 def restored(harness: StoreHarness, directory: Path, now: int) -> StoreHarness:
     """The store that an export as of `now` becomes, by the commands of docs/operations.md."""
     harness.job("export_store", now, "--to", directory / "export")
-    back = Store(harness.store.spark, str(directory / "back"))
+    back = StoreTables(harness.store.spark, str(directory / "back"))
     run = harness.commitlake(
         "import_store", "--store", back.uri, "--from", directory / "export", "--now", now
     )
@@ -55,7 +55,7 @@ def test_timed_messages_that_are_overdue_wait_in_the_restored_store(
     check.write_bytes((START_MS + 30_000).to_bytes(8, "big") + check.read_bytes()[8:])
     back = tmp_path / "after a broker"
     assert one.commitlake("import_store", "--store", back, "--from", tmp_path / "export").exit_status == 0
-    three = StoreHarness(one.commitlake, Store(one.store.spark, str(back)), tmp_path)
+    three = StoreHarness(one.commitlake, StoreTables(one.store.spark, str(back)), tmp_path)
     assert three.deliver(START_MS + 60_000)["delivered"] == 0
 
 

@@ -16,10 +16,10 @@ from commitlake.pipelines.brokers.broker_files.import_log import BrokerStore, im
 from commitlake.pipelines.engine.spark_internals.delta_files import forget_logs
 from commitlake.pipelines.storage.provisioning.create import recreate_tables
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.head import LogHead, bounds_write, read_head
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets, bounds_write, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, QUEUE_BOUNDS
 from tests.conftest import JobRun
 from tests.model.records import Record, place, write_commitlog, write_queue
@@ -52,7 +52,7 @@ def write_broker(root: Path, records: Sequence[Record]) -> Path:
 
 
 @pytest.fixture
-def store(new_store: Callable[..., Store]) -> Store:
+def store(new_store: Callable[..., StoreTables]) -> StoreTables:
     return new_store(mappedFileSizeCommitLog=str(SEGMENT_BYTES))
 
 
@@ -61,13 +61,13 @@ def broker(tmp_path: Path) -> Path:
     return write_broker(tmp_path / "broker", small_log(10))
 
 
-def bodies(store: Store) -> list[int]:
+def bodies(store: StoreTables) -> list[int]:
     return [int(row.body) for row in store.commitlog.orderBy("physical_offset").collect()]
 
 
 @pytest.mark.slow
 def test_an_import_follows_a_log_that_grows_in_its_last_segment_and_beyond(
-    commitlake: Commitlake, store: Store, broker: Path
+    commitlake: Commitlake, store: StoreTables, broker: Path
 ):
     first = commitlake("import_store", "--store", store.uri, "--from", broker)
     assert (first.exit_status, first.result["messages"], first.result["segments"]) == (0, 10, 3), first.stderr
@@ -80,12 +80,12 @@ def test_an_import_follows_a_log_that_grows_in_its_last_segment_and_beyond(
     rows = store.commitlog.orderBy("physical_offset").collect()
     assert [row.physical_offset for row in rows] == [record.physical_offset for record in small_log(19)]
     assert [row.append_seq for row in rows] == [0] * 10 + [1] * 9
-    head = read_head(store.snapshot())
+    head = read_log_offsets(store.snapshot())
     assert (head.next_of("orders", 0), head.next_of("orders", 1)) == (10, 9)
 
 
 @pytest.mark.slow
-def test_several_appends_and_a_run_that_is_cut_short_between_them(store: Store, broker: Path):
+def test_several_appends_and_a_run_that_is_cut_short_between_them(store: StoreTables, broker: Path):
     def run(appends: int) -> None:
         log = BrokerLog.read(store.spark, BrokerDirectory(str(broker)), {}, piece_bytes=300)
         source = BrokerStore(log, BrokerConfig.read(log.directory))
@@ -94,36 +94,36 @@ def test_several_appends_and_a_run_that_is_cut_short_between_them(store: Store, 
             import_next(lambda planner: commit(store, planner), source, append_bytes=SEGMENT_BYTES)
 
     run(appends=0)
-    assert read_head(store.snapshot()).next_of("orders", 0) == 0
+    assert read_log_offsets(store.snapshot()).next_of("orders", 0) == 0
     run(appends=2)
     assert bodies(store) == list(range(8))
     # As if the run had ended before it wrote the bounds: the head is found from the rows.
     shutil.rmtree(Path(store.path(QUEUE_BOUNDS)))
-    recreate_tables(Store(store.spark, store.uri), [QUEUE_BOUNDS])
+    recreate_tables(StoreTables(store.spark, store.uri), [QUEUE_BOUNDS])
     run(appends=3)
     assert bodies(store) == list(range(10))
     assert [row.append_seq for row in store.commitlog.orderBy("physical_offset").collect()] == [0] * 4 + [
         1
     ] * 4 + [2] * 2
-    head = read_head(store.snapshot())
+    head = read_log_offsets(store.snapshot())
     assert (head.min_offset, head.next_of("orders", 0), head.next_of("orders", 1)) == (0, 5, 5)
 
 
 @pytest.mark.slow
 def test_an_import_keeps_the_logs_start_where_segments_expire_between_its_appends(
-    store: Store, broker: Path
+    store: StoreTables, broker: Path
 ) -> None:
     log = BrokerLog.read(store.spark, BrokerDirectory(str(broker)), {}, piece_bytes=300)
     source = BrokerStore(log, BrokerConfig.read(log.directory))
     commit(store, lambda at: plan_broker_state(at, source))
 
-    def append() -> LogHead:
+    def append() -> LogOffsets:
         import_next(lambda planner: commit(store, planner), source, append_bytes=SEGMENT_BYTES)
-        return read_head(store.snapshot())
+        return read_log_offsets(store.snapshot())
 
     def begin_later(at: Snapshot) -> Plan:
         """As an expiry does: a commit of the bounds alone."""
-        found = read_head(at)
+        found = read_log_offsets(at)
         starts = dict.fromkeys(found.min_queue_offsets, 2)
         return Plan((bounds_write(at, replace(found, min_offset=SEGMENT_BYTES, min_queue_offsets=starts)),))
 
@@ -139,7 +139,7 @@ def test_an_import_keeps_the_logs_start_where_segments_expire_between_its_append
 @pytest.mark.slow
 @pytest.mark.parametrize("appends", [0, 1])
 def test_nothing_else_is_appended_until_an_import_that_was_cut_short_has_ended(
-    appends: int, commitlake: Commitlake, store: Store, broker: Path, tmp_path: Path
+    appends: int, commitlake: Commitlake, store: StoreTables, broker: Path, tmp_path: Path
 ) -> None:
     """Groups stand where the broker's stood: they would pass over what is appended below."""
     log = BrokerLog.read(store.spark, BrokerDirectory(str(broker)), {}, piece_bytes=300)
@@ -161,7 +161,7 @@ def test_nothing_else_is_appended_until_an_import_that_was_cut_short_has_ended(
 
 @pytest.mark.slow
 def test_an_import_goes_on_after_segments_have_expired_here(
-    commitlake: Commitlake, store: Store, broker: Path
+    commitlake: Commitlake, store: StoreTables, broker: Path
 ) -> None:
     """Expiry takes a number of the log without adding rows."""
     at, source = ("--store", store.uri), ("--from", broker)
@@ -178,7 +178,7 @@ def test_an_import_goes_on_after_segments_have_expired_here(
 
 @pytest.mark.slow
 def test_lost_bounds_of_an_import_are_written_again_unless_messages_have_expired(
-    commitlake: Commitlake, store: Store, broker: Path
+    commitlake: Commitlake, store: StoreTables, broker: Path
 ) -> None:
     """The log alone cannot say where the queues of expired messages ended."""
 
@@ -197,13 +197,13 @@ def test_lost_bounds_of_an_import_are_written_again_unless_messages_have_expired
     later = store.uri + "-later"
     shutil.copytree(store.uri, later)
     assert commitlake("import_store", *at, "--from", broker).exit_status == 0
-    before = read_head(store.snapshot())
+    before = read_log_offsets(store.snapshot())
     lost = [("g", "orders", 7, "", 3, 0, STORED)]  # a queue of which the broker's log had lost all
     offsets = store.spark.createDataFrame(lost, CONSUMER_OFFSETS.columns)
     commit(store, lambda at: Plan((at.append(CONSUMER_OFFSETS, offsets, key="g"),)))
     done = repaired(store.uri)
     assert done.exit_status == 0, done.stderr
-    after = read_head(store.snapshot())
+    after = read_log_offsets(store.snapshot())
     ends = {**before.next_queue_offsets, ("orders", 7): 3}
     assert (after.min_offset, after.next_queue_offsets) == (0, ends)
 
@@ -216,7 +216,9 @@ def test_lost_bounds_of_an_import_are_written_again_unless_messages_have_expired
     expect_refused(later)
 
 
-def test_a_store_that_was_written_to_is_not_gone_on_with(commitlake: Commitlake, store: Store, broker: Path):
+def test_a_store_that_was_written_to_is_not_gone_on_with(
+    commitlake: Commitlake, store: StoreTables, broker: Path
+):
     assert commitlake("import_store", "--store", store.uri, "--from", broker).exit_status == 0
     row = store.commitlog.limit(1).collect()[0].asDict()
     put = {
@@ -233,7 +235,9 @@ def test_a_store_that_was_written_to_is_not_gone_on_with(commitlake: Commitlake,
     assert refused.result["error_code"] == "IMPORT_AFTER_LOCAL_APPEND"
 
 
-def test_another_broker_s_log_is_refused(commitlake: Commitlake, store: Store, broker: Path, tmp_path: Path):
+def test_another_broker_s_log_is_refused(
+    commitlake: Commitlake, store: StoreTables, broker: Path, tmp_path: Path
+):
     assert commitlake("import_store", "--store", store.uri, "--from", broker).exit_status == 0
 
     def told(directory: Path) -> str:
@@ -257,7 +261,7 @@ def test_another_broker_s_log_is_refused(commitlake: Commitlake, store: Store, b
     assert "the store's segments have 1024 bytes" in told(large)
 
 
-def test_a_cut_is_said_and_nothing_else_is_lost(commitlake: Commitlake, store: Store, broker: Path):
+def test_a_cut_is_said_and_nothing_else_is_lost(commitlake: Commitlake, store: StoreTables, broker: Path):
     last = small_log(10)[9]
     file = broker / "commitlog" / f"{2 * SEGMENT_BYTES:020d}"
     content = bytearray(file.read_bytes())
@@ -275,7 +279,7 @@ def test_a_cut_is_said_and_nothing_else_is_lost(commitlake: Commitlake, store: S
     assert f"truncated at {last.physical_offset}" in run.stderr
     assert "its CRC does not match" in run.stderr
     assert bodies(store) == list(range(9))
-    head = read_head(store.snapshot())
+    head = read_log_offsets(store.snapshot())
     assert (head.next_offset, head.next_of("orders", 1)) == (last.physical_offset, 4)
     # The level had delivered more than what is left of its queue: what comes there next is not delivered yet.
     assert [row.position for row in store.floors.where("follower = 'schedule:1'").collect()] == [1]
@@ -289,7 +293,7 @@ def test_a_cut_is_said_and_nothing_else_is_lost(commitlake: Commitlake, store: S
 
 @pytest.mark.usefixtures("short_or_long")
 def test_a_file_that_changes_between_the_look_and_the_reading_stops_the_import(
-    commitlake: Commitlake, store: Store, broker: Path, monkeypatch: pytest.MonkeyPatch
+    commitlake: Commitlake, store: StoreTables, broker: Path, monkeypatch: pytest.MonkeyPatch
 ):
     file = broker / "commitlog" / f"{2 * SEGMENT_BYTES:020d}"
     sound = file.read_bytes()
@@ -325,7 +329,7 @@ def test_a_file_that_changes_between_the_look_and_the_reading_stops_the_import(
 )
 def test_a_file_that_goes_away_while_it_is_read_stops_the_import_with_a_sentence(
     commitlake: Commitlake,
-    store: Store,
+    store: StoreTables,
     broker: Path,
     monkeypatch: pytest.MonkeyPatch,
     what: str,
@@ -347,7 +351,7 @@ def test_a_file_that_goes_away_while_it_is_read_stops_the_import_with_a_sentence
     assert bodies(store) == []
 
 
-def test_the_log_s_end_behind_a_blank_is_kept(commitlake: Commitlake, store: Store, broker: Path):
+def test_the_log_s_end_behind_a_blank_is_kept(commitlake: Commitlake, store: StoreTables, broker: Path):
     last = small_log(10)[9]
     end = last.physical_offset + last.size_bytes
     file = broker / "commitlog" / f"{2 * SEGMENT_BYTES:020d}"
@@ -358,10 +362,10 @@ def test_the_log_s_end_behind_a_blank_is_kept(commitlake: Commitlake, store: Sto
     file.write_bytes(content)
     (broker / "commitlog" / f"{3 * SEGMENT_BYTES:020d}").write_bytes(bytes(SEGMENT_BYTES))
     assert commitlake("import_store", "--store", store.uri, "--from", broker).exit_status == 0
-    assert read_head(store.snapshot()).next_offset == 3 * SEGMENT_BYTES
+    assert read_log_offsets(store.snapshot()).next_offset == 3 * SEGMENT_BYTES
 
 
-def test_offsets_of_groups_go_forward_only(commitlake: Commitlake, store: Store, broker: Path):
+def test_offsets_of_groups_go_forward_only(commitlake: Commitlake, store: StoreTables, broker: Path):
     config = broker / "config"
     config.mkdir()
 
@@ -379,7 +383,7 @@ def test_offsets_of_groups_go_forward_only(commitlake: Commitlake, store: Store,
     assert offsets(4, 1) == {("G", 0): 4, ("G", 1): 3, ("mine", 0): 1}
 
 
-def test_a_broker_without_a_log_gives_its_config(commitlake: Commitlake, store: Store, tmp_path: Path):
+def test_a_broker_without_a_log_gives_its_config(commitlake: Commitlake, store: StoreTables, tmp_path: Path):
     broker = tmp_path / "broker"
     (broker / "commitlog").mkdir(parents=True)
     (broker / "config").mkdir()
@@ -493,7 +497,7 @@ class LivingBroker:
 @pytest.mark.slow
 @pytest.mark.parametrize("what", [BrokerLog, BrokerConfig])
 def test_a_broker_that_goes_on_while_it_is_read_is_never_ahead_of_its_rows(
-    commitlake: Commitlake, store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, what: type
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, what: type
 ):
     living = LivingBroker(tmp_path / "broker")
     read = what.read
@@ -508,7 +512,7 @@ def test_a_broker_that_goes_on_while_it_is_read_is_never_ahead_of_its_rows(
     assert run.exit_status == 0, run.stderr
     imported = store.commitlog.count()
     (offset,) = store.consumer_offsets.collect()
-    head = read_head(store.snapshot())
+    head = read_log_offsets(store.snapshot())
     assert offset.next_offset <= head.next_of("orders", 0)
     # Whatever of the broker was seen, the message is in its topic once.
     delivered = commitlake("deliver", "--store", store.uri, "--now", STORED + 60_000)
@@ -517,7 +521,7 @@ def test_a_broker_that_goes_on_while_it_is_read_is_never_ahead_of_its_rows(
 
 
 def test_what_a_group_has_read_of_rows_that_were_cut_is_set_back(
-    commitlake: Commitlake, store: Store, broker: Path
+    commitlake: Commitlake, store: StoreTables, broker: Path
 ):
     last = small_log(10)[9]
     file = broker / "commitlog" / f"{2 * SEGMENT_BYTES:020d}"
@@ -536,7 +540,7 @@ def test_what_a_group_has_read_of_rows_that_were_cut_is_set_back(
 
 @pytest.mark.parametrize("has_body", [True, False])
 def test_a_record_whose_end_never_reached_the_disk_is_told(
-    commitlake: Commitlake, store: Store, tmp_path: Path, has_body: bool
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path, has_body: bool
 ):
     """A broker's own recovery takes it: its lengths add up, and a CRC is of the body alone."""
     records = small_log(3)
@@ -557,7 +561,7 @@ def test_a_record_whose_end_never_reached_the_disk_is_told(
 
 @pytest.mark.nightly
 def test_names_no_broker_accepts_are_told_and_make_no_topics_or_groups(
-    commitlake: Commitlake, store: Store, tmp_path: Path
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ):
     bad = "T') OR ('1' = '1"
     records = place(
@@ -613,7 +617,7 @@ def test_names_no_broker_accepts_are_told_and_make_no_topics_or_groups(
 
 @pytest.mark.slow
 def test_a_topic_whose_queues_nobody_writes_is_told_and_never_divided_by(
-    commitlake: Commitlake, store: Store, tmp_path: Path
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ):
     """A broker's operator takes a topic's queues away like this before it is deleted; TBW102 is what new topics copy."""
     root = tmp_path / "broker"

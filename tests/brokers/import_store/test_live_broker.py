@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from pyspark.sql import SparkSession
 
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.brokers.broker_files.test_real_brokers import succeed
 from tests.conftest import PROJECT
 
@@ -48,7 +48,7 @@ def broker(tmp_path: Path) -> Iterator[subprocess.Popen[str]]:
 def test_cutover_from_a_writing_broker_keeps_each_message_once(
     spark: SparkSession, broker: subprocess.Popen[str], tmp_path: Path
 ) -> None:
-    store = Store(spark, str(tmp_path / "store"))
+    store = StoreTables(spark, str(tmp_path / "store"))
     for _ in range(3):
         run = succeed("import_store", store, "--from", tmp_path / "broker", "--follow", "--quiet")
         assert (run.result["truncated_at"], run.stderr) == (None, "")

@@ -21,10 +21,10 @@ from commitlake.pipelines.messaging.consume.offsets import OffsetAdvance, plan_c
 from commitlake.pipelines.monitoring.doctor.store import tables
 from commitlake.pipelines.storage.metadata.group_offsets import plan_advance_offsets, plan_partition_offsets
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CONSUMER_OFFSETS
 from tests.brokers.broker_files.test_real_brokers import consumed, succeed
 from tests.brokers.import_store.test_import_store import (
@@ -43,7 +43,7 @@ Planner = Callable[[Snapshot], Plan]
 
 
 @pytest.fixture
-def store(new_store: Callable[..., Store]) -> Store:
+def store(new_store: Callable[..., StoreTables]) -> StoreTables:
     return new_store(mappedFileSizeCommitLog=str(SEGMENT_BYTES))
 
 
@@ -56,7 +56,7 @@ def write_config(broker: Path, offsets: dict[str, dict[int, int]]) -> None:
 
 @pytest.mark.slow
 def test_mirror_rejects_appends_until_promoted(
-    commitlake: Commitlake, store: Store, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     broker = LivingBroker(tmp_path / "broker")
     follow = ("--from", broker.root, "--follow")
@@ -79,13 +79,15 @@ def test_mirror_rejects_appends_until_promoted(
 
 
 @pytest.mark.slow
-def test_first_local_append_warns(store: Store, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_first_local_append_warns(
+    store: StoreTables, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     succeed("import_store", store, "--from", LivingBroker(tmp_path / "broker").root)
     assert "--follow" in succeed("deliver", store, "--now", STORED + 60_000).stderr + caplog.text
 
 
 @pytest.mark.slow
-def test_import_continues_after_a_gap(store: Store, tmp_path: Path) -> None:
+def test_import_continues_after_a_gap(store: StoreTables, tmp_path: Path) -> None:
     broker = write_broker(tmp_path / "broker", small_log(6))
     write_config(broker, {})
     succeed("import_store", store, "--from", broker)
@@ -106,7 +108,7 @@ def test_import_continues_after_a_gap(store: Store, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_topic_recreated_between_imports_survives_interruption(
-    commitlake: Commitlake, store: Store, tmp_path: Path
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     old = small_log(8)
     broker = write_broker(tmp_path / "broker", old)
@@ -129,7 +131,7 @@ def test_topic_recreated_between_imports_survives_interruption(
         patch.setattr(operation, "plan_reset_queues", interrupt)
         assert commitlake("import_store", "--store", store.uri, *follow).exit_status == 1
     assert succeed("import_store", store, *follow).result["messages"] == 2
-    assert read_head(store.snapshot()).next_queue_offsets == {("orders", 0): 2}
+    assert read_log_offsets(store.snapshot()).next_queue_offsets == {("orders", 0): 2}
     assert sorted(row.physical_offset for row in store.consume_queue.collect()) == [2048, 2265]
     assert {row.queue_id: row.lag for row in store.consumer_progress.where("topic = 'orders'").collect()} == {
         0: 1,
@@ -188,7 +190,7 @@ def test_record_being_written_is_left_for_later(
 
 
 @pytest.mark.slow
-def test_many_groups_take_one_commit(store: Store, tmp_path: Path) -> None:
+def test_many_groups_take_one_commit(store: StoreTables, tmp_path: Path) -> None:
     broker = write_broker(tmp_path / "broker", small_log(10))
     write_config(broker, {f"orders@g{number}": {0: number % 5} for number in range(105)})
     before = store.snapshot().version(CONSUMER_OFFSETS)
@@ -208,14 +210,14 @@ def test_empty_last_queue_file_hides_no_messages(spark: SparkSession, tmp_path: 
     assert found == [QueueBounds("T", 0, 0, 2, last_end=200, created_at=0)]
 
 
-def offsets_of(store: Store) -> dict[str, int]:
+def offsets_of(store: StoreTables) -> dict[str, int]:
     rows = store.consumer_offsets.where("topic = 'orders' AND queue_id = 0").collect()
     assert len(rows) == len({row.group for row in rows})
     return {row.group: row.next_offset for row in rows}
 
 
 @pytest.mark.slow
-def test_mirror_keeps_offsets_in_one_file_until_promoted(store: Store, tmp_path: Path) -> None:
+def test_mirror_keeps_offsets_in_one_file_until_promoted(store: StoreTables, tmp_path: Path) -> None:
     def definition() -> tuple[object, ...]:
         table = DeltaTable(store.path(CONSUMER_OFFSETS))
         metadata = table.metadata()
@@ -236,7 +238,7 @@ def test_mirror_keeps_offsets_in_one_file_until_promoted(store: Store, tmp_path:
 
 
 @pytest.mark.slow
-def test_mirror_offsets_survive_races_and_a_lost_file(store: Store, tmp_path: Path) -> None:
+def test_mirror_offsets_survive_races_and_a_lost_file(store: StoreTables, tmp_path: Path) -> None:
     def advance(group: str, offset: int) -> Planner:
         return lambda snapshot: plan_commit(
             snapshot, group, "", [OffsetAdvance(("orders", 0), offset)], STORED
@@ -261,7 +263,7 @@ def test_mirror_offsets_survive_races_and_a_lost_file(store: Store, tmp_path: Pa
     assert offsets_of(store) == {"a": 8, "b": 7, "c": 9}
 
 
-def race(store: Store, *, loser: Planner, winner: Planner) -> None:
+def race(store: StoreTables, *, loser: Planner, winner: Planner) -> None:
     """Commit `winner` between the planning and the write of `loser`, which must then plan again."""
 
     def overtaken(snapshot: Snapshot) -> Plan:
@@ -273,7 +275,7 @@ def race(store: Store, *, loser: Planner, winner: Planner) -> None:
 
 
 @pytest.mark.parametrize("winner", [0, 1])
-def test_import_and_consumer_keep_each_others_offsets(store: Store, winner: int) -> None:
+def test_import_and_consumer_keep_each_others_offsets(store: StoreTables, winner: int) -> None:
     planners: list[Planner] = [
         lambda snapshot: plan_advance_offsets(snapshot, {("g", "T", 0): 1, ("g", "T", 1): 7}, STORED),
         lambda snapshot: plan_commit(snapshot, "g", "", [OffsetAdvance(("T", 0), 5)], STORED),

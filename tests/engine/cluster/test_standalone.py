@@ -15,7 +15,7 @@ from pathlib import Path
 import pyspark
 import pytest
 
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import JobRun, write_jsonl
 from tests.paths import PROJECT
 
@@ -137,7 +137,7 @@ class Even:
 
 @pytest.mark.nightly
 def test_a_cycle_and_a_group_on_two_workers(
-    cluster: Cluster, new_store: Callable[..., Store], commitlake: Callable[..., JobRun], tmp_path: Path
+    cluster: Cluster, new_store: Callable[..., StoreTables], commitlake: Callable[..., JobRun], tmp_path: Path
 ) -> None:
     store = new_store()
     modules = tmp_path / "modules"

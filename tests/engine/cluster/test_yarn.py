@@ -19,7 +19,7 @@ import pytest
 from commitlake.pipelines.engine.runtime.bundle import PACKAGES
 from commitlake.pipelines.engine.runtime.maven import Artifact, fetch_jars
 from commitlake.pipelines.engine.runtime.profiles import parse_profile
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import PROJECT, run_job, write_jsonl
 
 MINICLUSTER_JARS = PROJECT / ".setup" / "hdfs"
@@ -145,7 +145,7 @@ def messages(tmp_path: Path) -> Path:
 
 @pytest.mark.parametrize("mode", ["cluster", "client"])
 def test_run_cycle(
-    yarn: YarnCluster, preinstalled: list[str], store: Store, messages: Path, mode: str
+    yarn: YarnCluster, preinstalled: list[str], store: StoreTables, messages: Path, mode: str
 ) -> None:
     cycle = yarn.submit(
         *preinstalled, "--deploy-mode", mode, "run_cycle", "--store", store.uri, "--input", messages
@@ -154,7 +154,7 @@ def test_run_cycle(
 
 
 @pytest.mark.parametrize("mode", ["cluster", "client"])
-def test_consume(yarn: YarnCluster, store: Store, messages: Path, tmp_path: Path, mode: str) -> None:
+def test_consume(yarn: YarnCluster, store: StoreTables, messages: Path, tmp_path: Path, mode: str) -> None:
     assert run_job(["run_cycle", "--store", store.uri, "--input", str(messages)]).exit_status == 0
     listener, calls = tmp_path / "shipping.py", tmp_path / "calls"
     listener.write_text(LISTENER.format(calls=str(calls)))

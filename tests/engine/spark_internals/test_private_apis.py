@@ -40,7 +40,7 @@ from commitlake.pipelines.engine.spark_internals import (
     sessions,
     snapshot_state,
 )
-from commitlake.pipelines.engine.spark_internals.delta_log import DeltaSnapshot, DeltaTable
+from commitlake.pipelines.engine.spark_internals.delta_log import DeltaSnapshot, TableLog
 from commitlake.pipelines.engine.spark_internals.java_properties import java_properties
 from commitlake.pipelines.engine.spark_internals.python_workers import without_spark_archives
 from commitlake.pipelines.errors import BadInput, StoreError
@@ -65,9 +65,9 @@ TESTED_SEPARATELY = {
 OF_DAMAGED_TABLES = {
     "delta_files.forget_logs",
     "delta_files.rows_of_files",
-    "delta_files.take_out",
-    "delta_log.DeltaTable.at_version",
-    "delta_log.DeltaTable.has_lost_commit",
+    "delta_files.remove_files",
+    "delta_log.TableLog.at_version",
+    "delta_log.TableLog.has_lost_commit",
     "delta_log.history_expired",
 }
 
@@ -80,8 +80,8 @@ class Ground:
     path: str
 
     @property
-    def table(self) -> DeltaTable:
-        return DeltaTable(self.spark, self.path)
+    def table(self) -> TableLog:
+        return TableLog(self.spark, self.path)
 
     @property
     def snapshot(self) -> DeltaSnapshot:
@@ -234,57 +234,57 @@ def _(ground: Ground) -> None:
     assert ground.value(catalyst.after_last(F.lit(";k=a;k=b;"), "k=", ";")) == "b"
 
 
-@check("delta_log.DeltaTable.update", "DeltaLog.forTable and DeltaLog.update")
+@check("delta_log.TableLog.update", "DeltaLog.forTable and DeltaLog.update")
 def _(ground: Ground) -> None:
     assert ground.table.update().version == 0
 
 
 @check(
-    "delta_log.DeltaTable.newest",
+    "delta_log.TableLog.newest",
     "DeltaLog.unsafeVolatileSnapshot, history().getActiveCommitAtTime, getSnapshotAt",
 )
 def _(ground: Ground) -> None:
     assert ground.table.newest().version == 0
     after = int(time.time() * 1_000) + 1_000
-    assert DeltaTable(ground.spark, ground.path, as_of_ms=after).newest().version == 0
+    assert TableLog(ground.spark, ground.path, as_of_ms=after).newest().version == 0
 
 
-@check("delta_log.DeltaTable.commits_are_files", "DeltaLog.store and the classes of its log stores")
+@check("delta_log.TableLog.commits_are_files", "DeltaLog.store and the classes of its log stores")
 def _(ground: Ground) -> None:
     delta_log._log_stores.pop(ground.path.partition("/")[0], None)
     assert ground.table.commits_are_files
 
 
-@check("delta_log.DeltaTable.first_commit_ms", "DeltaHistoryManager.getActiveCommitAtTime")
+@check("delta_log.TableLog.first_commit_ms", "DeltaHistoryManager.getActiveCommitAtTime")
 def _(ground: Ground) -> None:
     assert ground.table.first_commit_ms() == ground.snapshot.last_commit_written_ms
 
 
-@check("delta_log.DeltaTable.commits_since", "the actions in the files of Delta's log")
+@check("delta_log.TableLog.commits_since", "the actions in the files of Delta's log")
 def _(ground: Ground) -> None:
     assert [(one.token, one.rows, one.operation) for one in ground.table.commits_since(-1)] == [
         ("a token", 2, "WRITE")
     ]
 
 
-@check("delta_log.DeltaTable.complete", "LogStore.listFrom")
+@check("delta_log.TableLog.complete", "LogStore.listFrom")
 def _(ground: Ground) -> None:
     ground.table.complete(0)
 
 
-@check("delta_log.DeltaTable.commit_numbered", "the action `txn` in the files of Delta's log")
+@check("delta_log.TableLog.commit_numbered", "the action `txn` in the files of Delta's log")
 def _(ground: Ground) -> None:
     found = ground.table.commit_numbered("app", 7, 0)
     assert found is not None
     assert found.token == "a token"
 
 
-@check("delta_log.DeltaTable.added_rows", "the statistics in the action `add`")
+@check("delta_log.TableLog.added_rows", "the statistics in the action `add`")
 def _(ground: Ground) -> None:
     assert ground.table.added_rows(0, "id") == delta_log.AddedRows(2, 0, 1)
 
 
-@check("delta_log.DeltaTable.commit_id", "`txnId` in the action `commitInfo`")
+@check("delta_log.TableLog.commit_id", "`txnId` in the action `commitInfo`")
 def _(ground: Ground) -> None:
     assert ground.table.commit_id(0)
 
@@ -316,7 +316,7 @@ def _(ground: Ground) -> None:
     )
 
 
-@check("delta_log.DeltaTable.log_files", "the names of the files in Delta's log")
+@check("delta_log.TableLog.log_files", "the names of the files in Delta's log")
 def _(ground: Ground) -> None:
     named = [name for name, _ in ground.table.log_files(ground.snapshot, 0)]
     assert named == [f"{0:020d}.json", f"{0:020d}.crc"]
@@ -329,7 +329,7 @@ def _(ground: Ground) -> None:
 
 @check("delta_log.DeltaSnapshot.exists", "Snapshot.version, -1 where there is no commit")
 def _(ground: Ground) -> None:
-    assert not DeltaTable(ground.spark, f"{ground.path}-not-there").update().exists
+    assert not TableLog(ground.spark, f"{ground.path}-not-there").update().exists
 
 
 @check("delta_log.DeltaSnapshot.table_id", "Snapshot.metadata")
@@ -410,10 +410,10 @@ def _(ground: Ground) -> None:
     assert not ground.snapshot.is_empty
 
 
-@check("delta_log.DeltaSnapshot.number", "`setTransactions` of Snapshot.checksumOpt")
+@check("delta_log.DeltaSnapshot.transaction_version", "`setTransactions` of Snapshot.checksumOpt")
 def _(ground: Ground) -> None:
     assert ground.snapshot._known_numbers == {"app": 7}
-    assert ground.snapshot.number("app") == 7
+    assert ground.snapshot.transaction_version("app") == 7
 
 
 @check("delta_log.DeltaSnapshot.table_property", "`configuration` of Snapshot.metadata")
@@ -449,7 +449,7 @@ def _(ground: Ground) -> None:
     # Rows are replaced as usual.
     rows = ground.spark.range(3).selectExpr("CAST(id AS INT) AS n").write.format("delta")
     rows.mode("overwrite").option("overwriteSchema", "true").save(own.path)
-    assert own.snapshot.number("app") == 7
+    assert own.snapshot.transaction_version("app") == 7
     assert ground.spark.read.format("delta").load(own.path).count() == 3
 
 
@@ -556,7 +556,7 @@ def _(ground: Ground) -> None:
                     if not partitions or file.partition == {"part": "1", "half": "a"}
                 }
             made.append([newest_of_log(Path(own.path), suffix) for suffix in (".json", ".crc")])
-            assert own.snapshot.number("app") == 9
+            assert own.snapshot.transaction_version("app") == 9
         # Only Delta's writer counts what it removes (and of a partition the rows), and only here a removed file keeps all
         # its statistics: Delta's has none, or their number of rows.
         of_delta, ours = (
@@ -645,7 +645,7 @@ def _(ground: Ground) -> None:
     own.snapshot.write_checkpoint()
     own.table.java.org.apache.spark.sql.delta.DeltaLog.clearCache()
     again = own.snapshot
-    assert (again.checkpoint()[0], again.number("app")) == (0, 7)
+    assert (again.checkpoint()[0], again.transaction_version("app")) == (0, 7)
 
 
 @check("snapshot_state.forget_state", "`computedState` and `cachedState` of Snapshot, and their bits")
@@ -665,7 +665,7 @@ def _(ground: Ground) -> None:
     assert not list(commit.parent.glob("*.checkpoint*"))
 
 
-@check("delta_log.DeltaTable.delta_log", "DelegatingLogStore.getDelegate and LogStoreAdaptor.logStoreImpl")
+@check("delta_log.TableLog.delta_log", "DelegatingLogStore.getDelegate and LogStoreAdaptor.logStoreImpl")
 def _(ground: Ground) -> None:
     path, _ = files.hadoop_path(ground.spark, ground.path)
     assert delta_log.log_store_class(ground.table.delta_log.store(), path) in delta_log.FILE_LOG_STORES
@@ -974,7 +974,7 @@ def test_every_function_of_the_folder_has_a_check() -> None:
             if inspect.isfunction(one) and one.__module__ == loaded.__name__ and not name.startswith("_")
         }
         found |= {f"{module.name}.{name}" for name in functions}
-    for kind in (DeltaTable, DeltaSnapshot):
+    for kind in (TableLog, DeltaSnapshot):
         members = {name for name in vars(kind) if not name.startswith("_")}
         found |= {f"{kind.__module__.rpartition('.')[2]}.{kind.__name__}.{name}" for name in members}
     checked_here = {name for name in found if name.partition(".")[0] not in TESTED_SEPARATELY}

@@ -16,7 +16,7 @@ from pyspark.sql import SparkSession
 from commitlake.jobs.launch.cli import main
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.monitoring.execution.failures import classify, first_line
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import PROJECT, write_jsonl
 from tests.harness import START_MS
 
@@ -135,7 +135,7 @@ def test_requests_are_taken_as_they_are_or_refused(harness: Any, tmp_path: Path)
 
 def test_a_control_c_once_the_work_has_ended_does_not_say_that_nothing_was_changed(
     commitlake: Any,
-    store: Store,
+    store: StoreTables,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,

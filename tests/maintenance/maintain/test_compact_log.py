@@ -20,9 +20,9 @@ from commitlake.pipelines.engine.spark_internals.delta_rewrite import AddAction,
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.maintenance.maintain import compact_log
 from commitlake.pipelines.maintenance.maintain.compact_log import FILE_BYTES, SORTED_TAG, plan_ranges
-from commitlake.pipelines.maintenance.recovery.cut import take_out
+from commitlake.pipelines.maintenance.recovery.cut import commit_log_deletion
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG
 from tests.brokers.export_store.test_export_store import files_of
 from tests.conftest import PROJECT, JobRun
@@ -60,11 +60,11 @@ def test_only_changed_ranges_are_planned(files: list[AddAction], sources_by_rang
     assert {each.start // FILE_BYTES: len(each.sources) for each in ranges} == sources_by_range
 
 
-def compact(store: Store, dry_run: bool = False) -> int:
+def compact(store: StoreTables, dry_run: bool = False) -> int:
     return compact_log.compact_log(LibraryRun("maintain", store.uri, caller=store.spark), dry_run)
 
 
-def data_files(store: Store) -> list[str]:
+def data_files(store: StoreTables) -> list[str]:
     return DeltaTable(store.path(COMMITLOG)).file_uris()
 
 
@@ -103,7 +103,7 @@ def test_readers_skip_other_topics(
 
 
 @pytest.mark.slow
-def test_row_groups_are_bounded_by_uncompressed_bytes(store: Store) -> None:
+def test_row_groups_are_bounded_by_uncompressed_bytes(store: StoreTables) -> None:
     append(store, *[{}] * 500)
     append(store, *[{"body": bytes(1024**2)}] * 12)
     assert compact(store, dry_run=True) == compact(store) > 0
@@ -121,7 +121,7 @@ def test_export_and_replica_are_unchanged(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    store = Store(spark, str(shutil.copytree(imported_broker("a")[0], tmp_path / "master")))
+    store = StoreTables(spark, str(shutil.copytree(imported_broker("a")[0], tmp_path / "master")))
     monkeypatch.setattr(compact_log, "FILE_BYTES", store.settings.segment_bytes * 2 // 3)
     monkeypatch.setattr(compact_log, "ROW_GROUP_BYTES", 4_096)
     monkeypatch.setattr(compact_log, "FILES_PER_CORE", 3)
@@ -140,7 +140,7 @@ def test_export_and_replica_are_unchanged(
         assert files_of(export / name) == files_of(broker / name)
     assert sorted(files_of(export / "index").values()) == sorted(files_of(broker / "index").values())
 
-    replica = Store(spark, str(tmp_path / "replica"))
+    replica = StoreTables(spark, str(tmp_path / "replica"))
     run = commitlake("replicate", "--store", replica.uri, "--master", store.uri, "--replica-id", "r")
     assert run.exit_status == 0, run.stderr
     assert sorted(replica.commitlog.drop("append_seq").collect()) == before
@@ -158,8 +158,8 @@ def test_large_append_has_bounded_row_groups(
     )
 
 
-def truncate(store: Store) -> None:
-    take_out(
+def truncate(store: StoreTables) -> None:
+    commit_log_deletion(
         store,
         lambda at: Plan((at.replace(COMMITLOG, at.read(COMMITLOG).limit(0), "physical_offset >= 100"),)),
     )
@@ -175,9 +175,9 @@ def truncate(store: Store) -> None:
     ],
 )
 def test_concurrent_commit_is_preserved(
-    store: Store,
+    store: StoreTables,
     monkeypatch: pytest.MonkeyPatch,
-    other_job: Callable[[Store], object],
+    other_job: Callable[[StoreTables], object],
     replaced: int,
     offsets: list[int],
 ) -> None:
@@ -196,7 +196,7 @@ def test_concurrent_commit_is_preserved(
     assert len(reader.collect()) == 2
 
 
-def test_rewrite_that_loses_rows_is_rejected(store: Store) -> None:
+def test_rewrite_that_loses_rows_is_rejected(store: StoreTables) -> None:
     append(store, {})
     transaction = RewriteTransaction(store.spark, store.delta(COMMITLOG))
     with pytest.raises(StoreError) as raised:
@@ -209,7 +209,7 @@ def test_rewrite_that_loses_rows_is_rejected(store: Store) -> None:
 def test_released_store_is_compacted(spark: SparkSession, tmp_path: Path, release: str) -> None:
     with tarfile.open(PROJECT / "tests" / "data" / "released" / f"store-{release}.tar.gz") as archive:
         archive.extractall(tmp_path, filter="data")
-    store = Store(spark, str(tmp_path / "store"))
+    store = StoreTables(spark, str(tmp_path / "store"))
     before = sorted(store.commitlog.collect())
     assert compact(store) > 0
     assert (compact(store), sorted(store.commitlog.collect())) == (0, before)

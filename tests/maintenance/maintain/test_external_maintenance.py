@@ -10,7 +10,7 @@ from deltalake import DeltaTable
 from commitlake.pipelines.engine.spark_internals.delta_files import forget_logs
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.storage.store.sql_text import delta_table
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.transaction_versions import TRANSACTION_RETENTION
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, DERIVED, PROGRESS, TOPICS, Table
 from tests.harness import START_MS, StoreHarness
@@ -30,7 +30,7 @@ def consume(harness: StoreHarness, now_ms: int) -> int:
     return harness.job("consume", now_ms, *arguments).result["consumed"]
 
 
-def maintain_externally(store: Store, table: Table) -> None:
+def maintain_externally(store: StoreTables, table: Table) -> None:
     """Compact, vacuum and checkpoint with delta-rs, then delete the earlier commits as Delta does after 30 days."""
     external = DeltaTable(store.path(table))
     external.optimize.compact()
@@ -70,7 +70,7 @@ def test_jobs_continue_after_external_compaction_and_log_cleanup(
     running.job("backup", START_MS + 2_000, "--to", tmp_path / "backup")
     assert running.commitlake("validate", "--full", "--store", tmp_path / "backup").result["broken"] == 0
     with pytest.raises(BadInput) as raised:
-        Store(store.spark, store.uri, as_of=before_ms).commitlog.count()
+        StoreTables(store.spark, store.uri, as_of=before_ms).commitlog.count()
     assert raised.value.code == "AS_OF_TOO_EARLY"
 
 
@@ -87,22 +87,24 @@ def test_transaction_retention_blocks_writes_until_unset(harness: Callable[..., 
     assert running.bodies() == ["a", "b"]
 
 
-def test_lost_transaction_version_is_detected_and_restorable(store: Store) -> None:
+def test_lost_transaction_version_is_detected_and_restorable(store: StoreTables) -> None:
     path = store.path(COMMITLOG)
     store.spark.sql("SELECT 0L AS segment, 7L AS append_seq").write.format("delta").mode("append").save(path)
     with pytest.raises(StoreError) as raised:
-        store.snapshot().number(COMMITLOG)
+        store.snapshot().transaction_version(COMMITLOG)
     assert raised.value.code == "TRANSACTION_VERSION_LOST"
     store.commitlog.limit(0).write.save(path, "delta", "append", txnAppId="commitlog", txnVersion=7)
-    assert store.snapshot().number(COMMITLOG) == 7
+    assert store.snapshot().transaction_version(COMMITLOG) == 7
 
 
 @pytest.mark.parametrize("damage", [Path.unlink, lambda file: file.write_bytes(b"x" * file.stat().st_size)])
-def test_unreadable_file_fails_in_lenient_session(store: Store, damage: Callable[[Path], object]) -> None:
+def test_unreadable_file_fails_in_lenient_session(
+    store: StoreTables, damage: Callable[[Path], object]
+) -> None:
     lenient = store.spark.newSession()
     for name in ("ignoreMissingFiles", "ignoreCorruptFiles"):
         lenient.conf.set(f"spark.sql.files.{name}", "true")
     for file in Path(store.path(TOPICS)).glob("*.parquet"):
         damage(file)
     with pytest.raises(Exception, match="FAILED_READ_FILE"):
-        Store(lenient, store.uri).topics.collect()
+        StoreTables(lenient, store.uri).topics.collect()

@@ -20,7 +20,7 @@ from commitlake.pipelines.maintenance.maintain.upkeep import (
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.progress import progress_write
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, PROGRESS
 from tests.conftest import JobRun
 from tests.maintenance.recovery.test_backup import copy
@@ -30,7 +30,7 @@ from tests.storage.dispatch.log_rows import append
 DAY = 86_400
 
 
-def aged(store: Store, days: float, *files: Path) -> None:
+def aged(store: StoreTables, days: float, *files: Path) -> None:
     then = time.time() - days * DAY
     for file in files:
         os.utime(file, (then, then))
@@ -50,7 +50,7 @@ def remove_days_ago(log: Path, days: float, name: str) -> None:
 
 
 @pytest.fixture
-def old(store: Store, tmp_path: Path) -> Store:
+def old(store: StoreTables, tmp_path: Path) -> StoreTables:
     """Ten days old: progress was written three times; the first version's file went nine days ago, the second's five."""
     append(store, {})
     for append_seq in range(3):
@@ -70,11 +70,11 @@ def old(store: Store, tmp_path: Path) -> Store:
     (directory / "being-written.parquet").write_bytes(b"x" * 1000)
     aged(store, 10, *directory.rglob("*"))
     aged(store, 6, directory / "being-written.parquet")
-    return Store(store.spark, str(tmp_path / "old"))
+    return StoreTables(store.spark, str(tmp_path / "old"))
 
 
 @pytest.mark.nightly
-def test_maintain_deletes_it_too(old: Store, commitlake: Callable[..., JobRun]) -> None:
+def test_maintain_deletes_it_too(old: StoreTables, commitlake: Callable[..., JobRun]) -> None:
     directory = Path(old.path(PROGRESS))
     before = set(directory.glob("*.parquet"))
     maintain = ("maintain", "--store", old.uri)
@@ -87,7 +87,7 @@ def test_maintain_deletes_it_too(old: Store, commitlake: Callable[..., JobRun]) 
 
 
 @pytest.mark.slow
-def test_what_nobody_needs_is_deleted_and_the_rest_stays(old: Store) -> None:
+def test_what_nobody_needs_is_deleted_and_the_rest_stays(old: StoreTables) -> None:
     directory = Path(old.path(PROGRESS))
     before = {file.name: file.stat().st_size for file in directory.glob("*.parquet")}
     assert len(before) == 5
@@ -105,7 +105,7 @@ def test_what_nobody_needs_is_deleted_and_the_rest_stays(old: Store) -> None:
     assert [row.append_seq for row in old.progress.collect()] == [2]
 
 
-def test_a_table_of_this_week_is_not_looked_through(old: Store) -> None:
+def test_a_table_of_this_week_is_not_looked_through(old: StoreTables) -> None:
     written_ms = int(time.time() * 1_000) - 10 * DAY * 1_000
     assert (
         vacuum(old, PROGRESS, dry_run=True, now_ms=written_ms + (VACUUM_RETENTION_HOURS - 1) * 3_600_000) == 0
@@ -113,7 +113,7 @@ def test_a_table_of_this_week_is_not_looked_through(old: Store) -> None:
 
 
 @pytest.mark.slow
-def test_a_table_with_many_commits_after_its_checkpoint_gets_one(store: Store) -> None:
+def test_a_table_with_many_commits_after_its_checkpoint_gets_one(store: StoreTables) -> None:
     table = store.delta(PROGRESS)
     while table.update().version < MIN_COMMITS_PER_CHECKPOINT:
         assert not checkpoint(store, PROGRESS)
@@ -124,13 +124,13 @@ def test_a_table_with_many_commits_after_its_checkpoint_gets_one(store: Store) -
     assert not checkpoint(store, PROGRESS)
     # A session that opens the table reads the checkpoint, and commits follow it.
     table.java.org.apache.spark.sql.delta.DeltaLog.clearCache()
-    again = Store(store.spark, store.uri)
+    again = StoreTables(store.spark, store.uri)
     assert [row.append_seq for row in again.progress.collect()] == [MIN_COMMITS_PER_CHECKPOINT - 1]
     commit(again, lambda at: Plan((progress_write(at, {"deliver": 77}),)))
     assert [row.append_seq for row in again.progress.collect()] == [77]
 
 
-def test_a_log_that_does_not_add_up_gets_none_and_delta_says_why(store: Store) -> None:
+def test_a_log_that_does_not_add_up_gets_none_and_delta_says_why(store: StoreTables) -> None:
     """Delta asks for the active session to say it. A thread that has run no query has none."""
     table = store.delta(PROGRESS)
     while table.update().version < MIN_COMMITS_PER_CHECKPOINT:
@@ -150,7 +150,7 @@ def test_a_log_that_does_not_add_up_gets_none_and_delta_says_why(store: Store) -
     assert not list(log.glob("*.checkpoint*"))
 
 
-def test_a_small_table_is_packed_as_delta_packs_it(store: Store, tmp_path: Path) -> None:
+def test_a_small_table_is_packed_as_delta_packs_it(store: StoreTables, tmp_path: Path) -> None:
     """Delta is given the files of the version, and need not replay the log for them: its commit is the same."""
     for _ in range(3):
         append(store, {})

@@ -13,7 +13,7 @@ from commitlake.pipelines.maintenance.recovery.backup import Backup
 from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import BACKUP_FILE, Store
+from commitlake.pipelines.storage.store.store import BACKUP_FILE, StoreTables
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, PROGRESS, QUEUE_BOUNDS, TABLES, Table
 from tests.conftest import JobRun
 from tests.harness import START_MS, StoreHarness
@@ -23,7 +23,7 @@ MESSAGE = {"properties": "UNIQ_KEY\x01u\x02"}
 Backed = Callable[..., JobRun]
 
 
-def offsets(store: Store, table: Table) -> list[int]:
+def offsets(store: StoreTables, table: Table) -> list[int]:
     return sorted(row.physical_offset for row in store.read(table).select("physical_offset").collect())
 
 
@@ -31,7 +31,7 @@ def statuses(directory: Path) -> str:
     return json.loads((directory / BACKUP_FILE).read_text())["status"]
 
 
-def copy(store: Store, to: Path) -> module.CopyCounts:
+def copy(store: StoreTables, to: Path) -> module.CopyCounts:
     return Backup(store, str(to), START_MS).copy(lambda _: None)
 
 
@@ -58,9 +58,9 @@ def test_a_backup_is_a_store_that_goes_on_and_takes_what_is_new(filled: StoreHar
     assert 0 < later["files"] < first["files"]
 
     restored = tmp_path / "restored"
-    copied = StoreHarness(filled.commitlake, Store(filled.store.spark, str(to)), tmp_path)
+    copied = StoreHarness(filled.commitlake, StoreTables(filled.store.spark, str(to)), tmp_path)
     copied.job("backup", START_MS, "--to", restored)
-    harness = StoreHarness(filled.commitlake, Store(filled.store.spark, str(restored)), tmp_path)
+    harness = StoreHarness(filled.commitlake, StoreTables(filled.store.spark, str(restored)), tmp_path)
     assert harness.job("validate", START_MS, "--full").result["broken"] == 0
     assert harness.rows() == filled.rows()
     harness.put(START_MS + 2, {"topic": "T"})
@@ -78,7 +78,7 @@ def test_a_backup_is_a_store_that_goes_on_and_takes_what_is_new(filled: StoreHar
 @pytest.mark.nightly
 @pytest.mark.slow
 def test_whenever_others_commit_while_tables_are_pinned_the_copy_is_as_after_a_crash(
-    store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    store: StoreTables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     append(store, MESSAGE)
     commit(store, plan_dispatch)
@@ -104,7 +104,7 @@ def test_whenever_others_commit_while_tables_are_pinned_the_copy_is_as_after_a_c
     monkeypatch.undo()
     assert len(seen) == 4
     planned.copy(lambda _: None)
-    copied = Store(store.spark, str(tmp_path / "backup"))
+    copied = StoreTables(store.spark, str(tmp_path / "backup"))
     assert planned.append_seq == 3  # all but the append after the log was pinned
     commit(copied, plan_dispatch)
     append(copied, MESSAGE)
@@ -142,12 +142,12 @@ def test_a_backup_that_was_killed_is_no_store_until_it_is_run_again(
     cut.write_bytes(cut.read_bytes()[:10])  # a file that was cut short
     filled.job("backup", START_MS, "--to", to)
     assert statuses(to) == "complete"
-    assert Store.open(filled.store.spark, str(to)).commitlog.count() == 3
+    assert StoreTables.open(filled.store.spark, str(to)).commitlog.count() == 3
 
 
 @pytest.mark.slow
 def test_a_long_log_is_copied_from_its_checkpoint_and_progress_still_counts(
-    store: Store, tmp_path: Path
+    store: StoreTables, tmp_path: Path
 ) -> None:
     append(store, MESSAGE)
     commit(store, plan_dispatch)
@@ -159,7 +159,7 @@ def test_a_long_log_is_copied_from_its_checkpoint_and_progress_still_counts(
     Path(store.uri, log, f"{0:020d}.json").unlink()  # as Delta does after a month
     assert list(Path(store.uri, log).glob("*4.checkpoint*.parquet"))
     copy(store, tmp_path / "backup")
-    copied = Store(store.spark, str(tmp_path / "backup"))
+    copied = StoreTables(store.spark, str(tmp_path / "backup"))
     assert offsets(copied, COMMITLOG) == [0, 100, 200, 300]
     assert commit(copied, plan_dispatch).counts["consume_queue"] == 3
     assert offsets(copied, CONSUME_QUEUE) == [0, 100, 200, 300]
@@ -174,7 +174,7 @@ def test_files_that_were_copied_by_other_means_are_there_already(
     shutil.copytree(filled.store.uri, to, ignore=shutil.ignore_patterns("_delta_log"))
     done = filled.job("backup", START_MS, "--to", to).result
     assert 0 < done["already"] < done["files"] + done["already"]
-    copied = StoreHarness(filled.commitlake, Store(filled.store.spark, str(to)), tmp_path)
+    copied = StoreHarness(filled.commitlake, StoreTables(filled.store.spark, str(to)), tmp_path)
     assert copied.rows() == filled.rows()
     assert copied.job("validate", START_MS, "--full").result["broken"] == 0
 
@@ -186,7 +186,9 @@ def test_a_copy_with_its_logs_is_no_place_for_a_backup(filled: StoreHarness, tmp
 
 
 @pytest.mark.parametrize("to", ["store1/inside", "", "full"])
-def test_a_directory_that_holds_something_else_is_refused(store: Store, commitlake: Backed, to: str) -> None:
+def test_a_directory_that_holds_something_else_is_refused(
+    store: StoreTables, commitlake: Backed, to: str
+) -> None:
     directory = Path(store.uri).parent / to
     (directory.parent / "full").mkdir(exist_ok=True)
     (directory.parent / "full" / "mine.txt").write_text("x")
@@ -195,7 +197,7 @@ def test_a_directory_that_holds_something_else_is_refused(store: Store, commitla
     assert run.result["error_code"] in ("BACKUP_OVERLAPS_STORE", "BACKUP_DESTINATION_NOT_EMPTY")
 
 
-def test_a_backup_of_another_store_is_not_written_over(store: Store, tmp_path: Path) -> None:
+def test_a_backup_of_another_store_is_not_written_over(store: StoreTables, tmp_path: Path) -> None:
     copy(store, tmp_path / "backup")
     note = tmp_path / "backup" / BACKUP_FILE
     said = json.loads(note.read_text())

@@ -8,7 +8,7 @@ from pyspark.sql import DataFrame
 
 import commitlake.pipelines.maintenance.validate.operation as validate_job
 import commitlake.pipelines.storage.store.commit as committing
-import commitlake.pipelines.storage.store.head as log_head
+import commitlake.pipelines.storage.store.log_offsets as log_head
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.maintenance.recovery.cut import (
     cut_damaged_append,
@@ -21,7 +21,7 @@ from commitlake.pipelines.messaging.produce import put
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan, PlannedContents
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, CUT_ROWS, CUTS
 from tests.harness import START_MS, StoreHarness
 from tests.storage.dispatch.log_rows import log_rows
@@ -37,7 +37,7 @@ def test_a_cut_whose_rebuild_was_killed(harness: Callable[..., StoreHarness]) ->
     with mock.patch.object(committing, "expect_as_planned"):
         with mock.patch.object(put.Put, "log_rows", lambda *a: has_every_row_twice(real(*a))):
             one.put(START_MS, *[{"topic": "T", "queue_id": 0, "body": "v", "tags": "a"} for _ in range(2)])
-        with mock.patch.object(log_head, "expect_whole"):
+        with mock.patch.object(log_head, "expect_last_append_intact"):
             one.job("dispatch", START_MS + 1)  # as pipelines/maintenance/validate/repair.py foresees
     with mock.patch.object(validate_job, "dispatch", side_effect=RuntimeError("killed")):
         one.job("validate", START_MS + 2, "--suite", "log", "--repair", exit_status=1)
@@ -58,11 +58,11 @@ def test_a_cut_whose_rebuild_was_killed(harness: Callable[..., StoreHarness]) ->
     assert done.result["consumed"] == 2, done.result
 
 
-def append(store: Store, *offsets: int, planned: PlannedContents) -> None:
+def append(store: StoreTables, *offsets: int, planned: PlannedContents) -> None:
     """An append of these rows, whose writer was killed before it compared them with its plan."""
 
     def plan(at: Snapshot) -> Plan:
-        number = at.number(COMMITLOG) + 1
+        number = at.transaction_version(COMMITLOG) + 1
         rows = log_rows(store.spark, *[{"physical_offset": n, "append_seq": number} for n in offsets])
         return Plan((at.append(COMMITLOG, rows, planned=planned),))
 
@@ -71,7 +71,7 @@ def append(store: Store, *offsets: int, planned: PlannedContents) -> None:
 
 
 @pytest.mark.slow
-def test_an_append_is_cut_off_whatever_it_has_lost(store: Store) -> None:
+def test_an_append_is_cut_off_whatever_it_has_lost(store: StoreTables) -> None:
     append(store, 0, 100, planned=PlannedContents(2, 0, 100, 200))
     versions = [store.snapshot().version(table) for table in (COMMITLOG, CUT_ROWS, CUTS)]
     assert cut_damaged_append(store) is None
@@ -91,14 +91,14 @@ def test_an_append_is_cut_off_whatever_it_has_lost(store: Store) -> None:
 
     at = store.snapshot()
     assert is_append_only(at)
-    assert at.number(COMMITLOG) == 4
+    assert at.transaction_version(COMMITLOG) == 4
     assert {(row.append_seq, row.physical_offset) for row in store.commitlog.collect()} == {(0, 0), (0, 100)}
     assert sorted(map(tuple, store.cuts.collect())) == [(2, 300), (4, 200)]
     kept = store.cut_rows.select("cut_seq", "append_seq", "physical_offset").orderBy("physical_offset")
     assert [tuple(row) for row in kept.collect()] == [(2, 1, 300), (2, 1, 400)]
 
 
-def test_rows_that_were_not_all_set_aside_stay_in_the_log(store: Store) -> None:
+def test_rows_that_were_not_all_set_aside_stay_in_the_log(store: StoreTables) -> None:
     append(store, 0, 100, planned=PlannedContents(3, 0, 200, 300))
 
     def loses_a_row(

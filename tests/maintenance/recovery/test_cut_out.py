@@ -12,10 +12,10 @@ from commitlake.pipelines.maintenance.recovery import cut_out
 from commitlake.pipelines.maintenance.recovery.cut_out import LostFiles
 from commitlake.pipelines.maintenance.recovery.damaged import damaged_tables
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.head import Queue
+from commitlake.pipelines.storage.store.log_offsets import Queue
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.progress import NOTHING_SEEN, ClockProgress, seen_by, seen_write
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.maintenance.validate.damages import data_files
 from tests.storage.dispatch.log_rows import append
 
@@ -23,7 +23,7 @@ LONG = "order_events_of_the_region_europe_west_1"  # statistics have its first 3
 INT_MAX = 2**31 - 1
 
 
-def lost_append(store: Store, *rows: dict[str, Any]) -> DataFile:
+def lost_append(store: StoreTables, *rows: dict[str, Any]) -> DataFile:
     """The damaged file of an append whose rows are lost."""
     append(store, *rows)
     forget_logs(store.spark)
@@ -32,12 +32,12 @@ def lost_append(store: Store, *rows: dict[str, Any]) -> DataFile:
     return damaged.data[0]
 
 
-def ends(store: Store, file: DataFile) -> dict[Queue, int]:
+def ends(store: StoreTables, file: DataFile) -> dict[Queue, int]:
     return dict(LostFiles(store.snapshot(), [file], True).head.next_queue_offsets)
 
 
 @pytest.mark.slow
-def test_a_topic_whose_name_is_longer_than_statistics_are_keeps_its_name(store: Store) -> None:
+def test_a_topic_whose_name_is_longer_than_statistics_are_keeps_its_name(store: StoreTables) -> None:
     append(store, {"topic": LONG, "queue_id": 0, "queue_offset": 0})
     file = lost_append(store, {"topic": LONG, "queue_id": 0, "queue_offset": 1})
     assert file.least("topic") == LONG[:32]
@@ -46,27 +46,27 @@ def test_a_topic_whose_name_is_longer_than_statistics_are_keeps_its_name(store: 
 
 @pytest.mark.slow
 def test_a_clock_that_is_recorded_while_files_are_taken_out_does_not_count(
-    store: Store, monkeypatch: pytest.MonkeyPatch
+    store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A deliver that is ending may have made copies that are lost: they must be made again."""
     append(store, {"queue_offset": 0})
     lost_append(store, {"queue_offset": 1})
     (damaged,) = damaged_tables(store)
-    take_out = cut_out._take_out
+    remove_files = cut_out._remove_files
 
-    def after_a_deliver(store: Store, files: Sequence[DataFile]) -> None:
+    def after_a_deliver(store: StoreTables, files: Sequence[DataFile]) -> None:
         commit(store, lambda at: Plan((seen_write(at, "deliver", ClockProgress(1, 9_000)),)))
         assert seen_by(store.snapshot(), "deliver") == ClockProgress(1, 9_000)
-        take_out(store, files)
+        remove_files(store, files)
 
-    monkeypatch.setattr(cut_out, "_take_out", after_a_deliver)
+    monkeypatch.setattr(cut_out, "_remove_files", after_a_deliver)
     cut_out.cut_out(store, damaged, queues_are_whole=True, now_ms=0)
     assert seen_by(store.snapshot(), "deliver") == NOTHING_SEEN
 
 
 @pytest.mark.slow
 def test_queues_between_the_least_and_the_greatest_are_not_all_tried_where_there_are_billions(
-    store: Store,
+    store: StoreTables,
 ) -> None:
     append(store, {"topic": "T", "queue_id": 70_000, "queue_offset": 0})
     file = lost_append(store, {"topic": "T", "queue_id": 0, "queue_offset": 0})

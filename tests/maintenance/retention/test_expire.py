@@ -12,7 +12,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.maintenance.maintain.operation import hours_kept
-from commitlake.pipelines.maintenance.recovery.cut import is_append_only, take_out
+from commitlake.pipelines.maintenance.recovery.cut import commit_log_deletion, is_append_only
 from commitlake.pipelines.maintenance.retention import expire
 from commitlake.pipelines.maintenance.retention.expire import plan_delete_segments, plan_expiry
 from commitlake.pipelines.maintenance.retention.pending import next_pending, rolled_copies
@@ -24,11 +24,11 @@ from commitlake.pipelines.storage.log import append
 from commitlake.pipelines.storage.log.park import parked_rows
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.head import LogHead, bounds_write, read_head
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets, bounds_write, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.sql_text import delta_table
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CLAIMS, DERIVED, PARKED, QUEUE_BOUNDS
 from tests.brokers.broker_files.conftest import GOLDEN_CONF
 from tests.conftest import JobRun, write_jsonl
@@ -64,7 +64,7 @@ def maintain(one: StoreHarness, now: int = FOUR, *arguments: Any) -> dict[str, A
     return one.job("maintain", now, *arguments).result
 
 
-def expect_whole(one: StoreHarness, now: int) -> None:
+def assert_valid(one: StoreHarness, now: int) -> None:
     one.job("validate", now, "--full")
 
 
@@ -73,7 +73,7 @@ def test_old_segments_leave_every_table_and_nothing_that_was_counted_goes_back(
     harness: Callable[..., StoreHarness],
 ) -> None:
     one = old_store(harness, *messages(28))
-    before, rows = read_head(one.store.snapshot()), one.rows()
+    before, rows = read_log_offsets(one.store.snapshot()), one.rows()
     last = rows[-1].segment
     would = maintain(one, FOUR, "--dry-run")
     assert len(one.rows()) == 29
@@ -85,7 +85,7 @@ def test_old_segments_leave_every_table_and_nothing_that_was_counted_goes_back(
     assert [row.physical_offset for row in one.rows()] == [row.physical_offset for row in kept]
     for table in DERIVED:
         assert one.store.read(table).where(F.col("segment") < last).isEmpty(), table.name
-    head = read_head(one.store.snapshot())
+    head = read_log_offsets(one.store.snapshot())
     assert (head.next_offset, head.next_queue_offsets) == (before.next_offset, before.next_queue_offsets)
     assert head.append_seq > before.append_seq
     assert head.min_offset == last
@@ -94,14 +94,14 @@ def test_old_segments_leave_every_table_and_nothing_that_was_counted_goes_back(
         for (_, queue), following in head.next_queue_offsets.items()
     }
     assert {queue_id: start for (_, queue_id), start in head.min_queue_offsets.items()} == first
-    expect_whole(one, FOUR)
+    assert_valid(one, FOUR)
 
     again = maintain(one, FOUR + 1)
     assert [again[name] for name in counts] == [0, 0]
     assert one.put(FOUR + 2, {"topic": "T", "queue_id": 1})["first_offset"] == before.next_offset
     assert one.rows()[-1].queue_offset == before.next_of("T", 1)
     one.job("dispatch", FOUR + 3)
-    expect_whole(one, FOUR + 4)
+    assert_valid(one, FOUR + 4)
 
 
 @pytest.mark.slow
@@ -142,7 +142,7 @@ def test_a_row_that_was_corrected_is_another_input_also_where_the_log_has_expire
     one.job("dispatch", FOUR - HOUR)
     assert maintain(one)["segments_expired"] > 1
     first = one.store.commitlog.where("append_id like 'mine:%'").agg(F.min("physical_offset")).first()
-    assert (first[0] == read_head(one.store.snapshot()).min_offset) == begins_the_log
+    assert (first[0] == read_log_offsets(one.store.snapshot()).min_offset) == begins_the_log
     refused = one.run(put[0], FOUR + 2, *put[1:], one.input(*rows))
     assert (refused.exit_status, refused.result["error_code"]) == (2, "BATCH_ID_REUSED")
 
@@ -155,7 +155,7 @@ def test_bounds_that_were_restored_to_before_an_expiry_are_refused(
     one = harness(**SETTINGS)
     one.put(START_MS, *[{"topic": "A", "queue_id": 0} for _ in range(5)])
     empty = one.store.snapshot().version(QUEUE_BOUNDS)
-    commit(one.store, lambda at: Plan((bounds_write(at, read_head(at)),)))
+    commit(one.store, lambda at: Plan((bounds_write(at, read_log_offsets(at)),)))
     early = one.store.snapshot().version(QUEUE_BOUNDS)
     one.put(START_MS, *messages(28))
     one.put(FOUR - HOUR, {"topic": "T", "queue_id": 0, "body": "young"})
@@ -173,7 +173,7 @@ def test_bounds_that_were_restored_to_before_an_expiry_are_refused(
     one.job("put_messages", FOUR, *new)
     assert (one.rows()[-1].topic, one.rows()[-1].queue_offset) == ("A", 5)
     one.job("dispatch", FOUR)
-    expect_whole(one, FOUR)
+    assert_valid(one, FOUR)
 
 
 def restore_bounds(one: StoreHarness, version: int) -> None:
@@ -293,7 +293,7 @@ def test_what_is_owed_is_rolled_first_and_delivered_once(harness: Callable[..., 
         assert (row.source_offset, row.claim) == (source.physical_offset, "settle")
     one.job("dispatch", FOUR + 1)
     assert {row.unique_key for row in one.store.scheduled_messages.collect()} == waited
-    expect_whole(one, FOUR + 2)
+    assert_valid(one, FOUR + 2)
 
     assert one.deliver(due + 1_000)["delivered"] == 1
     assert one.deliver(level_due)["delivered"] == 1
@@ -308,7 +308,7 @@ def test_what_is_owed_is_rolled_first_and_delivered_once(harness: Callable[..., 
     assert sorted(key for key in back if key in owed) == ["level", "open", "timer"]
     one.job("dispatch", level_due)
     assert maintain(one, level_due, "--retention-hours", 1)["rolled"] == 0
-    expect_whole(one, level_due)
+    assert_valid(one, level_due)
 
 
 @pytest.mark.slow
@@ -380,7 +380,7 @@ def test_a_rolled_message_whose_properties_are_full_stays_as_it_is(
 
 @pytest.mark.slow
 def test_when_segments_expire(
-    harness: Callable[..., StoreHarness], store: Store, commitlake: Callable[..., JobRun]
+    harness: Callable[..., StoreHarness], store: StoreTables, commitlake: Callable[..., JobRun]
 ) -> None:
     one = old_store(harness, *messages(10))
     later = one.job("maintain", FOUR + HOUR, "--dry-run")
@@ -436,11 +436,11 @@ def test_a_segment_stays_for_a_topic_that_is_kept_longer(harness: Callable[..., 
     assert done.result["segments_expired"] == would.result["segments_expired"] == kept // SEGMENT
     assert "topic audit keeps its messages for 1000 hours" in done.stderr
     assert min(row.segment for row in one.rows()) == kept
-    expect_whole(one, FOUR)
+    assert_valid(one, FOUR)
     # Its time is over to the millisecond.
     assert maintain(one, START_MS + 1000 * HOUR - 1, "--force")["segments_expired"] == 0
     assert maintain(one, START_MS + 1000 * HOUR, "--force")["segments_expired"] == (last - kept) // SEGMENT
-    expect_whole(one, START_MS + 1000 * HOUR)
+    assert_valid(one, START_MS + 1000 * HOUR)
 
 
 @pytest.mark.quick
@@ -488,7 +488,7 @@ def test_an_append_comes_between_each_plan_and_its_commit(harness: Callable[...,
             commit(one.store, plan_dispatch)
         return plan
 
-    real_commit, real_take_out = expire.commit_in_parts, expire.take_out
+    real_commit, real_deletion = expire.commit_in_parts, expire.commit_log_deletion
     with (
         mock.patch.object(
             expire,
@@ -498,7 +498,7 @@ def test_an_append_comes_between_each_plan_and_its_commit(harness: Callable[...,
             ),
         ),
         mock.patch.object(
-            expire, "take_out", lambda store, plan: real_take_out(store, partial(beside, plan))
+            expire, "commit_log_deletion", lambda store, plan: real_deletion(store, partial(beside, plan))
         ),
     ):
         done = maintain(one)
@@ -508,7 +508,7 @@ def test_an_append_comes_between_each_plan_and_its_commit(harness: Callable[...,
     assert [body for body in one.bodies() if body in put_by] == put_by
     assert [row.purpose for row in one.by_key("timer")] == ["deliver"]
     one.job("dispatch", FOUR + 2_000)
-    expect_whole(one, FOUR + 3_000)
+    assert_valid(one, FOUR + 3_000)
 
 
 @pytest.mark.slow
@@ -525,41 +525,43 @@ def test_a_put_that_began_before_an_expiry_does_not_put_the_logs_start_back(
     monkeypatch.setattr(counted_input, "MAX_APPENDS_PER_FILE", 2**40)
     monkeypatch.setattr(append, "ROWS_BETWEEN_BOUNDS", 1)
     begun: list[int] = []
-    heads_read: list[LogHead] = []
+    heads_read: list[LogOffsets] = []
 
     def put_counted(*counted: Any) -> dict[str, Any]:
         commit(one.store, lambda at: plan_expiry(at, FOUR, 72, "run"))
-        begun.append(read_head(one.store.snapshot()).min_offset)
+        begun.append(read_log_offsets(one.store.snapshot()).min_offset)
         return go_on(*counted)
 
-    def read(at: Snapshot) -> LogHead:
-        heads_read.append(read_head(at))
+    def read(at: Snapshot) -> LogOffsets:
+        heads_read.append(read_log_offsets(at))
         return heads_read[-1]
 
     go_on = put_input._put_counted
     monkeypatch.setattr(put_input, "_put_counted", put_counted)
-    monkeypatch.setattr(put, "read_head", read)
+    monkeypatch.setattr(put, "read_log_offsets", read)
     assert one.job("put_messages", FOUR, "--input", source).result["appended"] == 6
     assert len({row.append_seq for row in one.rows()}) == 5
-    head = read_head(one.store.snapshot())
+    head = read_log_offsets(one.store.snapshot())
     assert (head.min_offset, head.bounds_append_seq) == (begun[0], head.append_seq)
     assert begun[0] > 0
     assert min(head.min_queue_offsets.values()) > 0
     # When counting began, and after the expiry: what the put itself writes it knows.
     assert [found.min_offset for found in heads_read] == [0, begun[0]]
     maintain(one)
-    expect_whole(one, FOUR)
+    assert_valid(one, FOUR)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("step", ["take_out", pytest.param("plan_delete_derived", marks=pytest.mark.nightly)])
+@pytest.mark.parametrize(
+    "step", ["commit_log_deletion", pytest.param("plan_delete_derived", marks=pytest.mark.nightly)]
+)
 def test_a_run_that_is_cut_short_is_finished_by_the_next_one_at_any_hour(
     harness: Callable[..., StoreHarness], step: str
 ) -> None:
     one = old_store(harness, *messages(20))
     with mock.patch.object(expire, step, side_effect=RuntimeError("killed")):
         one.job("maintain", FOUR, exit_status=1)
-    start = read_head(one.store.snapshot()).min_offset
+    start = read_log_offsets(one.store.snapshot()).min_offset
     assert start > 0
     read = one.job(
         "consume",
@@ -576,11 +578,11 @@ def test_a_run_that_is_cut_short_is_finished_by_the_next_one_at_any_hour(
     one.put(FOUR + 1, {"topic": "T"})
     one.job("dispatch", FOUR + 1, "--rebuild")
     finished = maintain(one, FOUR + HOUR)
-    assert finished["segments_expired"] == (start // SEGMENT if step == "take_out" else 0)
+    assert finished["segments_expired"] == (start // SEGMENT if step == "commit_log_deletion" else 0)
     assert one.store.commitlog.count() == left + 1
     for table in DERIVED:
         assert one.store.read(table).where(F.col("segment") < start).isEmpty(), table.name
-    expect_whole(one, FOUR + HOUR)
+    assert_valid(one, FOUR + HOUR)
 
 
 @pytest.mark.slow
@@ -618,7 +620,7 @@ def test_maintain_is_killed(
     assert len({row.segment for row in one.rows()}) < 4
     assert one.deliver(FOUR + HOUR)["delivered"] == 1
     one.job("dispatch", FOUR + HOUR)
-    expect_whole(one, FOUR + HOUR)
+    assert_valid(one, FOUR + HOUR)
 
 
 @pytest.mark.slow
@@ -627,17 +629,20 @@ def test_an_append_that_is_not_as_planned_stops_expiry(harness: Callable[..., St
     commit(one.store, lambda at: plan_expiry(at, FOUR, 72, "run"))
     not_as_planned = RuntimeError("not as planned")
     with (
-        mock.patch.object(expire, "expect_whole", side_effect=not_as_planned),
+        mock.patch.object(expire, "expect_last_append_intact", side_effect=not_as_planned),
         pytest.raises(RuntimeError, match="not as planned"),
     ):
-        take_out(one.store, plan_delete_segments)
+        commit_log_deletion(one.store, plan_delete_segments)
     assert len(one.rows()) == 21
     assert is_append_only(one.store.snapshot())
 
 
 @pytest.mark.nightly
 def test_an_imported_store_goes_on_with_its_last_segment(
-    golden_broker: Callable[[str], Path], commitlake: Callable[..., JobRun], store: Store, tmp_path: Path
+    golden_broker: Callable[[str], Path],
+    commitlake: Callable[..., JobRun],
+    store: StoreTables,
+    tmp_path: Path,
 ) -> None:
     conf, at = tmp_path / "broker.conf", ("--store", tmp_path / "store")
     conf.write_text(GOLDEN_CONF)
@@ -649,13 +654,13 @@ def test_an_imported_store_goes_on_with_its_last_segment(
 
     job("import_store", "--from", golden_broker("a"), "--broker-conf", conf)
     job("export_store", "--to", tmp_path / "export")
-    imported = Store(store.spark, str(tmp_path / "store"))
+    imported = StoreTables(store.spark, str(tmp_path / "store"))
     last = imported.commitlog.agg(F.max("segment")).first()[0]
     waiting = {
         view: sorted(row.unique_key or "" for row in getattr(imported, view).collect())
         for view in ("scheduled_messages", "half_messages")
     }
-    before = read_head(imported.snapshot())
+    before = read_log_offsets(imported.snapshot())
     assert job("maintain", "--retention-hours", 0)["segments_expired"] == 0  # it is not dispatched
     job("dispatch")
     done = job("maintain", "--retention-hours", 0)

@@ -12,7 +12,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from commitlake.api.run import LibraryRun
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import PROJECT
 from tests.harness import START_MS, StoreHarness
 
@@ -79,7 +79,7 @@ def test_large_bodies_fit_the_heap(
 
 @pytest.mark.parametrize(("size_mib", "rows"), [(1, "32"), (64, "2")])
 def test_batch_size_follows_max_message_size(
-    new_store: Callable[..., Store], size_mib: int, rows: str
+    new_store: Callable[..., StoreTables], size_mib: int, rows: str
 ) -> None:
     store = new_store(maxMessageSize=str(size_mib * 1024**2))
     opened = LibraryRun("dispatch", store.uri, caller=store.spark).store

@@ -8,9 +8,9 @@ from typing import Any
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.maintenance.recovery.cut import set_append_only
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.head import LogHead, bounds_write, read_head
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets, bounds_write, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, PlannedContents
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import (
     COMMITLOG,
     CONSUMER_OFFSETS,
@@ -33,7 +33,7 @@ LATER = START_MS + 3_600_000
 class Records:
     """Rows for the log, one behind the other; what is said of a row is wrong with it."""
 
-    head: LogHead
+    head: LogOffsets
     rows: list[dict[str, Any]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
@@ -74,9 +74,9 @@ class Records:
         return self.add(**{**lineage, **said})
 
 
-def break_log(store: Store) -> dict[str, int]:
+def break_log(store: StoreTables) -> dict[str, int]:
     """Append rows that break the log's promises: promise -> where the row lies that breaks it."""
-    records = Records(read_head(store.snapshot()))
+    records = Records(read_log_offsets(store.snapshot()))
     at: dict[str, int] = {}
     records.make_room(2_000)
     at["crc"] = records.add(body_crc=7)
@@ -126,7 +126,7 @@ def _next_segment(records: Records) -> int:
     return records.offset - records.offset % SEGMENT_BYTES + SEGMENT_BYTES
 
 
-def break_derived(store: Store) -> None:
+def break_derived(store: StoreTables) -> None:
     """Of every derived table the first row is gone, another is there twice, and one is of no record."""
     for table in DERIVED:
         rows = store.read(table).orderBy("physical_offset", *table.key).collect()
@@ -137,9 +137,9 @@ def break_derived(store: Store) -> None:
         overwrite(store, table, keep)
 
 
-def break_state(store: Store) -> None:
+def break_state(store: StoreTables) -> None:
     """The log's end, bounds, progress, offsets, settings and keys that are not what they should be."""
-    commit(store, lambda at: Plan((bounds_write(at, read_head(at)),)))
+    commit(store, lambda at: Plan((bounds_write(at, read_log_offsets(at)),)))
     add_short_append(store)
     set_append_only(store, False)
     bounds = [row.asDict() for row in store.queue_bounds.orderBy("topic", "queue_id").collect()]
@@ -160,9 +160,9 @@ def break_state(store: Store) -> None:
     add(store, TOPICS, *[tuple(row) for row in store.topics.where("topic = 'orders'").collect()])
 
 
-def add_short_append(store: Store) -> None:
+def add_short_append(store: StoreTables) -> None:
     """An append of one row that was planned to have two."""
-    records = Records(read_head(store.snapshot()))
+    records = Records(read_log_offsets(store.snapshot()))
     records.add()
     rows = store.spark.createDataFrame(
         [tuple(row[name] for name in COMMITLOG.names) for row in records.rows], COMMITLOG.columns
@@ -171,13 +171,13 @@ def add_short_append(store: Store) -> None:
         commit(store, lambda at: Plan((at.append(COMMITLOG, rows, planned=PlannedContents(2)),)))
 
 
-def overwrite(store: Store, table: Table, rows: list[tuple[Any, ...]]) -> None:
+def overwrite(store: StoreTables, table: Table, rows: list[tuple[Any, ...]]) -> None:
     frame = store.spark.createDataFrame(rows, table.columns).coalesce(1)
-    number = store.snapshot().number(table) + 1
+    number = store.snapshot().transaction_version(table) + 1
     writer = frame.write.format("delta").mode("overwrite").option("txnAppId", table.name)
     writer.option("txnVersion", number).save(store.path(table))
 
 
-def add(store: Store, table: Table, *rows: tuple[Any, ...]) -> None:
+def add(store: StoreTables, table: Table, *rows: tuple[Any, ...]) -> None:
     frame = store.spark.createDataFrame(list(rows), table.columns).coalesce(1)
     frame.write.format("delta").mode("append").save(store.path(table))

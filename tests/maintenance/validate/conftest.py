@@ -9,27 +9,27 @@ from pyspark.sql import SparkSession
 
 from commitlake.pipelines.messaging.consume.offsets import plan_reset
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.head import bounds_write, read_head
+from commitlake.pipelines.storage.store.log_offsets import bounds_write, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import MadeOnce, run_job
 from tests.harness import START_MS, StoreHarness
 from tests.maintenance.validate.broken import SEGMENT_BYTES
 
 
 @pytest.fixture(scope="session")
-def sound(spark: SparkSession, store_template: Callable[..., Path], made_once: MadeOnce) -> Store:
+def sound(spark: SparkSession, store_template: Callable[..., Path], made_once: MadeOnce) -> StoreTables:
     """A store over several segments: messages with keys, some delivered when due, one retried, a half committed."""
     template = store_template(mappedFileSizeCommitLog=str(SEGMENT_BYTES), messageDelayLevel="1s 5s")
 
     def make(directory: Path) -> None:
         shutil.copytree(template, directory / "store")
-        fill(Store(spark, str(directory / "store")), directory)
+        fill(StoreTables(spark, str(directory / "store")), directory)
 
-    return Store(spark, str(made_once("sound", make) / "store"))
+    return StoreTables(spark, str(made_once("sound", make) / "store"))
 
 
-def fill(store: Store, directory: Path) -> None:
+def fill(store: StoreTables, directory: Path) -> None:
     harness = StoreHarness(lambda *arguments: run_job([str(each) for each in arguments]), store, directory)
     orders = [{"topic": "orders", "keys": f"k{n} all", "tags": "t", "body": "b" * 30 * n} for n in range(20)]
     waiting = [{"topic": "later", "delay_level": 1}, {"topic": "later", "deliver_at_ms": START_MS + 1_500}]
@@ -43,10 +43,10 @@ def fill(store: Store, directory: Path) -> None:
     failed = harness.input({"physical_offset": 0})
     harness.job("send_back", START_MS + 12_000, "--group", "g", "--input", failed)
     commit(store, lambda at: plan_reset(at, "g", {("orders", 0): 2}, START_MS))
-    commit(store, lambda at: Plan((bounds_write(at, read_head(at)),)))
+    commit(store, lambda at: Plan((bounds_write(at, read_log_offsets(at)),)))
 
 
 @pytest.fixture
-def a_copy(spark: SparkSession, sound: Store, tmp_path: Path) -> Store:
+def a_copy(spark: SparkSession, sound: StoreTables, tmp_path: Path) -> StoreTables:
     shutil.copytree(sound.uri, tmp_path / "copy")
-    return Store(spark, str(tmp_path / "copy"))
+    return StoreTables(spark, str(tmp_path / "copy"))

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import run_job
 from tests.maintenance.validate import expected
 from tests.maintenance.validate.test_validate import validate
@@ -13,13 +13,13 @@ from tests.maintenance.validate.test_validate import validate
 EXPECTED = "tests.maintenance.validate.expected"
 
 
-def content(store: Store, name: str, *arguments: Any) -> tuple[dict[str, Any], dict[str, Any]]:
+def content(store: StoreTables, name: str, *arguments: Any) -> tuple[dict[str, Any], dict[str, Any]]:
     asked = ("--expectations", f"{EXPECTED}:{name}", "--topic", "orders")
     return validate(store, *asked, *arguments, exit_status=3)
 
 
 @pytest.mark.nightly
-def test_messages_that_fail_are_kept_aside_once(a_copy: Store) -> None:
+def test_messages_that_fail_are_kept_aside_once(a_copy: StoreTables) -> None:
     result, findings = content(a_copy, "columns", "--failed-to", "quarantine")
     assert (result["checked"], result["broken"], result["broken_rows"], result["quarantined"]) == (2, 1, 1, 1)
     found = findings["an order has a body"]
@@ -34,7 +34,7 @@ def test_messages_that_fail_are_kept_aside_once(a_copy: Store) -> None:
 
 
 @pytest.mark.slow
-def test_messages_that_fail_a_suite_become_dead_letters_once(a_copy: Store) -> None:
+def test_messages_that_fail_a_suite_become_dead_letters_once(a_copy: StoreTables) -> None:
     to_dead_letters = ("--failed-to", "dead-letter", "--group", "g", "--full")
     result, findings = content(a_copy, "suite", *to_dead_letters)
     assert findings["orders are short"]["broken"] == result["dead_lettered"] == 2
@@ -47,7 +47,7 @@ def test_messages_that_fail_a_suite_become_dead_letters_once(a_copy: Store) -> N
 
 
 @pytest.mark.nightly
-def test_messages_that_fail_a_suite_come_again_to_a_group_once(a_copy: Store) -> None:
+def test_messages_that_fail_a_suite_come_again_to_a_group_once(a_copy: StoreTables) -> None:
     to_retry = ("--failed-to", "retry", "--group", "g", "--full")
 
     def waiting() -> int:
@@ -62,7 +62,7 @@ def test_messages_that_fail_a_suite_come_again_to_a_group_once(a_copy: Store) ->
 
 @pytest.mark.slow
 def test_a_new_expectation_is_asked_of_all_messages_and_a_broken_one_again(
-    a_copy: Store, monkeypatch: pytest.MonkeyPatch
+    a_copy: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked = ("--expectations", f"{EXPECTED}:columns", "--topic", "orders")
 
@@ -100,7 +100,9 @@ def test_a_new_expectation_is_asked_of_all_messages_and_a_broken_one_again(
         ),
     ],
 )
-def test_wrong_expectations_get_one_sentence(sound: Store, arguments: tuple[str, ...], sentence: str) -> None:
+def test_wrong_expectations_get_one_sentence(
+    sound: StoreTables, arguments: tuple[str, ...], sentence: str
+) -> None:
     run = run_job(["validate", "--store", sound.uri, *arguments])
     assert run.exit_status == 2, run.stderr
     assert sentence in run.stderr

@@ -14,8 +14,8 @@ from commitlake.pipelines.engine.spark_internals.delta_files import forget_logs
 from commitlake.pipelines.maintenance.maintain.upkeep import compact_table
 from commitlake.pipelines.maintenance.recovery.damaged import damaged_tables
 from commitlake.pipelines.storage.log import append
-from commitlake.pipelines.storage.store.head import LogHead, read_head
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_log_offsets
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG
 from tests.conftest import JobRun, run_job, write_jsonl
 from tests.harness import START_MS
@@ -84,7 +84,7 @@ def whole(
     for queue_id in (0, 1):
         reset = ("--group", "g", "--topic", "orders", "--queue-id", queue_id, "--to-offset", 3)
         job(store, "reset_offsets", *reset)
-    log = Store(spark, str(store)).delta(COMMITLOG)
+    log = StoreTables(spark, str(store)).delta(COMMITLOG)
     log.update()
     log.delta_log.checkpoint()
     return store
@@ -146,10 +146,10 @@ def test_a_commit_of_the_log_that_is_lost_is_written_again(
     assert said in told
     assert "--repair reconstructs" in told
     assert validate(store, "--suite", "caches", "--repair") == {}
-    before, after = Store(spark, str(whole)), Store(spark, str(store))
+    before, after = StoreTables(spark, str(whole)), StoreTables(spark, str(store))
     assert after.commitlog.exceptAll(before.commitlog).isEmpty()
     assert after.commitlog.count() == 32
-    assert read_head(after.snapshot()) == read_head(before.snapshot())
+    assert read_log_offsets(after.snapshot()) == read_log_offsets(before.snapshot())
     assert job(store, "dispatch").result["queue_entries"] == 0  # the commit is proven to be the one it was
 
 
@@ -166,7 +166,7 @@ def test_a_checkpoint_that_is_lost_is_done_without(
     (told,) = complaints(store)
     assert "0004.checkpoint.parquet is" in told
     assert validate(store, "--suite", "caches", "--repair") == {}
-    assert Store(spark, str(store)).commitlog.count() == 32
+    assert StoreTables(spark, str(store)).commitlog.count() == 32
 
 
 @pytest.mark.slow
@@ -174,7 +174,7 @@ def test_a_lost_commit_that_packed_the_log_has_lost_no_rows(
     spark: SparkSession, damaged: Callable[..., Path], tmp_path: Path
 ) -> None:
     def pack_and_lose(store: Path) -> None:
-        assert compact_table(Store(spark, str(store)), COMMITLOG)
+        assert compact_table(StoreTables(spark, str(store)), COMMITLOG)
         forget_logs(spark)
         lose_commit("commitlog", -1)(store)
 
@@ -204,7 +204,10 @@ def test_what_is_derived_is_built_again(
     told = complaints(store)
     assert any(said in each and "--repair" in each for each in told)
     assert validate(store, "--suite", "queues", "--suite", "index", "--repair") == {}
-    queues, before = Store(spark, str(store)).consume_queue, Store(spark, str(whole)).consume_queue
+    queues, before = (
+        StoreTables(spark, str(store)).consume_queue,
+        StoreTables(spark, str(whole)).consume_queue,
+    )
     assert queues.count() == before.count()
     assert queues.exceptAll(before).isEmpty()
 
@@ -219,15 +222,15 @@ def test_bounds_go_back_to_an_earlier_append_and_the_head_does_not(
         for body in "xy":
             rows = [{"topic": "orders", "queue_id": 1, "body": body}]
             job(store, "put_messages", "--input", write_jsonl(tmp_path / f"{body}.jsonl", rows))
-        heads.append(read_head(Store(spark, str(store)).snapshot()))
+        heads.append(read_log_offsets(StoreTables(spark, str(store)).snapshot()))
         forget_logs(spark)
         lose_data("queue_bounds", -1)(store)
 
-    heads: list[LogHead] = []
+    heads: list[LogOffsets] = []
     store = damaged(lose_the_last)
     assert "queue_bounds: the file" in complaints(store)[0]
     assert validate(store, "--suite", "caches", "--repair") == {}
-    found = read_head(Store(spark, str(store)).snapshot())
+    found = read_log_offsets(StoreTables(spark, str(store)).snapshot())
     assert (found.next_offset, found.next_queue_offsets) == (
         heads[0].next_offset,
         heads[0].next_queue_offsets,
@@ -255,12 +258,12 @@ def test_bounds_do_not_go_back_before_messages_that_were_cut_out(
 
     store = damaged(lose_the_last_append)
     validate(store, "--cut-damaged")
-    head = read_head(Store(spark, str(store)).snapshot())
+    head = read_log_offsets(StoreTables(spark, str(store)).snapshot())
     assert head.next_of("orders", 2) == 1
     forget_logs(spark)
     lose_data("queue_bounds", -1)(store)
     assert [*validate(store, "--suite", "caches", "--repair")] == ["no part of the log is lost"]
-    found = read_head(Store(spark, str(store)).snapshot())
+    found = read_log_offsets(StoreTables(spark, str(store)).snapshot())
     assert (found.next_offset, found.next_queue_offsets) == (head.next_offset, head.next_queue_offsets)
 
 
@@ -281,7 +284,7 @@ def test_bounds_that_are_gone_with_a_file_of_the_log_are_written_again_when_it_i
     would = validate(store, "--cut-damaged", "--dry-run", exit_status=3)
     assert "8 messages are lost" in str(would["--cut-damaged would discard nothing"])
     assert [*validate(store, "--repair", "--cut-damaged")] == ["no part of the log is lost"]
-    found, before = (read_head(Store(spark, str(each)).snapshot()) for each in (store, whole))
+    found, before = (read_log_offsets(StoreTables(spark, str(each)).snapshot()) for each in (store, whole))
     kept = ("min_offset", "next_offset", "min_queue_offsets", "next_queue_offsets", "last_store_timestamp")
     assert [getattr(found, name) for name in kept] == [getattr(before, name) for name in kept]
     assert [*validate(store, "--full")] == ["no part of the log is lost"]
@@ -306,7 +309,7 @@ def test_bounds_ahead_of_a_log_without_messages_are_put_right_and_it_is_written_
     assert "validate --store" in job(store, "put_messages", "--input", source, exit_status=1).stderr
     assert validate(store, "--repair") == {}
     job(store, "put_messages", "--input", source)
-    (row,) = Store(spark, str(store)).commitlog.collect()
+    (row,) = StoreTables(spark, str(store)).commitlog.collect()
     assert (row.physical_offset, row.queue_offset) == (0, 1)  # offset 0 may have been read
     assert validate(store, "--full") == {}
 
@@ -361,7 +364,10 @@ def test_bounds_do_not_go_back_before_messages_that_have_expired(
 def test_messages_whose_file_is_lost_are_cut_out_and_the_rest_is_read(
     spark: SparkSession, whole: Path, damaged: Callable[..., Path], index: int, tmp_path: Path
 ) -> None:
-    head, rows = read_head(Store(spark, str(whole)).snapshot()), Store(spark, str(whole)).commitlog.collect()
+    head, rows = (
+        read_log_offsets(StoreTables(spark, str(whole)).snapshot()),
+        StoreTables(spark, str(whole)).commitlog.collect(),
+    )
     store = damaged(lose_data("commitlog", index))
     gone = [row for row in rows if row.append_seq == {2: 2, -1: 3}[index]]
     lost = sorted(row.physical_offset for row in gone)
@@ -379,7 +385,7 @@ def test_messages_whose_file_is_lost_are_cut_out_and_the_rest_is_read(
     assert complaints(store) == [told]  # it was only a try
 
     with mock.patch(
-        "commitlake.pipelines.maintenance.recovery.cut_out._take_out", side_effect=KeyboardInterrupt
+        "commitlake.pipelines.maintenance.recovery.cut_out._remove_files", side_effect=KeyboardInterrupt
     ):
         job(
             store, "validate", "--cut-damaged", exit_status=1
@@ -387,7 +393,7 @@ def test_messages_whose_file_is_lost_are_cut_out_and_the_rest_is_read(
     told = validate(store, "--full", "--cut-damaged")
     assert [*told] == ["no part of the log is lost"]
     assert f"bytes {lost[0]} to " in told["no part of the log is lost"][0]
-    after = read_head(Store(spark, str(store)).snapshot())
+    after = read_log_offsets(StoreTables(spark, str(store)).snapshot())
     assert (after.next_offset, after.next_queue_offsets) == (head.next_offset, head.next_queue_offsets)
     assert after.append_seq > head.append_seq
 
@@ -423,7 +429,7 @@ def test_messages_whose_file_is_lost_are_cut_out_and_the_rest_is_read(
     assert job(store, "dispatch").result["queue_entries"] == 1
     assert [*validate(store, "--full")] == ["no part of the log is lost"]
     assert [*validate(store, "--repair", "--full")] == ["no part of the log is lost"]
-    assert read_head(Store(spark, str(store)).snapshot()).next_of("orders", 0) == 17
+    assert read_log_offsets(StoreTables(spark, str(store)).snapshot()).next_of("orders", 0) == 17
 
 
 @pytest.mark.nightly
@@ -442,9 +448,9 @@ def test_an_append_that_nobody_has_followed_takes_its_offsets_with_it(
         lose_data("commitlog", -1)(store)
 
     store = damaged(undispatched)
-    expected = read_head(Store(spark, str(whole)).snapshot())
+    expected = read_log_offsets(StoreTables(spark, str(whole)).snapshot())
     validate(store, "--cut-damaged")
-    head = read_head(Store(spark, str(store)).snapshot())
+    head = read_log_offsets(StoreTables(spark, str(store)).snapshot())
     assert head.next_offset > expected.next_offset
     assert head.next_of("orders", 1) == expected.next_of("orders", 1) + 2
     assert head.next_of("orders", 0) == expected.next_of("orders", 0)
@@ -458,7 +464,9 @@ def test_offsets_of_a_group_go_back_to_what_they_were_before(
     assert "consumer_offsets: the file" in complaints(store)[0]
     assert "--cut-damaged to revert" in complaints(store, "--repair")[0]
     validate(store, "--cut-damaged")
-    offsets = Store(spark, str(store)).consumer_offsets.where("topic = 'orders' AND queue_id < 2").collect()
+    offsets = (
+        StoreTables(spark, str(store)).consumer_offsets.where("topic = 'orders' AND queue_id < 2").collect()
+    )
     assert {row.queue_id: row.next_offset for row in offsets} == {0: 3, 1: 0}
 
 
@@ -484,7 +492,7 @@ def test_a_table_of_state_that_is_gone_is_not_made_again_unless_it_is_given_up(
     assert would.startswith("consumer_offsets: the table will be recreated empty")
     assert complaints(store) == [told]
     assert validate(store, "--cut-damaged") == {}
-    assert Store(spark, str(store)).consumer_offsets.isEmpty()
+    assert StoreTables(spark, str(store)).consumer_offsets.isEmpty()
 
 
 @pytest.mark.slow
@@ -494,7 +502,7 @@ def test_bounds_that_are_gone_are_written_again_unless_messages_have_expired(
     store = damaged(lose_table("queue_bounds"))
     assert "queue_bounds: the table's directory is gone" in complaints(store)[0]
     assert validate(store, "--suite", "caches", "--repair") == {}
-    found, before = (read_head(Store(spark, str(each)).snapshot()) for each in (store, whole))
+    found, before = (read_log_offsets(StoreTables(spark, str(each)).snapshot()) for each in (store, whole))
     assert (found.next_offset, found.next_queue_offsets) == (before.next_offset, before.next_queue_offsets)
     assert job(store, "maintain", "--retention-hours", 0, "--force").result["segments_expired"]
     forget_logs(spark)
@@ -507,13 +515,13 @@ def test_bounds_that_are_gone_are_written_again_unless_messages_have_expired(
 def test_tables_that_a_newer_version_has_added_are_made(
     spark: SparkSession, damaged: Callable[..., Path]
 ) -> None:
-    store = damaged(lambda store: forget_tables(Store(spark, str(store)), 2))
-    assert damaged_tables(Store(spark, str(store))) == []
+    store = damaged(lambda store: forget_tables(StoreTables(spark, str(store)), 2))
+    assert damaged_tables(StoreTables(spark, str(store))) == []
     assert validate(store, "--suite", "caches") == {}
-    assert Store(spark, str(store)).holes.isEmpty()
+    assert StoreTables(spark, str(store)).holes.isEmpty()
     forget_logs(spark)
     lose_table("holes")(store)  # from here on it is one that the store has had
-    assert [each.name for each in damaged_tables(Store(spark, str(store)))] == ["holes"]
+    assert [each.name for each in damaged_tables(StoreTables(spark, str(store)))] == ["holes"]
 
 
 @pytest.mark.slow
@@ -522,13 +530,13 @@ def test_holes_that_are_gone_are_not_made_again_and_no_offset_is_given_again(
 ) -> None:
     store = damaged(lose_data("commitlog", -1))
     validate(store, "--cut-damaged")
-    head = read_head(Store(spark, str(store)).snapshot())
+    head = read_log_offsets(StoreTables(spark, str(store)).snapshot())
     forget_logs(spark)
     lose_table("holes")(store)
     (told,) = complaints(store, "--full", "--repair")
     assert told.startswith("holes: the table's directory is gone; restore it from a backup")
     assert not (store / "holes").exists()
-    assert read_head(Store(spark, str(store)).snapshot()) == head
+    assert read_log_offsets(StoreTables(spark, str(store)).snapshot()) == head
 
 
 @pytest.mark.slow
@@ -546,7 +554,7 @@ def test_a_run_that_was_recorded_in_a_lost_file_is_given_up_alone(
     store = damaged(lose_data("job_runs", 0))
     runs = len(list((store / "job_runs").glob("*.parquet")))
     validate(store, "--cut-damaged")
-    assert Store(spark, str(store)).job_runs.count() >= runs
+    assert StoreTables(spark, str(store)).job_runs.count() >= runs
 
 
 @pytest.mark.slow
@@ -559,4 +567,4 @@ def test_a_dry_run_without_damage_writes_nothing(whole: Path) -> None:
 
 @pytest.mark.slow
 def test_a_sound_store_has_no_damage(spark: SparkSession, whole: Path) -> None:
-    assert damaged_tables(Store(spark, str(whole))) == []
+    assert damaged_tables(StoreTables(spark, str(whole))) == []

@@ -30,13 +30,15 @@ from commitlake.pipelines.maintenance.validate.suites import SUITES, chosen_suit
 from commitlake.pipelines.maintenance.validate.validation import DERIVED_INVARIANTS, plan_record
 from commitlake.pipelines.messaging.consume.offsets import plan_reset
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import PROJECT, JobRun, run_job
 from tests.harness import START_MS, StoreHarness
 from tests.maintenance.validate.broken import break_derived, break_log, break_state
 
 
-def validate(store: Store, *arguments: Any, exit_status: int = 0) -> tuple[dict[str, Any], dict[str, Any]]:
+def validate(
+    store: StoreTables, *arguments: Any, exit_status: int = 0
+) -> tuple[dict[str, Any], dict[str, Any]]:
     """(the result line, what is said of each invariant)."""
     given = ["validate", "--store", store.uri, "--now", START_MS, "--quiet", "--output", "json", *arguments]
     run = run_job([str(argument) for argument in given])
@@ -50,7 +52,9 @@ def broken(findings: dict[str, Any]) -> set[str]:
 
 
 @pytest.mark.slow
-def test_a_sound_store_keeps_every_promise_and_is_looked_at_once(sound: Store, a_copy: Store) -> None:
+def test_a_sound_store_keeps_every_promise_and_is_looked_at_once(
+    sound: StoreTables, a_copy: StoreTables
+) -> None:
     result, findings = validate(a_copy)
     assert (result["broken"], broken(findings)) == (0, set())
     assert result["checked"] == len(findings) == 40
@@ -128,7 +132,7 @@ def sentence_of(column: str) -> str:
 
 
 @pytest.mark.slow
-def test_every_broken_promise_is_found_and_what_is_derived_is_mended(a_copy: Store) -> None:
+def test_every_broken_promise_is_found_and_what_is_derived_is_mended(a_copy: StoreTables) -> None:
     places = break_log(a_copy)
     dispatched = run_job(["dispatch", "--store", a_copy.uri, "--quiet"])
     assert dispatched.exit_status == 0, dispatched.stderr
@@ -161,7 +165,7 @@ def test_every_broken_promise_is_found_and_what_is_derived_is_mended(a_copy: Sto
 
 
 @pytest.mark.slow
-def test_a_broken_promise_fails_from_the_severity_asked_for(a_copy: Store) -> None:
+def test_a_broken_promise_fails_from_the_severity_asked_for(a_copy: StoreTables) -> None:
     commit(a_copy, lambda at: plan_reset(at, "g", {("orders", 0): 1_000}, START_MS))  # a warning
     asked = ("--suite", "offsets", "--fail-on")
     assert validate(a_copy, *asked, "critical")[0]["broken"] == 1
@@ -175,7 +179,7 @@ def test_a_broken_promise_fails_from_the_severity_asked_for(a_copy: Store) -> No
 
 
 @pytest.mark.nightly
-def test_a_start_of_ones_own_and_nothing_since(a_copy: Store) -> None:
+def test_a_start_of_ones_own_and_nothing_since(a_copy: StoreTables) -> None:
     result, findings = validate(a_copy, "--suite", "log", "--since-append-seq", 3)
     of_any_start = {"the last append matches its plan", "the commit log is append-only"}
     assert {found["checked"] for invariant, found in findings.items() if invariant not in of_any_start} == {0}
@@ -195,7 +199,9 @@ def test_a_start_of_ones_own_and_nothing_since(a_copy: Store) -> None:
         (("--since-append-seq", "99"), "--since-append-seq is 99; the log's last append is 3"),
     ],
 )
-def test_wrong_arguments_get_one_sentence(sound: Store, arguments: tuple[str, ...], sentence: str) -> None:
+def test_wrong_arguments_get_one_sentence(
+    sound: StoreTables, arguments: tuple[str, ...], sentence: str
+) -> None:
     run = run_job(["validate", "--store", sound.uri, *arguments])
     assert run.exit_status == 2
     assert sentence in run.stderr
@@ -206,7 +212,7 @@ def test_a_real_brokers_log_keeps_every_promise(
     spark: SparkSession, imported_broker: Callable[[str], tuple[Path, JobRun]], tmp_path: Path
 ) -> None:
     shutil.copytree(imported_broker("a")[0], tmp_path / "imported")
-    store = Store(spark, str(tmp_path / "imported"))
+    store = StoreTables(spark, str(tmp_path / "imported"))
     for job in ("dispatch", "deliver", "dispatch"):
         run: JobRun = run_job([job, "--store", store.uri, "--quiet"])
         assert run.exit_status == 0, run.stderr
@@ -253,7 +259,7 @@ def test_a_run_that_failed_takes_back_what_was_sound() -> None:
     assert last_valid_append([(passed, (-1, 9)), (failed, (2, 9)), (passed, (2, 9))]) == 9
 
 
-def test_runs_count_in_their_order_where_the_clocks_of_machines_differ(store: Store) -> None:
+def test_runs_count_in_their_order_where_the_clocks_of_machines_differ(store: StoreTables) -> None:
     scopes = {"log": Scope(-1, 4, None)}
     sound = [Finding("log", invariant, 9, 0, ()) for invariant in SUITES["log"].invariants]
     failed = [replace(finding, broken=1) for finding in sound]

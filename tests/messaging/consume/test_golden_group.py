@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import JobRun
 from tests.messaging.consume.listeners import Listeners
 from tests.reading.query.golden import cases
@@ -18,7 +18,7 @@ FILTER = "amount > 500 AND region IN ('cn-hz','us-1') OR vip = TRUE"
 
 @pytest.mark.parametrize("name", ["a", pytest.param("b", marks=pytest.mark.nightly)])
 def test_the_filtered_group_is_handed_what_it_was(
-    golden: Callable[[str], Store],
+    golden: Callable[[str], StoreTables],
     commitlake: Callable[..., JobRun],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

@@ -15,7 +15,7 @@ from commitlake.pipelines.messaging.consume.offsets import (
 from commitlake.pipelines.storage.metadata.group_offsets import plan_advance_offsets
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.harness import START_MS
 
 FIRST, SECOND, OTHER = ("T", 0), ("T", 1), ("U", 0)
@@ -57,7 +57,7 @@ def test_a_queue_that_a_run_reads_alone_is_taken_where_its_offset_is_another_s(
     assert OffsetAdvance(FIRST, 5, was=3, is_exclusive=is_exclusive).is_taken(Offset(found)) == is_taken
 
 
-def test_a_reset_lets_go_what_waits_in_its_queues_and_in_no_other(store: Store) -> None:
+def test_a_reset_lets_go_what_waits_in_its_queues_and_in_no_other(store: StoreTables) -> None:
     come = [OffsetAdvance(queue, 4) for queue in (FIRST, SECOND)]
     commit(store, lambda at: plan_commit(at, "g", "", come, START_MS))
     commit(
@@ -72,7 +72,7 @@ def test_a_reset_lets_go_what_waits_in_its_queues_and_in_no_other(store: Store) 
     assert (late["reset"], read_offsets(store.snapshot(), "g")[FIRST]) == ([FIRST], Offset(0, 1))
 
 
-def test_what_is_recorded_of_a_queue_leaves_all_others_as_they_are(store: Store) -> None:
+def test_what_is_recorded_of_a_queue_leaves_all_others_as_they_are(store: StoreTables) -> None:
     def record(group: str, client: str, *reached: OffsetAdvance) -> Plan:
         return commit(store, lambda at: plan_commit(at, group, client, reached, START_MS)).plan
 
@@ -108,7 +108,7 @@ def test_what_is_recorded_of_a_queue_leaves_all_others_as_they_are(store: Store)
     assert recorded("g", "client") == {FIRST: Offset(0, 2)}
 
 
-def test_where_a_queue_waits_is_changed_by_the_run_that_reads_it(store: Store) -> None:
+def test_where_a_queue_waits_is_changed_by_the_run_that_reads_it(store: StoreTables) -> None:
     come = [OffsetAdvance(queue, 4) for queue in (FIRST, SECOND, OTHER)]
     waits = dict.fromkeys((FIRST, SECOND, OTHER), ((4, 1, START_MS), (5, 1, START_MS)))
     commit(store, lambda at: plan_commit(at, "g", "", come, START_MS))

@@ -11,10 +11,10 @@ from commitlake.pipelines.messaging.consume.offsets import OffsetAdvance, plan_c
 from commitlake.pipelines.messaging.consume.queue_locks import MAX_CLOCK_SKEW_MS
 from commitlake.pipelines.storage.metadata.group_offsets import plan_advance_offsets
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.head import bounds_write, read_head
+from commitlake.pipelines.storage.store.log_offsets import bounds_write, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CONSUMER_OFFSETS, FLOORS, Table
 from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
@@ -81,7 +81,7 @@ def test_an_offset_before_the_first_message_becomes_the_first(
     record(store, 1)
 
     def plan(at: Snapshot) -> Plan:
-        head = read_head(at)
+        head = read_log_offsets(at)
         head.min_queue_offsets["T", 0] = 2  # type: ignore[index]
         return Plan((bounds_write(at, head),))
 
@@ -136,7 +136,7 @@ def test_retries_are_read_from_every_queue_that_has_some(
     assert sorted(entry[1] for entry in listeners.handed()) == [0, 5, 7]
 
 
-def ids_of_commits(store: Store, table: Table) -> list[str]:
+def ids_of_commits(store: StoreTables, table: Table) -> list[str]:
     """Under which ids the commits of a table are numbered, in their order."""
     commits = sorted(Path(store.path(table), "_delta_log").glob("*.json"))
     actions = [json.loads(line) for path in commits for line in path.read_text().splitlines()]

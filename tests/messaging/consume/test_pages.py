@@ -22,7 +22,7 @@ from commitlake.pipelines.messaging.consume.pacing import (
 from commitlake.pipelines.messaging.consume.subscriptions import Selection, Subscription
 from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.storage.dispatch.log_rows import append, properties
 
 A, C, D = ("T", 0), ("T", 1), ("U", 0)
@@ -119,7 +119,7 @@ SENT_BACK = {"source_offset": 100, "origin_offset": 100, "purpose": "retry", "to
     ids=["by this group", "before the queue was reset", "by another group"],
 )
 def test_what_the_group_has_sent_back_is_not_handed_over_again(
-    store: Store, expression: str, claim: str, handed: list[int], already: int
+    store: StoreTables, expression: str, claim: str, handed: list[int], already: int
 ) -> None:
     tagged = {"properties": properties(TAGS="a")}
     append(store, tagged, tagged, tagged, {**SENT_BACK, "claim": claim, "queue_offset": 0})

@@ -41,7 +41,7 @@ from commitlake.pipelines.messaging.consume.queue_locks import (
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import QUEUE_LOCKS
 from tests.harness import START_MS, StoreHarness
 from tests.storage.store.earlier_versions import forget_tables
@@ -51,7 +51,7 @@ MINE = QueueLock("me", None, START_MS + LOCK_MS)
 
 
 def lock(
-    store: Store, queues: list[Queue], mine: QueueLock, now_ms: int = START_MS
+    store: StoreTables, queues: list[Queue], mine: QueueLock, now_ms: int = START_MS
 ) -> tuple[list[Queue], list[Queue]]:
     """Which queues are locked, and which are left to others."""
     plan: Callable[[Snapshot], Plan] = lambda at: plan_lock(  # noqa: E731
@@ -76,7 +76,7 @@ def test_a_lock_counts_for_clocks_a_minute_apart(later_ms: int, has_ended: bool)
     assert MINE.has_ended(START_MS + later_ms) == has_ended
 
 
-def test_a_queue_is_one_runs_until_it_is_unlocked_or_its_lock_ends(store: Store) -> None:
+def test_a_queue_is_one_runs_until_it_is_unlocked_or_its_lock_ends(store: StoreTables) -> None:
     assert lock(store, [FIRST], MINE) == ([FIRST], [])
     other = replace(MINE, holder="other")
     assert lock(store, [FIRST, SECOND], other) == ([SECOND], [FIRST])
@@ -96,7 +96,7 @@ def test_a_queue_is_one_runs_until_it_is_unlocked_or_its_lock_ends(store: Store)
     assert read_locks(store.snapshot(), "another group") == {}
 
 
-def test_a_lock_ends_with_the_process_that_reads(store: Store) -> None:
+def test_a_lock_ends_with_the_process_that_reads(store: StoreTables) -> None:
     living = process_of(store.spark)
     assert living is not None
     assert not is_gone(living)
@@ -111,7 +111,7 @@ def test_a_lock_ends_with_the_process_that_reads(store: Store) -> None:
     assert lock(store, [FIRST, SECOND], replace(MINE, holder="third")) == ([SECOND], [FIRST])
 
 
-def test_two_that_lock_at_once_do_not_both_get_the_queue(store: Store) -> None:
+def test_two_that_lock_at_once_do_not_both_get_the_queue(store: StoreTables) -> None:
     taken: list[Any] = []
 
     def plan(at: Snapshot) -> Plan:
@@ -124,11 +124,11 @@ def test_two_that_lock_at_once_do_not_both_get_the_queue(store: Store) -> None:
     assert (taken, committed.result["held"], committed.lost_races) == ([([FIRST], [])], [], 1)
 
 
-def record(store: Store, *reached: OffsetAdvance, now_ms: int = 1) -> dict[str, Any]:
+def record(store: StoreTables, *reached: OffsetAdvance, now_ms: int = 1) -> dict[str, Any]:
     return commit(store, lambda at: plan_commit(at, "g", "", reached, now_ms)).result
 
 
-def test_a_run_that_lost_its_queue_moves_it_neither_back_nor_on(store: Store) -> None:
+def test_a_run_that_lost_its_queue_moves_it_neither_back_nor_on(store: StoreTables) -> None:
     record(store, OffsetAdvance(FIRST, 2, was=0, is_exclusive=True))
     record(store, OffsetAdvance(FIRST, 4, was=2, is_exclusive=True))
     # One that began to read at 0, and is slow.
@@ -146,7 +146,7 @@ def test_a_run_that_lost_its_queue_moves_it_neither_back_nor_on(store: Store) ->
     assert read_offsets(store.snapshot(), "g")[FIRST].next_offset == 0
 
 
-def test_a_run_that_lost_its_queue_does_not_have_it_wait(store: Store) -> None:
+def test_a_run_that_lost_its_queue_does_not_have_it_wait(store: StoreTables) -> None:
     record(store, OffsetAdvance(FIRST, 4, was=0), OffsetAdvance(SECOND, 1, was=0))
     mine, lost = (
         OffsetAdvance(SECOND, 1, was=1, is_exclusive=True),
@@ -157,7 +157,7 @@ def test_a_run_that_lost_its_queue_does_not_have_it_wait(store: Store) -> None:
     assert read_in_flight(store.snapshot(), "g") == {SECOND: ((1, 1, START_MS),)}
 
 
-def test_names_of_a_broker_are_values_and_not_sql(store: Store) -> None:
+def test_names_of_a_broker_are_values_and_not_sql(store: StoreTables) -> None:
     name, topics = "it's \\ a\ngroup", ["T') OR ('1' = '1", "T"]
 
     def plan_all(at: Snapshot, group: str, offset: int) -> Plan:
@@ -314,7 +314,7 @@ def test_a_run_whose_locks_cannot_be_renewed_hands_nothing_more_over_once_they_e
 ) -> None:
     clock, has_failed = SimpleNamespace(monotonic=lambda: 0), threading.Event()
 
-    def fails(store: Store, holder: str, until_ms: int) -> None:
+    def fails(store: StoreTables, holder: str, until_ms: int) -> None:
         if until_ms > START_MS + LOCK_MS:
             has_failed.set()
         raise OSError("no space left")

@@ -64,7 +64,7 @@ def test_each_is_delivered_where_it_was_meant_to_go_once_it_is_due(
 
     waiting = store.deliver(START_MS + 9_999)
     assert (waiting["delivered"], waiting["skipped"], waiting["next_due_ms"]) == (1, 0, START_MS + 10_000)
-    assert [row.topic for row in store.by_key("v13")] == [WHEEL, "T"]  # due since B + 1,000
+    assert [row.topic for row in store.by_key("v13")] == [WHEEL, "T"]  # due since START_MS + 1,000
     assert store.deliver(START_MS + 10_000)["delivered"] == 2  # vector 2: v1 and v16
     source, copy = store.by_key("v1")
     assert place(copy) == ("T", 3)
@@ -515,7 +515,7 @@ def test_only_its_own_row_of_the_brokers_log_shows_that_an_imported_message_was_
 
 def test_a_time_of_day_is_one_of_the_stores_time_zone(harness: Callable[..., StoreHarness]) -> None:
     store = harness(timeZone="Asia/Kolkata")
-    store.put(START_MS, {"topic": "T", "deliver_at_time": "03:43:30"})  # B is 22:13:20 in UTC
+    store.put(START_MS, {"topic": "T", "deliver_at_time": "03:43:30"})  # START_MS is 22:13:20 in UTC
     assert [row.due_ms for row in store.rows()] == [START_MS + 10_000]
 
 
@@ -529,7 +529,7 @@ def test_vectors_18_and_21_a_level_list_is_gone_through_also_when_runs_were_miss
         {"topic": "T", "queue_id": 1, "unique_key": "hops", "deliver_through": "2,3,1"},
         {"topic": "T", "queue_id": 1, "unique_key": "late", "deliver_through": [2, 3]},
         {"topic": "T", "queue_id": 1, "unique_key": "now", "deliver_through": ","},
-        # B is 22:13:20 in UTC; 46 seconds later.
+        # START_MS is 22:13:20 in UTC; 46 seconds later.
         {"topic": "T", "queue_id": 1, "unique_key": "clock", "deliver_at_time": "22:14:06"},
     )
     assert [place(row) for row in store.by_key("now")] == [("T", 1)]

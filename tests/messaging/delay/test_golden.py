@@ -16,7 +16,7 @@ from commitlake.pipelines.messaging.transaction.check import checked_copies
 from commitlake.pipelines.messaging.transaction.end import ending_rows
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
 from commitlake.pipelines.storage.rocketmq.settings import Settings
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import JobRun
 from tests.harness import DISCARDED, HALF, SCHEDULE, WHEEL
 from tests.model.log import read_properties
@@ -32,14 +32,14 @@ SAME = (
 @pytest.fixture(scope="module", params=["a", pytest.param("b", marks=pytest.mark.nightly)])
 def imported(
     request: Any, spark: SparkSession, imported_broker: Callable[[str], tuple[Path, JobRun]]
-) -> Store:
-    return Store(spark, str(imported_broker(request.param)[0]))
+) -> StoreTables:
+    return StoreTables(spark, str(imported_broker(request.param)[0]))
 
 
 class Rows:
     """The rows of an imported log, by what ties a copy to its source."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: StoreTables) -> None:
         self.all = store.commitlog.orderBy("physical_offset").collect()
         self.properties = {row.physical_offset: read_properties(row.properties) for row in self.all}
 
@@ -76,7 +76,10 @@ class Rows:
 
 
 def copies(
-    store: Store, pairs: list[tuple[Any, Any]], decide: dict[str, Any], copy: Callable[[DataFrame], DataFrame]
+    store: StoreTables,
+    pairs: list[tuple[Any, Any]],
+    decide: dict[str, Any],
+    copy: Callable[[DataFrame], DataFrame],
 ) -> list[Any]:
     """The copies that our functions make of the sources, in the order of the pairs."""
     spark = store.spark
@@ -104,7 +107,7 @@ def expect_alike(made: list[Any], pairs: list[tuple[Any, Any]], but: tuple[str, 
             assert getattr(ours, name) == getattr(theirs, name), (name, where)
 
 
-def test_delivered_rows(imported: Store) -> None:
+def test_delivered_rows(imported: StoreTables) -> None:
     rows = Rows(imported)
     pairs = [pair for pair in rows.delivered() if pair[1].reconsume_times == pair[0].reconsume_times]
     levels = imported.settings.delay_levels_ms
@@ -119,7 +122,7 @@ def test_delivered_rows(imported: Store) -> None:
 
 
 @pytest.mark.slow
-def test_retried_and_dead_rows(imported: Store) -> None:
+def test_retried_and_dead_rows(imported: StoreTables) -> None:
     rows = Rows(imported)
     group = SubscriptionGroupConfig("CG_ORDER")
     settings = Settings.of({**imported.settings.given, "storeHost": "127.0.0.1:20911"})
@@ -151,7 +154,7 @@ def test_retried_and_dead_rows(imported: Store) -> None:
         expect_alike(made, chosen)
 
 
-def test_committed_put_back_and_discarded_rows(imported: Store) -> None:
+def test_committed_put_back_and_discarded_rows(imported: StoreTables) -> None:
     rows = Rows(imported)
     by_offset = {row.physical_offset: row for row in rows.all}
     committed = [
@@ -190,7 +193,7 @@ def test_committed_put_back_and_discarded_rows(imported: Store) -> None:
 
 @pytest.mark.slow
 def test_an_import_goes_on_where_the_broker_stopped(
-    imported: Store, commitlake: Callable[..., JobRun], tmp_path: Path
+    imported: StoreTables, commitlake: Callable[..., JobRun], tmp_path: Path
 ) -> None:
     rows = Rows(imported)
     parked = [
@@ -204,7 +207,7 @@ def test_an_import_goes_on_where_the_broker_stopped(
     waiting = sorted(row.physical_offset for row in imported.scheduled_messages.collect())
     assert waiting == left
     shutil.copytree(imported.uri.removeprefix("file:"), tmp_path / "store")
-    store = Store(imported.spark, str(tmp_path / "store"))
+    store = StoreTables(imported.spark, str(tmp_path / "store"))
     clock = max(row.due_ms for row in parked) + 1
     run = commitlake("deliver", "--store", store.uri, "--now", str(clock))
     assert run.exit_status == 0, run.stderr

@@ -10,7 +10,7 @@ import pytest
 from commitlake.pipelines.messaging.delay import operation
 from commitlake.pipelines.messaging.delay.revive import plan_revive
 from commitlake.pipelines.storage.rocketmq.properties import LONGEST
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.brokers.broker_files.test_real_brokers import succeed
 from tests.model.records import Record, encode_properties, place, write_commitlog
 
@@ -25,7 +25,7 @@ def filled(**properties: str) -> dict[str, str]:
 
 @pytest.mark.slow
 def test_checkpoint_variants(
-    new_store: Callable[..., Store], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    new_store: Callable[..., StoreTables], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     entries: list[tuple[str, dict[str, object]]] = [
         ("ck", {"c": "a", "so": 0, "n": 4, "bm": 1}),

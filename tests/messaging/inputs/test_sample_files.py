@@ -6,7 +6,7 @@ import re
 import pytest
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.messaging.inputs.conftest import NOW, read_messages
 from tests.paths import DATA
 
@@ -55,5 +55,5 @@ def test_message_file(spark, case):
 def test_broker_conf(spark, commitlake, tmp_path, case):
     run = commitlake(*case["command"].split(), SAMPLES / case["file"], "--store", tmp_path / "store")
     assert run.exit_status == 0, run.stderr
-    settings, expected = Store(spark, str(tmp_path / "store")).settings, case["expected"]["settings"]
+    settings, expected = StoreTables(spark, str(tmp_path / "store")).settings, case["expected"]["settings"]
     assert {name: settings.text(name) for name in expected} == expected

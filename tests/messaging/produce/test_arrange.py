@@ -10,7 +10,7 @@ import pytest
 from commitlake.pipelines.messaging.produce import arrange, counted_input, put
 from commitlake.pipelines.messaging.produce.arrange import file_boundaries
 from commitlake.pipelines.storage.log.count import CountedSplit
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import JobRun, write_jsonl
 from tests.scenarios.processes import SMALL_APPENDS, kill_when, start
 
@@ -35,7 +35,7 @@ def out_of_order(directory: Path) -> tuple[Path, list[str]]:
     return source, [str(n) for n in sorted(range(ROWS), key=lambda n: (arrivals[n], n))]
 
 
-def bodies(store: Store) -> list[str]:
+def bodies(store: StoreTables) -> list[str]:
     return [bytes(row.body).decode() for row in store.commitlog.orderBy("physical_offset").collect()]
 
 
@@ -70,7 +70,7 @@ def dies_after(monkeypatch: pytest.MonkeyPatch, appends: int) -> None:
 )
 def test_an_arranged_put_that_was_cut_short_goes_on(
     commitlake: Commitlake,
-    store: Store,
+    store: StoreTables,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     options: tuple[str, ...],
@@ -92,7 +92,7 @@ def test_an_arranged_put_that_was_cut_short_goes_on(
 
 
 def test_a_put_whose_parts_end_elsewhere_is_not_told_to_put_its_messages_twice(
-    commitlake: Commitlake, store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source, _ = out_of_order(tmp_path)
     in_small_files(monkeypatch)
@@ -121,7 +121,7 @@ def test_files_begin_about_equally_many_rows_apart() -> None:
 
 
 def test_batches_that_are_arranged_stay_whole(
-    commitlake: Commitlake, store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Every batch takes one turn over the queues, also where the input is large enough for several files."""
     in_small_files(monkeypatch)
@@ -138,7 +138,7 @@ def test_batches_that_are_arranged_stay_whole(
 @pytest.mark.parametrize("appends", [1, 3])
 def test_an_arranged_put_killed_between_two_appends_goes_on(
     commitlake: Commitlake,
-    new_store: Callable[..., Store],
+    new_store: Callable[..., StoreTables],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     appends: int,

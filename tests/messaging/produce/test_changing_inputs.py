@@ -9,7 +9,7 @@ import pytest
 from commitlake.pipelines.messaging.inputs.messages import MessageInput
 from commitlake.pipelines.messaging.produce import counted_input, put, put_input
 from commitlake.pipelines.messaging.produce.counted_input import CountedInput
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import JobRun, write_jsonl
 from tests.harness import START_MS, StoreHarness
 
@@ -34,7 +34,7 @@ def append_line(path: Path) -> None:
 
 
 def test_a_file_that_grows_between_the_passes_is_not_put(
-    commitlake: Commitlake, store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source = write_jsonl(tmp_path / "input.jsonl", [{"topic": "orders", "body": str(n)} for n in range(5)])
     between_the_passes(monkeypatch, lambda: append_line(source))
@@ -47,7 +47,7 @@ def test_a_file_that_grows_between_the_passes_is_not_put(
 
 
 def test_a_file_that_grows_while_it_is_written_is_not_put(
-    commitlake: Commitlake, store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The look at the files comes before the growth: the row beyond the count fails the pass itself."""
     source = write_jsonl(tmp_path / "input.jsonl", [{"topic": "orders", "body": str(n)} for n in range(5)])
@@ -60,7 +60,7 @@ def test_a_file_that_grows_while_it_is_written_is_not_put(
 
 
 def test_a_file_that_goes_away_is_missed_whatever_the_session_says(
-    commitlake: Commitlake, store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source = tmp_path / "input"
     source.mkdir()
@@ -81,7 +81,11 @@ def test_a_file_that_goes_away_is_missed_whatever_the_session_says(
 
 @pytest.mark.parametrize("is_there", [False, True], ids=["made meanwhile", "changed meanwhile"])
 def test_a_topic_that_gets_other_queues_between_the_passes_is_counted_again(
-    commitlake: Commitlake, store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_there: bool
+    commitlake: Commitlake,
+    store: StoreTables,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    is_there: bool,
 ) -> None:
     """Sharding keys choose by the remainder: counted by one number and placed by another, offsets would be given twice."""
 

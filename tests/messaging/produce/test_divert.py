@@ -40,19 +40,46 @@ def test_vector_4_a_level_that_is_none_does_not_wait(spark: SparkSession, level:
 @pytest.mark.parametrize(
     ("row", "now", "slot", "due"),
     [
-        pytest.param({"deliver_at_ms": START_MS + 90_000}, START_MS, START_MS + 89_000, START_MS + 90_000, id="vector 12: a time on a second"),
-        pytest.param({"delay_ms": 400}, START_MS + 250, START_MS, START_MS + 1_000, id="vector 13: within this second"),
         pytest.param(
-            {"properties_raw": raw(TIMER_DELAY_SEC=90)}, START_MS + 250, START_MS + 90_000, START_MS + 91_000, id="vector 11: seconds"
+            {"deliver_at_ms": START_MS + 90_000},
+            START_MS,
+            START_MS + 89_000,
+            START_MS + 90_000,
+            id="vector 12: a time on a second",
         ),
-        pytest.param({"properties_raw": raw(TIMER_DELAY_MS=1)}, START_MS, START_MS, START_MS + 1_000, id="a millisecond"),
-        pytest.param({"properties_raw": raw(TIMER_DELIVER_MS=START_MS + 1)}, START_MS, START_MS, START_MS + 1_000, id="the next millisecond"),
         pytest.param(
-            {"properties_raw": raw(TIMER_DELAY_SEC=5, TIMER_DELIVER_MS=START_MS + 90_000)}, START_MS, START_MS + 4_000, START_MS + 5_000,
+            {"delay_ms": 400}, START_MS + 250, START_MS, START_MS + 1_000, id="vector 13: within this second"
+        ),
+        pytest.param(
+            {"properties_raw": raw(TIMER_DELAY_SEC=90)},
+            START_MS + 250,
+            START_MS + 90_000,
+            START_MS + 91_000,
+            id="vector 11: seconds",
+        ),
+        pytest.param(
+            {"properties_raw": raw(TIMER_DELAY_MS=1)},
+            START_MS,
+            START_MS,
+            START_MS + 1_000,
+            id="a millisecond",
+        ),
+        pytest.param(
+            {"properties_raw": raw(TIMER_DELIVER_MS=START_MS + 1)},
+            START_MS,
+            START_MS,
+            START_MS + 1_000,
+            id="the next millisecond",
+        ),
+        pytest.param(
+            {"properties_raw": raw(TIMER_DELAY_SEC=5, TIMER_DELIVER_MS=START_MS + 90_000)},
+            START_MS,
+            START_MS + 4_000,
+            START_MS + 5_000,
             id="seconds go first",
         ),
     ],
-)  # fmt: skip
+)
 def test_a_time_waits_in_the_slot_before_it_and_is_due_when_the_slot_is_over(
     spark: SparkSession, row: dict[str, Any], now: int, slot: int, due: int
 ) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import JobRun, write_jsonl
 from tests.harness import WHEEL, StoreHarness
 from tests.model.log import read_properties
@@ -21,18 +21,18 @@ LATER = dt.datetime(2033, 5, 18, 3, 33, 20, tzinfo=dt.UTC)  # 2_000_000_000_000
 AT_LATER = int(LATER.timestamp() * 1000)
 
 
-def put(commitlake: Commitlake, store: Store, source: Path, *more: object) -> JobRun:
+def put(commitlake: Commitlake, store: StoreTables, source: Path, *more: object) -> JobRun:
     return commitlake("put_messages", "--store", store.uri, "--now", NOW, "--input", source, *more)
 
 
-def quarantined(commitlake: Commitlake, store: Store, source: Path, *more: object) -> dict[str, str]:
+def quarantined(commitlake: Commitlake, store: StoreTables, source: Path, *more: object) -> dict[str, str]:
     """What is kept aside: body -> reason, by the raw row."""
     run = put(commitlake, store, source, "--on-bad", "quarantine", *more)
     assert run.exit_status == 0, run.stderr
     return {row.raw: row.reason for row in store.rejected_messages.collect()}
 
 
-def rows(store: Store) -> list[Any]:
+def rows(store: StoreTables) -> list[Any]:
     return store.commitlog.orderBy("physical_offset").collect()
 
 
@@ -44,7 +44,7 @@ def body(row: Any) -> str:
 
 
 def test_a_timestamp_column_is_the_moment_it_says(
-    commitlake: Commitlake, store: Store, tmp_path: Path
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     """deliver_at_ms as TIMESTAMP was read as seconds: years early, so at once."""
     first, second = LATER, LATER - dt.timedelta(microseconds=1)
@@ -63,7 +63,7 @@ def test_a_timestamp_column_is_the_moment_it_says(
 
 
 def test_numbers_with_a_fraction_are_refused_row_by_row(
-    commitlake: Commitlake, store: Store, tmp_path: Path
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     table = store.spark.createDataFrame(
         [
@@ -99,7 +99,7 @@ def test_numbers_with_a_fraction_are_refused_row_by_row(
     ],
 )  # fmt: skip
 def test_a_type_that_cannot_be_meant_is_refused(
-    commitlake: Commitlake, store: Store, tmp_path: Path, column: str, value: str, sentence: str
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path, column: str, value: str, sentence: str
 ) -> None:
     body = "" if column == "body" else ", 'b' AS body"
     store.spark.sql(f"SELECT 'T' AS topic{body}, {value} AS {column}").write.parquet(str(tmp_path / "in"))
@@ -126,7 +126,9 @@ OUT_OF_YEARS = {
 }  # fmt: skip
 
 
-def test_times_that_no_calendar_has_are_refused(commitlake: Commitlake, store: Store, tmp_path: Path) -> None:
+def test_times_that_no_calendar_has_are_refused(
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
+) -> None:
     good = [
         {"body": "last year", "deliver_at_ms": 253_402_300_799_999},
         {"body": "any order", "arrival": 0},
@@ -155,7 +157,7 @@ def test_times_that_no_calendar_has_are_refused(commitlake: Commitlake, store: S
 
 @pytest.mark.slow
 def test_columns_that_directories_name_are_columns(
-    commitlake: Commitlake, store: Store, tmp_path: Path
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     """Parquet written with partitionBy lost these columns without a word."""
     written = store.spark.createDataFrame(
@@ -182,7 +184,7 @@ def test_columns_that_directories_name_are_columns(
 
 
 def test_directories_of_other_columns_are_refused(
-    commitlake: Commitlake, store: Store, tmp_path: Path
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     line = {"topic": "T", "body": "b"}
     for name in ("in/delay_levl=3", "mixed/delay_level=3", "mixed/tags=a", "day/dt=2026-11-23"):
@@ -213,7 +215,7 @@ def test_many_unknown_names_in_bad_lines_hide_no_column_of_good_ones(
 
 
 def test_a_delta_table_may_lie_anywhere_and_be_partitioned_by_anything(
-    commitlake: Commitlake, store: Store, tmp_path: Path
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     """A space or a colon in its path or in a partition's value was an error that was a number."""
     table = tmp_path / "sp ace:ü %41" / "t"
@@ -232,7 +234,9 @@ def test_a_delta_table_may_lie_anywhere_and_be_partitioned_by_anything(
 
 
 @pytest.mark.parametrize("header", ["topic,body,keys", "topic,body", "topic,body,tags,keys"])
-def test_csv_files_have_one_header(commitlake: Commitlake, store: Store, tmp_path: Path, header: str) -> None:
+def test_csv_files_have_one_header(
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path, header: str
+) -> None:
     source = tmp_path / "input"
     source.mkdir()
     (source / "a.csv").write_text("topic,body,tags\nT,one,x\n")
@@ -245,7 +249,9 @@ def test_csv_files_have_one_header(commitlake: Commitlake, store: Store, tmp_pat
     assert store.commitlog.count() == 0
 
 
-def test_csv_rows_have_the_fields_of_the_header(commitlake: Commitlake, store: Store, tmp_path: Path) -> None:
+def test_csv_rows_have_the_fields_of_the_header(
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
+) -> None:
     source = tmp_path / "a.csv"
     source.write_text(
         'topic,body,tags\nT,a,x\nT,few\nT,many,x,y\nT,"quoted\nline, and ü",x\n', encoding="utf-8"
@@ -261,7 +267,7 @@ def test_csv_rows_have_the_fields_of_the_header(commitlake: Commitlake, store: S
 
 @pytest.mark.slow
 def test_bytes_that_are_not_utf8_are_refused_and_not_replaced(
-    commitlake: Commitlake, store: Store, tmp_path: Path
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     lines = tmp_path / "a.jsonl"
     texts = ["good", "written \N{REPLACEMENT CHARACTER}"]  # a character like any other, where it is written
@@ -282,7 +288,9 @@ def test_bytes_that_are_not_utf8_are_refused_and_not_replaced(
     assert "keys has bytes that are not UTF-8" in run.stderr
 
 
-def test_half_of_a_surrogate_pair_is_no_text(commitlake: Commitlake, store: Store, tmp_path: Path) -> None:
+def test_half_of_a_surrogate_pair_is_no_text(
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
+) -> None:
     source = tmp_path / "a.jsonl"
     good = [r"\ud83d\ude00", r"\\ud83d", r"\uD7ff"]
     bad = [r"\ud83d", r"\uDE00 \ud83d", r"\ud83d\ud83d\ude00"]
@@ -322,7 +330,7 @@ def test_a_line_end_in_a_name_is_a_character_like_others(harness: Callable[..., 
 
 
 def test_blank_lines_are_no_messages_whatever_ends_them(
-    commitlake: Commitlake, store: Store, tmp_path: Path
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     source = tmp_path / "a.jsonl"
     source.write_bytes(b'{"topic": "T", "body": "a"}\r\n\r\n \t\r\n  {"topic": "T", "body": "b"} \r\n\r\n')

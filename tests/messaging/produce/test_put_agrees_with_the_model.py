@@ -9,7 +9,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import JobRun, write_jsonl
 from tests.model import producer
 from tests.model.log import Log
@@ -62,7 +62,7 @@ def random_row(chance: random.Random, number: int) -> dict[str, Any]:
     return row
 
 
-def facts(store: Store) -> list[tuple[Any, ...]]:
+def facts(store: StoreTables) -> list[tuple[Any, ...]]:
     rows = store.commitlog.orderBy("physical_offset").collect()
     return [
         (
@@ -86,7 +86,7 @@ def expected_facts(log: Log) -> list[tuple[Any, ...]]:
     ]  # fmt: skip
 
 
-def make_topics(commitlake: Callable[..., JobRun], store: Store) -> None:
+def make_topics(commitlake: Callable[..., JobRun], store: StoreTables) -> None:
     for topic, queues in QUEUES.items():
         if not topic.startswith("%"):
             made = commitlake("topics", "--store", store.uri, "create", topic, "--queues", queues)
@@ -105,7 +105,7 @@ def make_topics(commitlake: Callable[..., JobRun], store: Store) -> None:
 )
 def test_random_batches_lie_where_the_model_puts_them(
     commitlake: Callable[..., JobRun],
-    new_store: Callable[..., Store],
+    new_store: Callable[..., StoreTables],
     tmp_path: Path,
     seed: int,
     segment_bytes: int,
@@ -131,7 +131,7 @@ def test_random_batches_lie_where_the_model_puts_them(
 
 @pytest.mark.usefixtures("short_or_long")
 def test_files_are_put_in_the_order_of_their_names_whatever_their_size(
-    commitlake: Callable[..., JobRun], new_store: Callable[..., Store], tmp_path: Path
+    commitlake: Callable[..., JobRun], new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     """Spark reads the largest file first; messages lie in the order of names, and rows within a file in theirs."""
     store = new_store(mappedFileSizeCommitLog="4096")

@@ -18,25 +18,27 @@ from commitlake.pipelines.storage.rocketmq.compression import (
     compressed,
     unpacked,
 )
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import JobRun, write_jsonl
 
 Commitlake = Callable[..., JobRun]
 
 
-def bodies(store: Store) -> list[str]:
+def bodies(store: StoreTables) -> list[str]:
     return [
         bytes(row.body).decode()
         for row in store.commitlog.orderBy("physical_offset").select("body").collect()
     ]
 
 
-def put(commitlake: Commitlake, store: Store, source: Path, *more: str) -> JobRun:
+def put(commitlake: Commitlake, store: StoreTables, source: Path, *more: str) -> JobRun:
     return commitlake("put_messages", "--store", store.uri, "--input", source, *more)
 
 
 @pytest.mark.quick
-def test_the_same_files_put_twice_go_in_once(commitlake: Commitlake, store: Store, tmp_path: Path) -> None:
+def test_the_same_files_put_twice_go_in_once(
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
+) -> None:
     source = write_jsonl(
         tmp_path / "a.jsonl", [{"topic": "orders", "body": "a"}, {"topic": "orders", "body": ""}]
     )
@@ -49,7 +51,7 @@ def test_the_same_files_put_twice_go_in_once(commitlake: Commitlake, store: Stor
     assert bodies(store) == ["a", ""]
 
 
-def test_a_batch_id_stands_for_one_input(commitlake: Commitlake, store: Store, tmp_path: Path) -> None:
+def test_a_batch_id_stands_for_one_input(commitlake: Commitlake, store: StoreTables, tmp_path: Path) -> None:
     source = write_jsonl(tmp_path / "a.jsonl", [{"topic": "orders", "body": "a", "tags": "x"}])
     assert put(commitlake, store, source, "--batch-id", "B:1").result["appended"] == 1
     moved = write_jsonl(tmp_path / "b.jsonl", [{"topic": "orders", "body": "a", "tags": "x"}])
@@ -63,7 +65,7 @@ def test_a_batch_id_stands_for_one_input(commitlake: Commitlake, store: Store, t
 
 
 def test_messages_of_a_topic_with_several_tags_say_so_wherever_they_wait(
-    commitlake: Commitlake, store: Store, tmp_path: Path
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     topics = ("topics", "--store", store.uri)
     assert commitlake(*topics, "create", "several", "--filter-type", "MULTI_TAG").exit_status == 0
@@ -74,7 +76,7 @@ def test_messages_of_a_topic_with_several_tags_say_so_wherever_they_wait(
 
 
 def test_a_message_without_a_unique_key_gets_one_and_nothing_else(
-    commitlake: Commitlake, store: Store, tmp_path: Path
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     source = write_jsonl(
         tmp_path / "a.jsonl", [{"topic": "orders", "body": "a", "tags": "t", "keys": ["k1", "k2"]}]
@@ -92,7 +94,7 @@ def test_a_message_without_a_unique_key_gets_one_and_nothing_else(
 
 
 def test_quarantine_puts_the_good_rows_and_keeps_the_others(
-    commitlake: Commitlake, store: Store, tmp_path: Path
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     source = tmp_path / "a.jsonl"
     source.write_text(
@@ -113,7 +115,7 @@ def test_quarantine_puts_the_good_rows_and_keeps_the_others(
 
 @pytest.mark.slow
 def test_bad_rows_of_a_batch_id_are_kept_once_and_those_of_another_input_are_refused(
-    commitlake: Commitlake, store: Store, tmp_path: Path
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     def quarantined(*lines: str) -> tuple[int, list[str]]:
         source = tmp_path / "a.jsonl"
@@ -133,7 +135,7 @@ def test_bad_rows_of_a_batch_id_are_kept_once_and_those_of_another_input_are_ref
     assert quarantined("first") == (0, ["first", "second"])
 
 
-def test_one_bad_row_and_nothing_is_put(commitlake: Commitlake, store: Store, tmp_path: Path) -> None:
+def test_one_bad_row_and_nothing_is_put(commitlake: Commitlake, store: StoreTables, tmp_path: Path) -> None:
     rows = [{"topic": "orders", "body": "a"}] * 30 + [{"topic": "orders"}] * 25
     run = put(commitlake, store, write_jsonl(tmp_path / "a.jsonl", rows))
     assert run.exit_status == 2
@@ -148,7 +150,7 @@ def test_one_bad_row_and_nothing_is_put(commitlake: Commitlake, store: Store, tm
 
 @pytest.mark.parametrize("options", [(), ("--selector", "random")], ids=["by arrival", "by a selector"])
 def test_bad_rows_of_an_input_to_be_arranged_are_named_by_their_lines(
-    commitlake: Commitlake, store: Store, tmp_path: Path, options: tuple[str, ...]
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path, options: tuple[str, ...]
 ) -> None:
     order = {} if options else {"arrival": 1}
     rows = [{"topic": "orders", "body": "a", **(order and {"arrival": 2})}, {"topic": "orders", **order}]
@@ -159,7 +161,9 @@ def test_bad_rows_of_an_input_to_be_arranged_are_named_by_their_lines(
     assert "calling the selector" not in run.stderr
 
 
-def test_lines_without_text_count_as_lines(commitlake: Commitlake, store: Store, tmp_path: Path) -> None:
+def test_lines_without_text_count_as_lines(
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
+) -> None:
     good, bad = '{"topic": "orders", "body": "a"}\n', '{"topic": "orders"}\n'
     source = tmp_path / "input"
     source.mkdir()
@@ -175,7 +179,7 @@ def test_lines_without_text_count_as_lines(commitlake: Commitlake, store: Store,
 
 
 def test_each_bad_row_is_told_with_its_line(
-    commitlake: Commitlake, new_store: Callable[..., Store], tmp_path: Path
+    commitlake: Commitlake, new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     """Of the reasons, which are in test_complaints.py, those that the store knows."""
     store = new_store(maxMessageSize="1000")
@@ -197,7 +201,7 @@ def test_each_bad_row_is_told_with_its_line(
 
 
 def test_a_topic_is_made_on_the_fly_with_four_queues_or_refused(
-    commitlake: Commitlake, store: Store, new_store: Callable[..., Store], tmp_path: Path
+    commitlake: Commitlake, store: StoreTables, new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     source = write_jsonl(tmp_path / "a.jsonl", [{"topic": "new", "body": str(n)} for n in range(8)])
     run = put(commitlake, store, source)
@@ -211,7 +215,7 @@ def test_a_topic_is_made_on_the_fly_with_four_queues_or_refused(
 
 
 def test_round_robin_goes_on_where_the_last_put_ended(
-    commitlake: Commitlake, store: Store, tmp_path: Path
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     for number, count in enumerate([3, 3]):
         put(
@@ -224,7 +228,7 @@ def test_round_robin_goes_on_where_the_last_put_ended(
 
 
 def test_a_topic_that_is_not_writable_is_refused(
-    commitlake: Commitlake, store: Store, tmp_path: Path
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     assert commitlake("topics", "--store", store.uri, "create", "closed", "--perm", "R").exit_status == 0
     run = put(commitlake, store, write_jsonl(tmp_path / "a.jsonl", [{"topic": "closed", "body": ""}]))
@@ -233,7 +237,7 @@ def test_a_topic_that_is_not_writable_is_refused(
 
 
 def test_what_is_put_to_retries_is_for_a_group_and_no_batch(
-    commitlake: Commitlake, store: Store, new_store: Callable[..., Store], tmp_path: Path
+    commitlake: Commitlake, store: StoreTables, new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     retry = {"topic": "%RETRY%billing", "body": "a"}
     alone = write_jsonl(tmp_path / "alone.jsonl", [retry])
@@ -251,7 +255,7 @@ def test_what_is_put_to_retries_is_for_a_group_and_no_batch(
     assert closed.topics.where("topic = '%RETRY%billing'").isEmpty()
 
 
-def test_arrival_decides_the_order(commitlake: Commitlake, store: Store, tmp_path: Path) -> None:
+def test_arrival_decides_the_order(commitlake: Commitlake, store: StoreTables, tmp_path: Path) -> None:
     rows = [{"topic": "T", "body": str(n), "arrival": arrival} for n, arrival in enumerate([30, 10, 20, 10])]
     run = put(commitlake, store, write_jsonl(tmp_path / "a.jsonl", rows))
     assert run.exit_status == 0, run.stderr
@@ -261,7 +265,7 @@ def test_arrival_decides_the_order(commitlake: Commitlake, store: Store, tmp_pat
 
 @pytest.mark.slow
 def test_a_bad_row_without_an_arrival_does_not_keep_the_others_out(
-    commitlake: Commitlake, store: Store, tmp_path: Path
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     lines = [
         '{"topic": "T", "body": "second", "arrival": 20}',
@@ -281,7 +285,9 @@ def test_a_bad_row_without_an_arrival_does_not_keep_the_others_out(
     assert {reason.partition(";")[0] for reason in reasons} == {"not a JSON object", "arrival is abc"}
 
 
-def test_bodies_are_compressed_only_when_asked(commitlake: Commitlake, store: Store, tmp_path: Path) -> None:
+def test_bodies_are_compressed_only_when_asked(
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
+) -> None:
     rows = [{"topic": "T", "body": "a" * 500}, {"topic": "T", "body": "b"}]
     put(commitlake, store, write_jsonl(tmp_path / "a.jsonl", rows), "--compress-over", "100")
     long, short = store.commitlog.orderBy("physical_offset").collect()
@@ -319,7 +325,7 @@ def test_what_is_compressed_a_rocketmq_consumer_can_read(
 
 
 def test_a_batch_too_large_is_refused_or_cut(
-    commitlake: Commitlake, new_store: Callable[..., Store], tmp_path: Path
+    commitlake: Commitlake, new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     store = new_store(maxMessageSize="400")
     rows = [{"topic": "T", "body": "x" * 100, "batch": "b", "unique_key": f"k{n}"} for n in range(5)]
@@ -334,7 +340,9 @@ def test_a_batch_too_large_is_refused_or_cut(
     assert placed == [(0, 0), (0, 1), (1, 0), (1, 1), (2, 0)]  # each part takes its own turn
 
 
-def test_a_batch_of_two_topics_is_refused_whole(commitlake: Commitlake, store: Store, tmp_path: Path) -> None:
+def test_a_batch_of_two_topics_is_refused_whole(
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
+) -> None:
     rows = [
         {"topic": "T", "body": "", "batch": "b"},
         {"topic": "U", "body": "", "batch": "b"},
@@ -347,7 +355,7 @@ def test_a_batch_of_two_topics_is_refused_whole(commitlake: Commitlake, store: S
 
 
 def test_a_selector_of_ones_own_chooses(
-    commitlake: Commitlake, store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "my_selectors.py").write_text(
         "def by_length(queues, message, sharding_key):\n    return len(message.body) % len(queues)\n"
@@ -371,7 +379,7 @@ def test_a_selector_of_ones_own_chooses(
 
 @pytest.mark.slow
 def test_the_selector_random_spreads_a_batch_alike_each_time(
-    commitlake: Commitlake, new_store: Callable[..., Store], tmp_path: Path
+    commitlake: Commitlake, new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     """A queue or a sharding key of the row's own decides before it."""
     free = [{"topic": "T", "body": f"{n}"} for n in range(80)]
@@ -396,7 +404,7 @@ def test_the_selector_random_spreads_a_batch_alike_each_time(
 
 
 def test_the_selector_random_chooses_one_queue_for_a_batch(
-    commitlake: Commitlake, store: Store, tmp_path: Path
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     rows = [{"topic": "T", "body": f"{n}", "batch": f"b{n // 8}"} for n in range(64)]
     run = put(commitlake, store, write_jsonl(tmp_path / "a.jsonl", rows), "--selector", "random")
@@ -406,7 +414,7 @@ def test_the_selector_random_chooses_one_queue_for_a_batch(
     assert len(set(queues)) > 1
 
 
-def test_csv_and_delta_are_inputs_too(commitlake: Commitlake, store: Store, tmp_path: Path) -> None:
+def test_csv_and_delta_are_inputs_too(commitlake: Commitlake, store: StoreTables, tmp_path: Path) -> None:
     table = tmp_path / "delta"
     spark = store.spark
     spark.createDataFrame([("T", bytearray(b"\x00\xff"))], "topic string, body binary").write.format(
@@ -423,7 +431,9 @@ def test_csv_and_delta_are_inputs_too(commitlake: Commitlake, store: Store, tmp_
     assert lines.properties.startswith("p\x011\x02")
 
 
-def test_wrong_arguments_say_what_was_expected(commitlake: Commitlake, store: Store, tmp_path: Path) -> None:
+def test_wrong_arguments_say_what_was_expected(
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
+) -> None:
     source = write_jsonl(tmp_path / "a.jsonl", [{"topic": "T", "body": ""}])
     wrong = {
         ("--format", "xml"): "--format is 'xml'; expected one of jsonl, parquet, delta, csv",
@@ -447,7 +457,7 @@ def test_wrong_arguments_say_what_was_expected(commitlake: Commitlake, store: St
 
 
 def test_a_run_leaves_its_result_in_job_runs_and_where_it_is_told(
-    commitlake: Commitlake, store: Store, tmp_path: Path
+    commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     source = write_jsonl(
         tmp_path / "a.jsonl", [{"topic": "T", "body_base64": base64.b64encode(b"x").decode()}]

@@ -328,7 +328,7 @@ def test_vectors_32_and_33_questions_are_asked_and_then_given_up(
     for passed in range(1, 14):  # as the job does but for the answer, which is known
         now = START_MS + 33_000 + 30_000 * passed
         asked = commit(
-            store.store, lambda at, now=now: plan_check(at, now, "pass", at.number(COMMITLOG))
+            store.store, lambda at, now=now: plan_check(at, now, "pass", at.transaction_version(COMMITLOG))
         ).result
         assert (asked["checked"], asked["discarded"]) == (1, 0)
     assert check(START_MS + 453_000) == (1, 1, 0)

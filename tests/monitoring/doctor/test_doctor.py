@@ -26,7 +26,7 @@ from commitlake.pipelines.storage.provisioning.create import make_tables
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CLAIMS, COMMITLOG, EPOCHS, FAILURES, JOB_RUNS, TOPICS
 from tests.conftest import JobRun, run_job
 from tests.harness import START_MS, StoreHarness
@@ -162,7 +162,7 @@ def test_the_archive_of_classes_is_one_that_java_uses(spark, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_store_that_is_well_and_then_is_not(spark, commitlake, store: Store, tmp_path):
+def test_a_store_that_is_well_and_then_is_not(spark, commitlake, store: StoreTables, tmp_path):
     harness = StoreHarness(commitlake, store, tmp_path)
     harness.put(START_MS, {"topic": "T"})
     assert dispatch(store).verdict == Verdict.warn
@@ -216,7 +216,7 @@ def test_a_store_that_is_well_and_then_is_not(spark, commitlake, store: Store, t
     assert runs == 0  # who only looks leaves no run
 
 
-def test_a_run_that_holds_the_lock_is_told(store: Store):
+def test_a_run_that_holds_the_lock_is_told(store: StoreTables):
     check = under_lock(store.spark, store.uri, lambda: writing(store))
     assert (check.verdict, check.found) == (Verdict.warn, "another run holds the lock right now")
     assert writing(store).verdict == Verdict.ok
@@ -239,7 +239,7 @@ def test_retention_of_an_archive_is_a_warning(harness):
 
 
 @pytest.mark.slow
-def test_tables_check_allows_absent_optional_table_but_not_transaction_retention(spark, store: Store):
+def test_tables_check_allows_absent_optional_table_but_not_transaction_retention(spark, store: StoreTables):
     shutil.rmtree(store.path(FAILURES))
     setting = "'delta.setTransactionRetentionDuration' = 'interval 7 days'"
     spark.sql(f"ALTER TABLE delta.`{store.path(TOPICS)}` SET TBLPROPERTIES ({setting})")

@@ -30,7 +30,7 @@ def samples(text):
 @pytest.mark.slow
 def test_cluster_metrics_match_each_store(commitlake, harness, real_broker, tmp_path):
     broker, local = real_broker("4.9.7-plain"), harness()
-    Store(local.store.spark, local.store.uri).create_topic("T")  # `life` does not record its CLI runs
+    Store(local.store.spark, local.store.uri).create_topic("T")  # `harness` does not record its CLI runs
     local.put(
         START_MS,
         {"topic": "T"},

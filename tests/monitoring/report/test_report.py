@@ -16,7 +16,7 @@ from commitlake.pipelines.monitoring.report import failures, upkeep
 from commitlake.pipelines.monitoring.report.overview import Overview, overview
 from commitlake.pipelines.monitoring.report.queries import run_queries
 from commitlake.pipelines.reading.query.out_file import write_text
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, TABLES, TABLES_BY_NAME, Table
 from tests.conftest import run_job
 from tests.harness import START_MS, StoreHarness, raw
@@ -28,11 +28,11 @@ NOW = START_MS + HOUR
 
 
 @pytest.fixture(scope="module")
-def told_store(spark, store_template, tmp_path_factory) -> Store:
+def told_store(spark, store_template, tmp_path_factory) -> StoreTables:
     """A store with a bit of everything; only read."""
     directory = tmp_path_factory.mktemp("told")
     shutil.copytree(store_template(), directory / "store")
-    store = Store(spark, str(directory / "store"))
+    store = StoreTables(spark, str(directory / "store"))
     harness = StoreHarness(lambda *given: run_job([str(one) for one in given]), store, directory)
     harness.put(
         START_MS,

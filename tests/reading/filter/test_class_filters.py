@@ -18,7 +18,7 @@ from commitlake.pipelines.reading.filter.class_filters import (
 )
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG
 
 SOURCE = """
@@ -139,7 +139,7 @@ def test_uploads_are_refused_unless_the_store_takes_them() -> None:
 
 @pytest.mark.quick
 def test_an_upload_in_the_tables_is_not_run_where_the_store_takes_none(
-    new_store: Callable[..., Store],
+    new_store: Callable[..., StoreTables],
 ) -> None:
     for takes in ("true", "false"):
         store = new_store(filterSupportUpload=takes)

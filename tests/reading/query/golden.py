@@ -12,10 +12,10 @@ from pyspark.sql import SparkSession
 from commitlake.pipelines.storage.dispatch.entries import consume_queue_entries, message_index_entries
 from commitlake.pipelines.storage.provisioning.create import make_store
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.head import bounds_write, read_head
+from commitlake.pipelines.storage.store.log_offsets import bounds_write, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, MESSAGE_INDEX, TOPICS
 from tests.paths import DATA
 
@@ -43,11 +43,11 @@ def log_row(message: dict[str, Any], segment_bytes: int, append_seq: int = 0) ->
     )  # fmt: skip
 
 
-def golden_store(spark: SparkSession, name: str, directory: Path) -> Store:
+def golden_store(spark: SparkSession, name: str, directory: Path) -> StoreTables:
     """The broker's messages in one append, followed by the queues and the index."""
     config = cases(name, "store")[0]["config"]
     store = make_store(
-        Store(spark, str(directory)), {setting: str(value) for setting, value in config.items()}
+        StoreTables(spark, str(directory)), {setting: str(value) for setting, value in config.items()}
     )
     segment_bytes = config["mappedFileSizeCommitLog"]
     rows = [log_row(message, segment_bytes) for message in cases(name, "message")]
@@ -64,7 +64,7 @@ def golden_store(spark: SparkSession, name: str, directory: Path) -> Store:
         log = at.read(COMMITLOG)
         entries = consume_queue_entries(log, store.settings.delay_levels_ms).coalesce(1)
         index = message_index_entries(log).coalesce(1)
-        bounds = bounds_write(at, read_head(at))
+        bounds = bounds_write(at, read_log_offsets(at))
         return Plan((at.append(CONSUME_QUEUE, entries), at.append(MESSAGE_INDEX, index), bounds))
 
     commit(store, follow)

@@ -16,7 +16,7 @@ from commitlake.pipelines.reading.query.queues import read_queue
 from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import MESSAGE_INDEX
 from tests.harness import START_MS, StoreHarness
 from tests.reading.query.golden import cases
@@ -100,7 +100,7 @@ def test_all_of_a_brokers_answers(name):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["a", pytest.param("b", marks=pytest.mark.nightly)])
 def test_all_of_a_brokers_answers_from_the_index_that_dispatch_has_written(
-    dispatched_broker: Callable[[str], Store], name: str
+    dispatched_broker: Callable[[str], StoreTables], name: str
 ) -> None:
     order = {(offset, key): number for number, (_, key, offset, _) in enumerate(keys_in_order(name))}
     index = dispatched_broker(name).snapshot().read(MESSAGE_INDEX)
@@ -110,7 +110,7 @@ def test_all_of_a_brokers_answers_from_the_index_that_dispatch_has_written(
     expect_all_answers(name, [row.key_hash for row in rows], [tuple(row)[1:] for row in rows])
 
 
-def test_a_brokers_answers_from_the_tables(golden_a: Store):
+def test_a_brokers_answers_from_the_tables(golden_a: StoreTables):
     at = golden_a.snapshot()
     for case in cases("a", "queryByKey")[1::36]:
         answer = broker_messages_by_key(at, case["topic"], case["key"], limit=case["maxNum"])
@@ -118,7 +118,7 @@ def test_a_brokers_answers_from_the_tables(golden_a: Store):
         assert [row.physical_offset for row in rows] == case["offsets"], case
 
 
-def test_an_answer_that_was_cut_says_so(golden_a: Store):
+def test_an_answer_that_was_cut_says_so(golden_a: StoreTables):
     at = golden_a.snapshot()
     several = next(case for case in cases("a", "queryByKey") if len(case["offsets"]) > 1)
     one = broker_messages_by_key(at, several["topic"], several["key"], limit=1)

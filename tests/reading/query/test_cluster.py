@@ -8,7 +8,7 @@ import pytest
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.reading.query.catalog import broker_databases
 from commitlake.pipelines.reading.query.cluster import StoreCluster, broker_uris
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import run_job
 from tests.harness import START_MS, StoreHarness
 
@@ -22,7 +22,7 @@ def cluster(spark, store_template, tmp_path_factory):
         ("a", START_MS, {"topic": "OnlyA"}),
         ("b", START_MS + 1, {"topic": "T", "unique_key": GRPC_ID}),
     ):
-        store = Store(spark, str(shutil.copytree(store_template(), directory / name)))
+        store = StoreTables(spark, str(shutil.copytree(store_template(), directory / name)))
         harness = StoreHarness(
             lambda *given: run_job(list(map(str, given))), store, tmp_path_factory.mktemp(name)
         )

@@ -13,7 +13,7 @@ from commitlake.pipelines.reading.query.offset_by_time import (
     queue_files,
 )
 from commitlake.pipelines.reading.query.queues import QueueState, read_queue
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CONSUME_QUEUE
 from tests.reading.query.golden import answers, cases
 
@@ -118,14 +118,14 @@ def test_all_of_a_brokers_answers(name):
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["a", pytest.param("b", marks=pytest.mark.nightly)])
 def test_all_of_a_brokers_answers_from_the_queues_that_dispatch_has_written(
-    dispatched_broker: Callable[[str], Store], name: str
+    dispatched_broker: Callable[[str], StoreTables], name: str
 ) -> None:
     queues = dispatched_broker(name).snapshot().read(CONSUME_QUEUE)
     entries = queues.select("topic", "queue_id", "queue_offset", "store_timestamp").collect()
     expect_all_answers(name, times_in_order(tuple(entry) for entry in entries))
 
 
-def test_a_brokers_answers_from_the_tables(golden_a: Store):
+def test_a_brokers_answers_from_the_tables(golden_a: StoreTables):
     at = golden_a.snapshot()
     for case in cases("a", "offsetByTime")[5::80]:
         queue = read_queue(at, case["topic"], case["queueId"])
@@ -133,7 +133,7 @@ def test_a_brokers_answers_from_the_tables(golden_a: Store):
         assert answer == [case["lower"], case["upper"]], case
 
 
-def test_rows_come_from_the_offset_on(golden_a: Store):
+def test_rows_come_from_the_offset_on(golden_a: StoreTables):
     case = next(c for c in cases("a", "offsetByTime") if c["topic"] == "PayTopic" and 0 < c["lower"] < 40)
     answer = messages_from_time(golden_a.snapshot(), "PayTopic", case["queueId"], case["timestamp"], limit=3)
     assert answer.result == {"offset": case["lower"]}

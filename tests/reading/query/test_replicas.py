@@ -10,7 +10,7 @@ import pytest
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.reading.query.replicas import Candidate, replica_to_query
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.harness import START_MS, StoreHarness
 from tests.replication.replicate.test_replicate import replicate, slave_of
 
@@ -121,7 +121,7 @@ def test_a_copy_that_has_other_messages_than_its_master_is_not_read(
     shutil.copytree(earlier.store.uri, master.store.uri)
     for reason in ("ends at byte", "differs at byte"):
         put_back = StoreHarness(
-            master.commitlake, Store(master.store.spark, master.store.uri), master.directory
+            master.commitlake, StoreTables(master.store.spark, master.store.uri), master.directory
         )
         with pytest.raises(BadInput, match=reason):
             replica_to_query(put_back.store, "1", print)

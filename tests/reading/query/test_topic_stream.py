@@ -7,7 +7,7 @@ import pytest
 from pyspark.errors import StreamingQueryException
 
 from commitlake import BadInput, Store
-from commitlake.pipelines.maintenance.recovery.cut import plan_record_cut, take_out
+from commitlake.pipelines.maintenance.recovery.cut import commit_log_deletion, plan_record_cut
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.schemas import COMMITLOG
@@ -98,7 +98,7 @@ def test_truncation_fails_only_a_stream_that_lags(harness, tmp_path):
 
     tail = f"physical_offset >= {removed.physical_offset}"
     commit(store, lambda at: plan_record_cut(at, at.read(COMMITLOG).where(tail), removed.physical_offset))
-    take_out(store, lambda at: Plan((at.replace(COMMITLOG, at.read(COMMITLOG).limit(0), tail),)))
+    commit_log_deletion(store, lambda at: Plan((at.replace(COMMITLOG, at.read(COMMITLOG).limit(0), tail),)))
     assert scenario.append({"body": b"new"})[0].physical_offset == removed.physical_offset
 
     assert drain(store.stream("T"), tmp_path / "current") == ["new"]

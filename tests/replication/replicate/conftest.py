@@ -10,7 +10,7 @@ from pyspark.sql import SparkSession
 from commitlake.pipelines.engine.spark_internals.delta_files import forget_logs
 from commitlake.pipelines.storage.metadata.group_offsets import plan_advance_offsets
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.harness import START_MS, Commitlake, StoreHarness
 from tests.maintenance.validate.damages import lose_data
 from tests.replication.replicate.test_replicate import slave_of
@@ -38,13 +38,13 @@ def made_again(
         if not made.exists():
             shutil.rmtree(now, ignore_errors=True)  # of one that failed
             shutil.copytree(harness(mappedFileSizeCommitLog="1024").store.uri, now / "old")
-            make(StoreHarness(commitlake, Store(spark, str(now / "old")), tmp_path), now / "new")
+            make(StoreHarness(commitlake, StoreTables(spark, str(now / "old")), tmp_path), now / "new")
             now.rename(made)
         shutil.rmtree(now, ignore_errors=True)
         shutil.copytree(made, now)
         forget_logs(spark)
         stores = (
-            StoreHarness(commitlake, Store(spark, str(now / each)), tmp_path) for each in ("old", "new")
+            StoreHarness(commitlake, StoreTables(spark, str(now / each)), tmp_path) for each in ("old", "new")
         )
         return next(stores), next(stores)
 

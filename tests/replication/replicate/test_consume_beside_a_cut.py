@@ -13,7 +13,7 @@ from commitlake.pipelines.messaging.produce import put
 from commitlake.pipelines.replication.replicate import truncate
 from commitlake.pipelines.storage.store import commit
 from commitlake.pipelines.storage.store.plan import Write
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CONSUMER_OFFSETS, CUTS, IN_FLIGHT
 from tests.harness import START_MS, StoreHarness
 from tests.messaging.consume.listeners import Listeners
@@ -110,7 +110,7 @@ def test_nor_by_a_commit_that_was_planned_before_the_cut_and_is_written_after_it
     held = IN_FLIGHT if options else CONSUMER_OFFSETS
     write = commit._write
 
-    def after_the_cut(store: Store, writes: Sequence[Write], committed: commit.CommitResult) -> None:
+    def after_the_cut(store: StoreTables, writes: Sequence[Write], committed: commit.CommitResult) -> None:
         if any(each.table is held for each in writes):
             monkeypatch.setattr(commit, "_write", write)
             replicate(old.store.uri, new.store.uri)

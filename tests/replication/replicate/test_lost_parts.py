@@ -17,9 +17,9 @@ from commitlake.pipelines.messaging.produce import put
 from commitlake.pipelines.replication.replicate import promote, truncate
 from commitlake.pipelines.replication.replicate.fence import plan_fence
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.head import bounds_write, read_head
+from commitlake.pipelines.storage.store.log_offsets import bounds_write, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, QUEUE_BOUNDS
 from tests.conftest import run_job
 from tests.harness import START_MS, StoreHarness
@@ -66,8 +66,8 @@ def expect_one_log(old: StoreHarness, new: StoreHarness) -> None:
     assert log_of(old.store) == log_of(new.store)
     assert old.store.holes.count() == 0
     assert (
-        read_head(old.store.snapshot()).next_queue_offsets
-        == read_head(new.store.snapshot()).next_queue_offsets
+        read_log_offsets(old.store.snapshot()).next_queue_offsets
+        == read_log_offsets(new.store.snapshot()).next_queue_offsets
     )
     old.job("dispatch", START_MS)
     assert old.job("validate", START_MS, "--full").result["broken"] == 0
@@ -91,7 +91,7 @@ def test_a_cut_of_a_lost_tail_that_was_killed_at_one_step_after_the_other_is_mad
     lost_tail: Split, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, new = lost_tail
-    for step in ("_plan_bounds", "plan_invalidate_progress", "_plan_holes", "take_out"):
+    for step in ("_plan_bounds", "plan_invalidate_progress", "_plan_holes", "commit_log_deletion"):
         with killed_at(monkeypatch, truncate, step):
             replicate(old.store.uri, new.store.uri, exit_status=9)
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 1
@@ -134,7 +134,7 @@ def test_a_table_that_was_put_back_while_a_cut_was_half_made_hides_no_end(
     old, new = lost_tail
     delta = DeltaTable.forPath(old.store.spark, f"{old.store.uri}/{table}")
     version = 0 if table == "holes" else old.store.snapshot().version(QUEUE_BOUNDS)
-    with killed_at(monkeypatch, truncate, "_plan_bounds" if table == "holes" else "take_out"):
+    with killed_at(monkeypatch, truncate, "_plan_bounds" if table == "holes" else "commit_log_deletion"):
         replicate(old.store.uri, new.store.uri, exit_status=9)
     delta.restoreToVersion(version)
     forget_logs(old.store.spark)
@@ -142,7 +142,9 @@ def test_a_table_that_was_put_back_while_a_cut_was_half_made_hides_no_end(
     expect_one_log(old, new)
 
 
-@pytest.mark.parametrize(("step", "versions"), [("_plan_bounds", "all"), ("take_out", "the newest")])
+@pytest.mark.parametrize(
+    ("step", "versions"), [("_plan_bounds", "all"), ("commit_log_deletion", "the newest")]
+)
 def test_bounds_whose_files_are_lost_while_a_cut_is_half_made_hide_nothing(
     split: Split, monkeypatch: pytest.MonkeyPatch, versions: str, step: str
 ) -> None:
@@ -197,8 +199,8 @@ def test_of_a_queue_that_has_lost_messages_on_both_sides_of_a_cut_the_master_say
     assert followed.result["copied"] == 1
     assert "not an in-sync replica" in followed.stderr
     assert (
-        read_head(old.store.snapshot()).next_queue_offsets
-        == read_head(new.store.snapshot()).next_queue_offsets
+        read_log_offsets(old.store.snapshot()).next_queue_offsets
+        == read_log_offsets(new.store.snapshot()).next_queue_offsets
     )
     ends = [
         (row.topic, row.to_offset, row.to_queue_offset) for row in old.store.holes.orderBy("topic").collect()
@@ -216,17 +218,20 @@ def test_bounds_that_a_repair_puts_back_beside_a_cut_hide_nothing(
     old.put(START_MS, message("own0"), message("own1"))
     new.job("promote", START_MS)
     new.put(START_MS + 1, message("new0"), message("new1"))
-    take_out, repaired = truncate.take_out, list[Any]()
+    commit_log_deletion, repaired = truncate.commit_log_deletion, list[Any]()
 
     def after_a_repair(*arguments: Any) -> Any:
         if not repaired:
             repaired.append(old.run("validate", START_MS, "--repair"))
             # As a repair does that had read the table before the cut was recorded.
-            head = replace(read_head(new.store.snapshot()), append_seq=old.store.snapshot().number(COMMITLOG))
+            head = replace(
+                read_log_offsets(new.store.snapshot()),
+                append_seq=old.store.snapshot().transaction_version(COMMITLOG),
+            )
             commit(old.store, lambda at: Plan((bounds_write(at, head),)))
-        return take_out(*arguments)
+        return commit_log_deletion(*arguments)
 
-    monkeypatch.setattr(truncate, "take_out", after_a_repair)
+    monkeypatch.setattr(truncate, "commit_log_deletion", after_a_repair)
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 2
     assert repaired[0].exit_status == 1
     assert repaired[0].result["error_code"] == "TRUNCATION_INCOMPLETE"
@@ -240,7 +245,7 @@ def test_a_slave_that_ends_inside_a_record_of_its_master_is_refused(
     master.put(START_MS, message("a"))
     slave = slave_of(master, tmp_path / "slave")
     master.put(START_MS, message("b"))
-    head = read_head(slave.store.snapshot())
+    head = read_log_offsets(slave.store.snapshot())
     commit(slave.store, lambda at: Plan((bounds_write(at, replace(head, next_offset=head.next_offset + 1)),)))
     refused = replicate(slave.store.uri, master.store.uri, exit_status=1)
     assert f"ends at byte {head.next_offset + 1}, inside the master's record" in refused.stderr
@@ -307,13 +312,13 @@ def test_a_damaged_last_append_is_set_aside_before_another_file_is_given_up(
     one.put(START_MS, message("a"), message("u", "U"))
     one.put(START_MS, message("lost"), message("v0", "V"), message("v1", "V"))
     one.job("dispatch", START_MS)
-    ends = dict(read_head(one.store.snapshot()).next_queue_offsets)
+    ends = dict(read_log_offsets(one.store.snapshot()).next_queue_offsets)
     with monkeypatch.context() as patched:
         written(patched, put.Put, "log_rows", has_every_row_twice)
         one.job("put_messages", START_MS, "--input", one.input(message("twice")), exit_status=1)
     lose_data("commitlog", 1)(Path(one.store.uri))
     one.job("validate", START_MS, "--cut-damaged")
-    assert dict(read_head(one.store.snapshot()).next_queue_offsets) == ends
+    assert dict(read_log_offsets(one.store.snapshot()).next_queue_offsets) == ends
     assert sorted(
         (row.topic, row.from_queue_offset, row.to_queue_offset) for row in one.store.holes.collect()
     )[1:] == [
@@ -338,7 +343,7 @@ def test_a_queue_that_was_quiet_over_an_older_loss_goes_on_where_the_master_has_
     give_up(old, "gone")
     old.job("backup", START_MS, "--to", tmp_path / "new")
     replicate(str(tmp_path / "new"), old.store.uri)
-    new = StoreHarness(old.commitlake, Store(old.store.spark, str(tmp_path / "new")), tmp_path)
+    new = StoreHarness(old.commitlake, StoreTables(old.store.spark, str(tmp_path / "new")), tmp_path)
     old.put(START_MS, message("own", "Q"))
     give_up(old, "own")
     new.job("promote", START_MS, "--old-master", old.store.uri)
@@ -358,7 +363,7 @@ def test_holes_of_a_cut_that_was_killed_are_forgotten_once_the_file_is_back(
     file = data_files(Path(one.store.uri), "commitlog")[1]
     saved = file.read_bytes()
     file.unlink()
-    with killed_at(monkeypatch, cut_out, "_take_out"):
+    with killed_at(monkeypatch, cut_out, "_remove_files"):
         one.job("validate", START_MS, "--cut-damaged", exit_status=9)
     file.write_bytes(saved)
     assert one.store.holes.count() == 2

@@ -13,11 +13,11 @@ from commitlake.pipelines.reading.query.replicas import election
 from commitlake.pipelines.storage.store import commit as committing
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.epochs import read_epochs
-from commitlake.pipelines.storage.store.head import bounds_write, read_head
+from commitlake.pipelines.storage.store.log_offsets import bounds_write, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.role import is_slave, settings_now
 from commitlake.pipelines.storage.store.small_tables import whole_table_write
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, CUTS, EPOCHS
 from tests.conftest import run_job
 from tests.harness import START_MS, StoreHarness
@@ -30,7 +30,7 @@ def promote(slave: StoreHarness, *more: object, exit_status: int = 0) -> dict:
     return slave.job("promote", START_MS, *more, exit_status=exit_status).result
 
 
-def epochs(store: Store) -> list[tuple[int, int]]:
+def epochs(store: StoreTables) -> list[tuple[int, int]]:
     return [(each.epoch, each.start_offset) for each in read_epochs(store.snapshot())]
 
 
@@ -105,7 +105,7 @@ def test_a_put_that_was_planned_before_the_promotion_is_refused(
     source = old.input({"topic": "T", "body": "in flight"})
     write = committing._write
 
-    def after_a_promotion(store: Store, writes: Sequence[Write], *arguments: object) -> None:
+    def after_a_promotion(store: StoreTables, writes: Sequence[Write], *arguments: object) -> None:
         if store.uri == old.store.uri and any(each.table.name == "commitlog" for each in writes):
             monkeypatch.setattr(committing, "_write", write)
             promote(new, "--old-master", old.store.uri)
@@ -173,9 +173,9 @@ def test_an_old_master_of_an_earlier_version_gets_what_its_fence_needs(
     new = slave_of(old, tmp_path / "new")
     forget_tables(old.store, CUTS.generation + 1)
     shutil.rmtree(old.store.path(CUTS))
-    before = old.store.snapshot().number(COMMITLOG)
+    before = old.store.snapshot().transaction_version(COMMITLOG)
     promote(new, "--old-master", old.store.uri)
-    assert old.store.snapshot().number(COMMITLOG) == before + 1
+    assert old.store.snapshot().transaction_version(COMMITLOG) == before + 1
 
 
 @pytest.mark.slow
@@ -441,7 +441,7 @@ def test_an_old_master_that_was_put_back_and_has_gone_on_is_not_fenced(
     new = slave_of(old, tmp_path / "new")
     shutil.rmtree(old.store.uri)
     shutil.copytree(earlier.store.uri, old.store.uri)
-    gone_on = StoreHarness(old.commitlake, Store(old.store.spark, old.store.uri), old.directory)
+    gone_on = StoreHarness(old.commitlake, StoreTables(old.store.spark, old.store.uri), old.directory)
     gone_on.put(START_MS, {"topic": "T", "body": "other"})
     refused = new.run("promote", START_MS, "--old-master", old.store.uri)
     assert refused.exit_status == 2
@@ -452,7 +452,7 @@ def test_an_old_master_that_was_put_back_and_has_gone_on_is_not_fenced(
     shutil.copytree(earlier.store.uri, old.store.uri)
     promote(new, "--old-master", old.store.uri)
     assert replicate(old.store.uri, new.store.uri).result["truncated_from"] is None
-    assert Store(old.store.spark, old.store.uri).commitlog.count() == 2
+    assert StoreTables(old.store.spark, old.store.uri).commitlog.count() == 2
 
 
 @pytest.mark.slow
@@ -465,7 +465,7 @@ def test_an_old_master_that_has_lost_a_file_is_fenced(
     new = slave_of(old, tmp_path / "new")
     lost = max(Path(old.store.uri, "commitlog").glob("*/*.parquet"), key=lambda file: file.stat().st_mtime)
     old.put(START_MS, {"topic": "T", "body": "three"})
-    commit(old.store, lambda at: Plan((bounds_write(at, read_head(at)),)))
+    commit(old.store, lambda at: Plan((bounds_write(at, read_log_offsets(at)),)))
     lost.unlink()
     promoted = new.run("promote", START_MS, "--old-master", old.store.uri)
     assert promoted.exit_status == 0, promoted.stderr

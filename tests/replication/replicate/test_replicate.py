@@ -20,9 +20,9 @@ from commitlake.pipelines.replication.replicate.join import expect_joins, plan_r
 from commitlake.pipelines.replication.replicate.master import Master
 from commitlake.pipelines.storage.store import commit as committing
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.head import LogHead, bounds_write, read_head
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets, bounds_write, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, HOLES, REPLICAS, SUBSCRIPTION_GROUPS, SUBSCRIPTIONS, TOPICS
 from tests.conftest import JobRun, run_job
 from tests.harness import START_MS, StoreHarness
@@ -42,16 +42,16 @@ def replicate(slave: str, master: str, *more: Any, now: int = START_MS, exit_sta
 
 def slave_of(master: StoreHarness, directory: Path, *more: Any) -> StoreHarness:
     replicate(str(directory), master.store.uri, *more)
-    return StoreHarness(master.commitlake, Store(master.store.spark, str(directory)), master.directory)
+    return StoreHarness(master.commitlake, StoreTables(master.store.spark, str(directory)), master.directory)
 
 
-def log_of(store: Store, since: int = 0) -> list[tuple[Any, ...]]:
+def log_of(store: StoreTables, since: int = 0) -> list[tuple[Any, ...]]:
     rows = store.commitlog.where(F.col("physical_offset") >= since).select(*COPIED)
     return sorted((tuple(row) for row in rows.collect()), key=lambda row: row[1])
 
 
-def bounds_of(store: Store) -> dict[tuple[str, int], tuple[int, int]]:
-    head = read_head(store.snapshot())
+def bounds_of(store: StoreTables) -> dict[tuple[str, int], tuple[int, int]]:
+    head = read_log_offsets(store.snapshot())
     return {queue: (head.min_queue_offsets[queue], end) for queue, end in head.next_queue_offsets.items()}
 
 
@@ -81,7 +81,7 @@ def test_a_slave_has_what_its_master_has(
             map(str, master.store.read(table).collect())
         )
     assert sorted(slave.store.consumer_offsets.collect()) == sorted(master.store.consumer_offsets.collect())
-    end = read_head(master.store.snapshot()).next_offset
+    end = read_log_offsets(master.store.snapshot()).next_offset
     assert [tuple(row) for row in master.store.replicas.collect()] == [
         ("1", slave.store.uri, "SLAVE", end, True, START_MS)
     ]
@@ -117,7 +117,7 @@ def test_a_new_slave_may_begin_with_the_last_segment(
         START_MS, {"topic": "Early", "body": "b"}, *[{"topic": "T", "body": f"b{n}"} for n in range(20)]
     )
     slave = slave_of(master, tmp_path / "slave", "--from-last-file")
-    end = read_head(master.store.snapshot()).next_offset
+    end = read_log_offsets(master.store.snapshot()).next_offset
     assert log_of(slave.store) == log_of(master.store, end - end % 1024)
     assert slave.store.commitlog.count() < master.store.commitlog.count()
     # Queues without a message there go on at the master's end all the same.
@@ -213,7 +213,7 @@ def lose_an_append(master: StoreHarness, append_seq: int) -> None:
     spark.sql(
         f"ALTER TABLE delta.`{master.store.path(COMMITLOG)}` SET TBLPROPERTIES ('delta.appendOnly' = 'false')"
     )
-    commit(master.store, lambda at: Plan((bounds_write(at, read_head(at)),)))
+    commit(master.store, lambda at: Plan((bounds_write(at, read_log_offsets(at)),)))
     commit(master.store, lambda at: Plan((at.append(HOLES, spark.createDataFrame([hole], HOLES.columns)),)))
     commit(master.store, lambda at: Plan((at.replace(COMMITLOG, at.read(COMMITLOG).limit(0), condition),)))
 
@@ -267,7 +267,7 @@ def followed(
 
 @pytest.mark.slow
 def test_it_follows_no_store_that_is_not_its_master(
-    followed: tuple[str, str], new_store: Callable[..., Store], tmp_path: Path
+    followed: tuple[str, str], new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     master, slave = followed
     link = tmp_path / "link"
@@ -314,7 +314,7 @@ def test_of_two_slaves_that_were_given_one_id_the_second_is_told_before_it_copie
 ) -> None:
     master = harness()
     master.put(START_MS, {"topic": "T", "body": "b"})
-    one, two = (Store(master.store.spark, str(tmp_path / name)) for name in ("one", "two"))
+    one, two = (StoreTables(master.store.spark, str(tmp_path / name)) for name in ("one", "two"))
     named = acks.replica_id_of
 
     def beside_the_first(*arguments: Any) -> str:
@@ -335,7 +335,7 @@ def test_of_two_slaves_that_were_given_one_id_the_second_is_told_before_it_copie
     # What int() takes for a number need not be one of RocketMQ's.
     for name in ("²", str(2**63)):
         replicate(two.uri, master.store.uri, "--replica-id", name)
-        assert Store(master.store.spark, two.uri).settings["brokerId"] == 2
+        assert StoreTables(master.store.spark, two.uri).settings["brokerId"] == 2
 
 
 @pytest.mark.slow
@@ -351,15 +351,15 @@ def test_a_slave_has_one_row_at_its_master_by_whichever_path_it_is_named(
 
 
 def test_a_slave_without_messages_is_told_that_what_it_lacks_has_expired(
-    followed: tuple[str, str], new_store: Callable[..., Store]
+    followed: tuple[str, str], new_store: Callable[..., StoreTables]
 ) -> None:
-    empty, master = new_store(), Store(new_store().spark, followed[0])
+    empty, master = new_store(), StoreTables(new_store().spark, followed[0])
     commit(empty, lambda at: plan_role(at, Master.read(master), "3", empty.settings, START_MS))
     commit(empty, lambda at: plan_fence(at, master.uri))
     known = Master.read(master)
     assert expect_joins(empty.snapshot(), known) == 0
     # Its messages have expired.
-    commit(empty, lambda at: Plan((bounds_write(at, LogHead(0, 50, 50, 0)),)))
+    commit(empty, lambda at: Plan((bounds_write(at, LogOffsets(0, 50, 50, 0)),)))
     later = dataclasses.replace(known, head=dataclasses.replace(known.head, min_offset=100))
     with pytest.raises(BadInput, match="the master's starts at 100: the records in between have expired"):
         expect_joins(empty.snapshot(), later)
@@ -374,7 +374,7 @@ def test_a_first_put_that_was_planned_before_an_empty_store_became_a_slave_is_re
     empty.job("topics", START_MS, "create", "T")
     source, write = empty.input({"topic": "T", "body": "in flight"}), committing._write
 
-    def after_it_follows(store: Store, writes: Any, committed: Any) -> None:
+    def after_it_follows(store: StoreTables, writes: Any, committed: Any) -> None:
         if store.uri == empty.store.uri and any(each.table is COMMITLOG for each in writes):
             monkeypatch.setattr(committing, "_write", write)
             replication.join_master(empty.store, replication.ReplicationOptions(master.store.uri), START_MS)
@@ -415,7 +415,7 @@ def test_the_rest_of_a_segment_is_not_taken_for_messages_that_have_expired(
     # So long as it knows them it keeps what they lack.
     commit(master.store, lambda at: Plan((at.replace(REPLICAS, at.read(REPLICAS).limit(0)),)))
     expired = master.job("maintain", START_MS + 2 * HOUR_MS, "--retention-hours", 1, "--force").result
-    assert (expired["segments_expired"], read_head(master.store.snapshot()).min_offset) == (1, 1024)
+    assert (expired["segments_expired"], read_log_offsets(master.store.snapshot()).min_offset) == (1, 1024)
     refused = replicate(lacking.store.uri, master.store.uri, exit_status=2)
     assert refused.result["error_code"] == "REPLICA_OUT_OF_RANGE"
     assert replicate(whole.store.uri, master.store.uri).result["copied"] == 1
@@ -487,7 +487,7 @@ def test_a_slave_that_is_made_again_has_nothing_of_the_log_for_its_master(
     def acked() -> list[tuple[int, bool]]:
         return [(row.acked_offset, row.in_sync) for row in master.store.replicas.collect()]
 
-    end = read_head(master.store.snapshot()).next_offset
+    end = read_log_offsets(master.store.snapshot()).next_offset
     assert acked() == [(end, True)]
     shutil.rmtree(slave.store.uri)
     with monkeypatch.context() as killed:

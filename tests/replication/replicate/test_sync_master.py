@@ -15,11 +15,11 @@ from commitlake.pipelines.replication.replicate.follow import ReplicationOptions
 from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
 from commitlake.pipelines.storage.store import commit as committing
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.replicas import confirm_offset, is_acknowledged
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import REPLICAS
 from tests.conftest import JobRun, run_job
 from tests.harness import START_MS, StoreHarness
@@ -39,7 +39,7 @@ def read_by(store: StoreHarness, group: str, listeners: Listeners) -> int:
 
 
 def end_of(store: StoreHarness) -> int:
-    return read_head(store.store.snapshot()).next_offset
+    return read_log_offsets(store.store.snapshot()).next_offset
 
 
 def entries_of(store: StoreHarness) -> int:
@@ -165,7 +165,7 @@ def test_a_slave_shows_nothing_before_its_first_run_has_ended(
     with monkeypatch.context() as killed:
         killed.setattr(replication, "plan_ack", lambda *_, **__: sys.exit(9))
         replicate(uri, master.store.uri, "--replica-id", "2", exit_status=9)
-    two = StoreHarness(master.commitlake, Store(master.store.spark, uri), tmp_path)
+    two = StoreHarness(master.commitlake, StoreTables(master.store.spark, uri), tmp_path)
     assert two.store.commitlog.count() == 2
     assert (entries_of(two), entries_of(master)) == (0, 1)
     for each in (one.store.uri, uri):
@@ -216,7 +216,7 @@ def test_what_a_slave_has_of_a_log_that_was_put_back_counts_for_no_other_message
     for name in ("commitlog", "queue_bounds"):
         shutil.rmtree(Path(master.store.uri) / name)
         shutil.copytree(earlier / name, Path(master.store.uri) / name)
-    master.store = Store(master.store.spark, master.store.uri)
+    master.store = StoreTables(master.store.spark, master.store.uri)
     source = master.input({"topic": "T", "body": "other", "queue_id": 0})
     late = master.job("put_messages", START_MS, "--input", source)
     assert late.result["send_status"] == "FLUSH_SLAVE_TIMEOUT"
@@ -233,7 +233,7 @@ def test_a_promoted_slave_is_not_its_own_slave(
     put(master)
     uri, write = str(tmp_path / "slave"), committing._write
 
-    def after_a_promotion(store: Store, writes: Any, committed: Any) -> None:
+    def after_a_promotion(store: StoreTables, writes: Any, committed: Any) -> None:
         if store.uri == uri and any(each.table is REPLICAS for each in writes):
             monkeypatch.setattr(committing, "_write", write)
             assert run_job(["promote", "--store", uri, "--now", str(START_MS), "--quiet"]).exit_status == 0
@@ -242,7 +242,7 @@ def test_a_promoted_slave_is_not_its_own_slave(
     monkeypatch.setattr(committing, "_write", after_a_promotion)
     late = replicate(uri, master.store.uri, exit_status=2)
     assert "does not follow" in late.stderr
-    promoted = StoreHarness(master.commitlake, Store(master.store.spark, uri), tmp_path)
+    promoted = StoreHarness(master.commitlake, StoreTables(master.store.spark, uri), tmp_path)
     assert acks_of(promoted) == {}
     put(promoted)
     assert entries_of(promoted) == 2

@@ -22,9 +22,9 @@ from commitlake.pipelines.replication.replicate.master import Master, open_maste
 from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
 from commitlake.pipelines.storage.store import commit as committing
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.head import read_head
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, CUT_ROWS, CUTS, STORE_SETTINGS
 from tests.conftest import run_job
 from tests.harness import START_MS, StoreHarness
@@ -58,7 +58,8 @@ def expect_one_log(old: StoreHarness, new: StoreHarness) -> None:
 
 # Once the bounds have gone back it is refused.
 @pytest.mark.parametrize(
-    "statuses", [{"plan_record_cut": 0}, {"_plan_bounds": 0}, {"plan_invalidate_progress": 1, "take_out": 1}]
+    "statuses",
+    [{"plan_record_cut": 0}, {"_plan_bounds": 0}, {"plan_invalidate_progress": 1, "commit_log_deletion": 1}],
 )
 def test_a_dispatch_beside_the_cut_leaves_nothing_of_what_was_cut_off(
     split: Split, monkeypatch: pytest.MonkeyPatch, statuses: dict[str, int]
@@ -92,17 +93,17 @@ def test_an_orderly_message_that_is_cut_off_leaves_its_tries_to_no_other(split: 
 def fenced_before_the_cut(split: Split, monkeypatch: pytest.MonkeyPatch, is_killed: bool) -> list[str]:
     """Have another run's fence, which was planned before, take the number of the cut."""
     new = split[1]
-    take_out, fenced = truncate.take_out, list[str]()
+    commit_log_deletion, fenced = truncate.commit_log_deletion, list[str]()
 
-    def after_a_fence(store: Store, planner: Any) -> Any:
+    def after_a_fence(store: StoreTables, planner: Any) -> Any:
         if not fenced:
             fenced.append("fence")
             commit(store, partial(plan_fence, master_uri=new.store.uri))
             if is_killed:
                 raise SystemExit(9)
-        return take_out(store, planner)
+        return commit_log_deletion(store, planner)
 
-    monkeypatch.setattr(truncate, "take_out", after_a_fence)
+    monkeypatch.setattr(truncate, "commit_log_deletion", after_a_fence)
     return fenced
 
 
@@ -150,7 +151,7 @@ def test_a_run_that_is_killed_while_it_copies_an_epoch_is_gone_on_with(
             replicate(str(slave), new.store.uri, *more, exit_status=9)
         again = replicate(str(slave), new.store.uri).result
         assert again["truncated_from"] is None
-        store = Store(new.store.spark, str(slave))
+        store = StoreTables(new.store.spark, str(slave))
         assert store.cut_rows.count() == 0
         assert log_of(store) == log_of(new.store)[-store.commitlog.count() :]
 
@@ -164,7 +165,7 @@ def test_a_put_that_was_planned_while_the_store_was_master_is_refused_once_it_fo
     source, write = old.input({"topic": "T", "body": "old"}), committing._write
     copied = list[int]()
 
-    def after_it_follows(store: Store, writes: Any, *arguments: Any) -> None:
+    def after_it_follows(store: StoreTables, writes: Any, *arguments: Any) -> None:
         if store.uri == old.store.uri and writes[0].table.name == "commitlog":
             monkeypatch.setattr(committing, "_write", write)
             joined = follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), START_MS)
@@ -251,7 +252,7 @@ def test_a_master_that_was_put_back_as_it_was_earlier_cuts_nothing_off(
 def test_a_dispatch_of_a_log_that_was_cut_since_it_was_read_is_planned_again(split: Split) -> None:
     old, new = split
     at = old.store.snapshot()
-    assert at.number(COMMITLOG) == 1
+    assert at.transaction_version(COMMITLOG) == 1
     replicate(old.store.uri, new.store.uri)
     with pytest.raises(CommitConflictError):
         plan_dispatch(at)
@@ -274,7 +275,7 @@ def test_a_cut_that_another_run_has_recorded_is_made_where_it_was_recorded(split
     commit(old.store, lambda at: truncate._plan_bounds(at, recorded))
     follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), START_MS)
     assert truncate.truncate(old.store, lambda _: further, new.store.uri) == further
-    assert read_head(old.store.snapshot()).next_offset == further
+    assert read_log_offsets(old.store.snapshot()).next_offset == further
     replicate(old.store.uri, new.store.uri)
     expect_one_log(old, new)
 
@@ -301,7 +302,7 @@ def test_a_put_in_flight_is_refused_also_where_the_run_was_killed_once_it_had_ta
     source, write = old.input({"topic": "T", "body": "old"}), committing._write
     steps = list[str]()
 
-    def after_it_follows(store: Store, writes: Any, *arguments: Any) -> None:
+    def after_it_follows(store: StoreTables, writes: Any, *arguments: Any) -> None:
         if store.uri == old.store.uri and writes[0].table.name == "commitlog":
             monkeypatch.setattr(committing, "_write", write)
             with monkeypatch.context() as killed:
@@ -325,7 +326,7 @@ def test_a_job_that_finds_a_cut_half_made_names_the_job_that_makes_it(
 ) -> None:
     old, new = split
     with monkeypatch.context() as killed:
-        killed.setattr(truncate, "take_out", lambda *_: sys.exit(9))
+        killed.setattr(truncate, "commit_log_deletion", lambda *_: sys.exit(9))
         replicate(old.store.uri, new.store.uri, exit_status=9)
     refused = old.run("dispatch", START_MS)
     assert refused.exit_status == 1
@@ -472,7 +473,7 @@ def test_a_slave_that_begins_after_what_it_shares_with_its_master_keeps_its_rows
     )
     assert refused.exit_status == 2
     assert refused.result["error_code"] == "REPLICA_OUT_OF_RANGE"
-    assert Store(old.store.spark, str(tmp_path / "last")).commitlog.count() == 1
+    assert StoreTables(old.store.spark, str(tmp_path / "last")).commitlog.count() == 1
 
 
 @pytest.mark.parametrize("has_cut", [False, True])
@@ -482,7 +483,7 @@ def test_a_run_whose_master_has_gone_on_since_it_read_it_takes_what_another_run_
     master, slave = pair
     if has_cut:  # where its log ended when the run began
         cut = frame_of(
-            master.store.spark, [(0, read_head(master.store.snapshot()).next_offset)], CUTS.columns
+            master.store.spark, [(0, read_log_offsets(master.store.snapshot()).next_offset)], CUTS.columns
         )
         commit(master.store, lambda at: Plan((at.replace(CUTS, cut),)))
     join_master = follow.join_master
@@ -507,7 +508,7 @@ def test_a_cut_planned_before_a_promotion_is_not_recorded_after_it(
     follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), START_MS)
     write = committing._write
 
-    def after_a_promotion(store: Store, writes: Any, committed: Any) -> None:
+    def after_a_promotion(store: StoreTables, writes: Any, committed: Any) -> None:
         if store.uri == old.store.uri and writes[0].table is CUT_ROWS:
             monkeypatch.setattr(committing, "_write", write)
             old.job("promote", START_MS)
@@ -575,7 +576,7 @@ def test_a_damaged_append_of_a_slave_is_not_hidden_by_a_fence(
     repaired = run_job(["validate", "--store", str(tmp_path / "slave"), "--repair", "--now", str(START_MS)])
     assert (repaired.exit_status, repaired.result["repaired"]) == (0, 3), repaired.stderr
     assert run_job(command).exit_status == 0
-    assert log_of(Store(master.store.spark, str(tmp_path / "slave"))) == log_of(master.store)
+    assert log_of(StoreTables(master.store.spark, str(tmp_path / "slave"))) == log_of(master.store)
 
 
 def test_a_master_named_by_another_path_is_the_same(pair: Split, tmp_path: Path) -> None:
@@ -586,7 +587,7 @@ def test_a_master_named_by_another_path_is_the_same(pair: Split, tmp_path: Path)
     for uri in (str(link), master.store.uri, str(link)):
         assert replicate(slave.store.uri, uri).result["copied"] == 0
     at = slave.store.snapshot()
-    assert at.number(COMMITLOG) == before.number(COMMITLOG)
+    assert at.transaction_version(COMMITLOG) == before.transaction_version(COMMITLOG)
     assert at.version(STORE_SETTINGS) == before.version(STORE_SETTINGS)
     other = tmp_path / "other"
     other.symlink_to(slave.store.uri)

@@ -6,7 +6,7 @@ from pyspark.sql import DataFrame, SparkSession
 
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG
 
 PLAIN: dict[str, Any] = {
@@ -53,7 +53,7 @@ def log_rows(spark: SparkSession, *given: dict[str, Any]) -> DataFrame:
     )
 
 
-def append(store: Store, *given: dict[str, Any]) -> None:
+def append(store: StoreTables, *given: dict[str, Any]) -> None:
     """One append to a store's log, behind those before it."""
     before = store.commitlog.count()
     placed = [
@@ -62,7 +62,7 @@ def append(store: Store, *given: dict[str, Any]) -> None:
     ]
 
     def plan(at: Any) -> Plan:
-        number = at.number(COMMITLOG) + 1
+        number = at.transaction_version(COMMITLOG) + 1
         return Plan(
             (at.append(COMMITLOG, log_rows(store.spark, *[{**row, "append_seq": number} for row in placed])),)
         )

@@ -12,9 +12,9 @@ from commitlake.pipelines.storage.dispatch import follow
 from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
 from commitlake.pipelines.storage.store.commit import CommitResult, commit
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.storage.store.progress import DerivedProgress, covered
+from commitlake.pipelines.storage.store.progress import DerivedProgress, last_derived_append
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, DERIVED, PARKED, Table
 from tests.conftest import JobRun
 from tests.storage.dispatch.log_rows import append, properties
@@ -24,7 +24,7 @@ PARKED_MESSAGE = {"topic": "SCHEDULE_TOPIC_XXXX", "due_ms": 9, "properties": pro
 DELIVERED = {"claim": "settle", "source_offset": 0, "origin_offset": 0, "purpose": "deliver"}
 
 
-def dispatch(store: Store) -> CommitResult:
+def dispatch(store: StoreTables) -> CommitResult:
     return commit(store, plan_dispatch)
 
 
@@ -33,7 +33,7 @@ def offsets(rows: DataFrame) -> list[int]:
 
 
 @pytest.mark.quick
-def test_an_append_gives_entries_keys_parked_rows_and_claims_once(store: Store) -> None:
+def test_an_append_gives_entries_keys_parked_rows_and_claims_once(store: StoreTables) -> None:
     append(store, MESSAGE, PARKED_MESSAGE, DELIVERED)
     first = dispatch(store)
     assert first.counts == {"consume_queue": 3, "message_index": 2, "parked": 1, "claims": 1, "progress": 4}
@@ -47,21 +47,21 @@ def test_an_append_gives_entries_keys_parked_rows_and_claims_once(store: Store) 
     assert offsets(store.claims) == [200]
 
 
-def test_an_append_that_gives_a_table_nothing_is_covered_all_the_same(store: Store) -> None:
+def test_an_append_that_gives_a_table_nothing_is_covered_all_the_same(store: StoreTables) -> None:
     append(store, MESSAGE)
     dispatch(store)
-    assert [covered(store.snapshot(), table) for table in DERIVED] == [0, 0, 0, 0]
-    assert store.snapshot().number(PARKED) == -1  # and nothing was committed for it
+    assert [last_derived_append(store.snapshot(), table) for table in DERIVED] == [0, 0, 0, 0]
+    assert store.snapshot().transaction_version(PARKED) == -1  # and nothing was committed for it
 
 
-def test_an_empty_log_has_nothing_to_dispatch(store: Store) -> None:
+def test_an_empty_log_has_nothing_to_dispatch(store: StoreTables) -> None:
     assert (dispatch(store).counts, dispatch(store).result) == ({}, {"dispatched_to": 0})
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("writes_before_the_crash", [1, 3])
 def test_a_crash_between_two_tables_repeats_nothing_and_leaves_nothing_out(
-    store: Store, writes_before_the_crash: int
+    store: StoreTables, writes_before_the_crash: int
 ) -> None:
     append(store, MESSAGE, PARKED_MESSAGE, DELIVERED)
 
@@ -75,10 +75,10 @@ def test_a_crash_between_two_tables_repeats_nothing_and_leaves_nothing_out(
     assert offsets(store.message_index) == [0, 0, 300, 300]
     assert offsets(store.parked) == [100]
     assert offsets(store.claims) == [200]
-    assert {covered(store.snapshot(), table) for table in DERIVED} == {1}
+    assert {last_derived_append(store.snapshot(), table) for table in DERIVED} == {1}
 
 
-def test_two_overlapping_runs_give_each_entry_once(store: Store) -> None:
+def test_two_overlapping_runs_give_each_entry_once(store: StoreTables) -> None:
     append(store, MESSAGE, MESSAGE)
     plans = 0
 
@@ -96,7 +96,7 @@ def test_two_overlapping_runs_give_each_entry_once(store: Store) -> None:
     assert offsets(store.consume_queue) == [0, 100, 200]
 
 
-def test_two_runs_at_the_same_time_give_each_entry_once(store: Store) -> None:
+def test_two_runs_at_the_same_time_give_each_entry_once(store: StoreTables) -> None:
     append(store, MESSAGE, MESSAGE, PARKED_MESSAGE)
     found: list[CommitResult] = []
     runs = [threading.Thread(target=lambda: found.append(dispatch(store))) for _ in range(2)]
@@ -111,7 +111,7 @@ def test_two_runs_at_the_same_time_give_each_entry_once(store: Store) -> None:
 
 
 @pytest.mark.slow
-def test_a_rebuild_gives_equal_tables(store: Store) -> None:
+def test_a_rebuild_gives_equal_tables(store: StoreTables) -> None:
     append(store, MESSAGE, PARKED_MESSAGE, DELIVERED)
     dispatch(store)
     append(store, MESSAGE)
@@ -125,7 +125,7 @@ def test_a_rebuild_gives_equal_tables(store: Store) -> None:
 
 
 @pytest.mark.slow
-def test_a_rebuild_that_others_overtake_loses_nothing(store: Store) -> None:
+def test_a_rebuild_that_others_overtake_loses_nothing(store: StoreTables) -> None:
     append(store, MESSAGE)
     plans = 0
 
@@ -145,7 +145,7 @@ def test_a_rebuild_that_others_overtake_loses_nothing(store: Store) -> None:
 
 @pytest.mark.nightly
 def test_a_rebuild_that_is_overtaken_while_it_looks_around_loses_nothing(
-    store: Store, monkeypatch: pytest.MonkeyPatch
+    store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     append(store, MESSAGE)
     look, looks = follow.followed_by, 0
@@ -165,7 +165,7 @@ def test_a_rebuild_that_is_overtaken_while_it_looks_around_loses_nothing(
     assert offsets(store.message_index) == [0, 0, 100, 100]
 
 
-def test_bodies_are_never_read(store: Store) -> None:
+def test_bodies_are_never_read(store: StoreTables) -> None:
     append(store, MESSAGE, PARKED_MESSAGE, DELIVERED)
     plan = plan_dispatch(store.snapshot())
     tables = [write.table.name for write in plan.writes]
@@ -184,7 +184,7 @@ def test_bodies_are_never_read(store: Store) -> None:
     assert "body" in COMMITLOG.names
 
 
-def test_the_job_says_what_it_did(commitlake: Callable[..., JobRun], store: Store) -> None:
+def test_the_job_says_what_it_did(commitlake: Callable[..., JobRun], store: StoreTables) -> None:
     append(store, MESSAGE, MESSAGE)
     said = [commitlake("dispatch", "--store", store.uri).result for _ in range(2)]
     assert [(run["queue_entries"], run["index_entries"], run["dispatched_to"]) for run in said] == [
@@ -196,7 +196,7 @@ def test_the_job_says_what_it_did(commitlake: Callable[..., JobRun], store: Stor
 
 
 def test_a_run_that_failed_is_in_job_runs_and_one_with_wrong_input_is_not(
-    commitlake: Callable[..., JobRun], store: Store, monkeypatch: pytest.MonkeyPatch
+    commitlake: Callable[..., JobRun], store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fails(failure: Exception) -> JobRun:
         def planned(at: Snapshot, rebuild: bool) -> Plan:

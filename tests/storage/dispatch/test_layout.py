@@ -26,7 +26,7 @@ from commitlake.pipelines.storage.dispatch.layout import (
 from commitlake.pipelines.storage.dispatch.runs import plan_merge
 from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CONSUME_QUEUE, DERIVED, MESSAGE_INDEX
 from tests.storage.dispatch.log_rows import append, log_rows, properties
 
@@ -62,7 +62,7 @@ def test_hashes_that_are_near_each_other_lie_in_one_file(
 
 
 def test_many_rows_lie_sorted_in_files_that_do_not_overlap(
-    store: Store, monkeypatch: pytest.MonkeyPatch
+    store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(layout, "SINGLE_TASK_ROWS", 10)
     monkeypatch.setattr(layout, "MAX_UNSHUFFLED_ROWS", 10)
@@ -85,7 +85,7 @@ def test_many_rows_lie_sorted_in_files_that_do_not_overlap(
 
 @pytest.mark.slow
 def test_rows_that_are_not_moved_lie_sorted_in_a_file_a_task(
-    store: Store, monkeypatch: pytest.MonkeyPatch
+    store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(layout, "SINGLE_TASK_ROWS", 10)
     for _ in range(4):  # a file of the log each
@@ -110,12 +110,14 @@ def test_rows_that_are_not_moved_lie_sorted_in_a_file_a_task(
     ],
 )
 def test_many_rows_are_the_same_rows_in_files_of_differences(
-    store: Store, monkeypatch: pytest.MonkeyPatch, unmoved: int
+    store: StoreTables, monkeypatch: pytest.MonkeyPatch, unmoved: int
 ) -> None:
     """As many are made again, dispatched and merged; what else reads Delta tables reads them too."""
     monkeypatch.setattr(layout, "SINGLE_TASK_ROWS", 4)
     monkeypatch.setattr(layout, "MAX_UNSHUFFLED_ROWS", unmoved)
-    store = Store.open(cloned(store.spark), store.uri)  # its session compiles plans once it has many rows
+    store = StoreTables.open(
+        cloned(store.spark), store.uri
+    )  # its session compiles plans once it has many rows
     waiting = {"topic": SCHEDULE_TOPIC, "queue_id": 1, "due_ms": 5_000, "origin_offset": 7}
     copied = {"claim": "c", "purpose": "retry", "source_offset": 100, "origin_offset": 100}
     for each in (MESSAGE, {**MESSAGE, **waiting, **copied}):
@@ -151,11 +153,11 @@ def test_many_rows_are_the_same_rows_in_files_of_differences(
     assert {name: store.spark.conf.get(name, None) for name in LARGE_WRITE_SETTINGS} == configured
 
 
-def rows_of(store: Store) -> dict[str, list[tuple[Any, ...]]]:
+def rows_of(store: StoreTables) -> dict[str, list[tuple[Any, ...]]]:
     return {table.name: sorted(map(tuple, store.read(table).collect())) for table in DERIVED}
 
 
-def encodings(store: Store) -> set[str]:
+def encodings(store: StoreTables) -> set[str]:
     """Those of physical offsets in the files that both tables have now, as far as they keep differences."""
     files = [*store.consume_queue.inputFiles(), *store.message_index.inputFiles()]
     found = []

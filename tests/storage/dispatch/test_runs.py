@@ -16,7 +16,7 @@ from commitlake.pipelines.storage.dispatch.runs import (
 )
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CONSUME_QUEUE, MESSAGE_INDEX
 from tests.conftest import JobRun
 from tests.storage.dispatch.log_rows import append, properties
@@ -63,7 +63,9 @@ def test_a_thousand_dispatches_leave_a_dozen_runs_and_write_a_row_a_few_times() 
 
 
 @pytest.mark.slow
-def test_merging_keeps_every_row_and_goes_on_after_it(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_merging_keeps_every_row_and_goes_on_after_it(
+    store: StoreTables, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for _ in range(3):
         append(store, MESSAGE, MESSAGE)
         commit(store, plan_dispatch)
@@ -83,7 +85,7 @@ def test_merging_keeps_every_row_and_goes_on_after_it(store: Store, monkeypatch:
 
 
 @pytest.mark.nightly
-def test_a_merge_that_a_dispatch_overtakes_plans_again(store: Store) -> None:
+def test_a_merge_that_a_dispatch_overtakes_plans_again(store: StoreTables) -> None:
     for _ in range(2):
         append(store, MESSAGE)
         commit(store, plan_dispatch)
@@ -104,7 +106,9 @@ def test_a_merge_that_a_dispatch_overtakes_plans_again(store: Store) -> None:
 
 
 @pytest.mark.slow
-def test_maintain_merges_and_says_how_many_files(commitlake: Callable[..., JobRun], store: Store) -> None:
+def test_maintain_merges_and_says_how_many_files(
+    commitlake: Callable[..., JobRun], store: StoreTables
+) -> None:
     for _ in range(3):
         append(store, MESSAGE)
         commit(store, plan_dispatch)

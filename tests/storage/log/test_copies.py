@@ -17,12 +17,12 @@ from commitlake.pipelines.storage.log.copies import (
     kept_body_bytes,
     plan_copies,
 )
-from commitlake.pipelines.storage.store.head import LogHead
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets
 from tests.harness import START_MS, StoreHarness
 from tests.model.log import read_properties
 from tests.storage.dispatch.log_rows import log_rows
 
-HEAD = LogHead(4, 0, 950, START_MS, {("T", 0): 7, ("T", -2): 1})
+HEAD = LogOffsets(4, 0, 950, START_MS, {("T", 0): 7, ("T", -2): 1})
 COPY = {
     "source_offset": 0,
     "rank": 0,
@@ -36,7 +36,7 @@ COPY = {
 
 def placed(
     *rows: dict[str, Any], now: int = START_MS, segment_bytes: int = 1_000
-) -> tuple[list[tuple], LogHead]:
+) -> tuple[list[tuple], LogOffsets]:
     """(source, offset, queue offset) of each copy in the order of the log, and the head after them."""
     slim = pa.Table.from_pylist([COPY | row for row in rows])
     table, after = assign_offsets(slim, HEAD, segment_bytes, now)

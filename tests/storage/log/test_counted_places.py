@@ -12,11 +12,13 @@ from pyspark.sql import DataFrame, SparkSession
 
 from commitlake.pipelines.storage.log.count import CountedSplit, CountRules, QueueNums, split_counter
 from commitlake.pipelines.storage.log.place import Placement, input_row, is_placed, place, with_offsets
-from commitlake.pipelines.storage.store.head import LogHead
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets
 
 SEGMENT_BYTES = 1_000
 QUEUE_NUMS = {"few": 3, "many": 120, "%RETRY%g": 1}
-HEAD = LogHead(7, 0, 2_940, 5, {("few", 0): 4, ("few", 2): 7, ("many", 9): 1, ("few2", 0): 50, ("W", 1): 3})
+HEAD = LogOffsets(
+    7, 0, 2_940, 5, {("few", 0): 4, ("few", 2): 7, ("many", 9): 1, ("few2", 0): 50, ("W", 1): 3}
+)
 # In the order of the input, which is not that of their numbers; neighbours differ in one of the two, or in both.
 SPLITS = [(9, 0), (-5, 0), (-5, 64), (9, 2**40)]
 PARKED = [("W", 0), ("W", 1), ("S", 17)]

@@ -146,7 +146,7 @@ def test_a_topic_is_made_changed_and_deleted(store):
 
 def test_what_is_so_already_writes_nothing(store):
     commit(store, lambda at: plan_create_topic(at, TopicConfig("orders")))
-    number = store.snapshot().number(TOPICS)
+    number = store.snapshot().transaction_version(TOPICS)
     again = [
         lambda at: plan_create_topic(at, TopicConfig("orders")),
         lambda at: plan_update_topic(at, "orders", {"perm": 6}),
@@ -154,7 +154,7 @@ def test_what_is_so_already_writes_nothing(store):
     ]
     for planner in again:
         assert commit(store, planner).result == {"topics": 0}
-    assert store.snapshot().number(TOPICS) == number
+    assert store.snapshot().transaction_version(TOPICS) == number
 
 
 @pytest.mark.quick

@@ -5,12 +5,12 @@ import shutil
 from pyspark.sql.types import StructType
 
 from commitlake.pipelines.storage.store.sql_text import delta_table
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.tables import GENERATION
 from commitlake.schemas import PROGRESS, STORE_SETTINGS, TABLES
 
 
-def forget_tables(store: Store, generation: int) -> None:
+def forget_tables(store: StoreTables, generation: int) -> None:
     """Have no table of this generation or a later one, nor a record that there were any."""
     for table in TABLES:
         if table.generation >= generation:
@@ -19,7 +19,7 @@ def forget_tables(store: Store, generation: int) -> None:
     store.spark.sql(f"ALTER TABLE {settings} UNSET TBLPROPERTIES IF EXISTS ('{GENERATION}')")
 
 
-def keep_clocks_as_rows(store: Store) -> None:
+def keep_clocks_as_rows(store: StoreTables) -> None:
     """Write `progress` as version 0.1 did: the clock of a job is a row of its own, in the place of an append."""
     names = [name for name in PROGRESS.names if name != "clock_ms"]
     rows = []
@@ -36,12 +36,12 @@ def keep_clocks_as_rows(store: Store) -> None:
     writer.save(store.path(PROGRESS))
 
 
-def forget_clocks(store: Store) -> None:
+def forget_clocks(store: StoreTables) -> None:
     """Write `progress` as a dispatch of version 0.1 does when it finds one of this version."""
     names = [name for name in PROGRESS.names if name != "clock_ms"]
     at = store.snapshot()
     kept = store.progress.select(*names)
     rows = store.spark.createDataFrame(kept.collect(), kept.schema).coalesce(1)
-    number = at.number(PROGRESS) + 1
+    number = at.transaction_version(PROGRESS) + 1
     writer = rows.write.format("delta").mode("overwrite").option("mergeSchema", "true")
     writer.option("txnAppId", PROGRESS.name).option("txnVersion", number).save(store.path(PROGRESS))

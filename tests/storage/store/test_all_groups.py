@@ -7,12 +7,12 @@ from commitlake.pipelines.errors import CommitConflictError
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import ALL_GROUPS
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CONSUMER_OFFSETS
 
 
 @pytest.mark.parametrize("keys", [("g", ALL_GROUPS), (ALL_GROUPS, "g")])
-def test_later_write_conflicts(store: Store, keys: tuple[str, str]) -> None:
+def test_later_write_conflicts(store: StoreTables, keys: tuple[str, str]) -> None:
     snapshot = store.snapshot()
     rows = frame_of(store.spark, [{"group": "g", "topic": "T"}], CONSUMER_OFFSETS.columns)
     first, second = (

@@ -5,7 +5,7 @@ import threading
 import pytest
 
 from commitlake.pipelines.storage.store.cache import StoreCache
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import TOPICS
 
 pytestmark = pytest.mark.quick
@@ -38,9 +38,9 @@ def test_tables_are_preloaded_one_after_the_other_beside_the_caller() -> None:
     assert done == [(number, "preload_0") for number in range(3)]
 
 
-def test_snapshots_of_a_store_share_what_one_of_them_read(store: Store) -> None:
+def test_snapshots_of_a_store_share_what_one_of_them_read(store: StoreTables) -> None:
     first = store.snapshot().rows(TOPICS)
     assert store.snapshot().rows(TOPICS) is first
-    other = Store(store.spark, store.uri).snapshot().rows(TOPICS)
+    other = StoreTables(store.spark, store.uri).snapshot().rows(TOPICS)
     assert other == first
     assert other is not first

@@ -16,20 +16,20 @@ from commitlake.pipelines.errors import CommitConflictError, StoreError
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CONSUMER_OFFSETS, CUTS, EPOCHS, JOB_RUNS, PROGRESS, QUEUE_BOUNDS, Table
 from tests.races import in_threads, meet_before_saving
 
 
-def cut(store: Store, append_seq: int) -> DataFrame:
+def cut(store: StoreTables, append_seq: int) -> DataFrame:
     return store.spark.createDataFrame([(append_seq, 0)], CUTS.columns).coalesce(1)
 
 
-def offset(store: Store, group: str, next_offset: int = 1) -> DataFrame:
+def offset(store: StoreTables, group: str, next_offset: int = 1) -> DataFrame:
     return store.spark.createDataFrame([(group, "T", 0, "", next_offset, 0, 0)], CONSUMER_OFFSETS.columns)
 
 
-def replaced_offset(store: Store, group: str, next_offset: int = 1) -> Callable[[Snapshot], Plan]:
+def replaced_offset(store: StoreTables, group: str, next_offset: int = 1) -> Callable[[Snapshot], Plan]:
     def planner(at: Snapshot) -> Plan:
         rows = offset(store, group, next_offset)
         return Plan((at.replace_partitions(CONSUMER_OFFSETS, rows, {"group": [group]}, key=group),))
@@ -37,21 +37,21 @@ def replaced_offset(store: Store, group: str, next_offset: int = 1) -> Callable[
     return planner
 
 
-def next_cut(store: Store) -> Callable[[Snapshot], Plan]:
+def next_cut(store: StoreTables) -> Callable[[Snapshot], Plan]:
     """A plan whose row depends on what is there: only planning again keeps it right."""
     return lambda at: Plan((at.append(CUTS, cut(store, at.read(CUTS).count())),))
 
 
 @pytest.mark.quick
-def test_commits_are_numbered_from_0_without_gaps(store: Store) -> None:
-    assert store.snapshot().number(CUTS) == -1
+def test_commits_are_numbered_from_0_without_gaps(store: StoreTables) -> None:
+    assert store.snapshot().transaction_version(CUTS) == -1
     for number in range(3):
         committed = commit(store, next_cut(store))
         assert committed.counts == {"cuts": 1}
-        assert store.snapshot().number(CUTS) == number
+        assert store.snapshot().transaction_version(CUTS) == number
 
 
-def test_a_writer_who_comes_second_plans_again_from_the_new_head(store: Store) -> None:
+def test_a_writer_who_comes_second_plans_again_from_the_new_head(store: StoreTables) -> None:
     plans = 0
 
     def planner(at: Snapshot) -> Plan:
@@ -67,18 +67,18 @@ def test_a_writer_who_comes_second_plans_again_from_the_new_head(store: Store) -
     assert sorted(row.append_seq for row in store.cuts.collect()) == [0, 1]
 
 
-def test_a_stale_write_is_refused_and_leaves_nothing(store: Store) -> None:
+def test_a_stale_write_is_refused_and_leaves_nothing(store: StoreTables) -> None:
     stale = store.snapshot()
-    stale.number(CUTS)
+    stale.transaction_version(CUTS)
     commit(store, next_cut(store))
     with pytest.raises(CommitConflictError, match="version 0 of cuts, but the table is at 0"):
         commit(store, lambda _: Plan((stale.append(CUTS, cut(store, 99)),)), attempts=2)
     assert [row.append_seq for row in store.cuts.collect()] == [0]
 
 
-def test_who_loses_every_attempt_is_told_to_run_again(store: Store) -> None:
+def test_who_loses_every_attempt_is_told_to_run_again(store: StoreTables) -> None:
     stale = store.snapshot()
-    stale.number(CUTS)
+    stale.transaction_version(CUTS)
     commit(store, next_cut(store))
     with pytest.raises(CommitConflictError, match=r"2 attempts .* safe to retry") as refused:
         commit(store, lambda _: Plan((stale.append(CUTS, cut(store, 99)),)), attempts=2)
@@ -86,19 +86,19 @@ def test_who_loses_every_attempt_is_told_to_run_again(store: Store) -> None:
 
 
 def test_delta_itself_refuses_a_number_taken_without_our_lock(
-    store: Store, monkeypatch: pytest.MonkeyPatch
+    store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As on an object store: no lock, and the look at the head just before the write saw nothing."""
     stale = store.snapshot()
-    stale.number(CUTS)
+    stale.transaction_version(CUTS)
     commit(store, next_cut(store))
-    monkeypatch.setattr(module, "expect_head", lambda store, write: None)
+    monkeypatch.setattr(module, "expect_no_conflict", lambda store, write: None)
     with pytest.raises(CommitConflictError, match="committed transaction version 0 of cuts"):
         commit(store, lambda _: Plan((stale.append(CUTS, cut(store, 99)),)), attempts=1)
     assert [row.append_seq for row in store.cuts.collect()] == [0]
 
 
-def test_threads_of_one_session_all_get_their_turn(store: Store) -> None:
+def test_threads_of_one_session_all_get_their_turn(store: StoreTables) -> None:
     failures: list[BaseException] = []
 
     def write() -> None:
@@ -117,10 +117,10 @@ def test_threads_of_one_session_all_get_their_turn(store: Store) -> None:
     assert sorted(row.append_seq for row in store.cuts.collect()) == list(range(6))
 
 
-def test_a_cache_may_lose_its_race_without_harm(store: Store) -> None:
+def test_a_cache_may_lose_its_race_without_harm(store: StoreTables) -> None:
     rows = store.spark.createDataFrame([("T", 0, 0, 1, 0)], QUEUE_BOUNDS.columns)
     stale = store.snapshot()
-    stale.number(QUEUE_BOUNDS)
+    stale.transaction_version(QUEUE_BOUNDS)
 
     def write(at: Snapshot) -> Plan:
         return Plan((at.replace(QUEUE_BOUNDS, rows, may_lose=True),))
@@ -130,12 +130,14 @@ def test_a_cache_may_lose_its_race_without_harm(store: Store) -> None:
     assert store.queue_bounds.count() == 1
 
 
-def test_a_write_afterwards_is_planned_from_what_the_others_have_written(store: Store) -> None:
+def test_a_write_afterwards_is_planned_from_what_the_others_have_written(store: StoreTables) -> None:
     seen = []
 
     def afterwards(at: Snapshot) -> Write:
-        seen.append(at.number(CUTS))
-        return at.replace(EPOCHS, store.spark.createDataFrame([(1, at.number(CUTS))], EPOCHS.columns))
+        seen.append(at.transaction_version(CUTS))
+        return at.replace(
+            EPOCHS, store.spark.createDataFrame([(1, at.transaction_version(CUTS))], EPOCHS.columns)
+        )
 
     committed = commit(
         store, lambda at: Plan((at.append(CUTS, cut(store, 0)),), {"is": "told"}, afterwards=afterwards)
@@ -146,13 +148,13 @@ def test_a_write_afterwards_is_planned_from_what_the_others_have_written(store: 
 @pytest.mark.parametrize(
     ("table", "key"), [(CONSUMER_OFFSETS, ""), (PROGRESS, "deliver"), (JOB_RUNS, ""), (JOB_RUNS, "g")]
 )
-def test_a_table_is_numbered_in_one_way(store: Store, table: Table, key: str) -> None:
+def test_a_table_is_numbered_in_one_way(store: StoreTables, table: Table, key: str) -> None:
     with pytest.raises(AssertionError, match=f"{table.name} is numbered by"):
-        store.snapshot().number(table, key)
+        store.snapshot().transaction_version(table, key)
 
 
 @pytest.mark.slow
-def test_of_writes_side_by_side_one_may_come_second_and_the_others_stay(store: Store) -> None:
+def test_of_writes_side_by_side_one_may_come_second_and_the_others_stay(store: StoreTables) -> None:
     plans = 0
 
     def planner(at: Snapshot) -> Plan:
@@ -162,7 +164,7 @@ def test_of_writes_side_by_side_one_may_come_second_and_the_others_stay(store: S
         others = (at.append(EPOCHS, store.spark.createDataFrame([(plans, 0)], EPOCHS.columns)),)
         if plans == 1:
             commit(store, next_cut(store))  # another writer, between this plan and its writes
-        return Plan((*cuts, *others), side_by_side=2)
+        return Plan((*cuts, *others), concurrent_writes=2)
 
     committed = commit(store, planner)
     assert (plans, committed.lost_races) == (2, 1)
@@ -172,29 +174,32 @@ def test_of_writes_side_by_side_one_may_come_second_and_the_others_stay(store: S
 
 
 @pytest.mark.nightly
-def test_what_fails_beside_a_lost_race_is_told(store: Store) -> None:
+def test_what_fails_beside_a_lost_race_is_told(store: StoreTables) -> None:
     stale = store.snapshot()
-    stale.number(CUTS)
+    stale.transaction_version(CUTS)
     commit(store, next_cut(store))
     broken = stale.append(
         EPOCHS, store.spark.sql("SELECT CAST('no disk' AS INT) AS epoch, 0L AS start_offset")
     )
     with pytest.raises(Exception, match="no disk"):
-        commit(store, lambda _: Plan((stale.append(CUTS, cut(store, 99)), broken), side_by_side=2))
+        commit(store, lambda _: Plan((stale.append(CUTS, cut(store, 99)), broken), concurrent_writes=2))
     assert [row.append_seq for row in store.cuts.collect()] == [0]
 
 
-def test_keys_of_a_table_are_numbered_apart(store: Store) -> None:
+def test_keys_of_a_table_are_numbered_apart(store: StoreTables) -> None:
     for group in ("x", "y", "x"):
         commit(store, replaced_offset(store, group))
     at = store.snapshot()
-    assert (at.number(CONSUMER_OFFSETS, "x"), at.number(CONSUMER_OFFSETS, "y")) == (1, 0)
+    assert (at.transaction_version(CONSUMER_OFFSETS, "x"), at.transaction_version(CONSUMER_OFFSETS, "y")) == (
+        1,
+        0,
+    )
     assert store.consumer_offsets.count() == 2
 
 
-def test_an_empty_append_with_a_number_is_a_fence(store: Store) -> None:
+def test_an_empty_append_with_a_number_is_a_fence(store: StoreTables) -> None:
     commit(store, lambda at: Plan((at.append(CUTS, cut(store, 0).limit(0)),)))
-    assert store.snapshot().number(CUTS) == 0
+    assert store.snapshot().transaction_version(CUTS) == 0
     assert store.cuts.count() == 0
 
 
@@ -248,7 +253,7 @@ def without_lock(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("without_lock")
 def test_without_a_lock_writers_that_save_at_the_same_moment_all_get_their_turn(
-    store: Store, monkeypatch: pytest.MonkeyPatch
+    store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     meet_before_saving(monkeypatch, 3)
     in_threads(*[lambda: commit(store, next_cut(store))] * 3)
@@ -258,7 +263,7 @@ def test_without_a_lock_writers_that_save_at_the_same_moment_all_get_their_turn(
 @pytest.mark.usefixtures("without_lock")
 @pytest.mark.parametrize("fails", [False, True])
 def test_a_commit_is_ours_also_when_others_have_come_since(
-    store: Store, monkeypatch: pytest.MonkeyPatch, fails: bool
+    store: StoreTables, monkeypatch: pytest.MonkeyPatch, fails: bool
 ) -> None:
     """Between a write and the proof that it is ours another writer commits: ours is no longer the newest version."""
     find, found = module.find_commit, 0
@@ -302,7 +307,7 @@ def save_and_fail_once(save: Callable[..., None]) -> Callable[..., None]:
     ids=["epochs", "progress", "queue_bounds"],
 )
 def test_a_small_table_is_replaced_without_deltas_writer(
-    store: Store, monkeypatch: pytest.MonkeyPatch, table: Table, some_rows: list[tuple[Any, ...]]
+    store: StoreTables, monkeypatch: pytest.MonkeyPatch, table: Table, some_rows: list[tuple[Any, ...]]
 ) -> None:
     """As it is made, with rows in several files, and without rows again; the commit after it knows all files, too."""
 
@@ -342,7 +347,7 @@ def test_a_small_table_is_replaced_without_deltas_writer(
     ],
 )
 def test_partitions_are_replaced_without_deltas_writer(
-    store: Store, monkeypatch: pytest.MonkeyPatch, group: str, twin: str, is_read_by_name: bool
+    store: StoreTables, monkeypatch: pytest.MonkeyPatch, group: str, twin: str, is_read_by_name: bool
 ) -> None:
     """Of two groups with almost the same name, and of one topic of a group: what else is there stays."""
 
@@ -377,7 +382,7 @@ def test_partitions_are_replaced_without_deltas_writer(
     assert found() == sorted([(twin, "T", 7), (group, "U", 5)])
 
 
-def test_rows_outside_of_the_partitions_replaced_are_not_written(store: Store) -> None:
+def test_rows_outside_of_the_partitions_replaced_are_not_written(store: StoreTables) -> None:
     commit(store, replaced_offset(store, "x"))
     before = store.consumer_offsets.collect()
 
@@ -388,13 +393,13 @@ def test_rows_outside_of_the_partitions_replaced_are_not_written(store: Store) -
     with pytest.raises(StoreError, match=r"`group` IN .'x'. .*'y'.* Nothing was committed"):
         commit(store, of_another)
     assert store.consumer_offsets.collect() == before
-    assert store.snapshot().number(CONSUMER_OFFSETS, "x") == 0
+    assert store.snapshot().transaction_version(CONSUMER_OFFSETS, "x") == 0
 
 
 @pytest.mark.usefixtures("without_lock")
 @pytest.mark.parametrize(("groups", "lost_races"), [("xy", 0), ("xx", 1)])
 def test_without_a_lock_only_writers_of_one_group_are_in_each_others_way(
-    store: Store, monkeypatch: pytest.MonkeyPatch, groups: str, lost_races: int
+    store: StoreTables, monkeypatch: pytest.MonkeyPatch, groups: str, lost_races: int
 ) -> None:
     for group in set(groups):
         commit(store, replaced_offset(store, group))
@@ -405,7 +410,7 @@ def test_without_a_lock_only_writers_of_one_group_are_in_each_others_way(
     assert {row.next_offset for row in store.consumer_offsets.collect()} == {2}
 
 
-def names_of(store: Store, table: Table) -> set[str]:
+def names_of(store: StoreTables, table: Table) -> set[str]:
     listed = store.delta(table).newest().listed_files()
     assert listed is not None
     return {file.name for file in listed}
@@ -413,7 +418,7 @@ def names_of(store: Store, table: Table) -> set[str]:
 
 @pytest.mark.parametrize("number_of_writers", [1, 2])
 def test_a_replacement_whose_answer_is_lost_is_made_once(
-    store: Store, monkeypatch: pytest.MonkeyPatch, number_of_writers: int
+    store: StoreTables, monkeypatch: pytest.MonkeyPatch, number_of_writers: int
 ) -> None:
     monkeypatch.setattr(module, "save", save_and_fail_once(module.save))
 
@@ -426,4 +431,4 @@ def test_a_replacement_whose_answer_is_lost_is_made_once(
     in_threads(*[lambda: commit(store, next_epoch)] * number_of_writers)
     at = store.snapshot()
     assert sorted(row.epoch for row in at.read(EPOCHS).collect()) == [*range(number_of_writers)]
-    assert at.number(EPOCHS) == number_of_writers - 1
+    assert at.transaction_version(EPOCHS) == number_of_writers - 1

@@ -12,7 +12,7 @@ from pyspark.sql import SparkSession
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.storage.store.format_version import FORMAT_PROPERTY
 from commitlake.pipelines.storage.store.sql_text import delta_table
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import STORE_SETTINGS
 from tests.harness import Commitlake
 from tests.paths import DATA
@@ -20,11 +20,11 @@ from tests.paths import DATA
 RELEASED = DATA / "released"
 
 
-def test_new_store_has_format_3(store: Store) -> None:
+def test_new_store_has_format_3(store: StoreTables) -> None:
     assert store.format_version == 3
 
 
-def test_newer_format_is_rejected(store: Store, commitlake: Commitlake) -> None:
+def test_newer_format_is_rejected(store: StoreTables, commitlake: Commitlake) -> None:
     settings = delta_table(store.path(STORE_SETTINGS))
     store.spark.sql(f"ALTER TABLE {settings} SET TBLPROPERTIES ('{FORMAT_PROPERTY}' = '4')")
     files = set(Path(store.uri).rglob("*.json"))
@@ -48,7 +48,7 @@ def test_released_store_keeps_working(
         (tmp_path / name).write_text(text)
     monkeypatch.chdir(tmp_path)
     monkeypatch.delitem(sys.modules, "fixture_code", raising=False)
-    assert Store(spark, "store").format_version == 2
+    assert StoreTables(spark, "store").format_version == 2
 
     for step in case["follow_up"]:
         # The suite's JVM has a different working directory.

@@ -6,14 +6,14 @@ from pathlib import Path
 import pytest
 from deltalake import DeltaTable
 
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, TABLES
 from tests.conftest import JobRun, write_jsonl
 
 
 @pytest.mark.slow
 def test_every_table_opens_in_another_reader(
-    commitlake: Callable[..., JobRun], store: Store, tmp_path: Path
+    commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     source = write_jsonl(tmp_path / "a.jsonl", [{"topic": "T", "body": str(number)} for number in range(3)])
     put = commitlake("run_cycle", "--store", store.uri, "--input", source)

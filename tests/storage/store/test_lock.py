@@ -14,7 +14,7 @@ import commitlake.pipelines.storage.store.lock as module
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.uris import local_path
 from commitlake.schemas import CUTS
 from tests.races import in_threads
@@ -44,7 +44,7 @@ def test_which_uri_is_a_local_directory(uri: str, path: str | None) -> None:
 
 
 def test_a_store_has_one_location_whatever_it_is_called(
-    store: Store, monkeypatch: pytest.MonkeyPatch
+    store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(Path(store.uri).parent)
     name = Path(store.uri).name
@@ -55,22 +55,22 @@ def test_a_store_has_one_location_whatever_it_is_called(
         f"file://{store.uri}",
         f"file://localhost{store.uri}",
     ):
-        assert Store(store.spark, uri).uri == store.uri
-    assert Store(store.spark, "hdfs://host/a/").uri == "hdfs://host/a"
+        assert StoreTables(store.spark, uri).uri == store.uri
+    assert StoreTables(store.spark, "hdfs://host/a/").uri == "hdfs://host/a"
 
 
-def is_free(store: Store, within: float = SECONDS) -> bool:
+def is_free(store: StoreTables, within: float = SECONDS) -> bool:
     """Whether another thread gets the lock, within some seconds."""
     got = threading.Event()
     threading.Thread(target=lambda: under_lock(store.spark, store.uri, got.set), daemon=True).start()
     return got.wait(within)
 
 
-def is_held(store: Store) -> bool:
+def is_held(store: StoreTables) -> bool:
     return not is_free(store, within=0.5)
 
 
-def test_the_lock_may_be_taken_again_by_who_holds_it(store: Store) -> None:
+def test_the_lock_may_be_taken_again_by_who_holds_it(store: StoreTables) -> None:
     def twice() -> int:
         return under_lock(store.spark, store.uri, lambda: 1)
 
@@ -78,7 +78,7 @@ def test_the_lock_may_be_taken_again_by_who_holds_it(store: Store) -> None:
     assert is_free(store)
 
 
-def test_two_names_of_one_directory_are_one_lock(store: Store, tmp_path: Path) -> None:
+def test_two_names_of_one_directory_are_one_lock(store: StoreTables, tmp_path: Path) -> None:
     link = tmp_path / "link"
     link.symlink_to(store.uri, target_is_directory=True)
     names = [store.uri, str(link), f"file://{link}", f"{link}/"]
@@ -96,12 +96,12 @@ def test_two_names_of_one_directory_are_one_lock(store: Store, tmp_path: Path) -
     assert most == 1
 
 
-def test_two_names_of_one_directory_commit_one_after_the_other(store: Store, tmp_path: Path) -> None:
+def test_two_names_of_one_directory_commit_one_after_the_other(store: StoreTables, tmp_path: Path) -> None:
     link = tmp_path / "link"
     link.symlink_to(store.uri, target_is_directory=True)
 
     def add(uri: str) -> Callable[[], object]:
-        named = Store(store.spark, uri)
+        named = StoreTables(store.spark, uri)
 
         def plan(at: object) -> Plan:
             count = at.read(CUTS).count()  # type: ignore[attr-defined]
@@ -135,7 +135,7 @@ def after(event: threading.Event, *steps: Callable[[], object]) -> None:
 
 
 def test_control_c_in_a_write_waits_for_its_end_with_the_lock_and_says_so(
-    store: Store,
+    store: StoreTables,
     control_c: Callable[[], None],
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -161,7 +161,7 @@ def test_control_c_in_a_write_waits_for_its_end_with_the_lock_and_says_so(
 
 
 def test_a_second_control_c_does_not_wait_and_the_write_keeps_the_lock(
-    store: Store, control_c: Callable[[], None]
+    store: StoreTables, control_c: Callable[[], None]
 ) -> None:
     begun, may_end = threading.Event(), threading.Event()
 
@@ -178,7 +178,7 @@ def test_a_second_control_c_does_not_wait_and_the_write_keeps_the_lock(
 
 
 def test_control_c_before_the_lock_is_there_writes_nothing(
-    store: Store, control_c: Callable[[], None]
+    store: StoreTables, control_c: Callable[[], None]
 ) -> None:
     held, may_end = threading.Event(), threading.Event()
     written = []
@@ -201,7 +201,7 @@ def test_control_c_before_the_lock_is_there_writes_nothing(
     assert written == []
 
 
-def test_what_a_write_raises_is_raised_and_gives_the_lock_back(store: Store) -> None:
+def test_what_a_write_raises_is_raised_and_gives_the_lock_back(store: StoreTables) -> None:
     def fail() -> None:
         raise OSError("no disk")
 

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from commitlake.pipelines.engine.spark_internals.delta_log import DeltaTable
+from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
 from commitlake.pipelines.engine.spark_internals.delta_log_stores import FILE_LOG_STORES, log_store_class
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CUTS
 
 
@@ -26,7 +26,7 @@ def test_deltas_own_choices_put_a_file_and_are_looked_at_there(
     spark, tmp_path: Path, path: str, log_store: str
 ) -> None:
     spark.range(1).write.format("delta").save(str(tmp_path / "t"))
-    delegating = DeltaTable(spark, str(tmp_path / "t")).delta_log.store()
+    delegating = TableLog(spark, str(tmp_path / "t")).delta_log.store()
     name = log_store_class(delegating, spark._jvm.org.apache.hadoop.fs.Path(path))
     assert name == f"io.delta.storage.{log_store}"
     assert name in FILE_LOG_STORES
@@ -48,31 +48,31 @@ def test_the_one_configured_for_a_scheme_is_the_one_that_counts(spark) -> None:
 
 
 @pytest.fixture
-def early_end(store: Store, monkeypatch: pytest.MonkeyPatch) -> Store:
+def early_end(store: StoreTables, monkeypatch: pytest.MonkeyPatch) -> StoreTables:
     """A store whose last commit to `cuts` is not in the directory; who has the log store list the log puts it there."""
     at = store.snapshot()
-    at.number(CUTS)  # this session knows the version before
+    at.transaction_version(CUTS)  # this session knows the version before
     known = store.delta(CUTS)
     rows = store.spark.createDataFrame([(0, 0)], CUTS.columns).coalesce(1)
     commit(store, lambda at: Plan((at.append(CUTS, rows),)))
     newest = max(Path(store.path(CUTS), "_delta_log").glob("*.json"))
     kept = newest.rename(newest.with_suffix(".kept"))
-    complete, update = DeltaTable.complete, DeltaTable.update
+    complete, update = TableLog.complete, TableLog.update
 
     def put(*arguments: object) -> None:
         kept.rename(newest)
         complete(*arguments)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(DeltaTable, "commits_are_files", False)
-    monkeypatch.setattr(DeltaTable, "complete", put)
-    monkeypatch.setattr(DeltaTable, "update", lambda table: (put(table, 0), update(table))[1])
+    monkeypatch.setattr(TableLog, "commits_are_files", False)
+    monkeypatch.setattr(TableLog, "complete", put)
+    monkeypatch.setattr(TableLog, "update", lambda table: (put(table, 0), update(table))[1])
     assert known.path == store.path(CUTS)
     return store
 
 
-def test_the_newest_version_is_the_log_stores(early_end: Store) -> None:
-    assert early_end.delta(CUTS).newest().number("cuts") == 0
+def test_the_newest_version_is_the_log_stores(early_end: StoreTables) -> None:
+    assert early_end.delta(CUTS).newest().transaction_version("cuts") == 0
 
 
-def test_the_commits_since_a_version_are_the_log_stores(early_end: Store) -> None:
+def test_the_commits_since_a_version_are_the_log_stores(early_end: StoreTables) -> None:
     assert [info.rows for info in early_end.delta(CUTS).commits_since(0)] == [1]

@@ -9,24 +9,28 @@ from commitlake.pipelines.storage.provisioning.create import deleted_tables
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.small_tables import whole_table_write
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.tables import CHECKPOINTS, NEWEST_GENERATION
 from commitlake.schemas.table import Table, columns
 
 NOTES = Table("notes", "One row per note.", columns(("text", "string", "the note")), ("text",), optional=True)
 
 
-def test_absent_table_reads_as_empty(store: Store) -> None:
+def test_absent_table_reads_as_empty(store: StoreTables) -> None:
     snapshot = store.snapshot()
-    past = Store(store.spark, store.uri, as_of=int(time.time() * 1000))
+    past = StoreTables(store.spark, store.uri, as_of=int(time.time() * 1000))
     for rows in (store.read(NOTES), past.read(NOTES), snapshot.read(NOTES)):
         assert (rows.columns, rows.collect()) == (["text"], [])
-    assert (snapshot.rows(NOTES), snapshot.number(NOTES), snapshot.file_count(NOTES)) == ((), -1, 0)
+    assert (snapshot.rows(NOTES), snapshot.transaction_version(NOTES), snapshot.file_count(NOTES)) == (
+        (),
+        -1,
+        0,
+    )
     assert not Path(store.path(NOTES)).exists()
 
 
 @pytest.mark.slow
-def test_first_write_creates_table_and_second_conflicts(store: Store) -> None:
+def test_first_write_creates_table_and_second_conflicts(store: StoreTables) -> None:
     stale = whole_table_write(store.snapshot(), NOTES, [("second",)], may_lose=True)
     commit(store, lambda snapshot: Plan((whole_table_write(snapshot, NOTES, [("first",)]),)))
     assert not commit(store, lambda _: Plan((stale,))).wrote

@@ -18,25 +18,26 @@ from commitlake.pipelines.storage.provisioning.create import make_tables
 from commitlake.pipelines.storage.rocketmq.names import TRACE_TOPIC
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.read import VIEWS
 from commitlake.schemas import TOPICS
 from tests.harness import START_MS, StoreHarness, raw
 
 
 @pytest.mark.slow
-def test_a_store_of_a_past_time_has_what_was_there_then_and_takes_no_commit(store: Store) -> None:
+def test_a_store_of_a_past_time_has_what_was_there_then_and_takes_no_commit(store: StoreTables) -> None:
     now_ms = time.time_ns() // 1_000_000 + 1
     time.sleep(0.01)
     commit(store, lambda at: plan_create_topic(at, TopicConfig("Later")))
     spark = store.spark
-    then = Store(spark, store.uri, as_of=now_ms)
+    then = StoreTables(spark, store.uri, as_of=now_ms)
     in_berlin = spark.newSession()
     in_berlin.conf.set("spark.sql.session.timeZone", "Europe/Berlin")
     said = datetime.fromtimestamp(now_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%S.%f")
     is_later = "topic = 'Later'"
     assert [
-        opened.topics.where(is_later).count() for opened in (store, then, Store(in_berlin, store.uri, said))
+        opened.topics.where(is_later).count()
+        for opened in (store, then, StoreTables(in_berlin, store.uri, said))
     ] == [1, 0, 0]
     assert then.topic_status.where(is_later).count() == 0
     assert "Later" not in {row.topic for row in then.snapshot().rows(TOPICS)}
@@ -48,12 +49,12 @@ def test_a_store_of_a_past_time_has_what_was_there_then_and_takes_no_commit(stor
             write()
 
 
-def test_a_time_before_the_store_was_made_is_refused(store: Store) -> None:
+def test_a_time_before_the_store_was_made_is_refused(store: StoreTables) -> None:
     with pytest.raises(BadInput, match="1999-01-01") as raised:
-        Store(store.spark, store.uri, as_of="1999-01-01")
+        StoreTables(store.spark, store.uri, as_of="1999-01-01")
     assert raised.value.code == "AS_OF_TOO_EARLY"
     with pytest.raises(BadInput, match="no store at"):
-        Store(store.spark, f"{store.uri}-elsewhere", as_of=1)
+        StoreTables(store.spark, f"{store.uri}-elsewhere", as_of=1)
 
 
 @pytest.mark.slow
@@ -61,7 +62,7 @@ def test_every_view_and_the_progress_of_groups_are_as_they_were(harness: Callabl
     at_work = harness(messageDelayLevel="1s 5s")
     store = at_work.store
 
-    def views(of: Store) -> dict[str, list[str]]:
+    def views(of: StoreTables) -> dict[str, list[str]]:
         rows = [
             getattr(of, name).select(F.lit(name).alias("view"), F.to_json(F.struct("*")).alias("row"))
             for name in VIEWS
@@ -110,6 +111,6 @@ def test_every_view_and_the_progress_of_groups_are_as_they_were(harness: Callabl
     commit(store, lambda at: plan_reset(at, "g", {("T", 0): 0}, START_MS))
     now = views(store)
     assert [name for name in VIEWS if now[name] == then[name]] == []
-    assert views(Store(store.spark, store.uri, as_of=then_ms)) == then
+    assert views(StoreTables(store.spark, store.uri, as_of=then_ms)) == then
     assert progress("--as-of", then_ms) == progress_then
     assert progress() != progress_then

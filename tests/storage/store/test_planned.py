@@ -15,7 +15,7 @@ from commitlake.pipelines.storage.dispatch import follow
 from commitlake.pipelines.storage.log import append, copies
 from commitlake.pipelines.storage.store import commit as committing
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import QUEUE_BOUNDS
 from tests.conftest import JobRun
 from tests.harness import START_MS, StoreHarness
@@ -156,7 +156,7 @@ def test_an_import_that_is_not_as_planned_is_cut_off_and_goes_on(
     spark: Any,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    store = Store(spark, str(tmp_path / "store"))
+    store = StoreTables(spark, str(tmp_path / "store"))
 
     def run(job: str, *arguments: object, exit_status: int = 0) -> JobRun:
         done = commitlake(job, "--store", store.uri, *arguments)

@@ -18,10 +18,10 @@ from commitlake.pipelines.storage.store.progress import (
     NOTHING_SEEN,
     ClockProgress,
     DerivedProgress,
-    covered,
     expect_intact,
     followed_by,
     followed_rows,
+    last_derived_append,
     plan_invalidate_progress,
     progress_rows,
     seen_by,
@@ -30,7 +30,7 @@ from commitlake.pipelines.storage.store.progress import (
 from commitlake.pipelines.storage.store.small_tables import whole_table_write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.sql_text import delta_table
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import (
     CLAIMS,
     COMMITLOG,
@@ -52,32 +52,32 @@ from tests.storage.store.earlier_versions import forget_clocks, keep_clocks_as_r
 MESSAGE = {"properties": properties(UNIQ_KEY="u", KEYS="k")}
 
 
-def dispatch(store: Store) -> dict[str, int]:
+def dispatch(store: StoreTables) -> dict[str, int]:
     return commit(store, plan_dispatch).counts
 
 
-def offsets(store: Store, table: Table) -> list[int]:
+def offsets(store: StoreTables, table: Table) -> list[int]:
     return sorted(row.physical_offset for row in store.read(table).select("physical_offset").collect())
 
 
-def delete(store: Store, *tables: Table) -> None:
+def delete(store: StoreTables, *tables: Table) -> None:
     for table in tables:
         shutil.rmtree(store.path(table))
 
 
-def copied(store: Store, directory: Path, between: Callable[[], None], last_before: str) -> Store:
+def copied(store: StoreTables, directory: Path, between: Callable[[], None], last_before: str) -> StoreTables:
     """A copy made table by table in the order of their names; `between` happens after one of them."""
     directory.mkdir()
     for table in sorted(TABLES, key=lambda table: table.name):
         shutil.copytree(store.path(table), directory / table.name)
         if table.name == last_before:
             between()
-    return Store(store.spark, str(directory))
+    return StoreTables(store.spark, str(directory))
 
 
 @pytest.mark.slow
 @pytest.mark.quick
-def test_progress_counts_while_its_table_and_its_log_are_the_same(store: Store) -> None:
+def test_progress_counts_while_its_table_and_its_log_are_the_same(store: StoreTables) -> None:
     append(store, MESSAGE)
     dispatch(store)
     append(store, MESSAGE)
@@ -88,13 +88,13 @@ def test_progress_counts_while_its_table_and_its_log_are_the_same(store: Store) 
 
 
 @pytest.mark.slow
-def test_a_table_that_was_made_again_covers_nothing(store: Store) -> None:
+def test_a_table_that_was_made_again_covers_nothing(store: StoreTables) -> None:
     append(store, MESSAGE)
     dispatch(store)
     delete(store, CONSUME_QUEUE)
     make_tables(store)  # and here a rebuild was killed
     at = store.snapshot()
-    assert [covered(at, table) for table in DERIVED] == [-1, 0, 0, 0]
+    assert [last_derived_append(at, table) for table in DERIVED] == [-1, 0, 0, 0]
     with pytest.raises(StoreError, match="consume_queue does not have the rows that were dispatched to it"):
         expect_intact(at, CONSUME_QUEUE)
     assert dispatch(store) == {"consume_queue": 1, "progress": 4}
@@ -103,7 +103,9 @@ def test_a_table_that_was_made_again_covers_nothing(store: Store) -> None:
 
 
 @pytest.mark.slow
-def test_a_table_copied_from_before_covers_nothing_and_is_written_again(store: Store, tmp_path: Path) -> None:
+def test_a_table_copied_from_before_covers_nothing_and_is_written_again(
+    store: StoreTables, tmp_path: Path
+) -> None:
     append(store, MESSAGE)
     dispatch(store)
     shutil.copytree(store.path(MESSAGE_INDEX), tmp_path / "before")
@@ -121,7 +123,7 @@ def test_a_table_copied_from_before_covers_nothing_and_is_written_again(store: S
 @pytest.mark.slow
 @pytest.mark.quick
 def test_a_table_that_was_restored_to_an_earlier_version_covers_nothing_and_is_written_again(
-    store: Store,
+    store: StoreTables,
 ) -> None:
     append(store, MESSAGE)
     dispatch(store)
@@ -130,7 +132,7 @@ def test_a_table_that_was_restored_to_an_earlier_version_covers_nothing_and_is_w
     dispatch(store)
     beside = plan_dispatch(append_and_snapshot(store))  # another dispatch, which is about to write
     restore(store, CONSUME_QUEUE, version)
-    assert store.snapshot().number(CONSUME_QUEUE) == 1  # the table has its number still
+    assert store.snapshot().transaction_version(CONSUME_QUEUE) == 1  # the table has its number still
     assert [followed_by(store.snapshot(), table).is_invalidated for table in DERIVED] == [
         True,
         False,
@@ -148,7 +150,7 @@ def test_a_table_that_was_restored_to_an_earlier_version_covers_nothing_and_is_w
 
 @pytest.mark.slow
 def test_packing_keeps_what_covers_a_table_and_a_restore_shows_in_a_store_of_an_earlier_version(
-    store: Store,
+    store: StoreTables,
 ) -> None:
     for _ in range(2):
         append(store, MESSAGE)
@@ -157,7 +159,7 @@ def test_packing_keeps_what_covers_a_table_and_a_restore_shows_in_a_store_of_an_
     assert followed_by(store.snapshot(), CONSUME_QUEUE) == DerivedProgress(1, True)
     unversioned = [{**row.asDict(), "table_version": None} for row in store.progress.collect()]
     commit(store, lambda at: Plan((whole_table_write(at, PROGRESS, unversioned),)))
-    assert [covered(store.snapshot(), table) for table in DERIVED] == [1] * 4
+    assert [last_derived_append(store.snapshot(), table) for table in DERIVED] == [1] * 4
     restore(store, CONSUME_QUEUE, 1)
     assert followed_by(store.snapshot(), CONSUME_QUEUE).is_invalidated
 
@@ -199,20 +201,20 @@ def test_what_was_done_of_a_log_that_is_restored_counts_again_once_its_rows_are_
     assert [row.queue_offset for row in entries] == [0, 1, 2, 3]
 
 
-def append_and_snapshot(store: Store) -> Snapshot:
+def append_and_snapshot(store: StoreTables) -> Snapshot:
     append(store, MESSAGE)
     return store.snapshot()
 
 
-def restore(store: Store, table: Table, version: int) -> None:
+def restore(store: StoreTables, table: Table, version: int) -> None:
     store.spark.sql(f"RESTORE TABLE {delta_table(store.path(table))} TO VERSION AS OF {version}")
 
 
-def test_a_missing_table_is_named_and_nothing_is_written_in_its_place(store: Store) -> None:
+def test_a_missing_table_is_named_and_nothing_is_written_in_its_place(store: StoreTables) -> None:
     append(store, MESSAGE)
     delete(store, PROGRESS, CLAIMS)
     with pytest.raises(TableMissingError, match="has no table progress: run `commitlake dispatch"):
-        store.snapshot().number(CLAIMS)
+        store.snapshot().transaction_version(CLAIMS)
     with pytest.raises(TableMissingError):
         dispatch(store)
     assert not Path(store.path(CLAIMS)).exists()
@@ -223,7 +225,7 @@ def test_a_missing_table_is_named_and_nothing_is_written_in_its_place(store: Sto
     "appends", [2, *(pytest.param(count, marks=pytest.mark.nightly) for count in (1, 3))]
 )
 def test_in_a_copy_made_in_the_order_of_names_new_appends_are_dispatched(
-    store: Store, tmp_path: Path, appends: int
+    store: StoreTables, tmp_path: Path, appends: int
 ) -> None:
     append(store, MESSAGE)
     dispatch(store)
@@ -246,13 +248,13 @@ def test_in_a_copy_made_in_the_order_of_names_new_appends_are_dispatched(
 
 
 @pytest.mark.slow
-def test_rows_of_appends_the_log_does_not_have_do_not_count_and_are_dropped(store: Store) -> None:
+def test_rows_of_appends_the_log_does_not_have_do_not_count_and_are_dropped(store: StoreTables) -> None:
     append(store, MESSAGE)
     dispatch(store)
     surplus = store.consume_queue.withColumn("append_seq", F.lit(1).cast("long"))
     commit(store, lambda at: Plan((at.append(CONSUME_QUEUE, surplus),)))
     at = store.snapshot()
-    assert covered(at, CONSUME_QUEUE) == 0
+    assert last_derived_append(at, CONSUME_QUEUE) == 0
     assert not followed_by(at, CONSUME_QUEUE).is_exact
     assert dispatch(store) == {"consume_queue": 0, "progress": 4}
     assert store.consume_queue.where("append_seq > 0").isEmpty()
@@ -261,7 +263,9 @@ def test_rows_of_appends_the_log_does_not_have_do_not_count_and_are_dropped(stor
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_old", [False, True])
-def test_what_a_job_remembers_counts_for_its_log_only(store: Store, tmp_path: Path, is_old: bool) -> None:
+def test_what_a_job_remembers_counts_for_its_log_only(
+    store: StoreTables, tmp_path: Path, is_old: bool
+) -> None:
     append(store, MESSAGE)
     see(store, ClockProgress(0, 9_000))
     assert seen_by(store.snapshot(), "deliver") == ClockProgress(0, 9_000)
@@ -282,7 +286,9 @@ def test_what_a_job_remembers_counts_for_its_log_only(store: Store, tmp_path: Pa
 
 @pytest.mark.slow
 @pytest.mark.quick
-def test_clocks_that_an_earlier_version_kept_as_rows_are_read_as_before_and_upgraded(store: Store) -> None:
+def test_clocks_that_an_earlier_version_kept_as_rows_are_read_as_before_and_upgraded(
+    store: StoreTables,
+) -> None:
     append(store, MESSAGE)
     see(store, ClockProgress(0, 9_000))
     see(store, ClockProgress(0, 7_000), "check_transactions")
@@ -295,7 +301,7 @@ def test_clocks_that_an_earlier_version_kept_as_rows_are_read_as_before_and_upgr
         False,
     )
     assert seen_of_both(store) == [ClockProgress(0, 9_000), ClockProgress(0, 7_000)]
-    assert covered(store.snapshot(), CONSUME_QUEUE) == 0
+    assert last_derived_append(store.snapshot(), CONSUME_QUEUE) == 0
     append(store, MESSAGE)
     assert dispatch(store)["progress"] == 6
     assert store.progress.columns == PROGRESS.names
@@ -307,7 +313,7 @@ def test_clocks_that_an_earlier_version_kept_as_rows_are_read_as_before_and_upgr
     assert seen_of_both(store) == [ClockProgress(0, 9_000), ClockProgress(0, 7_000)]
 
 
-def test_a_job_whose_clock_an_earlier_version_has_dropped_has_seen_nothing(store: Store) -> None:
+def test_a_job_whose_clock_an_earlier_version_has_dropped_has_seen_nothing(store: StoreTables) -> None:
     append(store, MESSAGE)
     see(store, ClockProgress(0, 9_000))
     forget_clocks(store)
@@ -317,7 +323,7 @@ def test_a_job_whose_clock_an_earlier_version_has_dropped_has_seen_nothing(store
     assert seen_by(store.snapshot(), "deliver") == ClockProgress(0, 9_500)
 
 
-def test_a_clock_without_the_proof_of_its_append_does_not_count(store: Store) -> None:
+def test_a_clock_without_the_proof_of_its_append_does_not_count(store: StoreTables) -> None:
     append(store, MESSAGE)
     see(store, ClockProgress(0, 9_000))
     keep_clocks_as_rows(store)
@@ -331,22 +337,22 @@ def test_a_clock_without_the_proof_of_its_append_does_not_count(store: Store) ->
     assert seen_by(store.snapshot(), "deliver") == NOTHING_SEEN
 
 
-def see(store: Store, seen: ClockProgress, job: str = "deliver") -> None:
+def see(store: StoreTables, seen: ClockProgress, job: str = "deliver") -> None:
     commit(store, lambda at: Plan((seen_write(at, job, seen),)))
 
 
-def seen_of_both(store: Store) -> list[ClockProgress]:
+def seen_of_both(store: StoreTables) -> list[ClockProgress]:
     at = store.snapshot()
     return [seen_by(at, job) for job in ("deliver", "check_transactions")]
 
 
 @pytest.mark.slow
 def test_progress_of_an_older_version_is_proven_by_the_rows_and_upgraded(
-    store: Store, monkeypatch: pytest.MonkeyPatch
+    store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     append(store, MESSAGE)
     earlier = store.snapshot()
-    assert earlier.number(COMMITLOG) == 0
+    assert earlier.transaction_version(COMMITLOG) == 0
     append(store, MESSAGE)
     dispatch(store)
     delete(store, PROGRESS)
@@ -359,7 +365,7 @@ def test_progress_of_an_older_version_is_proven_by_the_rows_and_upgraded(
     # Rows, or a row of progress, of appends that the log does not have.
     assert followed_by(earlier, CONSUME_QUEUE) == DerivedProgress(-1, False, is_invalidated=True)
     for is_known in (True, False):  # the greatest append of a table, by the statistics of its files
-        at = Store(store.spark, store.uri).snapshot()
+        at = StoreTables(store.spark, store.uri).snapshot()
         if not is_known:
             monkeypatch.setattr(Snapshot, "greatest_by_statistics", lambda *_: None)
         assert [followed_by(at, table) for table in (CONSUME_QUEUE, MESSAGE_INDEX, PARKED, CLAIMS)] == [
@@ -372,22 +378,22 @@ def test_progress_of_an_older_version_is_proven_by_the_rows_and_upgraded(
     assert dispatch(store)["consume_queue"] == 1
     assert offsets(store, CONSUME_QUEUE) == [0, 100, 200]
     assert store.progress.columns == PROGRESS.names
-    assert [covered(store.snapshot(), table) for table in DERIVED] == [2, 2, 2, 2]
+    assert [last_derived_append(store.snapshot(), table) for table in DERIVED] == [2, 2, 2, 2]
 
 
-def test_progress_newer_than_the_pinned_log_covers_that_log(store: Store) -> None:
+def test_progress_newer_than_the_pinned_log_covers_that_log(store: StoreTables) -> None:
     append(store, MESSAGE)
     dispatch(store)
     at = store.snapshot()
-    at.number(COMMITLOG)
+    at.transaction_version(COMMITLOG)
     append(store, MESSAGE)
     dispatch(store)
-    assert covered(at, CONSUME_QUEUE) == 0
+    assert last_derived_append(at, CONSUME_QUEUE) == 0
     assert [row.append_seq for row in followed_rows(at, CONSUME_QUEUE).collect()] == [0]
-    assert at.number(COMMITLOG) == 0
+    assert at.transaction_version(COMMITLOG) == 0
 
 
-def test_progress_that_another_writer_has_brought_further_is_left_to_it(store: Store) -> None:
+def test_progress_that_another_writer_has_brought_further_is_left_to_it(store: StoreTables) -> None:
     append(store, MESSAGE)
     see(store, ClockProgress(0, 9_000))
     at = store.snapshot()
@@ -395,13 +401,13 @@ def test_progress_that_another_writer_has_brought_further_is_left_to_it(store: S
     dispatch(store)
     commit(store, lambda _: Plan((late,)), attempts=1)
     at = store.snapshot()
-    assert (seen_by(at, "deliver"), covered(at, CLAIMS)) == (ClockProgress(0, 9_000), 0)
+    assert (seen_by(at, "deliver"), last_derived_append(at, CLAIMS)) == (ClockProgress(0, 9_000), 0)
     commit(store, lambda at: plan_invalidate_progress(at, [CONSUME_QUEUE]))
     at = store.snapshot()
     assert [followed_by(at, table).is_invalidated for table in DERIVED] == [
         table is CONSUME_QUEUE for table in DERIVED
     ]
-    assert covered(at, CONSUME_QUEUE) == -1
+    assert last_derived_append(at, CONSUME_QUEUE) == -1
     assert followed_rows(at, CONSUME_QUEUE).isEmpty()
     # The log loses rows then: what a job has done by the clock may be gone with them.
     assert {row.follower for row in progress_rows(at)} == {table.name for table in DERIVED}
@@ -424,7 +430,7 @@ def filled(harness: Callable[..., StoreHarness], made_once: MadeOnce, tmp_path: 
 
     store = harness()
     shutil.copytree(made_once("filled", fill) / "store", tmp_path / "filled")
-    return StoreHarness(store.commitlake, Store(store.store.spark, str(tmp_path / "filled")), tmp_path)
+    return StoreHarness(store.commitlake, StoreTables(store.store.spark, str(tmp_path / "filled")), tmp_path)
 
 
 Consume = Callable[..., JobRun]

@@ -19,7 +19,7 @@ from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.progress import progress_write
 from commitlake.pipelines.storage.store.snapshot import MAX_DIRECT_PARTITIONS, Snapshot
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import (
     COMMITLOG,
     CONSUMER_OFFSETS,
@@ -40,7 +40,7 @@ GROUPS = {
 }
 
 
-def record(store: Store, group: str, topics: list[str], next_offset: int) -> None:
+def record(store: StoreTables, group: str, topics: list[str], next_offset: int) -> None:
     reached = [OffsetAdvance((topic, queue_id), next_offset) for topic in topics for queue_id in range(2)]
     commit(store, lambda at: plan_commit(at, group, "", reached, 1))
 
@@ -61,13 +61,13 @@ def offsets(at: Snapshot) -> list[int]:
     return [row.next_offset for row in rows]
 
 
-def copy(store: Store, directory: Path) -> Store:
+def copy(store: StoreTables, directory: Path) -> StoreTables:
     shutil.copytree(store.uri, directory)
-    return Store(store.spark, str(directory))
+    return StoreTables(store.spark, str(directory))
 
 
 @pytest.mark.quick
-def test_a_groups_partitions_are_read_as_delta_reads_them(store: Store) -> None:
+def test_a_groups_partitions_are_read_as_delta_reads_them(store: StoreTables) -> None:
     for next_offset in (3, 4):  # the second time puts rows in the place of others
         for group, topics in GROUPS.items():
             record(store, group, topics, next_offset)
@@ -80,7 +80,7 @@ def test_a_groups_partitions_are_read_as_delta_reads_them(store: Store) -> None:
     assert at.rows(CONSUMER_OFFSETS, group="nobody") == ()
 
 
-def test_a_pinned_version_is_read_whatever_came_after_it(store: Store) -> None:
+def test_a_pinned_version_is_read_whatever_came_after_it(store: StoreTables) -> None:
     record(store, "one", ["T"], 3)
     before = store.snapshot()
     before.version(CONSUMER_OFFSETS)
@@ -90,7 +90,7 @@ def test_a_pinned_version_is_read_whatever_came_after_it(store: Store) -> None:
         assert [row.next_offset for row in by_delta(at, "one")] == [next_offset] * 2
 
 
-def test_what_another_process_has_committed_is_seen(store: Store, tmp_path: Path) -> None:
+def test_what_another_process_has_committed_is_seen(store: StoreTables, tmp_path: Path) -> None:
     record(store, "one", ["T"], 3)
     other = copy(store, tmp_path / "other")
     record(other, "one", ["T"], 7)
@@ -99,7 +99,7 @@ def test_what_another_process_has_committed_is_seen(store: Store, tmp_path: Path
     assert offsets(store.snapshot()) == [7, 7]
 
 
-def test_a_store_made_anew_in_the_place_of_another_is_seen(store: Store, tmp_path: Path) -> None:
+def test_a_store_made_anew_in_the_place_of_another_is_seen(store: StoreTables, tmp_path: Path) -> None:
     other = copy(store, tmp_path / "other")
     for made, next_offset in ((store, 3), (other, 7)):  # as many commits, at different times
         record(made, "one", ["T"], next_offset)
@@ -109,7 +109,7 @@ def test_a_store_made_anew_in_the_place_of_another_is_seen(store: Store, tmp_pat
     assert offsets(store.snapshot()) == [7, 7]
 
 
-def test_only_a_table_that_is_known_to_have_no_rows_is_empty(store: Store) -> None:
+def test_only_a_table_that_is_known_to_have_no_rows_is_empty(store: StoreTables) -> None:
     before = store.snapshot()
     assert before.is_empty(CONSUMER_OFFSETS)
     record(store, "one", ["T"], 3)
@@ -117,7 +117,7 @@ def test_only_a_table_that_is_known_to_have_no_rows_is_empty(store: Store) -> No
     assert not store.snapshot().is_empty(CONSUMER_OFFSETS)
 
 
-def test_without_checksum_files_delta_is_asked(new_store: Callable[..., Store], tmp_path: Path) -> None:
+def test_without_checksum_files_delta_is_asked(new_store: Callable[..., StoreTables], tmp_path: Path) -> None:
     written = new_store()
     commit(written, lambda at: Plan((progress_write(at, {"follower": 5}),)))
     record(written, "one", ["T"], 3)
@@ -160,7 +160,7 @@ def test_small_tables_have_the_rows_and_types_that_spark_reads(harness: Callable
     )
 
 
-def test_a_small_table_whose_file_is_damaged_is_an_error_as_of_any_table(store: Store) -> None:
+def test_a_small_table_whose_file_is_damaged_is_an_error_as_of_any_table(store: StoreTables) -> None:
     record(store, "one", ["T"], 3)
     for file in Path(store.uri, CONSUMER_OFFSETS.name).rglob("*.parquet"):
         file.write_bytes(file.read_bytes()[:-20])
@@ -194,7 +194,7 @@ def test_where_little_is_done_a_small_table_is_one_task_but_for_rows_of_users_co
         one.put(START_MS + number, *({"topic": "T", "body": "b" * 300} for _ in range(5)))
     spark = cloned(one.store.spark)
     spark.conf.set("spark.sql.shuffle.partitions", 1)
-    at = Store(spark, one.store.uri).snapshot()
+    at = StoreTables(spark, one.store.uri).snapshot()
     by_segment = at.read(COMMITLOG).groupBy("segment").count()
     in_tasks = at.read_in_tasks(COMMITLOG).groupBy("segment").count()
     assert "Exchange" not in plan_of(by_segment)
@@ -230,13 +230,13 @@ def test_a_table_whose_path_spark_could_take_for_a_pattern_has_its_rows_once(
         assert len(at.read_after(COMMITLOG, -1).collect()) == 2
 
 
-def log_files(store: Store, pattern: str) -> list[Path]:
+def log_files(store: StoreTables, pattern: str) -> list[Path]:
     """Files of the offsets' Delta log, with Hadoop's own checksum files of them."""
     return sorted(Path(store.uri, CONSUMER_OFFSETS.name, "_delta_log").glob(f"*{pattern}*"))
 
 
 @pytest.mark.slow
-def test_a_checksum_file_of_another_commit_is_not_believed(store: Store, tmp_path: Path) -> None:
+def test_a_checksum_file_of_another_commit_is_not_believed(store: StoreTables, tmp_path: Path) -> None:
     record(store, "one", ["T"], 3)
     other = copy(store, tmp_path / "other")
     record(store, "one", ["T"], 7)
@@ -250,13 +250,13 @@ def test_a_checksum_file_of_another_commit_is_not_believed(store: Store, tmp_pat
     forget_logs(store.spark)
     at = store.snapshot()
     assert (at.version(CONSUMER_OFFSETS), at.listed_files(CONSUMER_OFFSETS)) == (version, None)
-    assert at.number(CONSUMER_OFFSETS, "one") == 1
+    assert at.transaction_version(CONSUMER_OFFSETS, "one") == 1
     assert offsets(at) == [row.next_offset for row in by_delta(at, "one")] == [7, 7]
     record(store, "one", ["T"], 10)
     assert offsets(store.snapshot()) == [10, 10]
 
 
-def test_nothing_is_written_after_a_commit_whose_file_is_lost(store: Store) -> None:
+def test_nothing_is_written_after_a_commit_whose_file_is_lost(store: StoreTables) -> None:
     for next_offset in (3, 7):
         record(store, "one", ["T"], next_offset)
     version = store.snapshot().version(CONSUMER_OFFSETS)
@@ -268,7 +268,7 @@ def test_nothing_is_written_after_a_commit_whose_file_is_lost(store: Store) -> N
     assert store.snapshot().version(CONSUMER_OFFSETS) == version - 1
 
 
-def test_a_table_whose_columns_have_other_names_in_its_files_is_read_by_delta(store: Store) -> None:
+def test_a_table_whose_columns_have_other_names_in_its_files_is_read_by_delta(store: StoreTables) -> None:
     record(store, "one", ["T"], 3)
     table = f"delta.`{store.path(CONSUMER_OFFSETS)}`"
     store.spark.sql(f"ALTER TABLE {table} SET TBLPROPERTIES ('delta.columnMapping.mode' = 'name')")

@@ -6,7 +6,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.sql_text import delta_table, quoted_name, text_literal
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CONSUMER_OFFSETS
 
 NAMES = (
@@ -31,7 +31,7 @@ def test_a_text_literal_is_the_text_however_spark_reads_escapes(spark, is_escape
 
 
 @pytest.mark.slow
-def test_what_is_replaced_is_what_is_named_and_nothing_else(store: Store):
+def test_what_is_replaced_is_what_is_named_and_nothing_else(store: StoreTables):
     """One name a commit, as consumers record their offsets; a name that ends its text would take the others' rows along."""
     spark = store.spark
     names = [name for name in NAMES if name and "\0" not in name]

@@ -3,11 +3,11 @@
 from collections.abc import Callable
 
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id_of
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from tests.harness import HALF, SCHEDULE, StoreHarness, raw
 
 
-def told(store: Store) -> dict[int, tuple[int, bool]]:
+def told(store: StoreTables) -> dict[int, tuple[int, bool]]:
     rows = store.message_lineage.collect()
     return {row.physical_offset: (row.origin_offset, row.inferred) for row in rows}
 
@@ -63,7 +63,7 @@ def test_a_brokers_copies_share_the_origin_that_their_properties_name(
 
 
 def test_what_a_real_broker_delivered_has_the_row_that_waited_as_its_origin(
-    dispatched_broker: Callable[[str], Store],
+    dispatched_broker: Callable[[str], StoreTables],
 ) -> None:
     store = dispatched_broker("a")
     rows = (

@@ -3,7 +3,7 @@
 import pytest
 
 from commitlake.pipelines.engine.spark_internals.sessions import cloned
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.read import VIEWS
 
 UNUSUAL = {
@@ -27,7 +27,7 @@ def test_rows_do_not_depend_on_session_settings(real_broker, name):
     for setting, value in UNUSUAL.items():
         session.conf.set(setting, value)
     usual, unusual = (
-        sorted(map(repr, getattr(each, name).collect())) for each in (store, Store(session, store.uri))
+        sorted(map(repr, getattr(each, name).collect())) for each in (store, StoreTables(session, store.uri))
     )
     assert usual
     assert unusual == usual

@@ -4,7 +4,7 @@ import pytest
 
 from commitlake.pipelines.storage.rocketmq.compression import unpacked
 from commitlake.pipelines.storage.rocketmq.properties import properties_map
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.messages import properties_sql
 from commitlake.pipelines.storage.views.read import VIEWS
 from commitlake.pipelines.storage.views.view import View
@@ -52,14 +52,14 @@ def test_every_view_reads_tables_and_earlier_views_only():
 
 
 @pytest.mark.slow
-def test_every_view_can_be_read_of_an_empty_store(store: Store):
+def test_every_view_can_be_read_of_an_empty_store(store: StoreTables):
     for name in VIEWS:
         rows = getattr(store, name)
         assert rows.where("topic NOT LIKE '%\\\\_%'").count() >= 0, name
     assert store.messages.columns[: len(COMMITLOG.names)] == COMMITLOG.names
 
 
-def test_messages_are_what_the_brokers_own_decoder_reads(golden_a: Store):
+def test_messages_are_what_the_brokers_own_decoder_reads(golden_a: StoreTables):
     wanted = {message["commitLogOffset"]: message for message in cases("a", "message")}
     rows = golden_a.messages.select(
         "physical_offset", "message_id", "properties", "tags", "unique_key", "keys"
@@ -73,7 +73,7 @@ def test_messages_are_what_the_brokers_own_decoder_reads(golden_a: Store):
         assert row["keys"] == [word for word in properties.get("KEYS", "").split(" ") if word]
 
 
-def test_body_text_is_set_for_utf8_bodies(golden_a: Store):
+def test_body_text_is_set_for_utf8_bodies(golden_a: StoreTables):
     rows = golden_a.messages.select("sys_flag", "body", "body_text").collect()
     for row in rows:
         try:
@@ -84,7 +84,7 @@ def test_body_text_is_set_for_utf8_bodies(golden_a: Store):
     assert {row.body_text is None for row in rows} == {True, False}
 
 
-def test_status_of_a_brokers_queues(golden_a: Store):
+def test_status_of_a_brokers_queues(golden_a: StoreTables):
     found = {
         (row.topic, row.queue_id): (row.min_offset, row.max_offset) for row in golden_a.topic_status.collect()
     }
@@ -92,7 +92,7 @@ def test_status_of_a_brokers_queues(golden_a: Store):
         assert found[queue["topic"], queue["queueId"]] == (queue["min"], queue["max"])
 
 
-def test_retries_and_dead_letters_have_their_group(golden_a: Store):
+def test_retries_and_dead_letters_have_their_group(golden_a: StoreTables):
     assert {row["group"] for row in golden_a.retries.collect()} == {"CG_ORDER"}
     assert golden_a.retries.count() == 42
     assert {row.original_topic for row in golden_a.dead_letters.collect()} == {"OrderTopic"}

@@ -13,23 +13,28 @@ from commitlake.pipelines.errors import CommitConflictError, StoreError
 from commitlake.pipelines.maintenance.maintain.upkeep import compact_table
 from commitlake.pipelines.maintenance.validate.caches import plan_bounds
 from commitlake.pipelines.storage.store.commit import commit
-from commitlake.pipelines.storage.store.head import APPENDS_BETWEEN_BOUNDS, LogHead, bounds_write, read_head
+from commitlake.pipelines.storage.store.log_offsets import (
+    APPENDS_BETWEEN_BOUNDS,
+    LogOffsets,
+    bounds_write,
+    read_log_offsets,
+)
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.sql_text import delta_table
-from commitlake.pipelines.storage.store.store import Store
+from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG, Table
 from tests.conftest import JobRun, write_jsonl
 from tests.harness import START_MS, StoreHarness
 from tests.storage.dispatch.log_rows import append
 
 
-def test_an_empty_store_starts_at_byte_0(store: Store) -> None:
-    assert read_head(store.snapshot()) == LogHead(-1, 0, 0, 0, {}, {}, -1)
+def test_an_empty_store_starts_at_byte_0(store: StoreTables) -> None:
+    assert read_log_offsets(store.snapshot()) == LogOffsets(-1, 0, 0, 0, {}, {}, -1)
 
 
 def test_the_head_is_the_same_from_bounds_and_from_the_appends(
-    commitlake: Callable[..., JobRun], store: Store, tmp_path: Path
+    commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     source = write_jsonl(tmp_path / "a.jsonl", [{"topic": "T", "body": str(n)} for n in range(5)])
     for number in range(2):
@@ -44,12 +49,12 @@ def test_the_head_is_the_same_from_bounds_and_from_the_appends(
             "--now",
             1000 - number,
         )
-    before = read_head(store.snapshot())
+    before = read_log_offsets(store.snapshot())
     assert before.bounds_append_seq == -1
     assert before.last_store_timestamp == 1000
     assert sum(before.next_queue_offsets.values()) == 10
-    commit(store, lambda at: Plan((bounds_write(at, read_head(at)),)))
-    assert read_head(store.snapshot()) == replace(before, bounds_append_seq=before.append_seq)
+    commit(store, lambda at: Plan((bounds_write(at, read_log_offsets(at)),)))
+    assert read_log_offsets(store.snapshot()) == replace(before, bounds_append_seq=before.append_seq)
 
 
 @pytest.mark.slow
@@ -62,8 +67,8 @@ def test_bounds_of_appends_that_the_log_does_not_have_stop_whoever_appends(
     shutil.copytree(first.store.path(COMMITLOG), tmp_path / "older")
     first.put(START_MS, *[{"topic": "T", "queue_id": 0, "body": "lost"}] * 3)
     first.put(START_MS, {"topic": "lost", "queue_id": 0})
-    commit(first.store, lambda at: Plan((bounds_write(at, read_head(at)),)))
-    copy = StoreHarness(first.commitlake, Store(first.store.spark, str(tmp_path / "copy")), tmp_path)
+    commit(first.store, lambda at: Plan((bounds_write(at, read_log_offsets(at)),)))
+    copy = StoreHarness(first.commitlake, StoreTables(first.store.spark, str(tmp_path / "copy")), tmp_path)
     shutil.copytree(first.store.uri, copy.store.uri)
     shutil.rmtree(copy.store.path(COMMITLOG))
     shutil.copytree(tmp_path / "older", copy.store.path(COMMITLOG))
@@ -87,17 +92,17 @@ def test_bounds_that_are_newer_than_a_snapshots_log_are_anothers_append(
     store = harness()
     store.put(START_MS, {"topic": "T"})
     at = store.store.snapshot()
-    assert at.number(COMMITLOG) == 0  # pinned: another writer comes now
+    assert at.transaction_version(COMMITLOG) == 0  # pinned: another writer comes now
     store.put(START_MS, {"topic": "T"})
-    commit(store.store, lambda now: Plan((bounds_write(now, read_head(now)),)))
-    assert read_head(at).bounds_append_seq == 1
+    commit(store.store, lambda now: Plan((bounds_write(now, read_log_offsets(now)),)))
+    assert read_log_offsets(at).bounds_append_seq == 1
     with pytest.raises(CommitConflictError):
         commit(store.store, lambda _: Plan((at.append(COMMITLOG, at.read(COMMITLOG)),)), attempts=1)
 
 
 @pytest.mark.slow
 @pytest.mark.quick
-def test_a_log_that_has_lost_rows_to_a_restore_is_refused_until_they_are_back(store: Store) -> None:
+def test_a_log_that_has_lost_rows_to_a_restore_is_refused_until_they_are_back(store: StoreTables) -> None:
     versions = []
     for _ in range(3):
         append(store, {})
@@ -106,25 +111,25 @@ def test_a_log_that_has_lost_rows_to_a_restore_is_refused_until_they_are_back(st
     beside = late.append(COMMITLOG, late.read(COMMITLOG).limit(1))  # another writer, which is about to commit
     assert compact_table(store, COMMITLOG) == 3
     restore(store, COMMITLOG, versions[2])  # to before the packing: no row is lost
-    assert read_head(store.snapshot()).next_offset == 300
+    assert read_log_offsets(store.snapshot()).next_offset == 300
     restore(store, COMMITLOG, versions[1])
     with pytest.raises(
         StoreError, match=r"the log has lost rows: .* a RESTORE, .* VERSION AS OF (\d+)"
     ) as refused:
-        read_head(store.snapshot())
+        read_log_offsets(store.snapshot())
     with pytest.raises(StoreError, match="the log has lost rows"):
         commit(store, lambda _: Plan((beside,)), attempts=1)
     with pytest.raises(StoreError, match="the log has lost rows"):  # which would record the earlier end
         plan_bounds(store.snapshot(), store.settings)
     (before,) = re.findall(r"VERSION AS OF (\d+)", str(refused.value))
     restore(store, COMMITLOG, int(before))
-    assert read_head(store.snapshot()).next_offset == 300
+    assert read_log_offsets(store.snapshot()).next_offset == 300
     append(store, {})
-    assert read_head(store.snapshot()).next_offset == 400
+    assert read_log_offsets(store.snapshot()).next_offset == 400
 
 
 def test_bounds_are_of_the_log_or_older_whatever_is_appended_while_they_are_read(
-    store: Store, monkeypatch: pytest.MonkeyPatch
+    store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     append(store, {})
     at, look = store.snapshot(), Snapshot.lost_rows
@@ -133,20 +138,20 @@ def test_bounds_are_of_the_log_or_older_whatever_is_appended_while_they_are_read
         monkeypatch.setattr(Snapshot, "lost_rows", look)
         found = look(*arguments)
         append(store, {})
-        commit(store, lambda now: Plan((bounds_write(now, read_head(now)),)))
+        commit(store, lambda now: Plan((bounds_write(now, read_log_offsets(now)),)))
         return found
 
     monkeypatch.setattr(Snapshot, "lost_rows", beside_an_append)
-    head = read_head(at)
+    head = read_log_offsets(at)
     assert Snapshot.lost_rows is look
     assert (head.append_seq, head.next_offset) == (0, 100)
 
 
-def restore(store: Store, table: Table, version: int) -> None:
+def restore(store: StoreTables, table: Table, version: int) -> None:
     store.spark.sql(f"RESTORE TABLE {delta_table(store.path(table))} TO VERSION AS OF {version}")
 
 
-def test_open_and_rolled_back_rows_take_no_place_in_their_queue(store: Store) -> None:
+def test_open_and_rolled_back_rows_take_no_place_in_their_queue(store: StoreTables) -> None:
     append(
         store,
         {"queue_offset": 7},
@@ -154,30 +159,34 @@ def test_open_and_rolled_back_rows_take_no_place_in_their_queue(store: Store) ->
         {"queue_id": 2, "queue_offset": 41, "sys_flag": 12},
         {"queue_offset": 8, "sys_flag": 8},
     )
-    head = LogHead(0, 0, 400, 2_000, {("orders", 0): 9}, {("orders", 0): 7})
-    assert read_head(store.snapshot()) == head
+    head = LogOffsets(0, 0, 400, 2_000, {("orders", 0): 9}, {("orders", 0): 7})
+    assert read_log_offsets(store.snapshot()) == head
 
 
-def test_bounds_are_followed_by_the_appends_since_and_another_writer_may_bring_them_up(store: Store) -> None:
+def test_bounds_are_followed_by_the_appends_since_and_another_writer_may_bring_them_up(
+    store: StoreTables,
+) -> None:
     append(store, {"queue_offset": 7}, {"queue_offset": 8})
     at = store.snapshot()
-    late = bounds_write(at, read_head(at))
+    late = bounds_write(at, read_log_offsets(at))
     append(store, {"queue_offset": 9, "store_timestamp": 1_500})
-    commit(store, lambda now: Plan((bounds_write(now, read_head(now)),)))
+    commit(store, lambda now: Plan((bounds_write(now, read_log_offsets(now)),)))
     commit(store, lambda _: Plan((late,)), attempts=1)
     append(store, {"queue_offset": 10, "store_timestamp": 1_500}, {"queue_id": 1, "queue_offset": 3})
     starts, ends = {("orders", 0): 7, ("orders", 1): 3}, {("orders", 0): 11, ("orders", 1): 4}
-    assert read_head(store.snapshot()) == LogHead(2, 0, 500, 2_000, ends, starts, bounds_append_seq=1)
+    assert read_log_offsets(store.snapshot()) == LogOffsets(
+        2, 0, 500, 2_000, ends, starts, bounds_append_seq=1
+    )
 
 
 @pytest.mark.slow
 def test_whoever_appends_brings_the_bounds_up(
-    commitlake: Callable[..., JobRun], store: Store, tmp_path: Path
+    commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     source = write_jsonl(tmp_path / "a.jsonl", [{"topic": "T", "body": ""}])
     for number in range(APPENDS_BETWEEN_BOUNDS + 1):
         run = commitlake("put_messages", "--store", store.uri, "--input", source, "--batch-id", number)
         assert run.exit_status == 0, run.stderr
-    head = read_head(store.snapshot())
+    head = read_log_offsets(store.snapshot())
     assert head.append_seq - head.bounds_append_seq < APPENDS_BETWEEN_BOUNDS
     assert sum(head.next_queue_offsets.values()) == APPENDS_BETWEEN_BOUNDS + 1

@@ -15,7 +15,7 @@ from commitlake.pipelines.storage.rocketmq.times import LAST_MS
 from commitlake.pipelines.storage.store.floors import in_deleted_queue, read_floors
 from commitlake.pipelines.storage.store.holes import holes_of_log
 from commitlake.pipelines.storage.store.plan import Write
-from commitlake.pipelines.storage.store.planned import expect_no_rows_lost, expect_whole
+from commitlake.pipelines.storage.store.planned import expect_last_append_intact, expect_no_rows_lost
 from commitlake.pipelines.storage.store.small_tables import whole_table_write
 from commitlake.pipelines.storage.store.snapshot import Snapshot, app_id
 from commitlake.pipelines.storage.store.sql_text import delta_table
@@ -29,7 +29,7 @@ APPENDS_BETWEEN_BOUNDS = 16
 
 
 @dataclass(frozen=True)
-class LogHead:
+class LogOffsets:
     """The start and end offsets of the commit log and of every queue, from which new messages get their offsets.
 
     Attributes:
@@ -54,20 +54,20 @@ class LogHead:
         return self.next_queue_offsets.get((topic, queue_id), 0)
 
 
-EMPTY_HEAD = LogHead(-1, 0, 0, 0)
+EMPTY_HEAD = LogOffsets(-1, 0, 0, 0)
 
 
-def read_head(snapshot: Snapshot) -> LogHead:
+def read_log_offsets(snapshot: Snapshot) -> LogOffsets:
     """Return the end offsets of the log and its queues, after checking that new messages can safely start there.
 
     Raises:
         StoreError: If the last append has unexpected rows, another tool removed log rows, or the offset checkpoint in
             `queue_bounds` is ahead of the log or predates a retention run.
     """
-    head = head_as_found(snapshot)  # first, because it pins queue_bounds before the log
+    head = read_unverified_log_offsets(snapshot)  # first, because it pins queue_bounds before the log
     expect_no_rows_lost(snapshot)
     if head.bounds_append_seq < head.append_seq:  # otherwise the writer of queue_bounds has run these checks
-        expect_whole(snapshot)
+        expect_last_append_intact(snapshot)
         expect_nothing_expired_since_bounds(snapshot)
     if head.bounds_append_seq > head.append_seq:
         _expect_in_log(snapshot, head.bounds_append_seq)
@@ -76,9 +76,9 @@ def read_head(snapshot: Snapshot) -> LogHead:
 
 def has_begun(snapshot: Snapshot) -> bool:
     """Return whether the commit log has ever held a message or has a nonzero end offset. Empty commits do not count."""
-    if snapshot.number(COMMITLOG) < 0:
+    if snapshot.transaction_version(COMMITLOG) < 0:
         return False
-    return not snapshot.is_empty(COMMITLOG) or head_as_found(snapshot).next_offset > 0
+    return not snapshot.is_empty(COMMITLOG) or read_unverified_log_offsets(snapshot).next_offset > 0
 
 
 def _expect_in_log(snapshot: Snapshot, bounds_append_seq: int) -> None:
@@ -86,7 +86,7 @@ def _expect_in_log(snapshot: Snapshot, bounds_append_seq: int) -> None:
 
     The comparison uses the latest log, because queue_bounds may legitimately be ahead of the pinned one.
     """
-    last = snapshot.store.delta(COMMITLOG).newest().number(app_id(COMMITLOG))
+    last = snapshot.store.delta(COMMITLOG).newest().transaction_version(app_id(COMMITLOG))
     if bounds_append_seq > last:
         cut = next(
             (row for row in snapshot.rows(CUTS) if row.append_seq == bounds_append_seq == last + 1), None
@@ -152,23 +152,23 @@ def _log_bounds(snapshot: Snapshot) -> tuple[int, int]:
     return next(found, (0, 0))
 
 
-def head_as_found(snapshot: Snapshot) -> LogHead:
-    """Return the end offsets of the log and its queues without consistency checks. Writers must use `read_head`."""
+def read_unverified_log_offsets(snapshot: Snapshot) -> LogOffsets:
+    """Return the end offsets of the log and its queues without consistency checks. Writers must use `read_log_offsets`."""
     return _cached_head(snapshot)[0]
 
 
-def _cached_head(snapshot: Snapshot) -> tuple[LogHead, int | None]:
+def _cached_head(snapshot: Snapshot) -> tuple[LogOffsets, int | None]:
     """Return the current end offsets, and the offset of the first message after the `queue_bounds` checkpoint."""
     # Pin queue_bounds first: it may lag the log, but must not be ahead.
     return snapshot.cached("head", (QUEUE_BOUNDS, COMMITLOG), lambda: _read_head(snapshot))
 
 
-def _read_head(snapshot: Snapshot) -> tuple[LogHead, int | None]:
+def _read_head(snapshot: Snapshot) -> tuple[LogOffsets, int | None]:
     # One small row per queue, and two for the log.
     found = snapshot.rows(QUEUE_BOUNDS)
     bounds_append_seq = max((row.append_seq for row in found), default=-1)
     bounds = [(row.topic, row.queue_id, row.min_offset, row.next_offset) for row in found]
-    append_seq, first = snapshot.number(COMMITLOG), None
+    append_seq, first = snapshot.transaction_version(COMMITLOG), None
     if bounds_append_seq < append_seq:
         later = snapshot.read_after(COMMITLOG, bounds_append_seq)
         since = [tuple(row) for row in bounds_of(later, in_deleted_queue(snapshot)).collect()]
@@ -220,7 +220,7 @@ def _log_row(queue_id: int, least: Column, following: Column) -> Column:
     )
 
 
-def _head(append_seq: int, bounds_append_seq: int, found: list) -> LogHead:
+def _head(append_seq: int, bounds_append_seq: int, found: list) -> LogOffsets:
     least: dict[Queue, int] = {}
     following: dict[Queue, int] = {}
     for topic, queue_id, min_offset, next_offset in found:
@@ -228,7 +228,7 @@ def _head(append_seq: int, bounds_append_seq: int, found: list) -> LogHead:
         least[queue] = min(min_offset, least.get(queue, min_offset))
         following[queue] = max(next_offset, following.get(queue, next_offset))
     log, clock = (LOG_TOPIC, LOG_BOUNDS_QUEUE), (LOG_TOPIC, LOG_CLOCK_QUEUE)
-    head = LogHead(
+    head = LogOffsets(
         append_seq,
         least.pop(log, 0),
         following.pop(log, 0),
@@ -241,7 +241,7 @@ def _head(append_seq: int, bounds_append_seq: int, found: list) -> LogHead:
     return head
 
 
-def bounds_write(snapshot: Snapshot, head: LogHead) -> Write:
+def bounds_write(snapshot: Snapshot, head: LogOffsets) -> Write:
     """Plan to checkpoint the given end offsets in `queue_bounds`. The write is skipped if another writer wins."""
     queues = [
         (topic, queue_id, head.min_queue_offsets.get((topic, queue_id), 0), next_offset, head.append_seq)
