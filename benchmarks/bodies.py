@@ -27,6 +27,7 @@ from commitlake.pipelines.storage.provisioning.create import make_store  # noqa:
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED  # noqa: E402
 from commitlake.pipelines.storage.store.commit import commit  # noqa: E402
 from commitlake.pipelines.storage.store.plan import Plan  # noqa: E402
+from commitlake.pipelines.storage.store.store import StoreTables  # noqa: E402
 from commitlake.pipelines.storage.views.read import ViewReader  # noqa: E402
 from commitlake.pipelines.storage.views.read_only_sql import QuerySession  # noqa: E402
 from commitlake.schemas import COMMITLOG  # noqa: E402

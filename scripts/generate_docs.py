@@ -129,6 +129,9 @@ def python_page() -> Iterator[str]:
     results = {}
     for name in commitlake.__all__:
         value = getattr(commitlake, name)
+        if isinstance(value, type) and issubclass(value, OperationResult):
+            results[name] = value
+            continue
         yield f"## {name}"
         if inspect.isfunction(value) or name in ("Store", "Cluster"):
             yield signature(name, value if inspect.isfunction(value) else value.__init__)
@@ -139,9 +142,6 @@ def python_page() -> Iterator[str]:
             if not member.startswith("_"):
                 method = getattr(value, member)
                 yield from (f"### Store.{member}", signature(member, method), docstring(method))
-                result = inspect.signature(method).return_annotation
-                if isinstance(result, type) and issubclass(result, OperationResult):
-                    results[result.__name__] = result
     yield from (
         "## Results",
         "Results are frozen dataclasses. `as_dict()` returns the fields that the CLI prints.",

@@ -8,18 +8,54 @@ if TYPE_CHECKING:
     from commitlake.api.session import spark_session as spark_session
     from commitlake.api.store import Store as Store
     from commitlake.pipelines.brokers.broker_files.data_source import RocketmqStore as RocketmqStore
+    from commitlake.pipelines.brokers.export_store.operation import ExportStoreResult as ExportStoreResult
+    from commitlake.pipelines.brokers.import_store.operation import ImportStoreResult as ImportStoreResult
     from commitlake.pipelines.errors import BadInput as BadInput
     from commitlake.pipelines.errors import CommitConflictError as CommitConflictError
     from commitlake.pipelines.errors import StoreError as StoreError
     from commitlake.pipelines.errors import TableMissingError as TableMissingError
+    from commitlake.pipelines.maintenance.maintain.operation import MaintainResult as MaintainResult
+    from commitlake.pipelines.maintenance.recovery.backup import BackupResult as BackupResult
+    from commitlake.pipelines.maintenance.validate.operation import ValidateResult as ValidateResult
     from commitlake.pipelines.messaging.consume import ConsumeStatus as ConsumeStatus
     from commitlake.pipelines.messaging.consume import Message as Message
     from commitlake.pipelines.messaging.consume import allocate as allocate
+    from commitlake.pipelines.messaging.consume.operation import ConsumeResult as ConsumeResult
+    from commitlake.pipelines.messaging.consume.reset import ResetOffsetsResult as ResetOffsetsResult
     from commitlake.pipelines.messaging.consume.status import ConsumeContext as ConsumeContext
+    from commitlake.pipelines.messaging.consume.subscribe import SubscribeResult as SubscribeResult
+    from commitlake.pipelines.messaging.cycle.operation import CycleResult as CycleResult
+    from commitlake.pipelines.messaging.delay.operation import DeliverResult as DeliverResult
     from commitlake.pipelines.messaging.inputs.options import InputOptions as InputOptions
+    from commitlake.pipelines.messaging.produce.operation import PutResult as PutResult
+    from commitlake.pipelines.messaging.produce.send import SendResult as SendResult
+    from commitlake.pipelines.messaging.retry.operation import SendBackResult as SendBackResult
+    from commitlake.pipelines.messaging.retry.redrive_operation import RedriveResult as RedriveResult
     from commitlake.pipelines.messaging.transaction import TransactionState as TransactionState
+    from commitlake.pipelines.messaging.transaction.operation import (
+        CheckTransactionsResult as CheckTransactionsResult,
+    )
+    from commitlake.pipelines.messaging.transaction.operation import (
+        EndTransactionsResult as EndTransactionsResult,
+    )
+    from commitlake.pipelines.monitoring.doctor.operation import DoctorResult as DoctorResult
+    from commitlake.pipelines.monitoring.metrics.operation import MetricsResult as MetricsResult
+    from commitlake.pipelines.monitoring.report.operation import ReportResult as ReportResult
     from commitlake.pipelines.reading.filter import FilterSyntaxError as FilterSyntaxError
     from commitlake.pipelines.reading.filter import sql92_condition as sql92_condition
+    from commitlake.pipelines.reading.query.catalog import RegisterResult as RegisterResult
+    from commitlake.pipelines.reading.query.operation import QueryResult as QueryResult
+    from commitlake.pipelines.reading.query.sql import SqlResult as SqlResult
+    from commitlake.pipelines.reading.query.tail import TailResult as TailResult
+    from commitlake.pipelines.replication.replicate.operation import PromoteResult as PromoteResult
+    from commitlake.pipelines.replication.replicate.operation import ReplicateResult as ReplicateResult
+    from commitlake.pipelines.storage.body_schemas.operation import BodySchemaResult as BodySchemaResult
+    from commitlake.pipelines.storage.body_schemas.operation import InferSchemaResult as InferSchemaResult
+    from commitlake.pipelines.storage.dispatch.operation import DispatchResult as DispatchResult
+    from commitlake.pipelines.storage.metadata.operation import ListGroupsResult as ListGroupsResult
+    from commitlake.pipelines.storage.metadata.operation import ListTopicsResult as ListTopicsResult
+    from commitlake.pipelines.storage.metadata.operation import MetadataChangeResult as MetadataChangeResult
+    from commitlake.pipelines.storage.provisioning.change_settings import SettingsResult as SettingsResult
 
 __version__ = "0.2.0"
 
@@ -41,6 +77,38 @@ _MODULE_OF = {
     "CommitConflictError": "pipelines.errors",
     "TableMissingError": "pipelines.errors",
     "FilterSyntaxError": "pipelines.reading.filter",
+    "PutResult": "pipelines.messaging.produce.operation",
+    "SendResult": "pipelines.messaging.produce.send",
+    "EndTransactionsResult": "pipelines.messaging.transaction.operation",
+    "CheckTransactionsResult": "pipelines.messaging.transaction.operation",
+    "DispatchResult": "pipelines.storage.dispatch.operation",
+    "DeliverResult": "pipelines.messaging.delay.operation",
+    "CycleResult": "pipelines.messaging.cycle.operation",
+    "ConsumeResult": "pipelines.messaging.consume.operation",
+    "SubscribeResult": "pipelines.messaging.consume.subscribe",
+    "ResetOffsetsResult": "pipelines.messaging.consume.reset",
+    "SendBackResult": "pipelines.messaging.retry.operation",
+    "RedriveResult": "pipelines.messaging.retry.redrive_operation",
+    "SqlResult": "pipelines.reading.query.sql",
+    "QueryResult": "pipelines.reading.query.operation",
+    "TailResult": "pipelines.reading.query.tail",
+    "MetricsResult": "pipelines.monitoring.metrics.operation",
+    "RegisterResult": "pipelines.reading.query.catalog",
+    "MetadataChangeResult": "pipelines.storage.metadata.operation",
+    "ListTopicsResult": "pipelines.storage.metadata.operation",
+    "BodySchemaResult": "pipelines.storage.body_schemas.operation",
+    "InferSchemaResult": "pipelines.storage.body_schemas.operation",
+    "ListGroupsResult": "pipelines.storage.metadata.operation",
+    "SettingsResult": "pipelines.storage.provisioning.change_settings",
+    "MaintainResult": "pipelines.maintenance.maintain.operation",
+    "ValidateResult": "pipelines.maintenance.validate.operation",
+    "DoctorResult": "pipelines.monitoring.doctor.operation",
+    "ReportResult": "pipelines.monitoring.report.operation",
+    "ImportStoreResult": "pipelines.brokers.import_store.operation",
+    "ExportStoreResult": "pipelines.brokers.export_store.operation",
+    "BackupResult": "pipelines.maintenance.recovery.backup",
+    "ReplicateResult": "pipelines.replication.replicate.operation",
+    "PromoteResult": "pipelines.replication.replicate.operation",
 }
 __all__ = list(_MODULE_OF)
 

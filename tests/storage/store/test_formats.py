@@ -37,9 +37,14 @@ def test_newer_format_is_rejected(store: StoreTables, commitlake: Commitlake) ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", ["6894987", "6c987a8"])
+@pytest.mark.parametrize(("release", "format_version"), [("6894987", 2), ("6c987a8", 2), ("837cb15", 3)])
 def test_released_store_keeps_working(
-    spark: SparkSession, commitlake: Commitlake, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, release: str
+    spark: SparkSession,
+    commitlake: Commitlake,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    release: str,
+    format_version: int,
 ) -> None:
     case = json.loads((RELEASED / f"store-{release}.json").read_text())
     with tarfile.open(RELEASED / f"store-{release}.tar.gz") as archive:
@@ -48,7 +53,7 @@ def test_released_store_keeps_working(
         (tmp_path / name).write_text(text)
     monkeypatch.chdir(tmp_path)
     monkeypatch.delitem(sys.modules, "fixture_code", raising=False)
-    assert StoreTables(spark, "store").format_version == 2
+    assert StoreTables(spark, "store").format_version == format_version
 
     for step in case["follow_up"]:
         # The suite's JVM has a different working directory.
