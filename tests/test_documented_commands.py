@@ -36,7 +36,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Change to a directory with the input files and Python modules that the pages mention."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "tests").symlink_to(PROJECT / "tests")
-    text = (PROJECT / "docs/quality.md").read_text(encoding="utf-8")
+    text = (PROJECT / "docs/validation.md").read_text(encoding="utf-8")
     for name, code in re.findall(CODE, text, re.MULTILINE):
         (tmp_path / f"{name}.py").write_text(textwrap.dedent(code))
     (tmp_path / "shipping.py").write_text(
@@ -53,7 +53,9 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def seen_from_anywhere(word: str) -> str:
     """Make a path argument absolute, because the shared JVM has a different working directory."""
-    return str(Path.cwd() / word) if word.startswith("demo/") or Path(word).exists() else word
+    return (
+        str(Path.cwd() / word) if word == "store" or word.startswith("demo/") or Path(word).exists() else word
+    )
 
 
 def typed(
@@ -66,7 +68,7 @@ def typed(
     """Run each distinct command of a page in order, and return the runs by command.
 
     Args:
-        words: Values for the page's placeholders, such as STORE.
+        words: Values for the page's placeholders, such as BACKUP.
         before: Preparation to run before the commands that start with each prefix.
         done: Commands to skip.
     """
@@ -111,7 +113,7 @@ def test_a_broker_moves_here_and_back(commitlake: Commitlake, here: Path) -> Non
         "consumerOffset": {"offsetTable": {"OrderTopic@shipping": {"0": 1}}},
     }.items():
         (broker / "config" / f"{name}.json").write_text(json.dumps(config))
-    typed(commitlake, "docs/migration.md")
+    typed(commitlake, "docs/migrate-from-rocketmq.md")
 
 
 @pytest.mark.nightly
@@ -121,8 +123,8 @@ def test_what_is_done_every_day_and_when_something_happens(
     spark.createDataFrame([tuple(ORDER.values())] * 2, list(ORDER)).write.parquet(
         str(here / "exports/2026-11-23")
     )
-    words = dict.fromkeys(("STORE", "URI", "demo/store"), store.uri)
-    typed(commitlake, "docs/messages.md", words)
+    words = {"store": store.uri}
+    typed(commitlake, "docs/input-files.md", words)
     listener = ("--group", "shipping", "--topic", "OrderTopic", "--listener", "shipping:listen")
     assert commitlake("consume", "--store", store.uri, *listener).exit_status == 0
 
@@ -134,14 +136,14 @@ def test_what_is_done_every_day_and_when_something_happens(
     ran = typed(commitlake, "docs/operations.md", words, before)
     ran |= typed(commitlake, "docs/replication.md", words, done=ran)
     assert len(ran) > 20
-    typed(commitlake, "docs/quality.md", words, done=["validate --store URI"])
+    typed(commitlake, "docs/validation.md", words, done=["validate --store store"])
 
 
 @pytest.fixture
 def python_page(here: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Save the modules that docs/python.md shows, and return its other Python blocks."""
+    """Save the modules that docs/user-code.md shows, and return its other Python blocks."""
     (here / "demo").mkdir()
-    text = (PROJECT / "docs" / "python.md").read_text(encoding="utf-8")
+    text = (PROJECT / "docs" / "user-code.md").read_text(encoding="utf-8")
     programs = []
     for module, code in re.findall(BLOCK, text, re.MULTILINE | re.DOTALL):
         code = code.replace('"demo/', f'"{here}/demo/')
@@ -183,9 +185,8 @@ def test_the_python_of_its_page_runs(
     write_jsonl(here / "orders.jsonl", orders)
     write_jsonl(here / "payments.jsonl", payments)
     write_jsonl(here / "more.jsonl", [{"topic": "AuditTopic", "body": "", "unique_key": "U1"}])
-    Path("demo/store").symlink_to(store.uri.removeprefix("file:"))
 
-    ran = typed(commitlake, "docs/python.md")
+    ran = typed(commitlake, "docs/user-code.md", {"store": store.uri})
     selected = {
         row.queue_id
         for row in store.messages.where("topic = 'OrderTopic' AND properties['customer'] = 'c1'").collect()
@@ -206,7 +207,7 @@ def test_the_python_of_its_page_runs(
 
     names: dict[str, object] = {}
     for program in python_page:
-        exec(program, names)
+        exec(program.replace('"store"', repr(store.uri)), names)
     assert (names["large"], names["lag"]) == (1, 0)
     assert names["shares"] == {
         "client-1": ["broker-a:0", "broker-a:1"],

@@ -28,7 +28,7 @@ def test_reference_pages_are_current() -> None:
 
 @pytest.mark.quick
 def test_storage_format_covers_every_table() -> None:
-    page = (PROJECT / "docs" / "tables.md").read_text(encoding="utf-8")
+    page = (PROJECT / "docs" / "storage-format.md").read_text(encoding="utf-8")
     assert [table.name for table in TABLES if not re.search(rf"(`|# ){table.name}\b", page)] == []
 
 
@@ -97,7 +97,7 @@ def test_a_command_of_the_documents_is_one_its_job_takes(
 
 @pytest.mark.slow
 def test_the_queries_of_the_cookbook_run(golden_a: StoreTables) -> None:
-    text = (PROJECT / "docs" / "cookbook.md").read_text(encoding="utf-8")
+    text = (PROJECT / "docs" / "sql-cookbook.md").read_text(encoding="utf-8")
     queries = re.findall(r"^```sql\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     assert len(queries) > 10
     session = QuerySession(golden_a.spark, golden_a.snapshot())

@@ -1,4 +1,4 @@
-"""Who reads a store without being commitlake: the blocks of docs/readers.md, the notebook, a stream beside compaction."""
+"""Read a store without commitlake: the examples in docs/other-engines.md, the notebook, and a stream during compaction."""
 
 import re
 import shutil
@@ -29,12 +29,12 @@ def demo(golden_a: StoreTables, golden_broker: Callable[[str], Path], tmp_path: 
 
 @pytest.mark.nightly
 def test_each_block_of_the_page_on_readers_finds_something(demo: Path) -> None:
-    text = (PROJECT / "docs" / "readers.md").read_text(encoding="utf-8")
+    text = (PROJECT / "docs" / "other-engines.md").read_text(encoding="utf-8")
     blocks = re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     assert len(blocks) == 7
     names: dict[str, object] = {}
     for block in blocks:
-        exec(block.replace('"demo/', f'"{demo}/'), names)
+        exec(re.sub(r'"(?:demo/|(?=store\b))', f'"{demo}/', block), names)
         assert len(names.pop("found")) > 0, block
 
 

@@ -279,7 +279,7 @@ def test_each_suite_lists_its_promises() -> None:
 
 @pytest.mark.quick
 def test_the_page_of_promises_lists_them_all() -> None:
-    page = (PROJECT / "docs" / "quality.md").read_text(encoding="utf-8")
+    page = (PROJECT / "docs" / "validation.md").read_text(encoding="utf-8")
     row = r"^\| \w+ \| (.+?)(?: \(listed only where .+\))? \| (critical|warning|info) \|$"
     listed = re.findall(row, page, re.MULTILINE)
     invariants = [*INVARIANTS, FILES, LOST]
