@@ -56,7 +56,7 @@ def test_each_benchmark_has_a_small_size() -> None:
     assert {*SMALL, *ALONE} == {file.stem for file in FOLDER.glob("*.py")} - NO_BENCHMARKS
 
 
-def test_a_run_becomes_a_line_of_the_history_and_a_page(
+def test_run_becomes_a_line_of_the_history_and_a_page(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each run starts the benchmark as a process, so the cheapest one runs: RocketMQ's own store, twice."""
@@ -81,7 +81,7 @@ def test_a_run_becomes_a_line_of_the_history_and_a_page(
         bench.measure(["rocketmk"])
 
 
-def test_a_history_with_a_line_cut_short_is_refused_before_anything_is_measured(
+def test_truncated_history_is_rejected_before_measuring(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bench, "HISTORY", tmp_path / "history.jsonl")
@@ -93,7 +93,7 @@ def test_a_history_with_a_line_cut_short_is_refused_before_anything_is_measured(
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_a_benchmark_prints_its_figures(
+def test_benchmark_prints_its_figures(
     spark: SparkSession, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], name: str
 ) -> None:
     """In the suite's session, which each finds: a session of their own would take longer than they do."""

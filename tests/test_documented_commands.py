@@ -98,7 +98,7 @@ def test_demo_writes_a_store_and_a_report(spark: SparkSession, commitlake: Commi
 
 
 @pytest.mark.nightly
-def test_a_broker_moves_here_and_back(commitlake: Commitlake, here: Path) -> None:
+def test_broker_import_and_export_commands_run(commitlake: Commitlake, here: Path) -> None:
     broker = here / "demo" / "broker" / "store"
     of_topic = {"topic": "OrderTopic", "body": b"{}"}
     waits = {"UNIQ_KEY": "w", "DELAY": "1", "REAL_TOPIC": "OrderTopic", "REAL_QID": "0"}
@@ -117,7 +117,7 @@ def test_a_broker_moves_here_and_back(commitlake: Commitlake, here: Path) -> Non
 
 
 @pytest.mark.nightly
-def test_what_is_done_every_day_and_when_something_happens(
+def test_operations_commands_run(
     spark: SparkSession, commitlake: Commitlake, store: StoreTables, here: Path
 ) -> None:
     spark.createDataFrame([tuple(ORDER.values())] * 2, list(ORDER)).write.parquet(
@@ -156,7 +156,7 @@ def python_page(here: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 @pytest.mark.nightly
-def test_the_python_of_its_page_runs(
+def test_python_examples_run(
     commitlake: Commitlake, store: StoreTables, here: Path, python_page: list[str]
 ) -> None:
     def order(customer: str, body: dict[str, object], **properties: str) -> dict[str, object]:

@@ -64,7 +64,7 @@ def modules_with_examples() -> list[str]:
 
 @pytest.mark.quick
 @pytest.mark.parametrize("module", modules_with_examples())
-def test_the_examples_of_docstrings_are_true(module: str) -> None:
+def test_docstring_examples_pass(module: str) -> None:
     ran = doctest.testmod(importlib.import_module(f"commitlake.{module}"))
     assert ran.attempted > 0
     assert ran.failed == 0
@@ -83,9 +83,7 @@ def commands_of(page: Path, indent: str = "    ") -> list[str]:
 
 @pytest.mark.quick
 @pytest.mark.parametrize("command", [command for page in documents() for command in commands_of(page, " *")])
-def test_a_command_of_the_documents_is_one_its_job_takes(
-    command: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_documented_command_parses(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COMMITLAKE_STORE", "store")
     job_name, *arguments = shlex.split(command, comments=True)
     assert job_name in JOBS
@@ -96,7 +94,7 @@ def test_a_command_of_the_documents_is_one_its_job_takes(
 
 
 @pytest.mark.slow
-def test_the_queries_of_the_cookbook_run(golden_a: StoreTables) -> None:
+def test_queries_of_the_cookbook_run(golden_a: StoreTables) -> None:
     text = (PROJECT / "docs" / "sql-cookbook.md").read_text(encoding="utf-8")
     queries = re.findall(r"^```sql\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     assert len(queries) > 10

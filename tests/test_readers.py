@@ -28,7 +28,7 @@ def demo(golden_a: StoreTables, golden_broker: Callable[[str], Path], tmp_path: 
 
 
 @pytest.mark.nightly
-def test_each_block_of_the_page_on_readers_finds_something(demo: Path) -> None:
+def test_reader_examples_return_rows(demo: Path) -> None:
     text = (PROJECT / "docs" / "other-engines.md").read_text(encoding="utf-8")
     blocks = re.findall(r"^```python\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
     assert len(blocks) == 7
@@ -39,7 +39,7 @@ def test_each_block_of_the_page_on_readers_finds_something(demo: Path) -> None:
 
 
 @pytest.mark.nightly
-def test_the_notebook_runs(demo: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_notebook_runs(demo: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}:/usr/bin:/bin")
     notebook = nbformat.read(PROJECT / "docs" / "tour.ipynb", as_version=4)
     for cell in notebook.cells:
@@ -49,7 +49,7 @@ def test_the_notebook_runs(demo: Path, tmp_path: Path, monkeypatch: pytest.Monke
     assert "OrderTopic" in last
 
 
-def test_a_stream_reads_each_message_once_also_beside_compaction(
+def test_stream_reads_each_message_once_during_compaction(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     def put(name: str) -> None:

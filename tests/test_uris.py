@@ -16,7 +16,7 @@ pytestmark = pytest.mark.quick
         "abfss://box@account.dfs.core.windows.net/store", "s3a://bucket/a:b@c",
     ],
 )  # fmt: skip
-def test_a_uri_without_a_secret_is_taken_as_it_is(uri: str) -> None:
+def test_uri_without_a_secret_is_unchanged(uri: str) -> None:
     assert expect_no_secret(uri) == uri == redact_uri(uri)
 
 
@@ -29,7 +29,7 @@ def test_a_uri_without_a_secret_is_taken_as_it_is(uri: str) -> None:
         ("abfss://a:b@account/store", "abfss://***@account/store"),
     ],
 )
-def test_one_with_a_secret_is_refused_and_not_shown(uri: str, shown: str) -> None:
+def test_uri_with_a_secret_is_rejected_and_redacted(uri: str, shown: str) -> None:
     assert redact_uri(uri) == shown
     with pytest.raises(BadInput) as refused:
         expect_no_secret(uri)
@@ -38,7 +38,7 @@ def test_one_with_a_secret_is_refused_and_not_shown(uri: str, shown: str) -> Non
 
 
 @pytest.mark.parametrize("job", ["dispatch", "import_store", "put_messages", "backup"])
-def test_no_command_keeps_or_shows_one(job: str, commitlake, store) -> None:
+def test_commands_neither_store_nor_print_secrets(job: str, commitlake, store) -> None:
     secret = "s3a://KEY:SECRET@bucket/there"
     where = {
         "dispatch": ("--store", secret),
@@ -53,7 +53,7 @@ def test_no_command_keeps_or_shows_one(job: str, commitlake, store) -> None:
     assert run.result["error_code"] == "CREDENTIALS_IN_URI"
 
 
-def test_a_store_whose_name_is_not_text_is_refused(commitlake, tmp_path) -> None:
+def test_non_text_store_name_is_rejected(commitlake, tmp_path) -> None:
     run = commitlake("query", "--store", f"{tmp_path}/x\udcff", "by-id", "0" * 32)
     assert run.exit_status == 2
     assert "has bytes that are not UTF-8" in run.stderr
@@ -71,5 +71,5 @@ def test_a_store_whose_name_is_not_text_is_refused(commitlake, tmp_path) -> None
         ("/b/x", "s3a://b/x", False),
     ],
 )
-def test_a_store_elsewhere_is_known_by_any_spelling(one: str, other: str, is_same: bool) -> None:
+def test_remote_store_uris_are_normalized(one: str, other: str, is_same: bool) -> None:
     assert is_same_directory(one, other) == is_same

@@ -119,7 +119,7 @@ def test_all_dags_load_without_spark(found: dict[str, Any]) -> None:
     }
 
 
-def test_every_dag_can_be_given_store_and_settings_and_tells_the_person_on_call_what_to_do(
+def test_every_dag_has_params_and_a_runbook(
     found: dict[str, Any],
 ) -> None:
     for dag_id, dag in found["dags"].items():
@@ -132,7 +132,7 @@ def test_every_dag_can_be_given_store_and_settings_and_tells_the_person_on_call_
         assert {task["pool"] for task in jobs} == {"commitlake"}, dag_id
 
 
-def test_the_dags_are_joined_by_what_their_jobs_have_written(found: dict[str, Any]) -> None:
+def test_dags_are_linked_by_assets(found: dict[str, Any]) -> None:
     told = {
         (dag_id, task_id): task["outlets"]
         for dag_id, dag in found["dags"].items()
@@ -160,7 +160,7 @@ def test_the_dags_are_joined_by_what_their_jobs_have_written(found: dict[str, An
     assert quality["all_promises_hold"]["after"] == ["report", "validate"]
 
 
-def test_a_failure_is_told_in_the_jobs_own_sentence(airflow: Airflow) -> None:
+def test_failure_shows_the_job_error(airflow: Airflow) -> None:
     """The example in the operator's own docstring."""
     told = subprocess.run(
         [AIRFLOW, "-m", "doctest", PROJECT / "dags" / "commitlake_jobs.py"],
@@ -173,7 +173,7 @@ def test_a_failure_is_told_in_the_jobs_own_sentence(airflow: Airflow) -> None:
 
 
 @pytest.mark.nightly
-def test_the_job_of_each_dag_runs(
+def test_job_of_each_dag_runs(
     airflow: Airflow, new_store: Callable[..., StoreTables], commitlake: Callable[..., JobRun], tmp_path: Path
 ) -> None:
     store = new_store(messageDelayLevel="1s 5s")
@@ -239,7 +239,7 @@ def test_the_job_of_each_dag_runs(
     assert found.result["found"] == 1
 
 
-def test_bad_input_fails_the_task_at_once_with_the_jobs_own_sentence(
+def test_bad_input_fails_the_task_without_retries(
     airflow: Airflow, new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     store = new_store()

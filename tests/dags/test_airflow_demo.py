@@ -13,7 +13,7 @@ PYTHON = PROJECT / ".airflow" / "venv" / "bin" / "python"
 
 @pytest.mark.nightly
 @pytest.mark.skipif(not PYTHON.exists(), reason="Airflow is not set up; make airflow")
-def test_the_dags_run_in_airflow_as_shown(tmp_path: Path) -> None:
+def test_airflow_demo_runs(tmp_path: Path) -> None:
     with (tmp_path / "said").open("w+") as said:
         done = subprocess.run(
             [PYTHON, PROJECT / "scripts" / "airflow_demo.py", "--port", "0"],

@@ -34,7 +34,7 @@ def jobs_of(file: Path) -> Iterator[tuple[str, list[str]]]:
 
 
 @pytest.mark.parametrize("file", FILES, ids=lambda file: file.name)
-def test_a_dag_file_knows_jobs_by_name_only(file: Path) -> None:
+def test_dag_files_do_not_import_commitlake(file: Path) -> None:
     imported = set()
     for statement in ast.walk(ast.parse(file.read_text(encoding="utf-8"))):
         if isinstance(statement, ast.Import):
@@ -53,7 +53,7 @@ def test_a_dag_file_knows_jobs_by_name_only(file: Path) -> None:
         for job, options in jobs_of(file)
     ],
 )
-def test_a_job_and_its_options_are_there(job: str, options: list[str]) -> None:
+def test_dag_jobs_and_options_exist(job: str, options: list[str]) -> None:
     assert job in JOBS
     alone = typer.Typer(add_completion=False)
     alone.command()(getattr(import_module(f"commitlake.jobs.{job}"), job))
@@ -159,7 +159,7 @@ DEFAULTS = {"--on-bad": "reject"}
         "an input of the params", "an input of the Variable",
     ],
 )  # fmt: skip
-def test_ingest_goes_by_its_params_else_by_the_variable(
+def test_ingest_params_override_the_variable(
     monkeypatch: pytest.MonkeyPatch,
     params: dict[str, str],
     variable: dict[str, str],

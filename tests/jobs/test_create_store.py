@@ -15,7 +15,7 @@ def conf(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_store_is_made_from_a_broker_conf(commitlake, spark, conf, tmp_path):
+def test_store_is_created_from_a_broker_conf(commitlake, spark, conf, tmp_path):
     run = commitlake(
         "create_store", "--store", tmp_path / "store", "--broker-conf", conf, "--set", "brokerName=broker-c"
     )
@@ -28,14 +28,14 @@ def test_a_store_is_made_from_a_broker_conf(commitlake, spark, conf, tmp_path):
     assert store.subscription_groups.count() == 8
 
 
-def test_made_again_with_the_same_settings_nothing_happens(commitlake, store):
+def test_repeated_creation_is_a_no_op(commitlake, store):
     before = store.job_runs.count()
     run = commitlake("create_store", "--store", store.uri)
     assert (run.exit_status, run.result["status"]) == (0, "ok")
     assert store.job_runs.count() == before
 
 
-def test_a_creation_that_was_cut_short_goes_on(commitlake, new_store, tmp_path):
+def test_interrupted_creation_resumes(commitlake, new_store, tmp_path):
     store = new_store(maxMessageSize="100")
     for table in ("topics", "subscription_groups"):  # as if the run had ended after the settings
         for file in (tmp_path / "store1" / table / "_delta_log").iterdir():
@@ -47,7 +47,7 @@ def test_a_creation_that_was_cut_short_goes_on(commitlake, new_store, tmp_path):
     assert (store.topics.count(), store.subscription_groups.count()) == (13, 8)
 
 
-def test_made_again_with_other_settings_it_is_refused(commitlake, store):
+def test_repeated_creation_with_other_settings_is_rejected(commitlake, store):
     run = commitlake("create_store", "--store", store.uri, "--set", "mappedFileSizeCommitLog=4096")
     assert (run.exit_status, run.result["status"]) == (2, "failed")
     assert run.result["error_code"] == "STORE_SETTINGS_DIFFER"
@@ -67,14 +67,14 @@ def test_made_again_with_other_settings_it_is_refused(commitlake, store):
          "form such as Europe/Berlin, UTC or +02:00"),
     ],
 )  # fmt: skip
-def test_what_a_user_reads_when_a_setting_is_wrong(commitlake, tmp_path, arguments, sentence):
+def test_invalid_setting_gives_a_clear_error(commitlake, tmp_path, arguments, sentence):
     run = commitlake("create_store", "--store", tmp_path / "store", *arguments)
     assert (run.exit_status, run.result["status"]) == (2, "failed")
     assert run.stderr.strip() == f"error: {sentence}"
     assert not (tmp_path / "store").exists()
 
 
-def test_a_broker_conf_that_is_not_there(commitlake, tmp_path):
+def test_missing_broker_conf_is_rejected(commitlake, tmp_path):
     run = commitlake("create_store", "--store", tmp_path / "store", "--broker-conf", tmp_path / "none.conf")
     assert run.exit_status == 2
     assert "none.conf' does not exist" in run.stderr

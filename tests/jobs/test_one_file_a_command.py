@@ -18,7 +18,7 @@ def test_every_file_is_a_command() -> None:
     assert files - {"__init__"} == set(JOBS)
 
 
-def test_what_starts_the_commands_imports_none_of_them() -> None:
+def test_launcher_imports_no_command() -> None:
     imports_a_command = re.compile(
         r"^\s*(?:from|import) commitlake\.jobs\.(?!launch\b)|^\s*from commitlake.jobs import", re.MULTILINE
     )
@@ -27,7 +27,7 @@ def test_what_starts_the_commands_imports_none_of_them() -> None:
     assert [file.name for file in files if imports_a_command.search(file.read_text())] == []
 
 
-def test_a_command_is_told_in_sixty_lines_besides_its_options() -> None:
+def test_commands_stay_under_sixty_lines_without_options() -> None:
     lines = {}
     for name in JOBS:
         tree = ast.parse((PROJECT / "jobs" / f"{name}.py").read_text())

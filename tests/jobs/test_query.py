@@ -18,7 +18,7 @@ def rows_of(run) -> list[dict]:
     return [json.loads(line) for line in run.lines]
 
 
-def test_a_page_with_its_status(commitlake, golden_a):
+def test_pull_prints_messages_and_status(commitlake, golden_a):
     place = ("--topic", "PayTopic", "--queue-id", 1, "--offset", 58)
     run = ask(commitlake, golden_a, "pull", *place)
     assert run.exit_status == 0
@@ -27,7 +27,7 @@ def test_a_page_with_its_status(commitlake, golden_a):
     assert expected.items() <= run.result.items()
 
 
-def test_a_page_goes_on_after_what_was_shown(commitlake, golden_a):
+def test_pull_continues_after_the_last_printed_message(commitlake, golden_a):
     place = ("--topic", "PayTopic", "--queue-id", 1, "--offset", 5)
     run = ask(commitlake, golden_a, "pull", *place, "--max", 5, "--limit", 2)
     assert [row["queue_offset"] for row in rows_of(run)] == [5, 6]
@@ -53,12 +53,12 @@ def test_json_has_the_columns_of_the_view(commitlake, golden_a):
     assert row["due_ms"] is None
 
 
-def test_nothing_found_is_no_failure(commitlake, golden_a):
+def test_empty_result_is_not_a_failure(commitlake, golden_a):
     run = ask(commitlake, golden_a, "by-key", "--topic", "PayTopic", "--key", "nobody")
     assert (run.exit_status, run.result["found"], run.result["complete"]) == (0, 0, True)
 
 
-def test_a_limit_cuts_and_says_so(commitlake, golden_a):
+def test_limit_is_applied_and_reported(commitlake, golden_a):
     case = next(c for c in cases("a", "queryByKey") if len(c["offsets"]) > 2)
     by_key = ("by-key", "--topic", case["topic"], "--key", case["key"])
     cut = ask(commitlake, golden_a, *by_key, "--limit", 1)
@@ -68,13 +68,13 @@ def test_a_limit_cuts_and_says_so(commitlake, golden_a):
     assert (exact.result["found"], exact.result["complete"]) == (len(case["offsets"]), True)
 
 
-def test_a_limit_may_be_larger_than_any_number_of_rows(commitlake, golden_a):
+def test_limit_may_be_larger_than_any_number_of_rows(commitlake, golden_a):
     arguments = ("by-key", "--topic", "PayTopic", "--key", "pay-1", "--limit")
     asked = [ask(commitlake, golden_a, *arguments, limit) for limit in ("2147483647", "99999999999999999999")]
     assert [(run.exit_status, run.result["complete"]) for run in asked] == [(0, True)] * 2, asked[0].stderr
 
 
-def test_the_offset_for_a_time(commitlake, golden_a):
+def test_offset_for_a_time(commitlake, golden_a):
     case = next(
         c for c in cases("a", "offsetByTime") if c["topic"] == "PayTopic" and c["upper"] != c["lower"]
     )
@@ -94,13 +94,13 @@ def test_the_offset_for_a_time(commitlake, golden_a):
     )
 
 
-def test_the_status_of_a_topic_and_the_progress_of_groups(commitlake, golden_a):
+def test_topic_status_and_consumer_progress(commitlake, golden_a):
     run = ask(commitlake, golden_a, "topic-status", "--topic", "TxTopic")
     assert [(row["queue_id"], row["max_offset"]) for row in rows_of(run)] == [(0, 0), (1, 12), (2, 0), (3, 6)]
     assert ask(commitlake, golden_a, "consumer-progress").result["found"] == 0
 
 
-def test_a_table_is_for_reading_and_not_on_stdout(commitlake, golden_a):
+def test_table_output_goes_to_stderr(commitlake, golden_a):
     place = ("--topic", "PayTopic", "--queue-id", 0, "--offset", 3)
     run = ask(commitlake, golden_a, "by-offset", *place, output="table")
     assert run.lines == []
@@ -133,14 +133,14 @@ def test_a_table_is_for_reading_and_not_on_stdout(commitlake, golden_a):
         (("by-smell",), "'by-smell' is not one of"),
     ],
 )
-def test_a_wrong_question_gets_one_sentence(commitlake, golden_a, arguments, sentence):
+def test_invalid_query_gives_a_one_line_error(commitlake, golden_a, arguments, sentence):
     run = ask(commitlake, golden_a, *arguments)
     assert run.exit_status == 2
     assert sentence in run.stderr
     assert "Traceback" not in run.stderr
 
 
-def test_keys_of_a_file_find_what_a_broker_finds_for_each(commitlake, golden_a, tmp_path):
+def test_keys_from_a_file_match_the_broker_answers(commitlake, golden_a, tmp_path):
     offsets = {}
     for case in cases("a", "queryByKey"):
         if case["topic"] == "OrderTopic":

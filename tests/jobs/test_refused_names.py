@@ -10,7 +10,7 @@ from tests.harness import START_MS, StoreHarness
 
 
 @pytest.mark.parametrize("group", ["", "__HIVE_DEFAULT_PARTITION__", "a/b=c"])
-def test_reset_offsets_takes_no_name_that_is_none(harness: Callable[..., StoreHarness], group: str) -> None:
+def test_reset_offsets_rejects_invalid_names(harness: Callable[..., StoreHarness], group: str) -> None:
     one = harness()
     one.put(START_MS, {"topic": "T"})
     one.job("dispatch", START_MS)
@@ -20,7 +20,7 @@ def test_reset_offsets_takes_no_name_that_is_none(harness: Callable[..., StoreHa
 
 
 @pytest.mark.parametrize("levels", ["99999999999999999999d", "106751991167d"])
-def test_levels_no_clock_has_are_refused(
+def test_excessive_delay_levels_are_rejected(
     commitlake: Callable[..., JobRun], tmp_path: Path, levels: str
 ) -> None:
     made = commitlake(

@@ -209,7 +209,7 @@ def untouched(refusing: StoreTables) -> dict[str, Any]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("command", "code_or_text"), REFUSALS, ids=[command for command, _ in REFUSALS])
-def test_what_is_refused_is_not_begun(
+def test_rejected_command_writes_nothing(
     refusing: StoreTables,
     untouched: dict[str, Any],
     directory: Path,

@@ -28,7 +28,7 @@ def test_tables_and_views_are_in_the_sessions_catalog(commitlake, spark, store, 
         spark.sql("DROP DATABASE IF EXISTS lake_test CASCADE")
 
 
-def test_a_database_name_is_letters_digits_and_underscores(commitlake, store):
+def test_invalid_database_name_is_rejected(commitlake, store):
     run = commitlake("register", "--store", store.uri, "--database", "a`b")
     assert run.exit_status == 2
     assert "expected letters, digits and underscores" in run.stderr

@@ -24,7 +24,7 @@ IDLE_ROUND = CycleResult(dispatch=DispatchResult(0, 0, 0), deliver=DeliverResult
 
 
 @pytest.mark.slow
-def test_rounds_go_on_by_a_clock_that_goes_on(
+def test_rounds_use_an_advancing_clock(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = harness(messageDelayLevel="1s 5s 10s")
@@ -65,7 +65,7 @@ def by_body(message):
 
 
 @pytest.mark.slow
-def test_transactions_are_ended_as_their_producers_say_and_else_as_the_checker_or_a_file_says(
+def test_producer_outcomes_take_precedence_over_checker_and_file(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "answers_of_a_cycle.py").write_text(ANSWERS)
@@ -103,7 +103,7 @@ def test_transactions_are_ended_as_their_producers_say_and_else_as_the_checker_o
 
 
 @pytest.mark.slow
-def test_ends_that_change_after_their_check_are_carried_out_as_checked(
+def test_ends_changed_after_validation_run_as_validated(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = harness()
@@ -153,7 +153,7 @@ def test_each_tick_of_a_session_checks_an_open_half_once(
     store.assert_log_invariants()
 
 
-def test_a_session_runs_many_rounds(
+def test_session_runs_many_rounds(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = harness(messageDelayLevel="1s")
@@ -178,7 +178,7 @@ def test_a_session_runs_many_rounds(
     assert (alone.exit_status, "needs --every SECONDS" in alone.stderr) == (2, True)
 
 
-def test_the_next_round_goes_by_a_setting_that_was_changed(
+def test_next_round_uses_a_changed_setting(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = harness()
@@ -195,7 +195,7 @@ def test_the_next_round_goes_by_a_setting_that_was_changed(
 
 
 @pytest.mark.parametrize("sent", [signal.SIGTERM, signal.SIGINT])
-def test_a_session_of_rounds_ends_when_it_is_told_to(
+def test_repeating_cycle_stops_on_a_signal(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch, sent: signal.Signals
 ) -> None:
     store = harness()

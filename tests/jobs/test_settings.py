@@ -30,7 +30,7 @@ def given(store: Any) -> dict[str, str]:
 
 
 @pytest.mark.slow
-def test_settings_are_set_and_unset_and_messages_fix_some(commitlake, job):
+def test_settings_can_be_changed_until_messages_fix_them(commitlake, job):
     store = job.store
     run = job("set", "maxMessageSize=200", "slaveReadEnable=true", "mappedFileSizeCommitLog=5000")
     assert run.result["changed"] == 3
@@ -62,7 +62,7 @@ def test_settings_are_set_and_unset_and_messages_fix_some(commitlake, job):
     assert commitlake("put_messages", "--store", store.uri, "--input", put).result["already"] == 1
 
 
-def test_what_a_store_goes_by_is_shown(job):
+def test_effective_settings_are_shown(job):
     shown = {each["name"]: each for each in map(json.loads, job("show", "--output", "json").lines)}
     assert shown["maxMessageSize"] == {
         "name": "maxMessageSize", "value": "100", "given": True, "meaning": SETTINGS["maxMessageSize"].meaning,

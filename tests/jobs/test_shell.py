@@ -20,7 +20,7 @@ from tests.harness import StoreHarness
 
 
 @pytest.mark.quick
-def test_jobs_their_options_and_the_words_of_their_arguments_are_completed() -> None:
+def test_commands_options_and_values_are_completed() -> None:
     words = _words()
     assert {"by-key", "election", "--topic"} <= words["query"].keys()
     assert {"create", "list-groups", "--queues"} <= words["topics"].keys()
@@ -34,7 +34,7 @@ def test_help_works_in_a_shell_with_a_store(line: str) -> None:
     assert _run_line(Run("shell", "store"), line) == 0
 
 
-def test_lines_of_a_file_are_commands_on_one_store(
+def test_script_runs_on_one_store(
     commitlake: Callable[..., JobRun], harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = harness()
@@ -63,9 +63,7 @@ def test_lines_of_a_file_are_commands_on_one_store(
 
 
 @pytest.mark.quick
-def test_lines_are_remembered_in_a_file_where_there_is_room_for_one(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_history_is_saved_if_writable(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     _history().store_string("deliver")
     assert "+deliver" in (tmp_path / "commitlake" / "history").read_text()
@@ -73,7 +71,7 @@ def test_lines_are_remembered_in_a_file_where_there_is_room_for_one(
     _history().store_string("deliver")
 
 
-def test_commands_of_a_file(
+def test_commands_are_read_from_a_file(
     commitlake: Callable[..., JobRun], harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     (tmp_path / "night.commitlake").write_text("topics create T --quiet\n\n  # and\ntopics list --quiet")
@@ -86,12 +84,14 @@ def test_commands_of_a_file(
     assert (run.exit_status, "is not UTF-8 text" in run.stderr) == (2, True)
 
 
-def test_a_store_that_is_not_there_is_refused(commitlake: Callable[..., JobRun], tmp_path: Path) -> None:
+def test_missing_store_is_rejected(commitlake: Callable[..., JobRun], tmp_path: Path) -> None:
     assert commitlake("shell", "--store", tmp_path / "none").exit_status == 2
 
 
 @pytest.mark.slow
-def test_a_person_types_completes_and_ends(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
+def test_interactive_session_completes_and_exits(
+    harness: Callable[..., StoreHarness], tmp_path: Path
+) -> None:
     store = harness()
     master, terminal = pty.openpty()
     process = subprocess.Popen(

@@ -54,13 +54,13 @@ def test_bytes_are_base64_in_one_line(commitlake, golden_a):
         ("map('a', array(1, 2))", "a=1 2"),
     ],
 )
-def test_a_table_shows_values_that_python_has_not(commitlake, golden_a, value, shown):
+def test_table_shows_values_outside_python_ranges(commitlake, golden_a, value, shown):
     run = run_sql(commitlake, golden_a, f"SELECT {value} AS value")
     assert run.exit_status == 0, run.stderr
     assert shown in run.stderr
 
 
-def test_a_table_shows_columns_of_one_name_apart(commitlake, golden_a):
+def test_table_keeps_duplicate_column_names_apart(commitlake, golden_a):
     run = run_sql(commitlake, golden_a, "SELECT 1 AS a, 2 AS a, '订单' AS b")
     assert run.lines == []
     assert "a_2" in run.stderr
@@ -90,7 +90,7 @@ def test_a_table_shows_columns_of_one_name_apart(commitlake, golden_a):
         ("", "Syntax error"),
     ],
 )
-def test_anything_but_a_query_gets_one_line(commitlake, golden_a, statement, sentence):
+def test_non_query_gives_a_one_line_error(commitlake, golden_a, statement, sentence):
     run = run_sql(commitlake, golden_a, statement)
     assert run.exit_status == 2
     assert sentence in run.stderr
@@ -98,7 +98,7 @@ def test_anything_but_a_query_gets_one_line(commitlake, golden_a, statement, sen
 
 
 @pytest.mark.parametrize("output", ["table", "json"])
-def test_a_value_that_a_query_cannot_take_is_bad_input(commitlake, golden_a, output):
+def test_invalid_value_in_a_query_is_bad_input(commitlake, golden_a, output):
     query = "SELECT CAST(topic AS INT) FROM messages"
     run = run_sql(commitlake, golden_a, query, "--output", output)
     assert run.exit_status == 2
@@ -150,7 +150,7 @@ DOES_MORE = [
 
 
 @pytest.mark.parametrize(("statement", "sentence"), DOES_MORE)
-def test_what_does_more_than_read_the_store_is_refused(commitlake, golden_a, tmp_path, statement, sentence):
+def test_statements_with_side_effects_are_rejected(commitlake, golden_a, tmp_path, statement, sentence):
     there = tmp_path / "there"
     there.mkdir()
     (there / "kept").touch()
@@ -179,23 +179,23 @@ def test_what_does_more_than_read_the_store_is_refused(commitlake, golden_a, tmp
         "VALUES (1, 'a')",
     ],
 )
-def test_whatever_reads_is_taken(golden_a, statement):
+def test_read_only_statements_are_accepted(golden_a, statement):
     QuerySession(golden_a.spark, golden_a.snapshot()).rows(statement).collect()
 
 
-def test_a_query_leaves_nothing_in_the_callers_session(golden_a):
+def test_query_leaves_nothing_in_the_callers_session(golden_a):
     spark, name = golden_a.spark, "spark.sql.runSQLOnFiles"
     before = spark.conf.get(name), {table.name for table in spark.catalog.listTables()}
     QuerySession(spark, golden_a.snapshot()).rows("SELECT count(*) FROM messages JOIN topics USING (topic)")
     assert before == (spark.conf.get(name), {table.name for table in spark.catalog.listTables()})
 
 
-def test_variables_of_the_environment_are_not_put_into_a_query(golden_a):
+def test_environment_variables_are_not_substituted(golden_a):
     rows = QuerySession(golden_a.spark, golden_a.snapshot()).rows("SELECT '${env:HOME}' AS home")
     assert rows.first().home == "${env:HOME}"
 
 
-def test_more_rows_than_the_limit_are_said(commitlake, golden_a):
+def test_truncated_result_is_reported(commitlake, golden_a):
     query = "SELECT * FROM range(5) ORDER BY id"
     run = run_sql(commitlake, golden_a, query, "--output", "json", "--limit", 3)
     assert [json.loads(line)["id"] for line in run.lines] == [0, 1, 2]
@@ -204,7 +204,7 @@ def test_more_rows_than_the_limit_are_said(commitlake, golden_a):
     assert run_sql(commitlake, golden_a, query, "--limit", 5).result["complete"] is True
 
 
-def test_a_query_that_takes_too_long_is_stopped(commitlake, golden_a):
+def test_query_that_takes_too_long_is_stopped(commitlake, golden_a):
     endless = "SELECT count(*) FROM range(1000000000000) a JOIN range(1000000) b ON a.id % 7 = b.id % 5"
     begun = time.monotonic()
     run = run_sql(commitlake, golden_a, endless, "--timeout", 2)
@@ -235,7 +235,7 @@ def test_as_of_a_past_time(commitlake, store):
         ("²²²²²", "expected a timestamp"),
     ],
 )
-def test_a_time_that_cannot_be_read(commitlake, store, time, sentence):
+def test_invalid_as_of_is_rejected(commitlake, store, time, sentence):
     run = run_sql(commitlake, store, "SELECT 1", "--as-of", time)
     assert run.exit_status == 2
     assert sentence in run.stderr

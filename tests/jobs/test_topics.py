@@ -13,7 +13,7 @@ def topics(commitlake, store):
     return lambda *arguments: commitlake("topics", "--store", store.uri, *arguments)
 
 
-def test_a_topics_life(topics, store):
+def test_create_update_and_delete_a_topic(topics, store):
     made = topics(
         "create",
         "orders",
@@ -47,7 +47,7 @@ def test_a_topics_life(topics, store):
     assert store.topics.where("topic = 'orders'").count() == 0
 
 
-def test_queues_with_messages_that_are_read_no_more_are_named(harness: Callable[..., StoreHarness]) -> None:
+def test_stranded_queues_are_reported(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     store.put(START_MS, *({"topic": "T", "queue_id": queue_id} for queue_id in range(4)))
     update = ("topics", START_MS, "update", "T")
@@ -55,7 +55,7 @@ def test_queues_with_messages_that_are_read_no_more_are_named(harness: Callable[
     assert "unread" not in store.job(*update, "--read-queues", 4).stderr
 
 
-def test_a_groups_life(topics, store):
+def test_create_update_and_delete_a_group(topics, store):
     made = topics(
         "create-group", "pay", "--retry-max-times", 3, "--no-broadcast-enable", "--consume-timeout", 5
     )
@@ -76,7 +76,7 @@ def test_a_groups_life(topics, store):
     assert topics("delete-group", "pay").result["topics"] == 1
 
 
-def test_a_list_for_programs_and_one_for_people(topics):
+def test_lists_as_json_and_as_a_table(topics):
     topics("create", "orders", "--queues", 2)
     listed = topics("list", "--output", "json")
     rows = [json.loads(line) for line in listed.lines]
@@ -125,13 +125,13 @@ def test_shrink_and_delete_warn_about_pending_messages(harness: Callable[..., St
     assert "2 scheduled messages" in store.job("topics", START_MS, "delete", "T").stderr
 
 
-def test_an_action_that_does_not_exist(topics):
+def test_unknown_action_is_rejected(topics):
     run = topics("creat", "orders")
     assert run.exit_status == 2
     assert "'create'" in run.stderr
 
 
-def test_a_store_that_is_not_there(commitlake, tmp_path):
+def test_missing_store_is_rejected(commitlake, tmp_path):
     run = commitlake("topics", "--store", tmp_path / "none", "list")
     assert run.exit_status == 2
     assert run.result["error_code"] == "STORE_NOT_FOUND"

@@ -73,7 +73,7 @@ def traces(store: StoreHarness) -> list[tuple[Any, list[list[str]]]]:
 
 
 @pytest.mark.slow
-def test_a_put_is_told_to_its_hook_and_traced_once(
+def test_put_calls_its_hook_and_is_traced_once(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     notes = tmp_path / "notes"
@@ -114,7 +114,7 @@ def test_a_put_is_told_to_its_hook_and_traced_once(
 
 
 @pytest.mark.slow
-def test_a_trace_that_is_too_large_leaves_the_others_and_the_local_transactions_alone(
+def test_oversized_trace_affects_nothing_else(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "local_transaction.py").write_text(LOCAL_TRANSACTION)
@@ -134,7 +134,7 @@ def test_a_trace_that_is_too_large_leaves_the_others_and_the_local_transactions_
 
 
 @pytest.mark.slow
-def test_a_trace_that_fails_is_a_warning_about_a_put_that_has_been_done(
+def test_failed_trace_only_warns(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fails(*given: object) -> None:
@@ -147,7 +147,7 @@ def test_a_trace_that_fails_is_a_warning_about_a_put_that_has_been_done(
     assert "Cause: no trace today" in put.stderr
 
 
-def test_a_hook_and_a_selector_get_the_body_and_the_properties_whichever_columns_hold_them(
+def test_hook_and_selector_see_body_and_properties_from_any_column(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     notes = tmp_path / "notes"
@@ -228,7 +228,7 @@ def test_consumption_is_traced_and_may_be_limited_by_bytes(
 
 
 @pytest.mark.nightly
-def test_the_queues_of_clients_can_be_configured(
+def test_queues_of_clients_can_be_configured(
     harness: Callable[..., StoreHarness], listeners: Listeners, tmp_path: Path
 ) -> None:
     store = harness(brokerName="room1@a")

@@ -11,9 +11,7 @@ START_MS = 1_700_000_000_000
 
 
 @pytest.mark.parametrize(("every_ms", "first_ms"), [(30_000, 3_000), (5_000, 3_000), (1_000, 33_000)])
-def test_vector_32_has_its_15_questions_an_interval_apart_however_often_the_model_is_run(
-    every_ms: int, first_ms: int
-) -> None:
+def test_model_makes_15_checks_one_interval_apart_vector_32(every_ms: int, first_ms: int) -> None:
     half = {
         "topic": "T",
         "body": "b",

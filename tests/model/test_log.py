@@ -22,7 +22,7 @@ pytestmark = pytest.mark.quick
 HUNDRED_BYTES = Message("T", body=b"12345678")
 
 
-def test_the_worked_example():
+def test_worked_example():
     message = Message("T", body=b"hi", properties=properties_string({"TAGS": "a"}), queue_id=3)
     assert record_size(message) == 101
     assert body_crc(b"hi") == 0x58932AAC
@@ -42,13 +42,13 @@ def test_eight_bytes_stay_free_at_a_segments_end():
     assert log.blanks == [Blank(200, 8)]
 
 
-def test_one_byte_less_and_the_second_record_rolls():
+def test_second_record_rolls_when_one_byte_is_missing():
     log = Log(segment_bytes=207)
     assert [log.append(HUNDRED_BYTES, now=5).physical_offset for _ in range(2)] == [0, 207]
     assert log.blanks == [Blank(100, 107)]
 
 
-def test_a_batch_never_straddles_segments():
+def test_batch_never_straddles_segments():
     log = Log(segment_bytes=350)
     log.append(HUNDRED_BYTES, now=5)
     batch = log.append_batch([HUNDRED_BYTES] * 3, now=4)
@@ -57,7 +57,7 @@ def test_a_batch_never_straddles_segments():
     assert {record.store_timestamp for record in batch} == {5}  # the clock stepped back, the log's does not
 
 
-def test_what_no_segment_takes_is_refused_and_takes_no_place():
+def test_oversized_record_is_rejected_without_taking_space():
     log = Log(segment_bytes=107)
     with pytest.raises(DoesNotFit):
         log.append(HUNDRED_BYTES, now=5)
@@ -78,11 +78,11 @@ def test_properties_without_name_or_value_vanish():
     }
 
 
-def test_keys_are_the_unique_key_and_the_words_of_keys():
+def test_index_keys_are_the_unique_key_and_each_key():
     assert keys(properties_string({"KEYS": "a  b", "UNIQ_KEY": "U"})) == ["U", "a", "b"]
 
 
-def test_a_delayed_message_is_due_in_its_queue_entry():
+def test_delayed_message_is_due_in_its_queue_entry():
     log = Log(segment_bytes=1_000)
     for level in ("3", "25", "0"):
         log.append(Message("SCHEDULE_TOPIC_XXXX", properties=properties_string({"DELAY": level})), now=1_000)

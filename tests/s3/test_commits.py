@@ -139,7 +139,7 @@ def test_unsafe_storage_needs_single_writer_declaration(
     assert on_s3.job(*change).result["changed"] == 1
 
 
-def test_default_log_store_is_refused_but_earlier_formats_only_warn(
+def test_default_log_store_is_rejected_but_earlier_formats_only_warn(
     on_s3: StoreHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = on_s3.store

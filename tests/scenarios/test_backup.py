@@ -35,7 +35,7 @@ for n in count():
 
 @pytest.mark.nightly
 @pytest.mark.slow
-def test_backups_beside_busy_writers_are_stores(
+def test_backups_during_writes_are_valid_stores(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = harness()

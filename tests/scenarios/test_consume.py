@@ -99,7 +99,7 @@ def group(harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pyt
 
 
 @pytest.mark.nightly
-def test_a_run_killed_before_its_failures_are_sent_back_loses_nothing(group: Group) -> None:
+def test_run_killed_before_sending_back_failures_loses_nothing(group: Group) -> None:
     (group.directory / "hold").touch()
     kill_when(group.start(), group.directory / "handed-*", 1, with_jvm=False)
     os.remove(group.directory / "hold")
@@ -112,7 +112,7 @@ def test_a_run_killed_before_its_failures_are_sent_back_loses_nothing(group: Gro
 
 
 @pytest.mark.slow
-def test_a_run_killed_between_its_append_and_its_offsets_does_not_ask_again_about_failures(
+def test_run_killed_before_its_offset_commit_does_not_redeliver_failures(
     group: Group,
 ) -> None:
     group.kill_at(Moment.AFTER, with_jvm=True)
@@ -125,7 +125,7 @@ def test_a_run_killed_between_its_append_and_its_offsets_does_not_ask_again_abou
 
 
 @pytest.mark.nightly
-def test_two_runs_of_a_group_at_once_send_each_failure_back_once(group: Group) -> None:
+def test_concurrent_runs_retry_each_failure_once(group: Group) -> None:
     for process in [group.start(), group.start()]:
         status, said = end(process)
         assert status == 0, said
@@ -134,7 +134,7 @@ def test_two_runs_of_a_group_at_once_send_each_failure_back_once(group: Group) -
 
 @pytest.mark.nightly
 @pytest.mark.slow
-def test_two_orderly_runs_at_once_hand_each_message_over_once(group: Group) -> None:
+def test_concurrent_orderly_runs_deliver_each_message_once(group: Group) -> None:
     (group.directory / "hold").touch()
     first = group.start("--orderly")
     group.wait_until_it_reads(first)
@@ -150,7 +150,7 @@ def test_two_orderly_runs_at_once_hand_each_message_over_once(group: Group) -> N
 
 
 @pytest.mark.nightly
-def test_a_slow_run_does_not_overwrite_a_reset(group: Group) -> None:
+def test_slow_run_does_not_overwrite_a_reset(group: Group) -> None:
     (group.directory / "hold").touch()
     process = group.start()
     group.wait_until_it_reads(process)
@@ -169,7 +169,7 @@ def test_a_slow_run_does_not_overwrite_a_reset(group: Group) -> None:
 
 
 @pytest.mark.nightly
-def test_a_client_that_lost_its_queues_moves_none_of_them_back(group: Group) -> None:
+def test_client_that_lost_its_queues_moves_none_of_them_back(group: Group) -> None:
     (group.directory / "hold").touch()
     alone = group.start("--clients", "a", "--client-id", "a")
     group.wait_until_it_reads(alone)

@@ -86,7 +86,7 @@ class SlowPut:
 
 
 @pytest.mark.slow
-def test_control_c_in_a_commit_waits_for_it_and_keeps_the_lock(
+def test_ctrl_c_during_a_commit_waits_and_keeps_the_lock(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     put = SlowPut(harness(), tmp_path, seconds=8)
@@ -105,7 +105,7 @@ def test_control_c_in_a_commit_waits_for_it_and_keeps_the_lock(
 
 
 @pytest.mark.nightly
-def test_a_second_control_c_ends_the_process_and_the_lock_is_the_jvms_to_its_end(
+def test_second_ctrl_c_exits_and_the_jvm_keeps_the_lock(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     put = SlowPut(harness(), tmp_path, seconds=300)

@@ -13,7 +13,7 @@ Commitlake = Callable[..., JobRun]
 
 
 @pytest.mark.slow
-def test_a_dispatch_killed_at_any_moment_gives_each_entry_once(
+def test_killed_dispatch_writes_each_entry_once(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     def put(name: str) -> None:
@@ -40,7 +40,7 @@ def test_a_dispatch_killed_at_any_moment_gives_each_entry_once(
 
 
 @pytest.mark.nightly
-def test_an_import_killed_at_any_moment_goes_on_where_it_stopped(
+def test_killed_import_resumes(
     commitlake: Commitlake,
     spark: object,
     golden_broker: Callable[[str], Path],

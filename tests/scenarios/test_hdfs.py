@@ -65,7 +65,7 @@ def hdfs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 @pytest.mark.nightly
-def test_puts_delivers_and_a_dispatch_side_by_side_one_of_them_killed(
+def test_concurrent_jobs_survive_a_kill_on_hdfs(
     commitlake: Callable[..., JobRun], spark: pyspark.sql.SparkSession, hdfs: str, tmp_path: Path
 ) -> None:
     uri = f"{hdfs}/stores/orders"

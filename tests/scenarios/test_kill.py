@@ -16,7 +16,7 @@ from tests.storage.store.test_planned import has_every_row_twice, written
 
 
 @pytest.mark.nightly
-def test_ends_killed_at_any_moment_end_each_half_once(harness: Callable[..., StoreHarness]) -> None:
+def test_killed_end_transactions_ends_each_half_message_once(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     keys = [f"k{n}" for n in range(20)]
     halves = [{"topic": "T", "unique_key": key, "transaction": True, "producer_group": "p"} for key in keys]
@@ -54,7 +54,7 @@ def test_ends_killed_at_any_moment_end_each_half_once(harness: Callable[..., Sto
     ],
     ids=["after its put", "before its delivery", "before its delivery is recorded"],
 )
-def test_a_round_that_is_killed_is_run_again(
+def test_killed_cycle_resumes(
     harness: Callable[..., StoreHarness], table: str, moment: Moment, nth: int
 ) -> None:
     store = harness()
@@ -81,7 +81,7 @@ def test_a_round_that_is_killed_is_run_again(
     [("cut_rows", Moment.BEFORE, 0), ("cuts", Moment.AFTER, 0), ("commitlog", Moment.BEFORE, 1)],
     ids=["before rows are set aside", "they are set aside", "the log is open, before they are taken out"],
 )
-def test_a_repair_that_is_killed_is_made_again(
+def test_killed_repair_resumes(
     harness: Callable[..., StoreHarness],
     monkeypatch: pytest.MonkeyPatch,
     table: str,

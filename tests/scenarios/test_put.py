@@ -48,7 +48,7 @@ def bodies_of(name: str, files: int, rows: int) -> list[str]:
 
 
 @pytest.mark.slow
-def test_a_put_killed_at_any_moment_goes_on_where_it_stopped(
+def test_killed_put_resumes(
     commitlake: Commitlake, new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     store = new_store(mappedFileSizeCommitLog=str(SEGMENT_BYTES))
@@ -68,9 +68,7 @@ def test_a_put_killed_at_any_moment_goes_on_where_it_stopped(
 
 
 @pytest.mark.nightly
-def test_control_c_ends_a_put_with_one_sentence(
-    new_store: Callable[..., StoreTables], tmp_path: Path
-) -> None:
+def test_ctrl_c_ends_a_put_with_one_line(new_store: Callable[..., StoreTables], tmp_path: Path) -> None:
     store = new_store(mappedFileSizeCommitLog=str(SEGMENT_BYTES))
     source = write_input(tmp_path, "a", 6, 20)
     process = start("put_messages", "--store", store.uri, "--input", source, before=SMALL_APPENDS)
@@ -125,7 +123,7 @@ def test_two_threads_put_at_once_and_both_are_in_the_log(
     expect_log(store, bodies_of("a", 1, 25) + bodies_of("b", 1, 25))
 
 
-def test_the_same_input_put_by_two_at_once_goes_in_once(
+def test_concurrent_puts_of_one_input_append_it_once(
     new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     store = new_store(mappedFileSizeCommitLog=str(SEGMENT_BYTES))
@@ -136,7 +134,7 @@ def test_the_same_input_put_by_two_at_once_goes_in_once(
 
 
 @pytest.mark.nightly
-def test_a_put_of_many_appends_ends_beside_small_ones_and_compaction(
+def test_large_put_finishes_during_small_puts_and_compaction(
     new_store: Callable[..., StoreTables], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import commitlake.pipelines.messaging.produce.counted_input as module

@@ -34,7 +34,7 @@ def run(store: StoreHarness, job: str, now: int = START_MS) -> Run:
     return Run(job, store.store.uri, now, quiet=True)
 
 
-def test_two_puts_at_once_are_both_in_the_log(store: StoreHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_puts_both_append(store: StoreHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     inputs = [
         store.input(*[{"topic": "T", "queue_id": 0, "body": f"{n}{row}"} for row in range(5)]) for n in "ab"
     ]
@@ -49,7 +49,7 @@ def test_two_puts_at_once_are_both_in_the_log(store: StoreHarness, monkeypatch: 
     store.assert_log_invariants()
 
 
-def test_the_same_input_put_twice_at_once_is_in_the_log_once(
+def test_concurrent_puts_of_one_input_append_it_once(
     store: StoreHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = str(store.input(*[{"topic": "T", "body": str(row)} for row in range(5)]))
@@ -61,7 +61,7 @@ def test_the_same_input_put_twice_at_once_is_in_the_log_once(
     assert len(store.rows()) == 5
 
 
-def test_two_dispatches_at_once_give_each_entry_once(
+def test_concurrent_dispatches_write_each_entry_once(
     store: StoreHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store.put(START_MS, *[{"topic": "T", "keys": f"k{row}"} for row in range(5)])
@@ -72,7 +72,7 @@ def test_two_dispatches_at_once_give_each_entry_once(
     assert keys.count() == keys.select("physical_offset", "key").distinct().count() == 10
 
 
-def test_two_delivers_at_once_bring_each_back_once(
+def test_concurrent_delivers_deliver_each_message_once(
     store: StoreHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store.put(START_MS, *[{"topic": "T", "delay_level": 1 + row % 2} for row in range(6)])
@@ -83,7 +83,7 @@ def test_two_delivers_at_once_bring_each_back_once(
     store.assert_log_invariants()
 
 
-def test_two_members_of_a_group_record_their_offsets_at_once(
+def test_group_members_commit_offsets_concurrently(
     store: StoreHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def reach(queue: int) -> Callable[[], Any]:
@@ -96,7 +96,7 @@ def test_two_members_of_a_group_record_their_offsets_at_once(
     assert {queue: offset.next_offset for queue, offset in offsets.items()} == {("T", 0): 10, ("T", 1): 11}
 
 
-def test_two_topics_made_at_once_are_both_there(store: StoreHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrently_created_topics_both_exist(store: StoreHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     def make(name: str) -> Callable[[], Any]:
         return lambda: commit(store.store, lambda at: plan_create_topic(at, TopicConfig(name)))
 

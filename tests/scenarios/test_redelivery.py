@@ -64,7 +64,7 @@ def delivered(store: StoreHarness) -> list[int]:
 
 
 @pytest.mark.slow
-def test_a_deliver_killed_at_any_moment_brings_each_back_once(harness: Callable[..., StoreHarness]) -> None:
+def test_killed_deliver_delivers_each_message_once(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     fill(store)
     for moment, with_jvm in [*EACH_MOMENT, (Moment.DURING, False)]:
@@ -79,7 +79,7 @@ def test_a_deliver_killed_at_any_moment_brings_each_back_once(harness: Callable[
 
 
 @pytest.mark.nightly
-def test_two_delivers_at_once_and_one_with_the_clock_set_back(harness: Callable[..., StoreHarness]) -> None:
+def test_concurrent_delivers_with_clock_skew_deliver_once(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     fill(store)
     runs = [start("deliver", "--store", store.store.uri, "--now", START_MS + now) for now in (30_000, 30_500)]
@@ -96,7 +96,7 @@ def test_two_delivers_at_once_and_one_with_the_clock_set_back(harness: Callable[
 
 
 @pytest.mark.nightly
-def test_a_message_delayed_while_a_deliver_starts_waits(harness: Callable[..., StoreHarness]) -> None:
+def test_message_put_while_deliver_starts_stays_pending(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     store.put(START_MS, {"topic": "T", "unique_key": "due", "delay_level": 1})
     deliver = start(
@@ -114,7 +114,7 @@ def test_a_message_delayed_while_a_deliver_starts_waits(harness: Callable[..., S
 
 
 @pytest.mark.slow
-def test_two_threads_send_back_the_same_failures_and_each_counts_once(
+def test_concurrent_send_backs_count_each_failure_once(
     harness: Callable[..., StoreHarness],
 ) -> None:
     store = harness()
@@ -143,7 +143,7 @@ def counted(store: StoreHarness, *columns: str) -> Counter[object]:
 
 
 @pytest.mark.nightly
-def test_a_send_back_killed_at_any_moment_sends_each_failure_back_once(
+def test_killed_send_back_retries_each_failure_once(
     harness: Callable[..., StoreHarness],
 ) -> None:
     store = harness()
@@ -161,7 +161,7 @@ def test_a_send_back_killed_at_any_moment_sends_each_failure_back_once(
 
 
 @pytest.mark.nightly
-def test_a_redrive_killed_at_any_moment_redrives_each_dead_letter_once(
+def test_killed_redrive_redrives_each_dead_letter_once(
     harness: Callable[..., StoreHarness],
 ) -> None:
     store = harness()
@@ -181,7 +181,7 @@ def test_a_redrive_killed_at_any_moment_redrives_each_dead_letter_once(
 
 
 @pytest.mark.nightly
-def test_a_check_killed_at_any_moment_ends_each_transaction_once(
+def test_killed_check_ends_each_transaction_once(
     harness: Callable[..., StoreHarness],
 ) -> None:
     store = harness(transactionCheckMax="2")
@@ -232,9 +232,7 @@ job.{plan} = planned
 
 
 @pytest.mark.nightly
-def test_a_deliver_that_wakes_up_late_adds_nothing_others_have_done(
-    harness: Callable[..., StoreHarness], tmp_path: Path
-) -> None:
+def test_stalled_deliver_repeats_no_delivery(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
     store = harness()
     fill(store)
     flag = tmp_path / "asleep"
@@ -275,7 +273,7 @@ Snapshot.append = flaky
 
 
 @pytest.mark.nightly
-def test_tasks_that_spark_tries_again_write_their_rows_once(
+def test_retried_spark_tasks_write_their_rows_once(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = (PROJECT / "spark-conf" / "test.conf").read_text()

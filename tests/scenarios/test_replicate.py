@@ -15,7 +15,7 @@ IN_PARTS = "import commitlake.pipelines.replication.replicate.copy_log as copyin
 
 
 @pytest.mark.slow
-def test_a_slave_that_is_killed_at_any_moment_goes_on_without_gap_or_double(
+def test_killed_slave_resumes_without_gaps_or_duplicates(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     master = harness(mappedFileSizeCommitLog="1024")
@@ -48,7 +48,7 @@ def test_a_slave_that_is_killed_at_any_moment_goes_on_without_gap_or_double(
 @pytest.mark.parametrize(
     "table", ["cut_rows", "queue_bounds"], ids=["rows are set aside", "the bounds are back"]
 )
-def test_a_promotion_and_a_cut_that_are_killed_are_made_again(
+def test_killed_promotion_and_truncation_resume(
     harness: Callable[..., StoreHarness], tmp_path: Path, table: str
 ) -> None:
     old = harness()

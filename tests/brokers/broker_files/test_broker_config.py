@@ -33,11 +33,11 @@ def read(config: Path) -> BrokerConfig:
         ('{"quoted \\",1:":{7:8}}', {'quoted ",1:': {"7": 8}}),
     ],
 )
-def test_integer_keys_stand_without_quotes(text: str, value: object):
+def test_unquoted_integer_keys_are_parsed(text: str, value: object):
     assert parse_fastjson(text) == value
 
 
-def test_no_config_at_all(config: Path):
+def test_missing_config_is_empty(config: Path):
     found = read(config)
     assert (found.topics, found.groups, found.consumer_offsets, found.subscriptions, found.floors) == (
         None,
@@ -49,13 +49,13 @@ def test_no_config_at_all(config: Path):
 
 
 @pytest.mark.parametrize("damaged", ["", '{"offsetTable":{1:', "{}"])
-def test_a_damaged_file_falls_back_to_its_backup(config: Path, damaged: str):
+def test_damaged_file_falls_back_to_its_backup(config: Path, damaged: str):
     (config / "delayOffset.json").write_text(damaged)
     (config / "delayOffset.json.bak").write_text('{"offsetTable":{3:7}}')
     assert read(config).floors == {"schedule:3": 7}
 
 
-def test_a_backup_alone(config: Path):
+def test_backup_is_read_without_the_main_file(config: Path):
     (config / "topics.json.bak").write_text(
         '{"topicConfigTable":{"T":{"topicName":"T","perm":4,"readQueueNums":2}}}'
     )
@@ -64,7 +64,7 @@ def test_a_backup_alone(config: Path):
     assert (topics["T"].perm, topics["T"].read_queue_nums, topics["T"].write_queue_nums) == (4, 2, 16)
 
 
-def test_both_damaged(config: Path):
+def test_damaged_file_and_backup_are_rejected(config: Path):
     (config / "topics.json").write_text("{")
     (config / "topics.json.bak").write_text("[]")
     with pytest.raises(BadInput, match=r"cannot read config/topics.json \(.*nor config/topics.json.bak"):
@@ -82,7 +82,7 @@ def test_offsets_of_groups_and_of_light_queues(config: Path):
     }
 
 
-def test_a_short_timer_checkpoint_is_refused(config: Path):
+def test_short_timer_checkpoint_is_rejected(config: Path):
     (config / "timercheck").write_bytes(b"\0" * 10)
     with pytest.raises(BadInput, match="timercheck has 10 bytes"):
         read(config)
@@ -103,7 +103,7 @@ def test_a_short_timer_checkpoint_is_refused(config: Path):
         ("topics.json", '{"topicConfigTable":' + "[" * 100_000),
     ],
 )
-def test_values_no_broker_writes_are_refused_with_their_file(config: Path, file: str, content: str):
+def test_impossible_values_are_rejected_with_the_file_name(config: Path, file: str, content: str):
     (config / file).write_text(content)
     with pytest.raises(BadInput, match=rf"cannot read config/{file} \("):
         read(config)
@@ -125,7 +125,7 @@ def test_values_no_broker_writes_are_refused_with_their_file(config: Path, file:
         ('{"subscriptions":[["g","t"]]}', "has subscriptions .*, expected lists of group, topic and tags"),
     ],
 )
-def test_a_note_that_no_export_writes_is_refused(config: Path, content: str, complaint: str):
+def test_invalid_export_manifest_is_rejected(config: Path, content: str, complaint: str):
     (config.parent / NOTE).write_text(content)
     with pytest.raises(BadInput, match=f"/{NOTE} {complaint}.*. Restore the file"):
         read(config)
@@ -151,7 +151,7 @@ def test_a_note_that_no_export_writes_is_refused(config: Path, content: str, com
         ),
     ],
 )
-def test_more_queues_than_a_topic_may_have_are_refused(config: Path, file: str, content: str, sentence: str):
+def test_excessive_queue_count_is_rejected(config: Path, file: str, content: str, sentence: str):
     (config / file).write_text(content)
     found = read(config)
     with pytest.raises(BadInput, match=re.escape(sentence)):

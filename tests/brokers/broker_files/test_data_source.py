@@ -23,7 +23,7 @@ from commitlake.pipelines.storage.store.store import StoreTables
 FORMAT = "rocketmq_store"
 
 
-def test_its_rows_are_as_the_broker_decodes_them(
+def test_rows_match_the_broker_decoder(
     spark: SparkSession, golden_a: StoreTables, golden_broker: Callable[[str], Path]
 ) -> None:
     read = spark.read.format(FORMAT).load(str(golden_broker("a")))
@@ -35,9 +35,7 @@ def test_its_rows_are_as_the_broker_decodes_them(
     assert read.withColumn("properties", in_any_order).exceptAll(decoded).isEmpty()
 
 
-def test_a_condition_on_the_offset_leaves_out_whole_segments(
-    spark: SparkSession, golden_broker: Callable[[str], Path]
-) -> None:
+def test_offset_filter_skips_segments(spark: SparkSession, golden_broker: Callable[[str], Path]) -> None:
     broker = str(golden_broker("a"))
     rows = spark.read.format(FORMAT).load(broker)
     found = rows.where("physical_offset >= 131072 AND physical_offset < 150000")
@@ -49,7 +47,7 @@ def test_a_condition_on_the_offset_leaves_out_whole_segments(
     assert [piece.from_offset for piece in reader.partitions()] == [393216]
 
 
-def test_a_condition_beyond_the_log_finds_nothing(
+def test_condition_beyond_the_log_finds_nothing(
     spark: SparkSession, golden_broker: Callable[[str], Path]
 ) -> None:
     rows = spark.read.format(FORMAT).load(str(golden_broker("a")))
@@ -65,7 +63,7 @@ def test_conditions_narrow_the_range() -> None:
     assert narrowed.narrowed(EqualTo(("queue_offset",), 15)) == narrowed
 
 
-def test_a_directory_that_is_no_brokers_is_named(spark: SparkSession, tmp_path: Path) -> None:
+def test_non_broker_directory_is_rejected(spark: SparkSession, tmp_path: Path) -> None:
     with pytest.raises(PySparkException, match="expected a broker's storePathRootDir"):
         spark.read.format(FORMAT).load(str(tmp_path)).count()
 

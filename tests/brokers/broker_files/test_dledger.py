@@ -110,7 +110,7 @@ def test_records_are_found_in_their_entries(spark: SparkSession, member: Member)
     assert found[3] == 7
 
 
-def test_entries_that_the_group_has_not_agreed_on_are_left_out(spark: SparkSession, member: Member):
+def test_uncommitted_entries_are_excluded(spark: SparkSession, member: Member):
     for committed in (-1, 0, 10, 11, 12, 18):
         log = member.write(committed).log(spark)
         assert offsets_or_none(log) == [one.physical_offset for one in member.records[: committed + 1]]
@@ -122,7 +122,7 @@ def offsets_or_none(log: BrokerLog) -> list[int]:
     return offsets(log) if log.next_rows(log.start_offset, 2**62).pieces else []
 
 
-def test_the_log_ends_where_dledger_finds_no_next_entry(spark: SparkSession, member: Member):
+def test_log_ends_at_the_last_valid_entry(spark: SparkSession, member: Member):
     """A size, a position or an index that is not the next one's; the file before the end of recovery is the first."""
     at = member.position(16)
     for where, content in (
@@ -138,9 +138,7 @@ def test_the_log_ends_where_dledger_finds_no_next_entry(spark: SparkSession, mem
         assert offsets(log) == [one.physical_offset for one in member.records[:16]]
 
 
-def test_what_is_no_record_in_a_whole_entry_is_passed_by_also_where_dledger_recovers(
-    spark: SparkSession, member: Member
-):
+def test_entry_without_a_valid_record_is_skipped_during_recovery(spark: SparkSession, member: Member):
     for number in (1, 13, 19):
         for where in (0, 4, 84):  # its length, its magic code, the length of its body
             member.files = encode_entry_files(member.records, SEGMENT_BYTES)
@@ -153,7 +151,7 @@ def test_what_is_no_record_in_a_whole_entry_is_passed_by_also_where_dledger_reco
             assert log.end.truncated_at is None
 
 
-def test_an_entry_without_a_record_may_be_the_next_one_to_import(spark: SparkSession, member: Member):
+def test_import_can_start_at_an_entry_without_a_record(spark: SparkSession, member: Member):
     """Each border between two entries is where an import may have ended; the entry after it is damaged, or is not."""
     for numbers in ((1, 16, 17), (19,)):
         member.files = encode_entry_files(member.records, SEGMENT_BYTES)
@@ -168,7 +166,7 @@ def test_an_entry_without_a_record_may_be_the_next_one_to_import(spark: SparkSes
 
 
 @pytest.mark.slow
-def test_an_import_goes_on_after_an_entry_without_a_record(
+def test_import_resumes_after_an_entry_without_a_record(
     commitlake: Commitlake, new_store: Callable[..., StoreTables], member: Member
 ):
     store = new_store(mappedFileSizeCommitLog=str(SEGMENT_BYTES))
@@ -183,14 +181,14 @@ def test_an_import_goes_on_after_an_entry_without_a_record(
     assert [row.physical_offset for row in rows] == expected
 
 
-def test_a_damaged_header_before_the_recovered_part_is_stepped_over(spark: SparkSession, member: Member):
+def test_damaged_header_before_the_recovery_point_is_skipped(spark: SparkSession, member: Member):
     log = member.damage(member.position(4), bytes(48)).write().log(spark)
     expected = [one.physical_offset for number, one in enumerate(member.records) if number != 4]
     assert offsets(log) == expected
     assert [(one.from_at, one.to_at) for one in log.damage()] == [(member.position(4), member.position(5))]
 
 
-def test_records_without_entries_may_come_before(spark: SparkSession, tmp_path: Path):
+def test_plain_records_may_precede_dledger_entries(spark: SparkSession, tmp_path: Path):
     """A broker that was given DLedger later: it closes its last file and begins another."""
     plain = place(small_log(5), SEGMENT_BYTES)
     write_commitlog(tmp_path / "broker", plain, SEGMENT_BYTES)
@@ -205,9 +203,7 @@ def test_records_without_entries_may_come_before(spark: SparkSession, tmp_path: 
     assert log.end.offset == end_of(member.records[-1])
 
 
-def test_a_brokers_settings_may_name_a_directory_for_files_it_never_had(
-    spark: SparkSession, member: Member, tmp_path: Path
-):
+def test_configured_dledger_directory_may_be_absent(spark: SparkSession, member: Member, tmp_path: Path):
     conf = {"storePathRootDir": "/broker/store", "storePathCommitLog": "/broker/store/commitlog"}
     expected = [record.physical_offset for record in member.records]
     assert offsets(member.write().log(spark, **conf)) == expected
@@ -216,9 +212,7 @@ def test_a_brokers_settings_may_name_a_directory_for_files_it_never_had(
     assert offsets(member.log(spark, **conf, storePathDLedgerCommitLog=str(elsewhere))) == expected
 
 
-def test_entries_longer_than_a_piece_and_shorter_than_a_record_end_the_walk(
-    spark: SparkSession, tmp_path: Path
-):
+def test_scan_ends_at_an_entry_shorter_than_a_record(spark: SparkSession, tmp_path: Path):
     records = [Record(body=bytes([65 + number]) * 9_000_000, queue_offset=number) for number in range(2)]
     placed = place_entries(records, 1 << 25)
     (content,) = encode_entry_files(placed, 1 << 25).values()
@@ -234,7 +228,7 @@ def test_entries_longer_than_a_piece_and_shorter_than_a_record_end_the_walk(
         assert offsets(log) == [record.physical_offset for record in placed]
 
 
-def test_which_member_and_how_far_has_to_be_known(spark: SparkSession, member: Member):
+def test_member_and_committed_index_are_required(spark: SparkSession, member: Member):
     def complaint(**conf: str) -> str:
         with pytest.raises(BadInput) as failure:
             member.log(spark, **conf)
@@ -259,7 +253,7 @@ def test_which_member_and_how_far_has_to_be_known(spark: SparkSession, member: M
 
 
 @pytest.mark.slow
-def test_an_import_follows_what_the_group_agrees_on(
+def test_import_follows_the_committed_index(
     commitlake: Commitlake, new_store: Callable[..., StoreTables], member: Member
 ):
     store = new_store(mappedFileSizeCommitLog=str(SEGMENT_BYTES))
@@ -289,7 +283,7 @@ def test_an_import_follows_what_the_group_agrees_on(
     not JARS.exists() and os.environ.get("CI") != "true", reason="there is no RocketMQ; scripts/test_jars.sh"
 )
 @pytest.mark.parametrize("plain", [0, 100])
-def test_what_rocketmq_wrote_with_dledger_imports_whole(
+def test_real_dledger_log_imports_completely(
     spark: SparkSession, commitlake: Commitlake, tmp_path: Path, plain: int
 ):
     with socket.socket() as free:

@@ -71,7 +71,7 @@ def records() -> list[Record]:
 
 @pytest.mark.nightly
 @pytest.mark.slow
-def test_whatever_a_record_says_every_command_answers(
+def test_commands_accept_extreme_record_values(
     commitlake: Callable[..., JobRun],
     new_store: Callable[..., StoreTables],
     tmp_path: Path,

@@ -68,7 +68,7 @@ def offset_message_id(host: str, offset: int) -> str:
     )
 
 
-def test_every_record_is_as_the_broker_decodes_it(imported: Imported):
+def test_records_match_the_broker_decoder(imported: Imported):
     messages = imported.answers["message"]
     assert imported.run.exit_status == 0, imported.run.stderr
     assert imported.run.result["messages"] == len(messages)
@@ -121,7 +121,7 @@ def queue_files(broker: Path) -> dict[tuple[str, int], list[Unit]]:
     return {name: units for name, units in queues.items() if units}
 
 
-def test_consume_queues_equal_the_broker_s_files_entry_by_entry_in_order(
+def test_consume_queues_match_the_broker_files(
     imported: Imported, dispatched_broker: Callable[[str], StoreTables]
 ) -> None:
     queues: dict[tuple[str, int], list[Unit]] = {}
@@ -134,7 +134,7 @@ def test_consume_queues_equal_the_broker_s_files_entry_by_entry_in_order(
     assert queues == queue_files(imported.broker)
 
 
-def test_parked_rows_are_due_when_the_broker_s_queue_entry_says(imported: Imported):
+def test_due_times_match_the_broker_queue_entries(imported: Imported):
     queues = queue_files(imported.broker).values()
     delivery_times = {offset: tags_code for units in queues for offset, _, tags_code in units}
     kinds = set()
@@ -155,7 +155,7 @@ def test_parked_rows_are_due_when_the_broker_s_queue_entry_says(imported: Import
     assert {"SCHEDULE_TOPIC_XXXX", "RMQ_SYS_TRANS_HALF_TOPIC"} <= kinds
 
 
-def test_the_log_goes_on_where_the_broker_s_would(imported: Imported):
+def test_appends_continue_at_the_broker_log_end(imported: Imported):
     head = read_log_offsets(imported.store.snapshot())
     (said,) = imported.answers["store"]
     assert (head.min_offset, head.next_offset) == (said["minPhyOffset"], said["maxPhyOffset"])
@@ -168,7 +168,7 @@ def test_the_log_goes_on_where_the_broker_s_would(imported: Imported):
         assert (head.min_queue_offsets[name], head.next_of(*name)) == (queue["min"], queue["max"]), name
 
 
-def test_config_comes_along(imported: Imported):
+def test_config_is_imported(imported: Imported):
     store, config = imported.store, imported.broker / "config"
     topics = json.loads((config / "topics.json").read_text())["topicConfigTable"]
     assert {
@@ -212,7 +212,7 @@ def test_config_comes_along(imported: Imported):
     assert store.settings["mappedFileSizeConsumeQueue"] == 6_000
 
 
-def test_again_with_nothing_new_writes_nothing(imported: Imported):
+def test_repeated_import_writes_nothing(imported: Imported):
     versions = {table.name: imported.store.delta(table).update().version for table in WRITTEN}
     again = run_job(["import_store", "--store", imported.store.uri, "--from", str(imported.broker)])
     assert (again.exit_status, again.result["messages"], again.result["segments"]) == (0, 0, 0), again.stderr

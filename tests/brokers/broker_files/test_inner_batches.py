@@ -27,7 +27,7 @@ SAID = (
 
 
 @pytest.mark.usefixtures("short_or_long")
-def test_head_import_and_model_count_alike_whatever_a_record_says(
+def test_log_offsets_import_and_model_agree_on_batch_sizes(
     commitlake: Callable[..., JobRun], new_store: Callable[..., StoreTables], tmp_path: Path
 ):
     """A record without the flag, and one with, a queue for each thing it may say."""
@@ -55,7 +55,7 @@ def test_head_import_and_model_count_alike_whatever_a_record_says(
 
 
 @pytest.mark.slow
-def test_copies_of_an_inner_batch_take_as_many_offsets_as_it(harness: Callable[..., StoreHarness]):
+def test_copied_inner_batch_takes_one_offset_per_message(harness: Callable[..., StoreHarness]):
     """Delivered, redriven, sent back and delivered again, each before a message that follows it in its queue."""
     store = harness(messageDelayLevel="1s 5s 10s")
     batch = {"sys_flag": BATCH, "body": b"batch", "body_crc": 2014008020}
@@ -89,7 +89,7 @@ def test_copies_of_an_inner_batch_take_as_many_offsets_as_it(harness: Callable[.
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sys_flag", [0, BATCH])
-def test_a_copy_for_a_queue_below_0_lies_there(harness: Callable[..., StoreHarness], sys_flag: int):
+def test_copy_keeps_a_negative_queue_id(harness: Callable[..., StoreHarness], sys_flag: int):
     """An imported row may name any queue as its own."""
     store = harness()
     waits = raw(DELAY=1, REAL_TOPIC="T", REAL_QID=-7, INNER_NUM=2)
@@ -105,7 +105,7 @@ def test_a_copy_for_a_queue_below_0_lies_there(harness: Callable[..., StoreHarne
 
 
 @pytest.mark.slow
-def test_pages_of_one_message_pass_over_nothing_behind_an_inner_batch(harness: Callable[..., StoreHarness]):
+def test_single_message_batches_skip_nothing_after_an_inner_batch(harness: Callable[..., StoreHarness]):
     store = harness()
     batch = {"sys_flag": BATCH, "properties": raw(INNER_NUM=3)}
     store.append({}, batch, {}, batch)

@@ -11,7 +11,7 @@ from commitlake.pipelines.brokers.broker_files.left_behind import left_behind
 
 
 @pytest.mark.quick
-def test_files_of_a_broker_that_are_not_taken_along_are_said(tmp_path: Path) -> None:
+def test_ignored_broker_files_are_reported(tmp_path: Path) -> None:
     config = tmp_path / "config"
     (config / "topics").mkdir(parents=True)
     (config / "consumerOffsets").mkdir()
@@ -29,7 +29,7 @@ def test_files_of_a_broker_that_are_not_taken_along_are_said(tmp_path: Path) -> 
 
 
 @pytest.mark.quick
-def test_databases_instead_of_files_are_said(tmp_path: Path) -> None:
+def test_rocksdb_stores_are_reported(tmp_path: Path) -> None:
     (tmp_path / "config" / "rdb").mkdir(parents=True)
     (tmp_path / "consumequeue").mkdir()
     (tmp_path / "config" / "topics.json").write_text("{}")
@@ -46,7 +46,7 @@ def test_databases_instead_of_files_are_said(tmp_path: Path) -> None:
 
 
 @pytest.mark.quick
-def test_what_no_table_has_a_place_for_is_said(tmp_path: Path) -> None:
+def test_unsupported_config_is_reported(tmp_path: Path) -> None:
     queue = tmp_path / "compaction" / "compactionLog" / "T" / "0"
     queue.mkdir(parents=True)
     (tmp_path / "config").mkdir()
@@ -66,12 +66,12 @@ def test_what_no_table_has_a_place_for_is_said(tmp_path: Path) -> None:
 
 
 @pytest.mark.quick
-def test_an_export_that_was_cut_short_is_said(tmp_path: Path) -> None:
+def test_interrupted_export_is_reported(tmp_path: Path) -> None:
     (tmp_path / STAGING_DIRECTORY).mkdir()
     (said,) = left_behind(BrokerDirectory(str(tmp_path)), {})
     assert "interrupted export" in said
 
 
 @pytest.mark.quick
-def test_a_directory_with_nothing_beside_has_nothing_to_say(tmp_path: Path) -> None:
+def test_plain_directory_has_no_warnings(tmp_path: Path) -> None:
     assert list(left_behind(BrokerDirectory(str(tmp_path)), {})) == []

@@ -43,7 +43,7 @@ def again(records: Sequence[Record], count: int) -> list[Record]:
 
 
 @pytest.mark.parametrize(("before", "after"), [(20, 2), (2, 20)])
-def test_queues_of_a_topic_that_was_made_again_are_named(
+def test_recreated_topic_is_reported(
     imported: Import, store: StoreTables, broker: Path, before: int, after: int
 ) -> None:
     """Whether what came before is more than what came after it, or less."""
@@ -60,9 +60,7 @@ def test_reused_offsets_without_queue_files_are_reported(imported: Import, broke
     assert "queues orders:0 reuse offsets" in imported().stderr
 
 
-def test_a_log_whose_end_was_not_dispatched_has_no_queue_that_was_made_again(
-    imported: Import, broker: Path
-) -> None:
+def test_undispatched_tail_is_not_a_recreated_queue(imported: Import, broker: Path) -> None:
     records = small_log(20)
     write_commitlog(broker, records, SEGMENT_BYTES)
     first = [one for one in records if one.queue_id == 0][:5]
@@ -71,7 +69,9 @@ def test_a_log_whose_end_was_not_dispatched_has_no_queue_that_was_made_again(
 
 
 @pytest.mark.parametrize("worked_through", [0, 1])
-def test_what_pop_consumers_hold_is_said(imported: Import, broker: Path, worked_through: int) -> None:
+def test_messages_held_by_pop_consumers_are_reported(
+    imported: Import, broker: Path, worked_through: int
+) -> None:
     topic = "rmq_sys_REVIVE_LOG_DefaultCluster"
     held = [Record(topic=topic, body=b"ck", queue_offset=offset) for offset in range(2)]
     records = place([*small_log(2), *held], SEGMENT_BYTES)
@@ -85,7 +85,7 @@ def test_what_pop_consumers_hold_is_said(imported: Import, broker: Path, worked_
 
 
 @pytest.mark.slow
-def test_light_queues_are_named_and_not_exported(
+def test_light_queues_are_reported_and_not_exported(
     imported: Import, commitlake: Callable[..., JobRun], store: StoreTables, broker: Path
 ) -> None:
     """Fillers in their place would tell a broker that all of their messages have expired."""
@@ -109,7 +109,7 @@ def test_light_queues_are_named_and_not_exported(
 
 
 @pytest.mark.parametrize("has_expired", [True, False])
-def test_a_queue_of_batches_goes_on_where_the_broker_s_files_end(
+def test_batch_queue_continues_at_the_broker_end_offset(
     imported: Import, store: StoreTables, broker: Path, has_expired: bool
 ) -> None:
     """Units of 46 bytes; the log may have no message of the queue any more."""

@@ -34,7 +34,7 @@ def one_row(record: Record) -> dict[str, Any]:
     return row
 
 
-def test_the_worked_example_of_the_specification():
+def test_worked_example_of_the_specification():
     example = (
         "00000065DAA320A758932AAC000000030000000000000000000000050000000040000000000000000000018BCFE568000A0000010000C350"
         "0000018BCFE5687B0A00000200002A9F0000000000000000000000000000000268690154000754414753016102"
@@ -80,7 +80,7 @@ def test_the_worked_example_of_the_specification():
         ("[2001:db8::1]:50000", "[fe80::9]:10911", 0x30),
     ],
 )
-def test_hosts_of_both_kinds(born_host: str, store_host: str, sys_flag: int):
+def test_ipv4_and_ipv6_hosts(born_host: str, store_host: str, sys_flag: int):
     record = Record(
         born_host=born_host, store_host=store_host, reconsume_times=7, prepared_transaction_offset=99
     )
@@ -90,14 +90,14 @@ def test_hosts_of_both_kinds(born_host: str, store_host: str, sys_flag: int):
     assert row["store_timestamp"] == record.store_timestamp
 
 
-def test_a_v2_record_has_a_long_topic():
+def test_v2_record_has_a_long_topic():
     topic = "%RETRY%" + "g" * 200
     row = one_row(Record(topic=topic, is_v2=True))
     assert row["topic"] == topic
     assert row["size_bytes"] == 91 + 1 + len("hello") + len(topic)
 
 
-def test_kinds_of_records_side_by_side_in_small_reads():
+def test_mixed_record_versions_decode_in_small_reads():
     records = place(
         [
             Record(body=b"1"),
@@ -115,21 +115,21 @@ def test_kinds_of_records_side_by_side_in_small_reads():
 
 
 @pytest.mark.parametrize("final_separator", [True, False])
-def test_properties_end_with_a_separator_or_not(final_separator: bool):
+def test_trailing_property_separator_is_optional(final_separator: bool):
     stored = encode_properties({"TAGS": "中文", "KEYS": "a b"}, final_separator)
     assert one_row(Record(properties=stored))["properties"] == stored.decode()
 
 
-def test_an_empty_body_and_no_properties():
+def test_empty_body_and_no_properties():
     row = one_row(Record(body=b"", properties={}))
     assert (row["body"], row["body_crc"], row["properties"]) == (b"", 0, "")
 
 
-def test_properties_that_are_no_utf8_are_decoded_as_java_does():
+def test_invalid_utf8_properties_decode_as_in_java():
     assert one_row(Record(properties=b"TAGS\x01\xff\x02"))["properties"] == "TAGS\x01�\x02"
 
 
-def test_a_blank_ends_the_segment_whatever_lies_behind_it():
+def test_blank_record_ends_the_segment():
     first, stale = Record(body=b"1"), Record(body=b"stale")
     at = first.size_bytes
     content = encode(first) + encode_blank(SEGMENT_BYTES - at) + encode(stale)
@@ -173,7 +173,7 @@ def damaged(at: int, value: int) -> bytes:
         (damaged(3, 0x20), "a record of 32 bytes; the shortest has 91"),
     ],
 )
-def test_damage_ends_the_chain_or_is_stepped_over(content: bytes, reason: str):
+def test_damage_ends_the_scan_or_is_skipped(content: bytes, reason: str):
     assert encode(SECOND)[88:90] == b"22"
     whole, at = broken_second(content)
     chain = chain_over(whole, checks=RecordChecks(crc=True))
@@ -189,7 +189,7 @@ def test_damage_ends_the_chain_or_is_stepped_over(content: bytes, reason: str):
 
 
 @pytest.mark.parametrize("piece_bytes", [256, 1024, SEGMENT_BYTES])
-def test_records_between_damage_are_all_found(piece_bytes: int):
+def test_records_between_damaged_ranges_are_found(piece_bytes: int):
     """Random records and damage, against what was written; what damage says is no record is none."""
     chance = random.Random(piece_bytes)
     content, expected, damage = b"", [], []
@@ -247,7 +247,7 @@ def test_damage_is_searched_in_one_pass(damage: bytes):
     assert file.read_bytes < 4 * size
 
 
-def test_the_list_of_damaged_parts_is_bounded():
+def test_list_of_damaged_parts_is_bounded():
     content = b""
     for _ in range(SKIPPED_LISTED + 500):
         content += encode(Record(body=b"x", topic="T", physical_offset=len(content))) + b"damage"
@@ -267,14 +267,14 @@ def test_the_list_of_damaged_parts_is_bounded():
     assert file.read_bytes < 8 * len(content)
 
 
-def test_without_crc_a_damaged_body_is_taken_as_it_is():
+def test_damaged_body_is_kept_without_crc_checks():
     whole, _ = broken_second(damaged(88, 0xFF))
     rows = rows_of(chain_over(whole))
     assert [row["body"] for row in rows] == [b"1", b"\xff2", b"3"]
     assert rows[1]["body_crc"] == crc(b"22")
 
 
-def test_the_crc_in_the_properties_of_the_specification():
+def test_whole_record_crc_matches_the_specification():
     example = encode(
         Record(
             topic="T",
@@ -298,7 +298,7 @@ def test_the_crc_in_the_properties_of_the_specification():
     assert rows_of(without) == []
 
 
-def test_a_record_that_was_copied_from_elsewhere_into_a_body_is_no_record():
+def test_record_embedded_in_a_body_is_ignored():
     inner = encode(Record(body=b"inner", physical_offset=12_345))
     whole, at = broken_second(damaged(4, 0))
     content = whole[:at] + damaged(4, 0) + inner
@@ -330,7 +330,7 @@ def test_due_times_without_queue_files():
         assert one_row(record)["due_ms"] == due_ms, record
 
 
-def test_a_character_that_is_cut_off_is_as_many_as_it_has_bytes() -> None:
+def test_truncated_character_is_replaced_per_byte() -> None:
     """An export sees that the text is not the record's own by its length."""
     cut = b"ab" + "\U0001f600".encode()[:3]
     assert text(pa.array([cut, b"sound"])).to_pylist() == ["ab" + 3 * "\ufffd", "sound"]

@@ -89,7 +89,7 @@ def records_of(log: BrokerLog) -> list[int]:
     return found
 
 
-def test_a_sound_log_ends_behind_its_last_record(spark: SparkSession, broker: Broker):
+def test_intact_log_ends_after_its_last_record(spark: SparkSession, broker: Broker):
     log = broker.with_queue().log(spark)
     last = broker.records[-1]
     assert ends(log) == (last.physical_offset + last.size_bytes, None)
@@ -97,7 +97,7 @@ def test_a_sound_log_ends_behind_its_last_record(spark: SparkSession, broker: Br
     assert records_of(log) == [record.physical_offset for record in broker.records]
 
 
-def test_names_that_are_no_offsets_and_no_queues_are_none(spark: SparkSession, broker: Broker):
+def test_unrelated_file_names_are_ignored(spark: SparkSession, broker: Broker):
     log = broker.with_queue().log(spark)
     queues = broker.root / "consumequeue" / "orders"
     for name in ("²", "99999999999", "x"):
@@ -113,7 +113,7 @@ def test_names_that_are_no_offsets_and_no_queues_are_none(spark: SparkSession, b
         broker.log(spark)
 
 
-def test_files_of_zeros_and_of_nothing_follow(spark: SparkSession, broker: Broker):
+def test_trailing_zero_filled_and_empty_files_are_ignored(spark: SparkSession, broker: Broker):
     broker.segments[5 * SEGMENT_BYTES] = bytearray(SEGMENT_BYTES)
     broker.segments[6 * SEGMENT_BYTES] = bytearray()
     log = broker.with_queue().log(spark)
@@ -121,7 +121,7 @@ def test_files_of_zeros_and_of_nothing_follow(spark: SparkSession, broker: Broke
     assert ends(log) == (last.physical_offset + last.size_bytes, None)
 
 
-def test_a_blank_before_a_file_of_zeros_is_part_of_the_log(spark: SparkSession, broker: Broker):
+def test_blank_before_a_file_of_zeros_is_part_of_the_log(spark: SparkSession, broker: Broker):
     last = broker.records[-1]
     room = 5 * SEGMENT_BYTES - last.physical_offset - last.size_bytes
     broker.damage(last.physical_offset + last.size_bytes, struct.pack(">iI", room, 0xCBD43194))
@@ -129,14 +129,14 @@ def test_a_blank_before_a_file_of_zeros_is_part_of_the_log(spark: SparkSession, 
     assert ends(broker.with_queue().log(spark)) == (5 * SEGMENT_BYTES, None)
 
 
-def test_a_blank_at_the_end_of_the_last_file_is_written_over(spark: SparkSession, broker: Broker):
+def test_blank_at_the_log_end_is_overwritten(spark: SparkSession, broker: Broker):
     last = broker.records[-1]
     end = last.physical_offset + last.size_bytes
     broker.damage(end, struct.pack(">iI", 5 * SEGMENT_BYTES - end, 0xCBD43194))
     assert ends(broker.with_queue().log(spark)) == (end, None)
 
 
-def test_a_tail_that_was_half_written_is_cut(spark: SparkSession, broker: Broker):
+def test_partly_written_tail_is_truncated(spark: SparkSession, broker: Broker):
     last = broker.records[-1]
     broker.damage(last.physical_offset + 150, bytes(last.size_bytes - 150))
     log = broker.with_queue(19).aborted(STORED + 18_000).log(spark)
@@ -145,7 +145,7 @@ def test_a_tail_that_was_half_written_is_cut(spark: SparkSession, broker: Broker
     assert log.end.truncation_reason in ("its CRC does not match", "its parts do not add up to its length")
 
 
-def test_damage_behind_which_segments_lie_says_what_is_lost(spark: SparkSession, broker: Broker):
+def test_truncation_reports_the_lost_segments(spark: SparkSession, broker: Broker):
     """Recovery starts at the fourth segment, damage in it cuts off what the fifth holds."""
     thirteenth = broker.records[13]
     broker.damage(thirteenth.physical_offset + 100)
@@ -157,14 +157,14 @@ def test_damage_behind_which_segments_lie_says_what_is_lost(spark: SparkSession,
     assert log.queues_end == thirteenth.physical_offset
 
 
-def test_crc_is_not_looked_at_where_the_broker_does_not(spark: SparkSession, broker: Broker):
+def test_crc_check_follows_the_broker_setting(spark: SparkSession, broker: Broker):
     broker.damage(broker.records[18].physical_offset + 100)
     log = broker.with_queue().log(spark, checkCRCOnRecover="false")
     assert log.end.truncated_at is None
     assert len(records_of(log)) == 20
 
 
-def test_a_normal_exit_trusts_what_the_queues_cover(spark: SparkSession, broker: Broker):
+def test_clean_shutdown_recovers_from_the_queue_end(spark: SparkSession, broker: Broker):
     broker.damage(broker.records[5].physical_offset + 100)
     log = broker.with_queue().log(spark)
     assert log.end.truncated_at is None
@@ -173,14 +173,14 @@ def test_a_normal_exit_trusts_what_the_queues_cover(spark: SparkSession, broker:
     assert broker.with_queue(10).log(spark).recovered_from == 2
 
 
-def test_an_abnormal_exit_trusts_what_the_checkpoint_covers(spark: SparkSession, broker: Broker):
+def test_crash_recovers_from_the_checkpoint(spark: SparkSession, broker: Broker):
     """The segments start at seconds 0, 4, 8, 12 and 16; the checkpoint counts 3 seconds before what it says."""
     for checkpoint_ms, first in ((0, 0), (10_999, 1), (11_000, 2), (15_000, 3), (18_999, 3), (60_000, 4)):
         log = broker.aborted(STORED + checkpoint_ms if checkpoint_ms else 0).log(spark)
         assert log.recovered_from == first, checkpoint_ms
 
 
-def test_a_segment_whose_first_record_is_broken_is_no_start(spark: SparkSession, broker: Broker):
+def test_recovery_does_not_start_at_a_broken_first_record(spark: SparkSession, broker: Broker):
     broker.damage(broker.records[16].physical_offset + 100)
     log = broker.with_queue().log(spark)
     assert log.recovered_from == 3
@@ -194,7 +194,7 @@ def test_without_queues_the_whole_log_is_recovered(spark: SparkSession, broker: 
     assert ends(log) == (broker.records[5].physical_offset, broker.records[5].physical_offset)
 
 
-def test_a_damaged_queue_entry_ends_what_the_queues_cover(spark: SparkSession, broker: Broker):
+def test_damaged_queue_entry_limits_the_recovery_point(spark: SparkSession, broker: Broker):
     """Entries after it are not used: recovery starts before it, and the log has the records they were of."""
     entries = [(record.physical_offset, record.size_bytes, 0) for record in broker.records]
     entries[10] = (entries[10][0], 0, 0)
@@ -205,7 +205,7 @@ def test_a_damaged_queue_entry_ends_what_the_queues_cover(spark: SparkSession, b
     assert log.queue_ends() == {("orders", 0): 20}
 
 
-def test_a_checkpoint_that_is_cut_short_covers_nothing(spark: SparkSession, broker: Broker):
+def test_truncated_checkpoint_is_ignored(spark: SparkSession, broker: Broker):
     broker.aborted(STORED + 60_000)
     (broker.root / "checkpoint").write_bytes(struct.pack(">q", STORED + 60_000))
     assert broker.log(spark).recovered_from == 0
@@ -217,7 +217,7 @@ def test_without_log_files_the_queues_are_dropped(spark: SparkSession, broker: B
     assert (ends(log), log.queues) == ((0, None), [])
 
 
-def test_an_index_that_must_be_safe_moves_the_start_back(spark: SparkSession, broker: Broker):
+def test_safe_index_setting_moves_recovery_back(spark: SparkSession, broker: Broker):
     broker.with_queue().aborted(STORED + 60_000)
     (broker.root / "checkpoint").write_bytes(
         struct.pack(">qqq", STORED + 60_000, STORED + 60_000, STORED + 9_000).ljust(4_096, b"\0")
@@ -225,7 +225,7 @@ def test_an_index_that_must_be_safe_moves_the_start_back(spark: SparkSession, br
     assert broker.log(spark, messageIndexSafe="true").recovered_from == 2
 
 
-def test_a_broken_chain_before_the_start_is_stepped_over_and_told(spark: SparkSession, broker: Broker):
+def test_damage_before_the_recovery_point_is_skipped_and_reported(spark: SparkSession, broker: Broker):
     fifth, sixth = broker.records[5], broker.records[6]
     broker.damage(fifth.physical_offset + 4)  # its magic
     broker.damage(broker.records[11].physical_offset + 4)  # the last one of its segment
@@ -239,7 +239,7 @@ def test_a_broken_chain_before_the_start_is_stepped_over_and_told(spark: SparkSe
     ]
 
 
-def test_a_log_whose_first_segments_have_expired(spark: SparkSession, tmp_path: Path):
+def test_log_whose_first_segments_have_expired(spark: SparkSession, tmp_path: Path):
     broker = Broker(tmp_path / "broker", small_log())
     del broker.segments[0]
     log = broker.with_queue().log(spark)
@@ -249,7 +249,7 @@ def test_a_log_whose_first_segments_have_expired(spark: SparkSession, tmp_path: 
     assert (queue.min_offset, queue.next_offset) == (4, 20)
 
 
-def test_queues_all_of_whose_rows_have_expired(spark: SparkSession, broker: Broker):
+def test_fully_expired_queues_keep_their_offsets(spark: SparkSession, broker: Broker):
     del broker.segments[0]
     write_queue(broker.root, "gone", 3, [(0, 202, 0), (202, 202, 0)], first=700)
     write_queue(broker.root, "never", 0, [])
@@ -263,33 +263,33 @@ def refused(spark: SparkSession, broker: Broker, **conf: str) -> str:
     return str(failure.value)
 
 
-def test_a_segment_of_another_length_is_refused(spark: SparkSession, broker: Broker):
+def test_segment_of_another_length_is_rejected(spark: SparkSession, broker: Broker):
     broker.segments[SEGMENT_BYTES] = broker.segments[SEGMENT_BYTES][:-1]
     told = refused(spark, broker)
     assert "commitlog/00000000000000001024 has 1023 bytes; expected 1024" in told
 
 
-def test_an_empty_file_in_the_middle_is_refused(spark: SparkSession, broker: Broker):
+def test_empty_file_in_the_middle_is_rejected(spark: SparkSession, broker: Broker):
     broker.segments[SEGMENT_BYTES] = bytearray()
     assert "has 0 bytes; expected 1024" in refused(spark, broker)
 
 
-def test_a_missing_segment_is_refused(spark: SparkSession, broker: Broker):
+def test_missing_segment_is_rejected(spark: SparkSession, broker: Broker):
     del broker.segments[2 * SEGMENT_BYTES]
     assert "commitlog/00000000000000002048 is missing" in refused(spark, broker)
 
 
-def test_settings_that_are_not_what_the_files_are_are_refused(spark: SparkSession, broker: Broker):
+def test_settings_that_contradict_the_files_are_rejected(spark: SparkSession, broker: Broker):
     assert "expected 2048" in refused(spark, broker, mappedFileSizeCommitLog="2048")
 
 
-def test_a_file_that_is_no_segment_is_refused(spark: SparkSession, broker: Broker):
+def test_file_that_is_no_segment_is_rejected(spark: SparkSession, broker: Broker):
     (broker.root / "commitlog").mkdir(parents=True)
     (broker.root / "commitlog" / "notes.txt").write_text("x")
     assert "commitlog/notes.txt is not a log segment" in refused(spark, broker)
 
 
-def test_directories_that_are_no_store(spark: SparkSession, tmp_path: Path):
+def test_non_store_directories_are_rejected(spark: SparkSession, tmp_path: Path):
     def told(path: Path) -> str:
         with pytest.raises(BadInput) as failure:
             BrokerLog.read(spark, BrokerDirectory(str(path)), {})
@@ -304,7 +304,7 @@ def test_directories_that_are_no_store(spark: SparkSession, tmp_path: Path):
     assert "looks like a broker's commitlog itself" in told(tmp_path / "log")
 
 
-def test_a_log_in_several_directories_is_one_log(spark: SparkSession, broker: Broker, tmp_path: Path):
+def test_log_in_several_directories_is_one_log(spark: SparkSession, broker: Broker, tmp_path: Path):
     """storePathCommitLog names two: below the broker's root, which was copied, and elsewhere."""
     whole = broker.with_queue().log(spark)
     other = tmp_path / "other"
@@ -325,9 +325,7 @@ def test_a_log_in_several_directories_is_one_log(spark: SparkSession, broker: Br
         read_segments(BrokerDirectory(str(broker.root)), conf)
 
 
-def test_a_log_of_several_directories_goes_on_in_those_that_are_only_read(
-    spark: SparkSession, broker: Broker, tmp_path: Path
-):
+def test_read_only_log_directories_are_included(spark: SparkSession, broker: Broker, tmp_path: Path):
     whole = broker.with_queue().log(spark)
     other, read_only = tmp_path / "other", tmp_path / "read_only"
     (broker.root / "commitlog").rename(broker.root / "log")
@@ -350,7 +348,7 @@ def test_a_log_of_several_directories_goes_on_in_those_that_are_only_read(
     assert f"{read_only} is not imported" in next(left_behind(directory, one))
 
 
-def test_a_log_that_was_copied_into_the_directory_is_read_there(spark: SparkSession, broker: Broker):
+def test_copied_log_is_read_from_its_new_directory(spark: SparkSession, broker: Broker):
     log = broker.log(spark, storePathCommitLog="/broker/disk1/log,/broker/disk2/log")
     assert len(records_of(log)) == 20
 
@@ -363,7 +361,7 @@ def test_a_log_that_was_copied_into_the_directory_is_read_there(spark: SparkSess
     ],
     ids=["written", "read only"],
 )
-def test_a_log_that_was_copied_is_read_also_where_commitlog_was_one_of_its_directories(
+def test_copied_multi_path_log_is_read_from_its_new_directory(
     spark: SparkSession, broker: Broker, paths: str, read_only: str
 ):
     whole = broker.log(spark)

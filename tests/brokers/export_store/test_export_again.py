@@ -30,7 +30,7 @@ from tests.scenarios.processes import end, start
 
 
 @pytest.mark.slow
-def test_exported_again_only_what_is_new_is_written(
+def test_repeated_export_writes_only_new_data(
     commitlake: Callable[..., JobRun], new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     store = new_store(
@@ -96,7 +96,7 @@ def test_exported_again_only_what_is_new_is_written(
         ({"of_later": 1}, "has of_later, which this version does not know"),
     ],
 )
-def test_a_note_that_no_export_writes_is_refused(changed: dict[str, Any], complaint: str) -> None:
+def test_invalid_export_manifest_is_rejected(changed: dict[str, Any], complaint: str) -> None:
     note = ExportManifest(
         "id",
         1,
@@ -117,7 +117,7 @@ def test_a_note_that_no_export_writes_is_refused(changed: dict[str, Any], compla
         ExportManifest.of(json.dumps(content).encode(), "/e")
 
 
-def test_an_export_that_has_changed_since_it_was_looked_at_is_refused(
+def test_concurrently_changed_export_is_rejected(
     commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     late = Export(store, str(tmp_path / "export"), 0)
@@ -128,7 +128,7 @@ def test_an_export_that_has_changed_since_it_was_looked_at_is_refused(
     assert files_of(tmp_path / "export") == whole
 
 
-def test_an_export_that_a_broker_went_on_with_is_refused(
+def test_export_extended_by_a_broker_is_rejected(
     commitlake: Callable[..., JobRun], new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     store = new_store(mappedFileSizeCommitLog="4096")
@@ -147,7 +147,7 @@ def test_an_export_that_a_broker_went_on_with_is_refused(
     assert "a broker has appended to it" in run.stderr
 
 
-def test_an_export_whose_groups_have_read_on_with_a_broker_is_refused(
+def test_export_with_offsets_advanced_by_a_broker_is_rejected(
     commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     """Reading appends nothing; a broker writes the file again also where nobody has read."""
@@ -168,7 +168,7 @@ def test_an_export_whose_groups_have_read_on_with_a_broker_is_refused(
 
 
 @pytest.mark.nightly
-def test_a_half_made_export_goes_on(
+def test_interrupted_export_resumes(
     commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     at, to = ("--store", store.uri), ("--to", tmp_path / "export")
@@ -186,7 +186,7 @@ def test_a_half_made_export_goes_on(
     assert not (tmp_path / "export" / "_export").exists()
 
 
-def test_after_a_cut_all_is_written_again(
+def test_truncation_rewrites_the_export(
     commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     at, to = ("--store", store.uri), ("--to", tmp_path / "export")
@@ -204,7 +204,7 @@ def test_after_a_cut_all_is_written_again(
 
 
 @pytest.mark.slow
-def test_an_export_that_lacks_a_segment_is_written_again_also_after_it_was_cut_short(
+def test_export_with_a_missing_segment_is_rewritten_even_after_interruption(
     commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     at, export = ("--store", store.uri), tmp_path / "export"
@@ -223,7 +223,7 @@ def test_an_export_that_lacks_a_segment_is_written_again_also_after_it_was_cut_s
 
 
 @pytest.mark.nightly
-def test_a_second_export_that_was_cut_short_goes_on(
+def test_interrupted_incremental_export_resumes(
     commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     at, to = ("--store", store.uri), ("--to", tmp_path / "export")
@@ -246,7 +246,7 @@ def test_a_second_export_that_was_cut_short_goes_on(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_first", [True, False])
-def test_an_export_that_was_cut_short_and_that_a_broker_was_started_on_is_refused(
+def test_interrupted_export_opened_by_a_broker_is_rejected(
     commitlake: Callable[..., JobRun],
     store: StoreTables,
     tmp_path: Path,
@@ -285,7 +285,7 @@ def test_an_export_that_was_cut_short_and_that_a_broker_was_started_on_is_refuse
     assert (export / "checkpoint").stat().st_size > 0
 
 
-def test_an_export_from_which_rows_were_cut_off_is_refused_where_a_broker_went_on_with_it(
+def test_truncated_export_extended_by_a_broker_is_rejected(
     commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     export = tmp_path / "export"
@@ -304,7 +304,7 @@ def test_an_export_from_which_rows_were_cut_off_is_refused_where_a_broker_went_o
     assert "a broker has appended to it" in refused.stderr
 
 
-def test_an_export_whose_last_segment_a_broker_has_let_expire_is_refused(
+def test_export_whose_last_segment_the_broker_expired_is_rejected(
     commitlake: Callable[..., JobRun], new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     store = new_store(mappedFileSizeCommitLog="4096")
@@ -330,7 +330,7 @@ def test_partly_filled_index_is_outdated_by_a_new_capacity(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_an_export_again_reads_only_keys_of_index_files_that_it_writes(
+def test_incremental_export_reads_keys_only_for_new_index_files(
     commitlake: Callable[..., JobRun],
     new_store: Callable[..., StoreTables],
     tmp_path: Path,
@@ -380,7 +380,7 @@ module.write_queues = lambda *_: os.killpg(os.getpgid(0), signal.SIGKILL)
 
 
 @pytest.mark.slow
-def test_a_second_export_that_is_killed_goes_on(
+def test_killed_incremental_export_resumes(
     commitlake: Callable[..., JobRun], new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     store = new_store(mappedFileSizeCommitLog="4096", mappedFileSizeConsumeQueue="200")
@@ -400,7 +400,7 @@ def test_a_second_export_that_is_killed_goes_on(
 
 
 @pytest.mark.slow
-def test_an_export_whose_last_record_is_given_up_in_the_log_stays(
+def test_export_is_kept_if_its_last_record_became_a_hole(
     commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     at, to = ("--store", store.uri), ("--to", tmp_path / "export")

@@ -50,18 +50,18 @@ def files_of(directory: Path) -> dict[str, bytes]:
     return {name: content for name, content in contents.items() if any(content)}
 
 
-def test_the_log_has_the_brokers_bytes(broker_and_export: tuple[Path, Path, JobRun]) -> None:
+def test_log_bytes_match_the_broker(broker_and_export: tuple[Path, Path, JobRun]) -> None:
     broker, export, run = broker_and_export
     assert files_of(export / "commitlog") == files_of(broker / "commitlog")
     assert run.result["segments"] == len(files_of(broker / "commitlog"))
 
 
-def test_the_consume_queues_have_the_brokers_bytes(broker_and_export: tuple[Path, Path, JobRun]) -> None:
+def test_consume_queue_bytes_match_the_broker(broker_and_export: tuple[Path, Path, JobRun]) -> None:
     broker, export, _ = broker_and_export
     assert files_of(export / "consumequeue") == files_of(broker / "consumequeue")
 
 
-def test_the_index_files_have_the_brokers_items(broker_and_export: tuple[Path, Path, JobRun]) -> None:
+def test_index_items_match_the_broker(broker_and_export: tuple[Path, Path, JobRun]) -> None:
     broker, export, _ = broker_and_export
     written, expected = (
         [content for _, content in sorted(files_of(root / "index").items())] for root in (export, broker)
@@ -69,7 +69,7 @@ def test_the_index_files_have_the_brokers_items(broker_and_export: tuple[Path, P
     assert written == expected
 
 
-def test_the_config_says_what_the_brokers_says(broker_and_export: tuple[Path, Path, JobRun]) -> None:
+def test_config_matches_the_broker(broker_and_export: tuple[Path, Path, JobRun]) -> None:
     from commitlake.pipelines.brokers.broker_files.broker_config import BrokerConfig
     from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
 
@@ -89,7 +89,7 @@ def test_the_config_says_what_the_brokers_says(broker_and_export: tuple[Path, Pa
     assert floors == {k: v for k, v in expected.floors.items() if not k.startswith("timer:")}
 
 
-def test_nothing_is_left_of_the_way(broker_and_export: tuple[Path, Path, JobRun]) -> None:
+def test_no_temporary_files_remain(broker_and_export: tuple[Path, Path, JobRun]) -> None:
     _, export, run = broker_and_export
     names = {entry.name for entry in export.iterdir()} - {"timerlog", "timerwheel"}
     written = {
@@ -105,7 +105,7 @@ def test_nothing_is_left_of_the_way(broker_and_export: tuple[Path, Path, JobRun]
     assert run.result["files"] == sum(1 for file in export.rglob("*") if file.is_file()) - 1
 
 
-def test_a_directory_that_holds_something_else_is_refused(
+def test_foreign_directory_is_rejected(
     commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     (tmp_path / "mine").mkdir()
@@ -117,7 +117,7 @@ def test_a_directory_that_holds_something_else_is_refused(
 
 
 @pytest.mark.slow
-def test_a_directory_that_a_broker_or_another_export_has_open_is_refused(
+def test_locked_directory_is_rejected(
     commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     at, to, export = ("--store", store.uri), ("--to", tmp_path / "export"), tmp_path / "export"
@@ -133,7 +133,7 @@ def test_a_directory_that_a_broker_or_another_export_has_open_is_refused(
 
 
 @pytest.mark.slow
-def test_a_directory_is_the_same_for_the_job_its_jvm_and_its_executors(
+def test_relative_directory_resolves_alike_on_driver_and_executors(
     commitlake: Callable[..., JobRun],
     new_store: Callable[..., StoreTables],
     tmp_path: Path,
@@ -158,7 +158,7 @@ def test_a_directory_is_the_same_for_the_job_its_jvm_and_its_executors(
     assert sorted(entry.name for entry in (tmp_path / "here").iterdir()) == ["a b", "beside"]
 
 
-def test_an_index_file_read_back_has_its_chains() -> None:
+def test_index_file_has_valid_hash_chains() -> None:
     from commitlake.pipelines.brokers.export_store.index import IndexedMessage, file_content
 
     hashes, offsets = np.array([7, 3, 7, 11]), np.array([0, 100, 200, 300])
@@ -172,7 +172,7 @@ def test_an_index_file_read_back_has_its_chains() -> None:
     assert np.frombuffer(header, HEADER)[0].tolist() == (5_000, 8_000, 0, 300, 1, 5)
 
 
-def test_a_timer_that_is_exported_has_what_waits() -> None:
+def test_exported_timer_holds_pending_messages() -> None:
     """Three messages in two slots, and the unit that names the queue's last row."""
     import pyarrow as pa
 
@@ -208,7 +208,7 @@ def test_a_timer_that_is_exported_has_what_waits() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("format", ["jsonl", "parquet"])
-def test_rows_of_a_part_are_put_elsewhere_as_they_were(
+def test_exported_rows_can_be_put_unchanged(
     format: str, commitlake: Callable[..., JobRun], new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     store, other = new_store(), new_store()
@@ -270,7 +270,7 @@ def test_rows_of_a_part_are_put_elsewhere_as_they_were(
     )
 
 
-def test_options_that_choose_rows_are_refused_for_a_broker(
+def test_row_selection_is_rejected_for_the_broker_format(
     commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     run = commitlake("export_store", "--store", store.uri, "--to", tmp_path / "x", "--topic", "T")
@@ -278,7 +278,7 @@ def test_options_that_choose_rows_are_refused_for_a_broker(
     assert not (tmp_path / "x").exists()
 
 
-def test_a_directory_in_the_store_is_refused(commitlake: Callable[..., JobRun], store: StoreTables) -> None:
+def test_directory_in_the_store_is_rejected(commitlake: Callable[..., JobRun], store: StoreTables) -> None:
     encoded = f"file:{store.uri[:-1]}%{ord(store.uri[-1]):02x}/export"
     for to in (f"{store.uri}/export", encoded):
         for more in ((), ("--format", "jsonl")):
@@ -287,7 +287,7 @@ def test_a_directory_in_the_store_is_refused(commitlake: Callable[..., JobRun], 
             assert "is inside the store" in run.stderr
 
 
-def test_rows_are_not_written_over_a_table(
+def test_row_export_does_not_overwrite_a_table(
     commitlake: Callable[..., JobRun], store: StoreTables, new_store: Callable[..., StoreTables]
 ) -> None:
     for to in (f"{new_store().uri}/topics", f"{store.uri}/topics"):
@@ -297,7 +297,7 @@ def test_rows_are_not_written_over_a_table(
 
 
 @pytest.mark.slow
-def test_rows_go_where_the_uri_says_and_one_run_writes_them(
+def test_row_export_honours_the_uri_and_has_one_writer(
     commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     source = write_jsonl(tmp_path / "m.jsonl", [{"topic": "T", "body": "a"}])
@@ -318,7 +318,7 @@ def test_rows_go_where_the_uri_says_and_one_run_writes_them(
 
 
 @pytest.mark.slow
-def test_rows_that_were_cut_short_are_written_again_and_nothing_else_is_deleted(
+def test_interrupted_row_export_replaces_only_its_own_files(
     commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     source = write_jsonl(tmp_path / "m.jsonl", [{"topic": "T", "body": "a"}])
@@ -352,7 +352,7 @@ def test_rows_that_were_cut_short_are_written_again_and_nothing_else_is_deleted(
 
 
 @pytest.mark.parametrize(("length", "is_refused"), [(32_767, False), (32_768, True)])
-def test_properties_that_no_broker_reads_are_refused(length: int, is_refused: bool) -> None:
+def test_unreadable_properties_are_rejected(length: int, is_refused: bool) -> None:
     """A message that came back to its group has more of them: a broker would cut its log at such a record."""
     host = "1.2.3.4:5"
     numbers = dict.fromkeys(record_bytes.COLUMNS, 0) | {"size_bytes": 91 + 1 + length, "physical_offset": 7}
@@ -395,7 +395,7 @@ def segment_file(directory: Path, rows: list[dict[str, object]], log_end: int) -
         pytest.param([*reversed(range(12))], id="backwards"),
     ],
 )
-def test_a_packed_file_of_the_log_is_read_in_the_logs_order(
+def test_compacted_file_is_exported_in_offset_order(
     order: list[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """OPTIMIZE puts the largest file first: batches ascend, and what comes between them follows later in the file."""
@@ -410,7 +410,7 @@ def test_a_packed_file_of_the_log_is_read_in_the_logs_order(
 
 
 @pytest.mark.slow
-def test_a_segment_without_a_record_is_a_gap(
+def test_segment_without_a_record_is_a_gap(
     commitlake: Callable[..., JobRun], new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     """An import steps over one that is damage from end to end, and a broker's log has each of its segments."""
@@ -422,7 +422,7 @@ def test_a_segment_without_a_record_is_a_gap(
     assert f"no record from byte {SEGMENT_BYTES} to {2 * SEGMENT_BYTES}" in run.stderr
 
 
-def test_the_settings_of_another_kind_of_store_are_not_exported(
+def test_settings_of_other_store_types_are_not_exported(
     new_store: Callable[..., StoreTables],
 ) -> None:
     """A broker with RocksDB would not look at the queue files."""

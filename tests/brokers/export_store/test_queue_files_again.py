@@ -69,7 +69,7 @@ DAMAGES: Sequence[Callable[[Path], object]] = (
 
 
 @pytest.mark.slow
-def test_only_new_entries_are_read_where_the_files_have_the_earlier_ones(
+def test_only_new_queue_entries_are_read(
     commitlake: Callable[..., JobRun],
     new_store: Callable[..., StoreTables],
     put: PUT,
@@ -96,7 +96,7 @@ def test_only_new_entries_are_read_where_the_files_have_the_earlier_ones(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_killed", [False, True])
-def test_a_store_that_was_put_back_and_has_gone_on_is_not_added_to_an_export(
+def test_restored_and_diverged_store_cannot_extend_an_export(
     commitlake: Callable[..., JobRun],
     store: StoreTables,
     put: PUT,

@@ -36,7 +36,7 @@ def restored(harness: StoreHarness, directory: Path, now: int) -> StoreHarness:
 
 
 @pytest.mark.slow
-def test_timed_messages_that_are_overdue_wait_in_the_restored_store(
+def test_overdue_timed_messages_stay_pending_after_restore(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     one = harness()
@@ -60,7 +60,7 @@ def test_timed_messages_that_are_overdue_wait_in_the_restored_store(
 
 
 @pytest.mark.slow
-def test_the_restored_store_has_the_settings_and_the_subscriptions_by_tag(
+def test_restore_keeps_settings_and_tag_subscriptions(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     listeners = Listeners(tmp_path, monkeypatch)
@@ -82,7 +82,7 @@ def test_the_restored_store_has_the_settings_and_the_subscriptions_by_tag(
 
 
 @pytest.mark.slow
-def test_an_imported_message_that_is_due_at_once_is_so_in_the_restored_store(
+def test_immediately_due_import_stays_due_after_restore(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     """Its time is further away than its level waits; only a broker's times are compared with the level."""
@@ -103,7 +103,7 @@ def test_an_imported_message_that_is_due_at_once_is_so_in_the_restored_store(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("was_imported", [False, True])
-def test_a_timed_message_that_was_rolled_comes_once_from_the_restored_store(
+def test_rolled_timer_is_delivered_once_after_restore(
     harness: Callable[..., StoreHarness], tmp_path: Path, was_imported: bool
 ) -> None:
     """Its source is still in the export after a maintain that was killed, and in a store that imports a second time."""
@@ -124,7 +124,7 @@ def test_a_timed_message_that_was_rolled_comes_once_from_the_restored_store(
 
 
 @pytest.mark.slow
-def test_offsets_of_groups_are_not_ahead_of_the_exported_log(
+def test_group_offsets_never_exceed_the_exported_log(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A group that fails on a message meanwhile goes on after it: its retry is not in the export."""
@@ -139,9 +139,7 @@ def test_offsets_of_groups_are_not_ahead_of_the_exported_log(
     assert offsets == {}
 
 
-def test_an_import_that_has_not_ended_is_not_exported(
-    harness: Callable[..., StoreHarness], tmp_path: Path
-) -> None:
+def test_unfinished_import_is_not_exported(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
     """Its broker has delivered what waits in the log, and the log has no copy of that yet."""
     one = harness()
     (row,) = one.append(
@@ -161,7 +159,7 @@ def test_an_import_that_has_not_ended_is_not_exported(
 
 
 @pytest.mark.slow
-def test_where_an_import_cannot_go_on_an_export_says_how_to_get_the_rest_out(
+def test_export_explains_how_to_recover_from_a_stuck_import(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     """As an earlier version left it: a put came before the rest of the import."""
@@ -177,7 +175,7 @@ def test_where_an_import_cannot_go_on_an_export_says_how_to_get_the_rest_out(
 
 
 @pytest.mark.slow
-def test_a_lost_part_of_the_log_is_no_part_of_a_brokers_log(
+def test_log_with_holes_is_not_exported_to_a_broker(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     one = harness(**SETTINGS)
@@ -197,9 +195,7 @@ def test_a_lost_part_of_the_log_is_no_part_of_a_brokers_log(
     assert rows.result["messages"] == two.store.commitlog.count()
 
 
-def test_an_export_that_another_one_overtook_says_so(
-    harness: Callable[..., StoreHarness], tmp_path: Path
-) -> None:
+def test_overtaken_export_reports_the_conflict(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
     one = harness()
     one.put(START_MS, QUEUE)
     late = Export(one.store, str(tmp_path / "export"), START_MS)
@@ -210,9 +206,7 @@ def test_an_export_that_another_one_overtook_says_so(
 
 
 @pytest.mark.slow
-def test_index_files_have_the_slots_of_the_setting(
-    harness: Callable[..., StoreHarness], tmp_path: Path
-) -> None:
+def test_index_slot_count_follows_the_setting(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
     one = harness(maxIndexNum="8", maxHashSlotNum="4")
     keys = [{**QUEUE, "keys": f"k{n % 5}"} for n in range(10)]
     one.put(START_MS, *keys)
@@ -234,7 +228,7 @@ def test_index_files_have_the_slots_of_the_setting(
 
 
 @pytest.mark.slow
-def test_an_export_without_new_messages_repairs_its_index(
+def test_export_without_new_messages_repairs_its_index(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     one = harness(maxIndexNum="8", maxHashSlotNum="4")
@@ -255,7 +249,7 @@ def test_an_export_without_new_messages_repairs_its_index(
     assert files() == after
 
 
-def test_a_queue_whose_last_file_has_no_name_is_refused(
+def test_queue_offset_beyond_the_last_file_name_is_rejected(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     """A damaged record may say any queue offset; a file is named after the byte it starts at."""

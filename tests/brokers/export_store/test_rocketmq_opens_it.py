@@ -62,7 +62,7 @@ def ask(
     return lambda questions: asked(copy, segment_bytes, questions)
 
 
-def test_every_answer_is_the_brokers(
+def test_broker_answers_match_the_original(
     ask: Callable[[list[tuple[Any, ...]]], list[str]], answers: dict[str, list[dict[str, Any]]]
 ) -> None:
     expected: list[tuple[tuple[Any, ...], str]] = []
@@ -95,7 +95,7 @@ def test_every_answer_is_the_brokers(
     assert differing == []
 
 
-def test_a_queue_whose_messages_have_expired_takes_new_ones(
+def test_queue_whose_messages_have_expired_takes_new_ones(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     """Its files have no entry; what their last unit says must not pass for the end of all that is in the queue."""

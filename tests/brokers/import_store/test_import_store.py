@@ -66,9 +66,7 @@ def bodies(store: StoreTables) -> list[int]:
 
 
 @pytest.mark.slow
-def test_an_import_follows_a_log_that_grows_in_its_last_segment_and_beyond(
-    commitlake: Commitlake, store: StoreTables, broker: Path
-):
+def test_import_follows_a_growing_log(commitlake: Commitlake, store: StoreTables, broker: Path):
     first = commitlake("import_store", "--store", store.uri, "--from", broker)
     assert (first.exit_status, first.result["messages"], first.result["segments"]) == (0, 10, 3), first.stderr
     write_broker(broker, small_log(19))
@@ -85,7 +83,7 @@ def test_an_import_follows_a_log_that_grows_in_its_last_segment_and_beyond(
 
 
 @pytest.mark.slow
-def test_several_appends_and_a_run_that_is_cut_short_between_them(store: StoreTables, broker: Path):
+def test_import_resumes_between_appends(store: StoreTables, broker: Path):
     def run(appends: int) -> None:
         log = BrokerLog.read(store.spark, BrokerDirectory(str(broker)), {}, piece_bytes=300)
         source = BrokerStore(log, BrokerConfig.read(log.directory))
@@ -110,9 +108,7 @@ def test_several_appends_and_a_run_that_is_cut_short_between_them(store: StoreTa
 
 
 @pytest.mark.slow
-def test_an_import_keeps_the_logs_start_where_segments_expire_between_its_appends(
-    store: StoreTables, broker: Path
-) -> None:
+def test_log_start_survives_expiry_between_import_appends(store: StoreTables, broker: Path) -> None:
     log = BrokerLog.read(store.spark, BrokerDirectory(str(broker)), {}, piece_bytes=300)
     source = BrokerStore(log, BrokerConfig.read(log.directory))
     commit(store, lambda at: plan_broker_state(at, source))
@@ -138,7 +134,7 @@ def test_an_import_keeps_the_logs_start_where_segments_expire_between_its_append
 
 @pytest.mark.slow
 @pytest.mark.parametrize("appends", [0, 1])
-def test_nothing_else_is_appended_until_an_import_that_was_cut_short_has_ended(
+def test_unfinished_import_blocks_other_appends(
     appends: int, commitlake: Commitlake, store: StoreTables, broker: Path, tmp_path: Path
 ) -> None:
     """Groups stand where the broker's stood: they would pass over what is appended below."""
@@ -160,7 +156,7 @@ def test_nothing_else_is_appended_until_an_import_that_was_cut_short_has_ended(
 
 
 @pytest.mark.slow
-def test_an_import_goes_on_after_segments_have_expired_here(
+def test_import_resumes_after_local_retention(
     commitlake: Commitlake, store: StoreTables, broker: Path
 ) -> None:
     """Expiry takes a number of the log without adding rows."""
@@ -177,7 +173,7 @@ def test_an_import_goes_on_after_segments_have_expired_here(
 
 
 @pytest.mark.slow
-def test_lost_bounds_of_an_import_are_written_again_unless_messages_have_expired(
+def test_lost_bounds_are_rebuilt_unless_messages_expired(
     commitlake: Commitlake, store: StoreTables, broker: Path
 ) -> None:
     """The log alone cannot say where the queues of expired messages ended."""
@@ -216,9 +212,7 @@ def test_lost_bounds_of_an_import_are_written_again_unless_messages_have_expired
     expect_refused(later)
 
 
-def test_a_store_that_was_written_to_is_not_gone_on_with(
-    commitlake: Commitlake, store: StoreTables, broker: Path
-):
+def test_import_rejects_a_store_with_local_appends(commitlake: Commitlake, store: StoreTables, broker: Path):
     assert commitlake("import_store", "--store", store.uri, "--from", broker).exit_status == 0
     row = store.commitlog.limit(1).collect()[0].asDict()
     put = {
@@ -235,7 +229,7 @@ def test_a_store_that_was_written_to_is_not_gone_on_with(
     assert refused.result["error_code"] == "IMPORT_AFTER_LOCAL_APPEND"
 
 
-def test_another_broker_s_log_is_refused(
+def test_log_of_another_broker_is_rejected(
     commitlake: Commitlake, store: StoreTables, broker: Path, tmp_path: Path
 ):
     assert commitlake("import_store", "--store", store.uri, "--from", broker).exit_status == 0
@@ -261,7 +255,9 @@ def test_another_broker_s_log_is_refused(
     assert "the store's segments have 1024 bytes" in told(large)
 
 
-def test_a_cut_is_said_and_nothing_else_is_lost(commitlake: Commitlake, store: StoreTables, broker: Path):
+def test_truncated_tail_is_reported_and_the_rest_imported(
+    commitlake: Commitlake, store: StoreTables, broker: Path
+):
     last = small_log(10)[9]
     file = broker / "commitlog" / f"{2 * SEGMENT_BYTES:020d}"
     content = bytearray(file.read_bytes())
@@ -292,7 +288,7 @@ def test_a_cut_is_said_and_nothing_else_is_lost(commitlake: Commitlake, store: S
 
 
 @pytest.mark.usefixtures("short_or_long")
-def test_a_file_that_changes_between_the_look_and_the_reading_stops_the_import(
+def test_file_changed_after_the_survey_stops_the_import(
     commitlake: Commitlake, store: StoreTables, broker: Path, monkeypatch: pytest.MonkeyPatch
 ):
     file = broker / "commitlog" / f"{2 * SEGMENT_BYTES:020d}"
@@ -327,7 +323,7 @@ def test_a_file_that_changes_between_the_look_and_the_reading_stops_the_import(
         ("cut", "segment 00000000000000000000 ends at byte 300 of 1024: it became shorter while it was read"),
     ],
 )
-def test_a_file_that_goes_away_while_it_is_read_stops_the_import_with_a_sentence(
+def test_file_deleted_during_the_read_gives_a_clear_error(
     commitlake: Commitlake,
     store: StoreTables,
     broker: Path,
@@ -351,7 +347,7 @@ def test_a_file_that_goes_away_while_it_is_read_stops_the_import_with_a_sentence
     assert bodies(store) == []
 
 
-def test_the_log_s_end_behind_a_blank_is_kept(commitlake: Commitlake, store: StoreTables, broker: Path):
+def test_log_end_after_a_blank_record_is_kept(commitlake: Commitlake, store: StoreTables, broker: Path):
     last = small_log(10)[9]
     end = last.physical_offset + last.size_bytes
     file = broker / "commitlog" / f"{2 * SEGMENT_BYTES:020d}"
@@ -365,7 +361,7 @@ def test_the_log_s_end_behind_a_blank_is_kept(commitlake: Commitlake, store: Sto
     assert read_log_offsets(store.snapshot()).next_offset == 3 * SEGMENT_BYTES
 
 
-def test_offsets_of_groups_go_forward_only(commitlake: Commitlake, store: StoreTables, broker: Path):
+def test_group_offsets_only_advance(commitlake: Commitlake, store: StoreTables, broker: Path):
     config = broker / "config"
     config.mkdir()
 
@@ -383,7 +379,7 @@ def test_offsets_of_groups_go_forward_only(commitlake: Commitlake, store: StoreT
     assert offsets(4, 1) == {("G", 0): 4, ("G", 1): 3, ("mine", 0): 1}
 
 
-def test_a_broker_without_a_log_gives_its_config(commitlake: Commitlake, store: StoreTables, tmp_path: Path):
+def test_broker_without_a_log_imports_its_config(commitlake: Commitlake, store: StoreTables, tmp_path: Path):
     broker = tmp_path / "broker"
     (broker / "commitlog").mkdir(parents=True)
     (broker / "config").mkdir()
@@ -405,7 +401,7 @@ def test_a_broker_without_a_log_gives_its_config(commitlake: Commitlake, store: 
         ("mappedFileSizeCommitLog=big", 'setting mappedFileSizeCommitLog is "big"'),
     ],
 )
-def test_settings_that_cannot_be_are_refused_before_anything_is_made(
+def test_invalid_settings_are_rejected_before_creating_the_store(
     commitlake: Commitlake, broker: Path, tmp_path: Path, conf: str, complaint: str
 ):
     run = commitlake("import_store", "--store", tmp_path / "new", "--from", broker, "--set", conf)
@@ -415,9 +411,7 @@ def test_settings_that_cannot_be_are_refused_before_anything_is_made(
 
 
 @pytest.mark.slow
-def test_a_broker_goes_on_by_the_settings_it_was_first_imported_with(
-    commitlake: Commitlake, broker: Path, tmp_path: Path
-):
+def test_repeated_import_keeps_the_first_settings(commitlake: Commitlake, broker: Path, tmp_path: Path):
     def spoil(record: Record) -> None:
         start, inside = divmod(record.physical_offset, SEGMENT_BYTES)
         file = broker / "commitlog" / f"{start * SEGMENT_BYTES:020d}"
@@ -449,7 +443,7 @@ def test_a_broker_goes_on_by_the_settings_it_was_first_imported_with(
     )
 
 
-def test_a_missing_broker_conf(commitlake: Commitlake, broker: Path, tmp_path: Path):
+def test_missing_broker_conf_is_reported(commitlake: Commitlake, broker: Path, tmp_path: Path):
     run = commitlake(
         "import_store", "--store", tmp_path / "new", "--from", broker, "--broker-conf", tmp_path / "none"
     )
@@ -496,7 +490,7 @@ class LivingBroker:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("what", [BrokerLog, BrokerConfig])
-def test_a_broker_that_goes_on_while_it_is_read_is_never_ahead_of_its_rows(
+def test_live_broker_state_never_runs_ahead_of_imported_rows(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, what: type
 ):
     living = LivingBroker(tmp_path / "broker")
@@ -520,9 +514,7 @@ def test_a_broker_that_goes_on_while_it_is_read_is_never_ahead_of_its_rows(
     assert store.commitlog.where("topic = 'orders' AND properties LIKE '%UNIQ_KEY%'").count() == 1
 
 
-def test_what_a_group_has_read_of_rows_that_were_cut_is_set_back(
-    commitlake: Commitlake, store: StoreTables, broker: Path
-):
+def test_offsets_past_a_truncation_are_moved_back(commitlake: Commitlake, store: StoreTables, broker: Path):
     last = small_log(10)[9]
     file = broker / "commitlog" / f"{2 * SEGMENT_BYTES:020d}"
     content = bytearray(file.read_bytes())
@@ -539,7 +531,7 @@ def test_what_a_group_has_read_of_rows_that_were_cut_is_set_back(
 
 
 @pytest.mark.parametrize("has_body", [True, False])
-def test_a_record_whose_end_never_reached_the_disk_is_told(
+def test_partly_flushed_record_is_reported(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path, has_body: bool
 ):
     """A broker's own recovery takes it: its lengths add up, and a CRC is of the body alone."""
@@ -560,7 +552,7 @@ def test_a_record_whose_end_never_reached_the_disk_is_told(
 
 
 @pytest.mark.nightly
-def test_names_no_broker_accepts_are_told_and_make_no_topics_or_groups(
+def test_invalid_names_are_reported_and_create_no_metadata(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ):
     bad = "T') OR ('1' = '1"
@@ -616,9 +608,7 @@ def test_names_no_broker_accepts_are_told_and_make_no_topics_or_groups(
 
 
 @pytest.mark.slow
-def test_a_topic_whose_queues_nobody_writes_is_told_and_never_divided_by(
-    commitlake: Commitlake, store: StoreTables, tmp_path: Path
-):
+def test_topic_without_write_queues_is_reported(commitlake: Commitlake, store: StoreTables, tmp_path: Path):
     """A broker's operator takes a topic's queues away like this before it is deleted; TBW102 is what new topics copy."""
     root = tmp_path / "broker"
     write_commitlog(root, place([Record(topic="T")], SEGMENT_BYTES), SEGMENT_BYTES)

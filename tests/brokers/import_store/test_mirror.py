@@ -157,7 +157,7 @@ def test_topic_recreated_between_imports_survives_interruption(
         pytest.param([], {"A": 800, "C": 700}, {"A": 500, "C": 700}, id="queue files copied later"),
     ],
 )
-def test_deletion_evidence(
+def test_topic_deletion_is_detected(
     tmp_path: Path, records: list[tuple[str, int, int]], known: dict[str, int], expected: dict[str, int]
 ) -> None:
     (tmp_path / "consumequeue" / "New" / "0").mkdir(parents=True)

@@ -20,7 +20,7 @@ OPEN_NAMES = (
 
 @pytest.mark.quick
 @pytest.mark.parametrize("profile", PROFILES, ids=lambda profile: profile.name)
-def test_every_setting_has_a_reason_above_it(profile: Path) -> None:
+def test_every_setting_has_a_comment(profile: Path) -> None:
     is_explained = False
     for line in profile.read_text(encoding="utf-8").splitlines():
         if SETTING.match(line):
@@ -31,7 +31,7 @@ def test_every_setting_has_a_reason_above_it(profile: Path) -> None:
 
 @pytest.mark.quick
 @pytest.mark.parametrize("profile", PROFILES, ids=lambda profile: profile.name)
-def test_a_setting_is_given_once(profile: Path) -> None:
+def test_no_setting_is_repeated(profile: Path) -> None:
     lines = profile.read_text(encoding="utf-8").splitlines()
     names = [found[2] for line in lines if (found := SETTING.match(line)) and not found[1]]
     assert len(names) == len(set(names))

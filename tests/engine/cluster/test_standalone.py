@@ -136,7 +136,7 @@ class Even:
 
 
 @pytest.mark.nightly
-def test_a_cycle_and_a_group_on_two_workers(
+def test_cycle_and_a_group_on_two_workers(
     cluster: Cluster, new_store: Callable[..., StoreTables], commitlake: Callable[..., JobRun], tmp_path: Path
 ) -> None:
     store = new_store()
@@ -205,7 +205,7 @@ def test_a_cycle_and_a_group_on_two_workers(
 
 
 @pytest.mark.nightly
-def test_an_import_on_two_workers(
+def test_import_on_two_workers(
     cluster: Cluster, golden_broker: Callable[[str], Path], tmp_path: Path
 ) -> None:
     imported = cluster.submit(

@@ -144,7 +144,7 @@ def messages(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("mode", ["cluster", "client"])
-def test_run_cycle(
+def test_run_cycle_on_yarn(
     yarn: YarnCluster, preinstalled: list[str], store: StoreTables, messages: Path, mode: str
 ) -> None:
     cycle = yarn.submit(
@@ -154,7 +154,9 @@ def test_run_cycle(
 
 
 @pytest.mark.parametrize("mode", ["cluster", "client"])
-def test_consume(yarn: YarnCluster, store: StoreTables, messages: Path, tmp_path: Path, mode: str) -> None:
+def test_consume_on_yarn(
+    yarn: YarnCluster, store: StoreTables, messages: Path, tmp_path: Path, mode: str
+) -> None:
     assert run_job(["run_cycle", "--store", store.uri, "--input", str(messages)]).exit_status == 0
     listener, calls = tmp_path / "shipping.py", tmp_path / "calls"
     listener.write_text(LISTENER.format(calls=str(calls)))

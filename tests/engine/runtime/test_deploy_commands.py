@@ -45,7 +45,7 @@ def test_submit_resolves_paths_and_passes_job_arguments() -> None:
         ("package --packages-from .", "PACKAGE_NOT_FOUND"),
     ],
 )
-def test_bad_arguments(arguments: str, code: str) -> None:
+def test_bad_submit_arguments_are_rejected(arguments: str, code: str) -> None:
     run = run_job(arguments.split())
     assert (run.exit_status, run.result["error_code"]) == (2, code)
 

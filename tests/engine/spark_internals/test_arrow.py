@@ -28,9 +28,7 @@ def rows_of_batches(spark: SparkSession) -> list[int]:
 
 
 @pytest.mark.quick
-def test_batches_of_larger_rows_have_fewer_of_them(
-    spark: SparkSession, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_larger_rows_give_smaller_batches(spark: SparkSession, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(arrow, "MIN_BATCH_ROWS", 10)
     with row_limited_batches(spark, BATCH_BYTES // 80):
         assert spark.conf.get(MAX_BYTES_PER_BATCH) == NO_LIMIT
@@ -39,14 +37,14 @@ def test_batches_of_larger_rows_have_fewer_of_them(
         assert rows_of_batches(spark) == [100, 100]  # as this session is configured
 
 
-def test_rows_that_may_be_huge_are_weighed(spark: SparkSession) -> None:
+def test_possibly_huge_rows_are_measured(spark: SparkSession) -> None:
     before = spark.conf.get(MAX_BYTES_PER_BATCH)
     with row_limited_batches(spark, BATCH_BYTES // 10):
         assert spark.conf.get(MAX_BYTES_PER_BATCH) == before
         assert rows_of_batches(spark) == [100, 100]
 
 
-def test_settings_come_back_when_the_work_fails(spark: SparkSession) -> None:
+def test_settings_are_restored_after_a_failure(spark: SparkSession) -> None:
     settings = {name: spark.conf.get(name) for name in (MAX_RECORDS_PER_BATCH, MAX_BYTES_PER_BATCH)}
     with pytest.raises(RuntimeError), row_limited_batches(spark, 1):
         raise RuntimeError

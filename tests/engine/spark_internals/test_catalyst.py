@@ -18,7 +18,7 @@ NO_END = np.full(2, 2**62, np.int64)
 
 
 @pytest.mark.quick
-def test_a_number_apart_is_that_number_and_stays_out_of_the_code(spark: SparkSession) -> None:
+def test_numeric_parameter_stays_out_of_generated_code(spark: SparkSession) -> None:
     numbers = (0, -1, 1_700_000_000_000, 2**63 - 1, -(2**63))
     columns = [runtime_literal(number).alias(f"n{place}") for place, number in enumerate(numbers)]
     rows = spark.range(2).select(*columns)
@@ -35,7 +35,7 @@ def asked(spark: SparkSession, column: Column, values: list, type_name: str) -> 
 
 
 @pytest.mark.quick
-def test_a_number_is_searched_among_ascending_ones(spark: SparkSession) -> None:
+def test_binary_search_over_ascending_numbers(spark: SparkSession) -> None:
     ascending = np.array([-5, 0, 7, 2**40], np.int64)
     found = asked(spark, search(ascending, F.col("value")), [-5, 7, 2**40, -6, 1, 2**41, None], "long")
     assert found == [0, 2, 3, -1, -3, -5, None]
@@ -43,7 +43,7 @@ def test_a_number_is_searched_among_ascending_ones(spark: SparkSession) -> None:
 
 
 @pytest.mark.quick
-def test_a_text_is_told_among_others(spark: SparkSession) -> None:
+def test_text_lookup_returns_its_index(spark: SparkSession) -> None:
     texts = ["order", "%RETRY%billing", "Bücher", "topic-2"]
     values = ["topic-2", "order", "Bücher", "orders", "", None]
     assert asked(spark, number_of(texts, F.col("value")), values, "string") == [3, 0, 2, -1, -1, -1]
@@ -51,7 +51,7 @@ def test_a_text_is_told_among_others(spark: SparkSession) -> None:
 
 
 @pytest.mark.quick
-def test_a_number_is_taken_by_its_index(spark: SparkSession) -> None:
+def test_number_lookup_by_index(spark: SparkSession) -> None:
     numbers = np.array([3, 2**62], np.int64)
     assert asked(spark, number_at(numbers, F.col("value")), [1, 0, 2, -1, None], "int") == [
         2**62,
@@ -63,7 +63,7 @@ def test_a_number_is_taken_by_its_index(spark: SparkSession) -> None:
 
 
 @pytest.mark.quick
-def test_every_task_counts_on_from_the_starts_in_the_order_of_its_rows(spark: SparkSession) -> None:
+def test_counters_continue_from_start_values_in_row_order(spark: SparkSession) -> None:
     starts = np.array([100, 2**40], np.int64)
     rows = spark.range(0, 12, 1, 3).withColumn(
         "which", F.when(F.col("id") % 4 != 3, F.col("id") % 2).cast("int")
@@ -87,7 +87,7 @@ def test_every_task_counts_on_from_the_starts_in_the_order_of_its_rows(spark: Sp
 
 
 @pytest.mark.quick
-def test_a_counter_that_is_not_there_is_an_error(spark: SparkSession) -> None:
+def test_unknown_counter_is_an_error(spark: SparkSession) -> None:
     one = F.lit(1).cast("long")
     counted = spark.range(1).select(running_counter(np.array([1], np.int64), NO_END[:1], F.lit(-1), one))
     with pytest.raises(Exception, match="out of bounds") as failed:
@@ -96,7 +96,7 @@ def test_a_counter_that_is_not_there_is_an_error(spark: SparkSession) -> None:
 
 
 @pytest.mark.quick
-def test_a_counter_goes_up_to_its_end_and_not_beyond(spark: SparkSession) -> None:
+def test_counter_fails_past_its_limit(spark: SparkSession) -> None:
     starts, which = np.array([100], np.int64), F.lit(0)
     for end, step, fits in ((103, 1, True), (102, 1, False), (103, 2, False), (106, 2, True)):
         counter = running_counter(starts, np.array([end], np.int64), which, F.lit(step).cast("long"))
@@ -111,7 +111,7 @@ def test_a_counter_goes_up_to_its_end_and_not_beyond(spark: SparkSession) -> Non
 
 
 @pytest.mark.quick
-def test_a_plan_s_text_does_not_write_out_what_its_rows_look_up(spark: SparkSession) -> None:
+def test_plan_text_omits_lookup_tables(spark: SparkSession) -> None:
     numbers = np.arange(10_000, dtype=np.int64)
     columns = [
         search(numbers, F.col("id")),

@@ -13,7 +13,7 @@ from commitlake.pipelines.engine.spark_internals.python_workers import enable_qu
 
 @pytest.mark.quick
 @pytest.mark.skipif(sys.platform != "linux", reason="the option is Linux's")
-def test_a_socket_that_has_answered_acknowledges_at_once_again() -> None:
+def test_quick_ack_is_restored_after_a_reply() -> None:
     def is_quick(sock: socket.socket) -> bool:
         return bool(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK))
 
@@ -32,7 +32,7 @@ def test_a_socket_that_has_answered_acknowledges_at_once_again() -> None:
 
 
 @pytest.mark.quick
-def test_every_task_begins_so(spark: SparkSession) -> None:
+def test_every_task_enables_quick_ack(spark: SparkSession) -> None:
     def name(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         from pyspark import daemon
 
@@ -44,7 +44,7 @@ def test_every_task_begins_so(spark: SparkSession) -> None:
 
 
 @pytest.mark.quick
-def test_what_workers_have_imported_is_set_aside(spark: SparkSession) -> None:
+def test_worker_imports_are_frozen_for_gc(spark: SparkSession) -> None:
     def count(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         import gc
 

@@ -79,7 +79,7 @@ def test_help_lists_every_job_with_its_first_sentence():
 HEAVY = {"pandas", "scipy", "great_expectations", "altair", "vl_convert", "itables", "jinja2", "requests"}
 
 
-def test_what_only_a_page_or_a_check_needs_is_imported_for_these_alone():
+def test_report_and_validation_libraries_load_lazily():
     jobs = ", ".join(f"commitlake.jobs.{job}" for job in JOBS)
     imported = set(in_a_process(f"import {jobs}; print(*sys.modules)").stdout.split())
     assert f"commitlake.jobs.{JOBS[-1]}" in imported
@@ -104,7 +104,7 @@ def run_job_help(*job: str) -> str:
     return shown.stdout
 
 
-def test_help_and_the_names_of_jobs_do_not_wait_for_spark():
+def test_help_and_completion_do_not_load_spark():
     code = "from commitlake.jobs.launch.cli import run\ntry: run(['--help'])\nfinally: assert 'pyspark' not in sys.modules"
     assert in_a_process(code).returncode == 0
     completed = in_a_process(
@@ -118,7 +118,7 @@ def test_help_and_the_names_of_jobs_do_not_wait_for_spark():
     assert "dispatch" not in completed.stdout
 
 
-def test_the_options_of_a_job_are_completed():
+def test_job_options_are_completed():
     completed = in_a_process(
         "from commitlake.jobs.launch.cli import run; run([])",
         _COMMITLAKE_COMPLETE="complete_bash",
@@ -128,13 +128,13 @@ def test_the_options_of_a_job_are_completed():
     assert set(completed.stdout.split()) == {"--rebuild", "--result-path"}
 
 
-def test_a_name_that_is_no_job_is_refused():
+def test_unknown_job_is_rejected():
     run = run_job(["dispach", "--store", "s"])
     assert (run.exit_status, run.result["status"], run.result["store"]) == (2, "failed", "s")
     assert "dispach" in run.stderr
 
 
-def test_the_speed_of_a_bar():
+def test_progress_bar_rate():
     task = Task(1, "", total=100, completed=0, _get_time=lambda: 0.0)
     column = Speed("rows")
     assert column.render(task).plain == ""
@@ -152,7 +152,7 @@ class Tracker:
         return None if stage == 4 else SparkStageInfo(stage, 0, "", 8, 2, stage - 3, 0)
 
 
-def test_a_bar_says_how_far_spark_is():
+def test_progress_bar_follows_spark_tasks():
     task = Task(1, "", total=100, completed=0, _get_time=lambda: 0.0)
     assert Tasks(Tracker).render(task).plain == "tasks 5/16"  # type: ignore[arg-type]
 
@@ -162,13 +162,13 @@ def test_a_bar_says_how_far_spark_is():
     assert Tasks(gone).render(task).plain == ""  # type: ignore[arg-type]
 
 
-def test_the_application_is_the_one_that_installs_completion():
+def test_application_installs_completion():
     options = [name for option in typer.main.get_command(application()).params for name in option.opts]
     assert "--install-completion" in options
 
 
 @pytest.mark.parametrize("given", [["--result-path", "{path}"], ["--result-path={path}"]])
-def test_a_misspelt_option_has_a_result_too(given, tmp_path):
+def test_misspelt_option_prints_a_result_line(given, tmp_path):
     path = tmp_path / "result.json"
     arguments = ["dispatch", "--store=s3a://KEY:SECRET@bucket/store", "--rebuid", *given]
     run = run_job([argument.format(path=path) for argument in arguments])
@@ -185,7 +185,7 @@ def test_a_misspelt_option_has_a_result_too(given, tmp_path):
     assert (lost.exit_status, "the result could not be written" in lost.stderr) == (2, True)
 
 
-def test_what_a_file_holds_does_not_move_the_cursor():
+def test_file_content_cannot_emit_terminal_controls():
     run = run_job(["topics", "--store", "store", "\x1b]0;title\x07\u202e"])
     assert run.exit_status == 2
     assert "\x1b" not in run.stderr

@@ -34,13 +34,13 @@ def raised(failing: Any) -> BaseException:
 @pytest.mark.parametrize(
     "failure", [KeyError(-4613), KeyError("topic"), IndexError(), AssertionError(), StopIteration()]
 )
-def test_a_mistake_of_our_own_says_that_it_is_one(failure: BaseException) -> None:
+def test_internal_error_is_labelled(failure: BaseException) -> None:
     said = first_line(failure)
     assert said.startswith(type(failure).__name__)
     assert "--debug" in said
 
 
-def test_a_mistake_says_where_it_is() -> None:
+def test_internal_error_names_its_location() -> None:
     from commitlake.pipelines.formatting import plural
 
     failure = raised(lambda: plural("x", "queue"))  # type: ignore[arg-type]
@@ -53,7 +53,7 @@ def test_a_mistake_says_where_it_is() -> None:
     )
 
 
-def test_what_java_raises_is_told_without_its_class(spark: SparkSession) -> None:
+def test_java_error_omits_the_class_name(spark: SparkSession) -> None:
     assert spark._jvm is not None
     files = spark._jvm.org.apache.hadoop.fs.Path("/").getFileSystem(spark._jsc.hadoopConfiguration())
     failure = raised(lambda: files.open(spark._jvm.org.apache.hadoop.fs.Path("/no/such/file")))
@@ -61,7 +61,7 @@ def test_what_java_raises_is_told_without_its_class(spark: SparkSession) -> None
     assert first_line(failure) == "File /no/such/file does not exist"
 
 
-def test_a_control_c_while_the_session_is_made_is_no_failure(
+def test_ctrl_c_during_session_start_is_an_interruption(
     harness: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """py4j, interrupted, raises an error of its own."""
@@ -79,7 +79,7 @@ def test_a_control_c_while_the_session_is_made_is_no_failure(
     assert signal.getsignal(signal.SIGINT) is before
 
 
-def test_one_control_c_counts_as_one(harness: Any) -> None:
+def test_one_ctrl_c_is_counted_once(harness: Any) -> None:
     """Where the session is there already, as in the shell: after a second one a run is not recorded."""
     run = Run("dispatch", harness().store.uri)
     assert run.spark is not None
@@ -94,7 +94,7 @@ def test_one_control_c_counts_as_one(harness: Any) -> None:
     "command",
     [["-c", "from commitlake.jobs.launch.cli import main; main()", "dispatch"], ["jobs/dispatch.py"]],
 )
-def test_a_job_whose_stderr_is_closed_ends_as_any(command: list[str]) -> None:
+def test_closed_stderr_does_not_change_the_exit_status(command: list[str]) -> None:
     closed = [sys.executable, *command, "--store", "/no/such/store", "--fault"]
     ran = subprocess.run(
         ["sh", "-c", 'exec "$@" 2>&-', "sh", *closed],
@@ -107,7 +107,7 @@ def test_a_job_whose_stderr_is_closed_ends_as_any(command: list[str]) -> None:
     assert json.loads(ran.stdout)["status"] == "failed"
 
 
-def test_requests_are_taken_as_they_are_or_refused(harness: Any, tmp_path: Path) -> None:
+def test_requests_are_accepted_unchanged_or_rejected(harness: Any, tmp_path: Path) -> None:
     one = harness()
     one.put(START_MS, {"topic": "T"}, {"topic": "T"})
     offsets = [row.physical_offset for row in one.rows()]
@@ -133,7 +133,7 @@ def test_requests_are_taken_as_they_are_or_refused(harness: Any, tmp_path: Path)
     assert len(one.rows()) == 2
 
 
-def test_a_control_c_once_the_work_has_ended_does_not_say_that_nothing_was_changed(
+def test_late_ctrl_c_does_not_claim_that_nothing_changed(
     commitlake: Any,
     store: StoreTables,
     tmp_path: Path,

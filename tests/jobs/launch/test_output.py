@@ -26,7 +26,7 @@ def printed(width: int) -> list[str] | None:
     return [line.rstrip() for line in out.getvalue().splitlines()]
 
 
-def test_texts_are_cut_and_the_rest_is_shown_in_full() -> None:
+def test_only_text_columns_are_shortened() -> None:
     lines = printed(44)
     assert lines is not None
     assert [lines[0], *lines[2:]] == [
@@ -36,20 +36,18 @@ def test_texts_are_cut_and_the_rest_is_shown_in_full() -> None:
     ]
 
 
-def test_nothing_is_cut_where_all_fits() -> None:
+def test_fitting_values_are_not_shortened() -> None:
     lines = printed(120)
     assert lines is not None
     assert lines[2].endswith("订单号码" * 10)
 
 
-def test_there_is_no_table_where_texts_would_be_cut_to_a_few_letters() -> None:
+def test_narrow_terminal_gets_no_table() -> None:
     assert printed(43) is not None
     assert printed(42) is None
 
 
-def test_a_reader_of_rows_that_leaves_ends_them_and_nothing_fails(
-    spark: SparkSession, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_closed_pipe_ends_rows_without_failure(spark: SparkSession, monkeypatch: pytest.MonkeyPatch) -> None:
     read, write = os.pipe()
     os.close(read)
     with os.fdopen(write, "w", buffering=1) as nobody, monkeypatch.context() as during:
@@ -58,7 +56,7 @@ def test_a_reader_of_rows_that_leaves_ends_them_and_nothing_fails(
         print_result({"job": "sql"})
 
 
-def test_a_result_that_nobody_reads_is_no_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unread_result_line_is_not_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     read, write = os.pipe()
     os.close(read)
     with os.fdopen(write, "w") as nobody, monkeypatch.context() as during:
@@ -68,7 +66,7 @@ def test_a_result_that_nobody_reads_is_no_failure(monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.parametrize(("is_a_terminal", "shown"), [(True, "a\\x1b[31mb\\x9b"), (False, "a\x1b[31mb\x9b")])
-def test_values_steer_no_terminal_and_stay_as_they_are_in_a_file(
+def test_control_characters_are_escaped_only_on_a_terminal(
     spark: SparkSession, monkeypatch: pytest.MonkeyPatch, is_a_terminal: bool, shown: str
 ) -> None:
     class Printed(io.StringIO):

@@ -30,7 +30,7 @@ print(*(spark.conf.get("spark.sql." + name) for name in names), "-XX:TieredStopA
         ({"is_small": True, "is_short": True, "runs_users_code": False}, "NO_CODEGEN false 1 True"),
     ],
 )
-def test_a_session_is_made_for_what_it_is_to_do(options: dict[str, bool], said: str) -> None:
+def test_session_is_tuned_for_the_workload(options: dict[str, bool], said: str) -> None:
     others = ("COMMITLAKE_SPARK_CONF", "JDK_JAVA_OPTIONS")
     environment = {name: value for name, value in os.environ.items() if name not in others}
     done = subprocess.run(
@@ -41,7 +41,7 @@ def test_a_session_is_made_for_what_it_is_to_do(options: dict[str, bool], said: 
 
 
 @pytest.mark.quick
-def test_the_profile_of_ticks_is_that_of_small_commands() -> None:
+def test_ticks_profile_matches_small_commands() -> None:
     local, small, ticks = (
         read_settings(PROJECT / "spark-conf" / f"{name}.conf") for name in ("local", "small", "ticks")
     )
@@ -49,14 +49,14 @@ def test_the_profile_of_ticks_is_that_of_small_commands() -> None:
     assert ticks == local | small | {java: local[java].replace("GC", f"GC {SHORT_RUN}", 1)}
 
 
-def test_a_session_that_is_there_keeps_its_settings(spark: SparkSession) -> None:
+def test_running_session_keeps_its_settings(spark: SparkSession) -> None:
     before = spark.conf.getAll
     found = session("another", is_small=True)
     assert found.conf.getAll == {**before, "spark.app.name": found.conf.get("spark.app.name")}
 
 
 @pytest.mark.quick
-def test_a_line_of_a_settings_file_is_read_as_spark_submit_reads_it(tmp_path: Path) -> None:
+def test_profile_lines_parse_as_in_spark_submit(tmp_path: Path) -> None:
     path = tmp_path / "own.conf"
     path.write_text("# a comment\na.b c=d e\nf=g\n h : i\nj\tk:l\nm   =n\no\n")
     found = {name: value for name, value in read_settings(path).items() if not name.startswith("spark.")}

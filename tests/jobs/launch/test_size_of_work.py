@@ -34,13 +34,13 @@ def large(file: Path, size: int = SMALL_BYTES + 1) -> None:
         out.truncate(size)
 
 
-def test_jobs_that_read_a_few_files_are_small_whatever_the_store_holds(store: Path) -> None:
+def test_metadata_jobs_are_always_small(store: Path) -> None:
     assert is_small("query", str(store), {"key": "k"})
     assert not is_small("sql", str(store), {"statement": "SELECT 1"})
     assert not is_small("validate", str(store), {})
 
 
-def test_a_tick_is_small_where_little_is_new_and_little_waits(store: Path, tmp_path: Path) -> None:
+def test_tick_is_small_with_little_new_or_pending_work(store: Path, tmp_path: Path) -> None:
     options: dict[str, Any] = {"input_": None, "every": None}
     for job in ("dispatch", "deliver", "put_messages", "run_cycle"):
         assert is_small(job, f"file://{store}", options), job
@@ -58,18 +58,18 @@ def test_a_tick_is_small_where_little_is_new_and_little_waits(store: Path, tmp_p
     assert not is_small("dispatch", str(store), options)
 
 
-def test_nothing_is_known_of_what_lies_elsewhere(store: Path) -> None:
+def test_remote_store_has_unknown_size(store: Path) -> None:
     assert not is_small("dispatch", "s3a://bucket/store", {})
     assert not is_small("put_messages", str(store), {"input_": "hdfs:///in"})
 
 
-def test_in_a_copy_of_a_store_what_was_dispatched_is_not_known_by_the_times_of_files(store: Path) -> None:
+def test_file_times_of_a_copied_store_are_not_trusted(store: Path) -> None:
     for folder in (store / "commitlog/segment=0", store / "commitlog"):
         os.utime(folder, (3_000, 3_000))
     assert not is_small("dispatch", str(store), {})
 
 
-def test_a_query_of_a_moderate_store_is_not_compiled_for_speed(store: Path) -> None:
+def test_query_of_a_moderate_store_uses_the_quick_compiler(store: Path) -> None:
     assert is_moderate("sql", str(store), {"statement": "SELECT 1"})
     assert not is_moderate("export_store", str(store), {})
     large(store / "commitlog/segment=0/part.parquet", MODERATE_BYTES + 1)
@@ -91,13 +91,13 @@ def test_a_query_of_a_moderate_store_is_not_compiled_for_speed(store: Path) -> N
         ("report", {"watch": 60}, True),
     ],
 )
-def test_data_sources_in_python_are_looked_for_where_a_users_function_may_run(
+def test_python_data_sources_are_discovered_only_for_user_code(
     tmp_path: Path, job: str, options: dict[str, Any], may: bool
 ) -> None:
     assert Workload.of(job, str(tmp_path), options).runs_users_code == may
 
 
-def test_a_small_store_is_small_for_all(tmp_path: Path) -> None:
+def test_small_store_makes_every_job_small(tmp_path: Path) -> None:
     for job in ("sql", "report", "validate", "import_store", "consume"):
         assert is_small(job, str(tmp_path / "none"), {"from_": "no such thing", "listener": "module:name"}), (
             job
@@ -115,7 +115,7 @@ def test_a_small_store_is_small_for_all(tmp_path: Path) -> None:
         (["deliver"], False),
     ],
 )
-def test_only_what_goes_on_after_its_first_answer_is_compiled_for_speed(
+def test_only_long_running_commands_use_the_optimizing_compiler(
     command: list[str], is_lasting: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked: list[bool] = []

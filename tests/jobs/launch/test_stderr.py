@@ -22,7 +22,7 @@ print_result({"status": "ok"})
 
 
 @pytest.mark.parametrize("both", [True, False])
-def test_a_job_goes_on_where_the_reader_of_its_stderr_leaves(both: bool) -> None:
+def test_job_continues_after_stderr_is_closed(both: bool) -> None:
     """As in `commitlake … 2>&1 | head -1`."""
     process = subprocess.Popen(
         [sys.executable, "-c", PRINTING],

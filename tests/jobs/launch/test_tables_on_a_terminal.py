@@ -13,18 +13,18 @@ from commitlake.pipelines.storage.rocketmq.settings import Settings
 ODD, AS_SHOWN = "or\x1b[31mders\u202e[/a]", "or\\x1b[31mders\\u202e[/a]"
 
 
-def test_findings(capsys: pytest.CaptureFixture[str]) -> None:
+def test_findings_table(capsys: pytest.CaptureFixture[str]) -> None:
     found = Finding("log", Invariant("complaint", "it holds", "critical"), 1, 1, (ODD,))
     show_findings([found], Output.table, quiet=False)
     expect_shown(capsys)
 
 
-def test_settings(capsys: pytest.CaptureFixture[str]) -> None:
+def test_settings_table(capsys: pytest.CaptureFixture[str]) -> None:
     list_settings(Settings.of({"brokerName": ODD}), ["brokerName"], Output.table, quiet=False)
     expect_shown(capsys)
 
 
-def test_groups(capsys: pytest.CaptureFixture[str]) -> None:
+def test_groups_table(capsys: pytest.CaptureFixture[str]) -> None:
     list_groups([SubscriptionGroupConfig(ODD)], Output.table, quiet=False)
     expect_shown(capsys)
 

@@ -74,7 +74,7 @@ def old(store: StoreTables, tmp_path: Path) -> StoreTables:
 
 
 @pytest.mark.nightly
-def test_maintain_deletes_it_too(old: StoreTables, commitlake: Callable[..., JobRun]) -> None:
+def test_maintain_vacuums_unused_files(old: StoreTables, commitlake: Callable[..., JobRun]) -> None:
     directory = Path(old.path(PROGRESS))
     before = set(directory.glob("*.parquet"))
     maintain = ("maintain", "--store", old.uri)
@@ -87,7 +87,7 @@ def test_maintain_deletes_it_too(old: StoreTables, commitlake: Callable[..., Job
 
 
 @pytest.mark.slow
-def test_what_nobody_needs_is_deleted_and_the_rest_stays(old: StoreTables) -> None:
+def test_vacuum_deletes_only_unused_files(old: StoreTables) -> None:
     directory = Path(old.path(PROGRESS))
     before = {file.name: file.stat().st_size for file in directory.glob("*.parquet")}
     assert len(before) == 5
@@ -105,7 +105,7 @@ def test_what_nobody_needs_is_deleted_and_the_rest_stays(old: StoreTables) -> No
     assert [row.append_seq for row in old.progress.collect()] == [2]
 
 
-def test_a_table_of_this_week_is_not_looked_through(old: StoreTables) -> None:
+def test_vacuum_skips_a_table_younger_than_a_week(old: StoreTables) -> None:
     written_ms = int(time.time() * 1_000) - 10 * DAY * 1_000
     assert (
         vacuum(old, PROGRESS, dry_run=True, now_ms=written_ms + (VACUUM_RETENTION_HOURS - 1) * 3_600_000) == 0
@@ -113,7 +113,7 @@ def test_a_table_of_this_week_is_not_looked_through(old: StoreTables) -> None:
 
 
 @pytest.mark.slow
-def test_a_table_with_many_commits_after_its_checkpoint_gets_one(store: StoreTables) -> None:
+def test_checkpoint_is_written_after_many_commits(store: StoreTables) -> None:
     table = store.delta(PROGRESS)
     while table.update().version < MIN_COMMITS_PER_CHECKPOINT:
         assert not checkpoint(store, PROGRESS)
@@ -130,7 +130,7 @@ def test_a_table_with_many_commits_after_its_checkpoint_gets_one(store: StoreTab
     assert [row.append_seq for row in again.progress.collect()] == [77]
 
 
-def test_a_log_that_does_not_add_up_gets_none_and_delta_says_why(store: StoreTables) -> None:
+def test_inconsistent_log_gets_no_checkpoint(store: StoreTables) -> None:
     """Delta asks for the active session to say it. A thread that has run no query has none."""
     table = store.delta(PROGRESS)
     while table.update().version < MIN_COMMITS_PER_CHECKPOINT:
@@ -150,7 +150,7 @@ def test_a_log_that_does_not_add_up_gets_none_and_delta_says_why(store: StoreTab
     assert not list(log.glob("*.checkpoint*"))
 
 
-def test_a_small_table_is_packed_as_delta_packs_it(store: StoreTables, tmp_path: Path) -> None:
+def test_small_table_compaction_matches_delta(store: StoreTables, tmp_path: Path) -> None:
     """Delta is given the files of the version, and need not replay the log for them: its commit is the same."""
     for _ in range(3):
         append(store, {})

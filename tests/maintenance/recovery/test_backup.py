@@ -46,7 +46,7 @@ def filled(harness: Callable[..., StoreHarness]) -> StoreHarness:
 
 @pytest.mark.nightly
 @pytest.mark.slow
-def test_a_backup_is_a_store_that_goes_on_and_takes_what_is_new(filled: StoreHarness, tmp_path: Path) -> None:
+def test_backup_is_a_usable_store_and_is_incremental(filled: StoreHarness, tmp_path: Path) -> None:
     to = tmp_path / "backup"
     first = filled.job("backup", START_MS, "--to", to).result
     assert (first["tables"], first["already"], first["append_seq"]) == (len(TABLES), 0, 0)
@@ -77,7 +77,7 @@ def test_a_backup_is_a_store_that_goes_on_and_takes_what_is_new(filled: StoreHar
 
 @pytest.mark.nightly
 @pytest.mark.slow
-def test_whenever_others_commit_while_tables_are_pinned_the_copy_is_as_after_a_crash(
+def test_backup_during_commits_is_crash_consistent(
     store: StoreTables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     append(store, MESSAGE)
@@ -113,7 +113,7 @@ def test_whenever_others_commit_while_tables_are_pinned_the_copy_is_as_after_a_c
 
 
 @pytest.mark.slow
-def test_a_backup_that_was_killed_is_no_store_until_it_is_run_again(
+def test_killed_backup_is_unusable_until_repeated(
     filled: StoreHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     to = tmp_path / "backup"
@@ -146,9 +146,7 @@ def test_a_backup_that_was_killed_is_no_store_until_it_is_run_again(
 
 
 @pytest.mark.slow
-def test_a_long_log_is_copied_from_its_checkpoint_and_progress_still_counts(
-    store: StoreTables, tmp_path: Path
-) -> None:
+def test_backup_from_a_checkpoint_keeps_progress_valid(store: StoreTables, tmp_path: Path) -> None:
     append(store, MESSAGE)
     commit(store, plan_dispatch)
     often = "SET TBLPROPERTIES ('delta.checkpointInterval' = '2')"
@@ -166,9 +164,7 @@ def test_a_long_log_is_copied_from_its_checkpoint_and_progress_still_counts(
 
 
 @pytest.mark.slow
-def test_files_that_were_copied_by_other_means_are_there_already(
-    filled: StoreHarness, tmp_path: Path
-) -> None:
+def test_existing_files_are_not_copied_again(filled: StoreHarness, tmp_path: Path) -> None:
     """docs/operations.md: the data files of a large store go ahead, without the logs."""
     to = tmp_path / "backup"
     shutil.copytree(filled.store.uri, to, ignore=shutil.ignore_patterns("_delta_log"))
@@ -179,16 +175,14 @@ def test_files_that_were_copied_by_other_means_are_there_already(
     assert copied.job("validate", START_MS, "--full").result["broken"] == 0
 
 
-def test_a_copy_with_its_logs_is_no_place_for_a_backup(filled: StoreHarness, tmp_path: Path) -> None:
+def test_plain_copy_of_a_store_is_rejected_as_destination(filled: StoreHarness, tmp_path: Path) -> None:
     shutil.copytree(filled.store.uri, tmp_path / "copy")
     run = filled.job("backup", START_MS, "--to", tmp_path / "copy", exit_status=2)
     assert "is not empty and holds no backup" in run.stderr
 
 
 @pytest.mark.parametrize("to", ["store1/inside", "", "full"])
-def test_a_directory_that_holds_something_else_is_refused(
-    store: StoreTables, commitlake: Backed, to: str
-) -> None:
+def test_foreign_directory_is_rejected(store: StoreTables, commitlake: Backed, to: str) -> None:
     directory = Path(store.uri).parent / to
     (directory.parent / "full").mkdir(exist_ok=True)
     (directory.parent / "full" / "mine.txt").write_text("x")
@@ -197,7 +191,7 @@ def test_a_directory_that_holds_something_else_is_refused(
     assert run.result["error_code"] in ("BACKUP_OVERLAPS_STORE", "BACKUP_DESTINATION_NOT_EMPTY")
 
 
-def test_a_backup_of_another_store_is_not_written_over(store: StoreTables, tmp_path: Path) -> None:
+def test_backup_of_another_store_is_not_overwritten(store: StoreTables, tmp_path: Path) -> None:
     copy(store, tmp_path / "backup")
     note = tmp_path / "backup" / BACKUP_FILE
     said = json.loads(note.read_text())

@@ -31,7 +31,7 @@ LISTENERS = "tests.messaging.consume.odd_listeners:"
 
 
 @pytest.mark.slow
-def test_a_cut_whose_rebuild_was_killed(harness: Callable[..., StoreHarness]) -> None:
+def test_truncation_recovers_from_a_killed_rebuild(harness: Callable[..., StoreHarness]) -> None:
     one = harness()
     real = put.Put.log_rows
     with mock.patch.object(committing, "expect_as_planned"):
@@ -71,7 +71,7 @@ def append(store: StoreTables, *offsets: int, planned: PlannedContents) -> None:
 
 
 @pytest.mark.slow
-def test_an_append_is_cut_off_whatever_it_has_lost(store: StoreTables) -> None:
+def test_damaged_append_is_truncated_whichever_rows_it_lost(store: StoreTables) -> None:
     append(store, 0, 100, planned=PlannedContents(2, 0, 100, 200))
     versions = [store.snapshot().version(table) for table in (COMMITLOG, CUT_ROWS, CUTS)]
     assert cut_damaged_append(store) is None
@@ -98,7 +98,7 @@ def test_an_append_is_cut_off_whatever_it_has_lost(store: StoreTables) -> None:
     assert [tuple(row) for row in kept.collect()] == [(2, 1, 300), (2, 1, 400)]
 
 
-def test_rows_that_were_not_all_set_aside_stay_in_the_log(store: StoreTables) -> None:
+def test_rows_stay_in_the_log_unless_all_were_quarantined(store: StoreTables) -> None:
     append(store, 0, 100, planned=PlannedContents(3, 0, 200, 300))
 
     def loses_a_row(

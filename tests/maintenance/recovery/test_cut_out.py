@@ -37,7 +37,7 @@ def ends(store: StoreTables, file: DataFile) -> dict[Queue, int]:
 
 
 @pytest.mark.slow
-def test_a_topic_whose_name_is_longer_than_statistics_are_keeps_its_name(store: StoreTables) -> None:
+def test_topic_name_longer_than_the_statistics_prefix_is_kept(store: StoreTables) -> None:
     append(store, {"topic": LONG, "queue_id": 0, "queue_offset": 0})
     file = lost_append(store, {"topic": LONG, "queue_id": 0, "queue_offset": 1})
     assert file.least("topic") == LONG[:32]
@@ -45,7 +45,7 @@ def test_a_topic_whose_name_is_longer_than_statistics_are_keeps_its_name(store: 
 
 
 @pytest.mark.slow
-def test_a_clock_that_is_recorded_while_files_are_taken_out_does_not_count(
+def test_clock_recorded_during_file_removal_is_ignored(
     store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A deliver that is ending may have made copies that are lost: they must be made again."""
@@ -65,7 +65,7 @@ def test_a_clock_that_is_recorded_while_files_are_taken_out_does_not_count(
 
 
 @pytest.mark.slow
-def test_queues_between_the_least_and_the_greatest_are_not_all_tried_where_there_are_billions(
+def test_huge_queue_id_range_is_not_enumerated(
     store: StoreTables,
 ) -> None:
     append(store, {"topic": "T", "queue_id": 70_000, "queue_offset": 0})

@@ -69,7 +69,7 @@ def assert_valid(one: StoreHarness, now: int) -> None:
 
 
 @pytest.mark.slow
-def test_old_segments_leave_every_table_and_nothing_that_was_counted_goes_back(
+def test_expiry_cleans_every_table_and_keeps_end_offsets(
     harness: Callable[..., StoreHarness],
 ) -> None:
     one = old_store(harness, *messages(28))
@@ -105,7 +105,7 @@ def test_old_segments_leave_every_table_and_nothing_that_was_counted_goes_back(
 
 
 @pytest.mark.slow
-def test_a_batch_whose_first_messages_have_expired_is_put_already(
+def test_partly_expired_batch_is_not_put_again(
     harness: Callable[..., StoreHarness],
 ) -> None:
     # The batch's last segment stays for its last message.
@@ -129,7 +129,7 @@ def test_a_batch_whose_first_messages_have_expired_is_put_already(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("begins_the_log", [False, True])
-def test_a_row_that_was_corrected_is_another_input_also_where_the_log_has_expired(
+def test_corrected_input_is_detected_after_expiry(
     harness: Callable[..., StoreHarness], begins_the_log: bool
 ) -> None:
     one = harness(**SETTINGS)
@@ -148,7 +148,7 @@ def test_a_row_that_was_corrected_is_another_input_also_where_the_log_has_expire
 
 
 @pytest.mark.slow
-def test_bounds_that_were_restored_to_before_an_expiry_are_refused(
+def test_bounds_restored_to_before_expiry_are_rejected(
     harness: Callable[..., StoreHarness],
 ) -> None:
     """What has expired since is in neither: its offsets would be given again, and groups would pass over new messages."""
@@ -183,7 +183,7 @@ def restore_bounds(one: StoreHarness, version: int) -> None:
 
 
 @pytest.mark.slow
-def test_readers_below_the_start_go_to_the_start(harness: Callable[..., StoreHarness]) -> None:
+def test_readers_below_the_log_start_move_to_it(harness: Callable[..., StoreHarness]) -> None:
     one = old_store(harness, *messages(30))
     read = (
         "consume",
@@ -216,7 +216,7 @@ def test_readers_below_the_start_go_to_the_start(harness: Callable[..., StoreHar
 
 
 @pytest.mark.slow
-def test_an_imported_message_that_is_due_at_once_is_so_when_it_was_rolled(
+def test_immediately_due_import_stays_due_after_rolling(
     harness: Callable[..., StoreHarness],
 ) -> None:
     """Its time is further away than its level waits, which is so of imported rows alone: its copy is none."""
@@ -244,7 +244,7 @@ def test_an_imported_message_that_is_due_at_once_is_so_when_it_was_rolled(
 
 
 @pytest.mark.slow
-def test_what_is_owed_is_rolled_first_and_delivered_once(harness: Callable[..., StoreHarness]) -> None:
+def test_pending_messages_are_rolled_and_delivered_once(harness: Callable[..., StoreHarness]) -> None:
     due, level_due = FOUR + 10 * HOUR, START_MS + 9 * 24 * HOUR
     one = harness(**SETTINGS, messageDelayLevel="1s 9d")
     half = {"topic": "T", "transaction": True, "producer_group": "p"}
@@ -312,7 +312,7 @@ def test_what_is_owed_is_rolled_first_and_delivered_once(harness: Callable[..., 
 
 
 @pytest.mark.slow
-def test_rows_of_segments_that_expired_earlier_hide_nothing_that_is_owed(
+def test_previously_expired_rows_hide_no_pending_message(
     harness: Callable[..., StoreHarness],
 ) -> None:
     one = harness(**SETTINGS)
@@ -345,7 +345,7 @@ def test_rows_of_segments_that_expired_earlier_hide_nothing_that_is_owed(
 
 
 @pytest.mark.slow
-def test_a_page_of_rows_that_the_log_does_not_have_hides_nothing_that_is_owed(
+def test_stale_parked_rows_hide_no_pending_message(
     harness: Callable[..., StoreHarness],
 ) -> None:
     one = harness(**SETTINGS)
@@ -363,7 +363,7 @@ def test_a_page_of_rows_that_the_log_does_not_have_hides_nothing_that_is_owed(
 
 
 @pytest.mark.parametrize(("before", "after"), [(32_748, 32_767), (32_749, 32_749), (32_767, 32_767)])
-def test_a_rolled_message_whose_properties_are_full_stays_as_it_is(
+def test_rolled_message_with_full_properties_is_unchanged(
     before: int, after: int, harness: Callable[..., StoreHarness]
 ) -> None:
     """A record has two bytes for the length of its properties."""
@@ -379,7 +379,7 @@ def test_a_rolled_message_whose_properties_are_full_stays_as_it_is(
 
 
 @pytest.mark.slow
-def test_when_segments_expire(
+def test_segment_expiry_rules(
     harness: Callable[..., StoreHarness], store: StoreTables, commitlake: Callable[..., JobRun]
 ) -> None:
     one = old_store(harness, *messages(10))
@@ -400,9 +400,7 @@ def test_when_segments_expire(
 
 
 @pytest.mark.slow
-def test_a_segment_stays_for_a_slave_that_has_reported(
-    harness: Callable[..., StoreHarness], tmp_path: Path
-) -> None:
+def test_segment_is_kept_for_a_reporting_slave(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
     """And not for one that joined and never did: its first run may have failed for good."""
     one = old_store(harness, *messages(30))
     uri = str(tmp_path / "slave")
@@ -416,7 +414,7 @@ def test_a_segment_stays_for_a_slave_that_has_reported(
 
 
 @pytest.mark.slow
-def test_a_segment_stays_for_a_topic_that_is_kept_longer(harness: Callable[..., StoreHarness]) -> None:
+def test_segment_is_kept_for_longer_topic_retention(harness: Callable[..., StoreHarness]) -> None:
     audit = {"topic": "audit", "queue_id": 0, "body": "kept"}
     one = old_store(
         harness,
@@ -455,7 +453,7 @@ def test_a_segment_stays_for_a_topic_that_is_kept_longer(harness: Callable[..., 
         ({"fileReservedTime": "48", "deleteWhen": "05"}, (None, True), 48),
     ],
 )
-def test_a_store_made_without_a_retention_keeps_all_until_somebody_asks(
+def test_store_without_retention_keeps_everything_by_default(
     given: dict[str, str], asked: tuple[int | None, bool], hours: int | None
 ) -> None:
     run = mock.Mock(now_ms=FOUR, store=mock.Mock(settings=Settings.of(given)))
@@ -474,7 +472,7 @@ def test_force_applies_no_default_retention_to_an_import(given: dict[str, str], 
 
 
 @pytest.mark.slow
-def test_an_append_comes_between_each_plan_and_its_commit(harness: Callable[..., StoreHarness]) -> None:
+def test_expiry_survives_an_append_before_each_commit(harness: Callable[..., StoreHarness]) -> None:
     one = old_store(harness, {"topic": "T", "unique_key": "timer", "deliver_at_ms": FOUR + 1}, *messages(20))
     put_by: list[str] = []
 
@@ -512,7 +510,7 @@ def test_an_append_comes_between_each_plan_and_its_commit(harness: Callable[...,
 
 
 @pytest.mark.slow
-def test_a_put_that_began_before_an_expiry_does_not_put_the_logs_start_back(
+def test_put_planned_before_expiry_keeps_the_new_log_start(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each of its appends writes the bounds, from a head that was read when counting began."""
@@ -555,9 +553,7 @@ def test_a_put_that_began_before_an_expiry_does_not_put_the_logs_start_back(
 @pytest.mark.parametrize(
     "step", ["commit_log_deletion", pytest.param("plan_delete_derived", marks=pytest.mark.nightly)]
 )
-def test_a_run_that_is_cut_short_is_finished_by_the_next_one_at_any_hour(
-    harness: Callable[..., StoreHarness], step: str
-) -> None:
+def test_interrupted_expiry_is_finished_at_any_hour(harness: Callable[..., StoreHarness], step: str) -> None:
     one = old_store(harness, *messages(20))
     with mock.patch.object(expire, step, side_effect=RuntimeError("killed")):
         one.job("maintain", FOUR, exit_status=1)
@@ -601,7 +597,7 @@ def test_a_run_that_is_cut_short_is_finished_by_the_next_one_at_any_hour(
         "the queues have followed",
     ],
 )
-def test_maintain_is_killed(
+def test_killed_maintain_recovers(
     harness: Callable[..., StoreHarness], table: str, moment: Moment, altered: int
 ) -> None:
     one = old_store(
@@ -624,7 +620,7 @@ def test_maintain_is_killed(
 
 
 @pytest.mark.slow
-def test_an_append_that_is_not_as_planned_stops_expiry(harness: Callable[..., StoreHarness]) -> None:
+def test_mismatched_append_stops_expiry(harness: Callable[..., StoreHarness]) -> None:
     one = old_store(harness, *messages(20))
     commit(one.store, lambda at: plan_expiry(at, FOUR, 72, "run"))
     not_as_planned = RuntimeError("not as planned")
@@ -638,7 +634,7 @@ def test_an_append_that_is_not_as_planned_stops_expiry(harness: Callable[..., St
 
 
 @pytest.mark.nightly
-def test_an_imported_store_goes_on_with_its_last_segment(
+def test_imported_store_keeps_its_last_segment(
     golden_broker: Callable[[str], Path],
     commitlake: Callable[..., JobRun],
     store: StoreTables,
@@ -684,9 +680,7 @@ def test_an_imported_store_goes_on_with_its_last_segment(
 
 
 @pytest.mark.nightly
-def test_a_stream_of_the_log_goes_on_when_segments_expire(
-    harness: Callable[..., StoreHarness], tmp_path: Path
-) -> None:
+def test_log_stream_continues_after_expiry(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
     one = old_store(harness, *messages(20))
 
     def follow() -> int:

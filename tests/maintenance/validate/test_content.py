@@ -19,7 +19,7 @@ def content(store: StoreTables, name: str, *arguments: Any) -> tuple[dict[str, A
 
 
 @pytest.mark.nightly
-def test_messages_that_fail_are_kept_aside_once(a_copy: StoreTables) -> None:
+def test_failing_messages_are_quarantined_once(a_copy: StoreTables) -> None:
     result, findings = content(a_copy, "columns", "--failed-to", "quarantine")
     assert (result["checked"], result["broken"], result["broken_rows"], result["quarantined"]) == (2, 1, 1, 1)
     found = findings["an order has a body"]
@@ -34,7 +34,7 @@ def test_messages_that_fail_are_kept_aside_once(a_copy: StoreTables) -> None:
 
 
 @pytest.mark.slow
-def test_messages_that_fail_a_suite_become_dead_letters_once(a_copy: StoreTables) -> None:
+def test_failing_messages_are_dead_lettered_once(a_copy: StoreTables) -> None:
     to_dead_letters = ("--failed-to", "dead-letter", "--group", "g", "--full")
     result, findings = content(a_copy, "suite", *to_dead_letters)
     assert findings["orders are short"]["broken"] == result["dead_lettered"] == 2
@@ -47,7 +47,7 @@ def test_messages_that_fail_a_suite_become_dead_letters_once(a_copy: StoreTables
 
 
 @pytest.mark.nightly
-def test_messages_that_fail_a_suite_come_again_to_a_group_once(a_copy: StoreTables) -> None:
+def test_failing_messages_are_retried_once(a_copy: StoreTables) -> None:
     to_retry = ("--failed-to", "retry", "--group", "g", "--full")
 
     def waiting() -> int:
@@ -61,7 +61,7 @@ def test_messages_that_fail_a_suite_come_again_to_a_group_once(a_copy: StoreTabl
 
 
 @pytest.mark.slow
-def test_a_new_expectation_is_asked_of_all_messages_and_a_broken_one_again(
+def test_new_and_failed_expectations_check_all_messages(
     a_copy: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     asked = ("--expectations", f"{EXPECTED}:columns", "--topic", "orders")
@@ -100,7 +100,7 @@ def test_a_new_expectation_is_asked_of_all_messages_and_a_broken_one_again(
         ),
     ],
 )
-def test_wrong_expectations_get_one_sentence(
+def test_invalid_expectations_give_a_one_line_error(
     sound: StoreTables, arguments: tuple[str, ...], sentence: str
 ) -> None:
     run = run_job(["validate", "--store", sound.uri, *arguments])

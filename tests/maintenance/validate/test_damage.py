@@ -137,7 +137,7 @@ LOST_COMMITS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("damage", "said"), mostly_nightly(LOST_COMMITS))
-def test_a_commit_of_the_log_that_is_lost_is_written_again(
+def test_lost_log_commit_is_rewritten(
     spark: SparkSession, whole: Path, damaged: Callable[..., Path], damage: Damage, said: str
 ) -> None:
     store = damaged(without_checkpoint(damage))
@@ -159,7 +159,7 @@ def test_a_commit_of_the_log_that_is_lost_is_written_again(
     [lose_checkpoint("commitlog"), pytest.param(cut_checkpoint("commitlog"), marks=pytest.mark.nightly)],
     ids=["lost", "cut"],
 )
-def test_a_checkpoint_that_is_lost_is_done_without(
+def test_lost_checkpoint_is_bypassed(
     spark: SparkSession, damaged: Callable[..., Path], damage: Damage
 ) -> None:
     store = damaged(damage)
@@ -170,7 +170,7 @@ def test_a_checkpoint_that_is_lost_is_done_without(
 
 
 @pytest.mark.slow
-def test_a_lost_commit_that_packed_the_log_has_lost_no_rows(
+def test_lost_compaction_commit_loses_no_rows(
     spark: SparkSession, damaged: Callable[..., Path], tmp_path: Path
 ) -> None:
     def pack_and_lose(store: Path) -> None:
@@ -197,7 +197,7 @@ DERIVED_DAMAGE = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("damage", "said"), mostly_nightly(DERIVED_DAMAGE))
-def test_what_is_derived_is_built_again(
+def test_derived_tables_are_rebuilt(
     spark: SparkSession, whole: Path, damaged: Callable[..., Path], damage: Damage, said: str
 ) -> None:
     store = damaged(damage)
@@ -213,7 +213,7 @@ def test_what_is_derived_is_built_again(
 
 
 @pytest.mark.slow
-def test_bounds_go_back_to_an_earlier_append_and_the_head_does_not(
+def test_bounds_roll_back_without_moving_the_log_end(
     spark: SparkSession, damaged: Callable[..., Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(append, "ROWS_BETWEEN_BOUNDS", 1)  # each append brings them up to the log's end
@@ -239,7 +239,7 @@ def test_bounds_go_back_to_an_earlier_append_and_the_head_does_not(
 
 
 @pytest.mark.slow
-def test_bounds_do_not_go_back_before_messages_that_were_cut_out(
+def test_bounds_never_roll_back_past_removed_messages(
     spark: SparkSession, damaged: Callable[..., Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def put(store: Path, queue_id: int) -> None:
@@ -271,7 +271,7 @@ def test_bounds_do_not_go_back_before_messages_that_were_cut_out(
 @pytest.mark.parametrize(
     "index", [0, pytest.param(-1, marks=pytest.mark.nightly)], ids=["the first append", "the last append"]
 )
-def test_bounds_that_are_gone_with_a_file_of_the_log_are_written_again_when_it_is_cut_out(
+def test_lost_bounds_are_rebuilt_when_a_lost_log_file_is_removed(
     spark: SparkSession, whole: Path, damaged: Callable[..., Path], index: int
 ) -> None:
     def lose_both(store: Path) -> None:
@@ -291,7 +291,7 @@ def test_bounds_that_are_gone_with_a_file_of_the_log_are_written_again_when_it_i
 
 
 @pytest.mark.slow
-def test_bounds_ahead_of_a_log_without_messages_are_put_right_and_it_is_written_to(
+def test_bounds_ahead_of_an_empty_log_are_repaired(
     spark: SparkSession,
     store_template: Callable[..., Path],
     tmp_path: Path,
@@ -320,7 +320,7 @@ def test_bounds_ahead_of_a_log_without_messages_are_put_right_and_it_is_written_
     [lose_data("commitlog", 2), pytest.param(cut_data("commitlog", 2), marks=pytest.mark.nightly)],
     ids=["lost", "cut short"],
 )
-def test_jobs_name_the_file_they_cannot_read_and_write_nothing(
+def test_jobs_name_the_unreadable_file_and_write_nothing(
     spark: SparkSession, damaged: Callable[..., Path], damage: Damage
 ) -> None:
     store = damaged(damage)
@@ -341,7 +341,7 @@ def test_jobs_name_the_file_they_cannot_read_and_write_nothing(
 
 
 @pytest.mark.slow
-def test_bounds_do_not_go_back_before_messages_that_have_expired(
+def test_bounds_never_roll_back_past_expired_messages(
     spark: SparkSession, damaged: Callable[..., Path]
 ) -> None:
     """Offsets of their queues would be given again."""
@@ -361,7 +361,7 @@ def test_bounds_do_not_go_back_before_messages_that_have_expired(
 @pytest.mark.parametrize(
     "index", [2, pytest.param(-1, marks=pytest.mark.nightly)], ids=["in the middle", "at the end"]
 )
-def test_messages_whose_file_is_lost_are_cut_out_and_the_rest_is_read(
+def test_lost_file_is_removed_and_the_rest_is_readable(
     spark: SparkSession, whole: Path, damaged: Callable[..., Path], index: int, tmp_path: Path
 ) -> None:
     head, rows = (
@@ -433,7 +433,7 @@ def test_messages_whose_file_is_lost_are_cut_out_and_the_rest_is_read(
 
 
 @pytest.mark.nightly
-def test_an_append_that_nobody_has_followed_takes_its_offsets_with_it(
+def test_lost_undispatched_append_keeps_its_offsets_unused(
     spark: SparkSession, whole: Path, damaged: Callable[..., Path], tmp_path: Path
 ) -> None:
     """Only its plan and its file's statistics know of it: that is enough for no offset to be given twice."""
@@ -457,7 +457,7 @@ def test_an_append_that_nobody_has_followed_takes_its_offsets_with_it(
 
 
 @pytest.mark.slow
-def test_offsets_of_a_group_go_back_to_what_they_were_before(
+def test_group_offsets_roll_back_to_the_previous_version(
     spark: SparkSession, damaged: Callable[..., Path]
 ) -> None:
     store = damaged(lose_data("consumer_offsets", -1))
@@ -471,7 +471,7 @@ def test_offsets_of_a_group_go_back_to_what_they_were_before(
 
 
 @pytest.mark.slow
-def test_a_table_of_state_that_is_gone_is_not_made_again_unless_it_is_given_up(
+def test_lost_state_table_is_recreated_only_on_request(
     spark: SparkSession, damaged: Callable[..., Path]
 ) -> None:
     store = damaged(lose_table("consumer_offsets"))
@@ -496,7 +496,7 @@ def test_a_table_of_state_that_is_gone_is_not_made_again_unless_it_is_given_up(
 
 
 @pytest.mark.slow
-def test_bounds_that_are_gone_are_written_again_unless_messages_have_expired(
+def test_lost_bounds_are_rebuilt_unless_messages_expired(
     spark: SparkSession, whole: Path, damaged: Callable[..., Path]
 ) -> None:
     store = damaged(lose_table("queue_bounds"))
@@ -512,9 +512,7 @@ def test_bounds_that_are_gone_are_written_again_unless_messages_have_expired(
 
 
 @pytest.mark.slow
-def test_tables_that_a_newer_version_has_added_are_made(
-    spark: SparkSession, damaged: Callable[..., Path]
-) -> None:
+def test_tables_of_a_newer_version_are_created(spark: SparkSession, damaged: Callable[..., Path]) -> None:
     store = damaged(lambda store: forget_tables(StoreTables(spark, str(store)), 2))
     assert damaged_tables(StoreTables(spark, str(store))) == []
     assert validate(store, "--suite", "caches") == {}
@@ -525,7 +523,7 @@ def test_tables_that_a_newer_version_has_added_are_made(
 
 
 @pytest.mark.slow
-def test_holes_that_are_gone_are_not_made_again_and_no_offset_is_given_again(
+def test_lost_holes_table_is_not_recreated_and_offsets_are_not_reused(
     spark: SparkSession, damaged: Callable[..., Path]
 ) -> None:
     store = damaged(lose_data("commitlog", -1))
@@ -540,7 +538,7 @@ def test_holes_that_are_gone_are_not_made_again_and_no_offset_is_given_again(
 
 
 @pytest.mark.slow
-def test_settings_without_an_earlier_version_are_refused_in_words(damaged: Callable[..., Path]) -> None:
+def test_settings_without_an_earlier_version_give_a_clear_error(damaged: Callable[..., Path]) -> None:
     store = damaged(lose_data("store_settings", -1))
     said = job(store, "validate", "--cut-damaged", exit_status=1).stderr
     assert "store_settings" in said
@@ -548,9 +546,7 @@ def test_settings_without_an_earlier_version_are_refused_in_words(damaged: Calla
 
 
 @pytest.mark.nightly
-def test_a_run_that_was_recorded_in_a_lost_file_is_given_up_alone(
-    spark: SparkSession, damaged: Callable[..., Path]
-) -> None:
+def test_lost_job_runs_file_drops_only_its_run(spark: SparkSession, damaged: Callable[..., Path]) -> None:
     store = damaged(lose_data("job_runs", 0))
     runs = len(list((store / "job_runs").glob("*.parquet")))
     validate(store, "--cut-damaged")
@@ -558,7 +554,7 @@ def test_a_run_that_was_recorded_in_a_lost_file_is_given_up_alone(
 
 
 @pytest.mark.slow
-def test_a_dry_run_without_damage_writes_nothing(whole: Path) -> None:
+def test_dry_run_without_damage_writes_nothing(whole: Path) -> None:
     before = sorted(str(file) for file in whole.rglob("*"))
     result = job(whole, "validate", "--cut-damaged", "--dry-run").result
     assert (result["checked"], result["damaged_files"]) == (0, 0)
@@ -566,5 +562,5 @@ def test_a_dry_run_without_damage_writes_nothing(whole: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_sound_store_has_no_damage(spark: SparkSession, whole: Path) -> None:
+def test_intact_store_has_no_damage(spark: SparkSession, whole: Path) -> None:
     assert damaged_tables(StoreTables(spark, str(whole))) == []

@@ -52,9 +52,7 @@ def broken(findings: dict[str, Any]) -> set[str]:
 
 
 @pytest.mark.slow
-def test_a_sound_store_keeps_every_promise_and_is_looked_at_once(
-    sound: StoreTables, a_copy: StoreTables
-) -> None:
+def test_valid_store_passes_and_is_checked_once(sound: StoreTables, a_copy: StoreTables) -> None:
     result, findings = validate(a_copy)
     assert (result["broken"], broken(findings)) == (0, set())
     assert result["checked"] == len(findings) == 40
@@ -132,7 +130,7 @@ def sentence_of(column: str) -> str:
 
 
 @pytest.mark.slow
-def test_every_broken_promise_is_found_and_what_is_derived_is_mended(a_copy: StoreTables) -> None:
+def test_every_violation_is_found_and_derived_tables_are_repaired(a_copy: StoreTables) -> None:
     places = break_log(a_copy)
     dispatched = run_job(["dispatch", "--store", a_copy.uri, "--quiet"])
     assert dispatched.exit_status == 0, dispatched.stderr
@@ -165,7 +163,7 @@ def test_every_broken_promise_is_found_and_what_is_derived_is_mended(a_copy: Sto
 
 
 @pytest.mark.slow
-def test_a_broken_promise_fails_from_the_severity_asked_for(a_copy: StoreTables) -> None:
+def test_violation_fails_from_the_chosen_severity(a_copy: StoreTables) -> None:
     commit(a_copy, lambda at: plan_reset(at, "g", {("orders", 0): 1_000}, START_MS))  # a warning
     asked = ("--suite", "offsets", "--fail-on")
     assert validate(a_copy, *asked, "critical")[0]["broken"] == 1
@@ -179,7 +177,7 @@ def test_a_broken_promise_fails_from_the_severity_asked_for(a_copy: StoreTables)
 
 
 @pytest.mark.nightly
-def test_a_start_of_ones_own_and_nothing_since(a_copy: StoreTables) -> None:
+def test_explicit_start_with_no_newer_appends(a_copy: StoreTables) -> None:
     result, findings = validate(a_copy, "--suite", "log", "--since-append-seq", 3)
     of_any_start = {"the last append matches its plan", "the commit log is append-only"}
     assert {found["checked"] for invariant, found in findings.items() if invariant not in of_any_start} == {0}
@@ -199,7 +197,7 @@ def test_a_start_of_ones_own_and_nothing_since(a_copy: StoreTables) -> None:
         (("--since-append-seq", "99"), "--since-append-seq is 99; the log's last append is 3"),
     ],
 )
-def test_wrong_arguments_get_one_sentence(
+def test_invalid_arguments_give_a_one_line_error(
     sound: StoreTables, arguments: tuple[str, ...], sentence: str
 ) -> None:
     run = run_job(["validate", "--store", sound.uri, *arguments])
@@ -208,7 +206,7 @@ def test_wrong_arguments_get_one_sentence(
 
 
 @pytest.mark.nightly
-def test_a_real_brokers_log_keeps_every_promise(
+def test_real_broker_log_passes_validation(
     spark: SparkSession, imported_broker: Callable[[str], tuple[Path, JobRun]], tmp_path: Path
 ) -> None:
     shutil.copytree(imported_broker("a")[0], tmp_path / "imported")
@@ -241,7 +239,7 @@ SPANS = st.lists(
 
 @pytest.mark.quick
 @given(SPANS)
-def test_sound_is_what_runs_have_looked_at_append_by_append(spans: list[tuple[int, int]]) -> None:
+def test_validated_range_advances_append_by_append(spans: list[tuple[int, int]]) -> None:
     looked_at = {append for after, to in spans for append in range(after + 1, to + 1)}
     reached = -1
     while reached + 1 in looked_at:
@@ -250,7 +248,7 @@ def test_sound_is_what_runs_have_looked_at_append_by_append(spans: list[tuple[in
 
 
 @pytest.mark.quick
-def test_a_run_that_failed_takes_back_what_was_sound() -> None:
+def test_failed_run_resets_the_validated_range() -> None:
     passed, failed = False, True
     assert last_valid_append([(passed, (-1, 4)), (failed, (-1, 4))]) == -1
     assert last_valid_append([(passed, (-1, 4)), (passed, (4, 9)), (failed, (2, 9))]) == 2
@@ -259,7 +257,7 @@ def test_a_run_that_failed_takes_back_what_was_sound() -> None:
     assert last_valid_append([(passed, (-1, 9)), (failed, (2, 9)), (passed, (2, 9))]) == 9
 
 
-def test_runs_count_in_their_order_where_the_clocks_of_machines_differ(store: StoreTables) -> None:
+def test_runs_are_ordered_despite_clock_skew(store: StoreTables) -> None:
     scopes = {"log": Scope(-1, 4, None)}
     sound = [Finding("log", invariant, 9, 0, ()) for invariant in SUITES["log"].invariants]
     failed = [replace(finding, broken=1) for finding in sound]
@@ -272,13 +270,13 @@ def test_runs_count_in_their_order_where_the_clocks_of_machines_differ(store: St
 
 
 @pytest.mark.quick
-def test_each_suite_lists_its_promises() -> None:
+def test_each_suite_lists_its_invariants() -> None:
     listed = [invariant for suite in SUITES.values() for invariant in suite.invariants]
     assert (len(listed), set(listed)) == (len(INVARIANTS), INVARIANTS)
 
 
 @pytest.mark.quick
-def test_the_page_of_promises_lists_them_all() -> None:
+def test_docs_list_every_invariant() -> None:
     page = (PROJECT / "docs" / "validation.md").read_text(encoding="utf-8")
     row = r"^\| \w+ \| (.+?)(?: \(listed only where .+\))? \| (critical|warning|info) \|$"
     listed = re.findall(row, page, re.MULTILINE)

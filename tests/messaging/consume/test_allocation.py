@@ -20,7 +20,7 @@ def queues(broker: str, count: int) -> list[str]:
     return [f"{broker}:{queue_id}" for queue_id in range(count)]
 
 
-def test_every_golden_allocation_agrees_whatever_order_its_input_comes_in() -> None:
+def test_golden_allocations_match_in_any_input_order() -> None:
     with gzip.open(GOLDEN, "rt", encoding="utf-8") as lines:
         said = [json.loads(line) for line in lines]
     cases = [case for case in said if case["kind"] == "allocate"]
@@ -41,7 +41,9 @@ def test_every_golden_allocation_agrees_whatever_order_its_input_comes_in() -> N
         ("MACHINE_ROOM", [[0, 1, 6], [2, 3, 7], [4, 5]], [[0], [1], []]),
     ],
 )
-def test_the_table_of_2_4(strategy: str, of_8: list[list[int]], of_2: list[list[int]]) -> None:
+def test_allocation_table_of_the_specification(
+    strategy: str, of_8: list[list[int]], of_2: list[list[int]]
+) -> None:
     for count, expected in ((8, of_8), (2, of_2)):
         allocated = allocate(strategy, queues("room1@a", count), ["c1", "c2", "c3"], rooms=["room1"])
         assert allocated == {
@@ -50,7 +52,7 @@ def test_the_table_of_2_4(strategy: str, of_8: list[list[int]], of_2: list[list[
         }
 
 
-def test_the_consistent_hash_of_2_4() -> None:
+def test_consistent_hash_of_the_specification() -> None:
     clients = ["10.0.0.1@c1", "10.0.0.2@c2", "10.0.0.3@c3"]
     allocated = allocate("CONSISTENT_HASH", queues("broker-a", 8), clients, topic="TopicTest")
     assert allocated == {
@@ -60,17 +62,17 @@ def test_the_consistent_hash_of_2_4() -> None:
     }
 
 
-def test_names_are_ordered_by_their_utf16_units_as_java_orders_them() -> None:
+def test_names_sort_by_utf16_units_as_in_java() -> None:
     # As code points "Ａ" comes first; in UTF-16 the other begins with d83d, which is less than ff21.
     assert allocate("AVG", ["a:0", "a:1"], ["Ａ", "😀"]) == {"😀": ["a:0"], "Ａ": ["a:1"]}
     assert allocate("AVG", ["Ａ:0", "😀:0"], ["c1", "c2"]) == {"c1": ["😀:0"], "c2": ["Ａ:0"]}
 
 
-def test_a_topic_without_queues_leaves_every_client_without() -> None:
+def test_topic_without_queues_allocates_nothing() -> None:
     assert allocate("AVG", [], ["c1", "c2"]) == {"c1": [], "c2": []}
 
 
-def test_machine_room_leaves_out_other_rooms_and_brokers_that_name_none() -> None:
+def test_machine_room_excludes_other_and_unnamed_rooms() -> None:
     brokers = ["room1@a:0", "room2@a:0", "room3@a:0", "room1:0", "room1@a@b:0", "@a:0", "room3@b@:0"]
     assert allocate("MACHINE_ROOM", brokers, ["c"], rooms={"room1", "room3"}) == {
         "c": ["room1@a:0", "room3@a:0", "room3@b@:0"]
@@ -80,7 +82,7 @@ def test_machine_room_leaves_out_other_rooms_and_brokers_that_name_none() -> Non
 ROOMS = {"a": "r2", "b": "r1", "c": "r0", "c1": "r2", "c2": "r2", "c3": "r3"}
 
 
-def test_queues_near_a_client_are_read_near_and_a_room_without_clients_by_all() -> None:
+def test_nearby_prefers_local_clients_and_shares_empty_rooms() -> None:
     allocated = allocate(
         "MACHINE_ROOM_NEARBY",
         [*queues("a", 3), *queues("b", 3), *queues("c", 1)],
@@ -92,12 +94,12 @@ def test_queues_near_a_client_are_read_near_and_a_room_without_clients_by_all() 
 
 
 @pytest.mark.parametrize("inside", ["AVG", "AVG_BY_CIRCLE", "CONSISTENT_HASH"])
-def test_nearby_shares_inside_a_room_by_the_strategy_it_names(inside: str) -> None:
+def test_nearby_uses_the_named_strategy_within_a_room(inside: str) -> None:
     near = allocate(f"MACHINE_ROOM_NEARBY-{inside}", queues("a", 9), ["c1", "c2", "c3"], "T", ROOMS)
     assert near == {**allocate(inside, queues("a", 9), ["c1", "c2"], "T"), "c3": []}
 
 
-def test_config_gives_what_it_says_unchecked() -> None:
+def test_config_strategy_returns_the_configured_queues() -> None:
     config = {"c1": ["b:7", "b:7"], "nobody": ["b:0"]}
     assert allocate("CONFIG", ["b:0"], ["c2", "c1"], config=config) == {"c1": ["b:7", "b:7"], "c2": []}
 
@@ -142,7 +144,7 @@ def test_every_queue_goes_to_exactly_one_client(strategy: str) -> None:
         ({"strategy": "CONFIG"}, "expected each client's queues"),
     ],
 )
-def test_bad_input_is_told_what_was_expected(changed: dict[str, Any], complaint: str) -> None:
+def test_invalid_allocation_input_gives_a_clear_error(changed: dict[str, Any], complaint: str) -> None:
     with pytest.raises(BadInput) as refused:
         allocate(**{"strategy": "AVG", "queues": ["a:0"], "clients": ["c1"], **changed})
     assert complaint in str(refused.value)

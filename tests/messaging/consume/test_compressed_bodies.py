@@ -10,7 +10,7 @@ from tests.messaging.consume.listeners import Listeners
 
 
 @pytest.mark.slow
-def test_a_body_that_unpacks_to_too_much_is_a_dead_letter_and_the_rest_is_read(
+def test_decompression_bomb_is_dead_lettered_and_the_rest_consumed(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     listeners = Listeners(tmp_path, monkeypatch)

@@ -53,7 +53,7 @@ def offsets(store: StoreHarness, group: str = "g") -> dict[tuple[str, int], int]
     return {(row.topic, row.queue_id): row.next_offset for row in rows}
 
 
-def test_each_message_is_handed_over_once_and_progress_is_kept(
+def test_each_message_is_delivered_once_and_offsets_are_committed(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = harness()
@@ -78,7 +78,7 @@ def test_each_message_is_handed_over_once_and_progress_is_kept(
 
 
 @pytest.mark.slow
-def test_a_group_begins_at_a_time_and_reads_again_only_from_memory(
+def test_stored_offsets_override_a_timestamp_start(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = harness()
@@ -107,7 +107,7 @@ def test_a_group_begins_at_a_time_and_reads_again_only_from_memory(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("memory", [(), pytest.param(FROM_MEMORY, marks=pytest.mark.nightly)])
-def test_what_failed_in_a_run_that_began_at_a_time_is_retried(
+def test_failures_of_a_timestamp_start_are_retried(
     harness: Callable[..., StoreHarness], listeners: Listeners, memory: tuple[str, ...]
 ) -> None:
     """The retry topic is made for it, after the group has begun: only what was there before is left out."""
@@ -124,7 +124,7 @@ def test_what_failed_in_a_run_that_began_at_a_time_is_retried(
 
 
 @pytest.mark.slow
-def test_a_retry_is_handed_over_also_once_the_offsets_of_its_group_are_lost(
+def test_retry_is_delivered_after_group_offsets_are_lost(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = harness()
@@ -140,7 +140,7 @@ def test_a_retry_is_handed_over_also_once_the_offsets_of_its_group_are_lost(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("memory", [(), pytest.param(FROM_MEMORY, marks=pytest.mark.nightly)])
-def test_clients_of_a_group_that_begins_at_a_time_all_leave_earlier_retries_out(
+def test_timestamp_start_skips_earlier_retries_for_all_clients(
     harness: Callable[..., StoreHarness], listeners: Listeners, memory: tuple[str, ...]
 ) -> None:
     store = harness()
@@ -166,7 +166,7 @@ def test_clients_of_a_group_that_begins_at_a_time_all_leave_earlier_retries_out(
         ("--clients", "a,b", "--client-id", "a"),
     ],
 )
-def test_a_group_that_began_at_the_end_reads_all_of_a_queue_that_was_added(
+def test_group_started_from_last_reads_an_added_queue_fully(
     harness: Callable[..., StoreHarness], listeners: Listeners, clients: tuple[str, ...]
 ) -> None:
     store = harness()
@@ -187,7 +187,7 @@ def test_a_group_that_began_at_the_end_reads_all_of_a_queue_that_was_added(
 
 
 @pytest.mark.slow
-def test_a_run_begins_no_further_page_after_its_seconds(
+def test_no_batch_starts_after_max_seconds(
     harness: Callable[..., StoreHarness], listeners: Listeners, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """By a clock on which each page takes ten seconds."""
@@ -212,7 +212,7 @@ def test_a_run_begins_no_further_page_after_its_seconds(
 
 
 @pytest.mark.slow
-def test_failures_come_again_and_then_are_dead_letters(
+def test_failures_are_retried_then_dead_lettered(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = harness()
@@ -246,7 +246,7 @@ def test_failures_come_again_and_then_are_dead_letters(
 
 
 @pytest.mark.slow
-def test_a_batch_succeeds_up_to_its_ack_index(
+def test_batch_succeeds_up_to_its_ack_index(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = harness()
@@ -274,7 +274,7 @@ def test_a_batch_succeeds_up_to_its_ack_index(
 
 
 @pytest.mark.slow
-def test_a_listener_that_hangs_or_answers_wrongly_holds_nobody_up(
+def test_hung_or_invalid_listener_blocks_no_other_message(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = harness()
@@ -309,7 +309,7 @@ def test_a_listener_that_hangs_or_answers_wrongly_holds_nobody_up(
 
 
 @pytest.mark.slow
-def test_an_orderly_queue_waits_at_its_failure_and_goes_on(
+def test_orderly_queue_pauses_at_a_failure_and_resumes(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = harness()
@@ -327,7 +327,7 @@ def test_an_orderly_queue_waits_at_its_failure_and_goes_on(
 
 
 @pytest.mark.slow
-def test_a_message_says_where_it_comes_from_and_when_it_was_handed_over(
+def test_message_has_its_origin_and_consume_time(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = harness()
@@ -340,7 +340,7 @@ def test_a_message_says_where_it_comes_from_and_when_it_was_handed_over(
 
 
 @pytest.mark.slow
-def test_a_group_reads_as_it_is_configured(
+def test_group_config_controls_consumption(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = harness()
@@ -354,7 +354,7 @@ def test_a_group_reads_as_it_is_configured(
 
 
 @pytest.mark.slow
-def test_an_orderly_message_is_given_up_after_its_tries(
+def test_orderly_message_is_dead_lettered_after_its_attempts(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = harness()
@@ -372,7 +372,7 @@ def test_an_orderly_message_is_given_up_after_its_tries(
 
 
 @pytest.mark.slow
-def test_messages_of_an_orderly_batch_are_given_up_each_after_its_own_tries(
+def test_orderly_batch_counts_attempts_per_message(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     def put(*bodies: str) -> None:
@@ -402,7 +402,7 @@ def test_messages_of_an_orderly_batch_are_given_up_each_after_its_own_tries(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_configured", [False, True], ids=["--orderly", "as the group is configured"])
-def test_an_orderly_message_is_never_given_up_unless_that_is_given(
+def test_orderly_message_is_retried_forever_by_default(
     harness: Callable[..., StoreHarness], listeners: Listeners, is_configured: bool
 ) -> None:
     store = harness()
@@ -416,7 +416,7 @@ def test_an_orderly_message_is_never_given_up_unless_that_is_given(
 
 
 @pytest.mark.slow
-def test_broadcasting_clients_each_read_all_and_send_nothing_back(
+def test_broadcasting_clients_read_everything_and_never_retry(
     harness: Callable[..., StoreHarness], listeners: Listeners, tmp_path: Path
 ) -> None:
     store = harness()
@@ -435,7 +435,7 @@ def test_broadcasting_clients_each_read_all_and_send_nothing_back(
 
 
 @pytest.mark.slow
-def test_broadcasting_clients_also_read_what_their_group_has_sent_back(
+def test_broadcasting_clients_read_their_group_retries(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = harness()
@@ -461,7 +461,7 @@ def test_clients_share_the_queues(harness: Callable[..., StoreHarness], listener
 
 
 @pytest.mark.slow
-def test_a_table_listener_says_what_became_of_each_row(
+def test_dataframe_listener_returns_a_status_per_row(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = harness()
@@ -478,7 +478,7 @@ def test_a_table_listener_says_what_became_of_each_row(
 
 
 @pytest.mark.slow
-def test_a_table_listener_that_says_two_things_of_a_message_is_refused(
+def test_conflicting_dataframe_statuses_are_rejected(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = harness()
@@ -492,7 +492,7 @@ def test_a_table_listener_that_says_two_things_of_a_message_is_refused(
 
 
 @pytest.mark.slow
-def test_filters_select_and_collisions_are_told_apart(
+def test_filters_select_messages_despite_hash_collisions(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = harness()
@@ -539,7 +539,7 @@ def test_filters_select_and_collisions_are_told_apart(
         (("--topic", "TT"), "no topic 'TT' in this store; did you mean T?"),
     ],
 )
-def test_bad_options_are_refused(
+def test_bad_options_are_rejected(
     harness: Callable[..., StoreHarness], listeners: Listeners, arguments: tuple[str, ...], said: str
 ) -> None:
     store = harness()
@@ -550,7 +550,7 @@ def test_bad_options_are_refused(
 
 
 @pytest.mark.slow
-def test_a_reset_lets_the_group_read_again_and_fail_again(
+def test_reset_redelivers_and_retries_again(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = harness()
@@ -609,7 +609,7 @@ def test_failure_too_large_for_a_segment_is_a_dead_letter(
 
 
 @pytest.mark.slow
-def test_a_reset_gives_no_generation_again_once_the_offsets_were_restored(
+def test_reset_generations_stay_unique_after_a_restore(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = harness()
@@ -624,7 +624,7 @@ def test_a_reset_gives_no_generation_again_once_the_offsets_were_restored(
 
 
 @pytest.mark.slow
-def test_a_class_filter_sees_the_message_and_an_exception_stops_its_pull(
+def test_class_filter_sees_messages_and_its_exception_stops_the_pull(
     harness: Callable[..., StoreHarness], listeners: Listeners, tmp_path: Path
 ) -> None:
     store = harness(filterSupportUpload="true")

@@ -17,7 +17,7 @@ FILTER = "amount > 500 AND region IN ('cn-hz','us-1') OR vip = TRUE"
 
 
 @pytest.mark.parametrize("name", ["a", pytest.param("b", marks=pytest.mark.nightly)])
-def test_the_filtered_group_is_handed_what_it_was(
+def test_filtered_group_receives_the_same_messages_as_on_the_broker(
     golden: Callable[[str], StoreTables],
     commitlake: Callable[..., JobRun],
     tmp_path: Path,

@@ -183,7 +183,7 @@ def overtaken(meanwhile: Callable[[str], None]) -> Iterator[set[str]]:
     ("seed", "steps"),
     [(1, STEPS // 3), *(pytest.param(seed, STEPS, marks=pytest.mark.nightly) for seed in range(2, 7))],
 )
-def test_random_groups(
+def test_random_groups_match_the_model(
     harness: Callable[..., StoreHarness],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

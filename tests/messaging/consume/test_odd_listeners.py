@@ -11,7 +11,7 @@ LISTENERS = "tests.messaging.consume.odd_listeners:"
 
 @pytest.mark.slow
 @pytest.mark.parametrize("listener", ["surrogate", "badstr", "sysexit", "strdelay"])
-def test_a_listener_that_fails_fails_its_message_alone(
+def test_listener_exception_fails_only_its_message(
     harness: Callable[..., StoreHarness], listener: str
 ) -> None:
     one = harness()
@@ -27,7 +27,7 @@ def test_a_listener_that_fails_fails_its_message_alone(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("listener", "exit_status"), [("df_int", 0), ("df_str", 1), ("df_void", 1)])
-def test_a_dataframe_listeners_columns_of_other_types(
+def test_dataframe_listener_columns_of_other_types(
     harness: Callable[..., StoreHarness], listener: str, exit_status: int
 ) -> None:
     one = harness()
@@ -40,7 +40,7 @@ def test_a_dataframe_listeners_columns_of_other_types(
     assert (done.result.get("error_code") == "LISTENER_RESULT_INVALID") == (exit_status == 1), done
 
 
-def test_a_checker_that_exits_says_unknown(harness: Callable[..., StoreHarness]) -> None:
+def test_checker_that_exits_means_unknown(harness: Callable[..., StoreHarness]) -> None:
     one = harness()
     one.put(START_MS, {"topic": "T", "transaction": "true", "producer_group": "p"})
     done = one.run("check_transactions", START_MS + 60_000, "--checker", LISTENERS + "check_raise")
@@ -48,7 +48,7 @@ def test_a_checker_that_exits_says_unknown(harness: Callable[..., StoreHarness])
     assert done.result["unknown"] == 1, done
 
 
-def test_a_selector_that_raises_text_that_is_none(harness: Callable[..., StoreHarness]) -> None:
+def test_selector_error_with_invalid_text_is_reported(harness: Callable[..., StoreHarness]) -> None:
     one = harness()
     done = one.run(
         "put_messages",

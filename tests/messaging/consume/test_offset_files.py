@@ -48,7 +48,7 @@ def entry(broker: str, offset: int) -> str:
 
 
 @pytest.mark.quick
-def test_the_first_write_makes_the_file_as_rocketmq_writes_it(file: Path) -> None:
+def test_file_format_matches_rocketmq(file: Path) -> None:
     write_offsets(file, SPEC_OFFSETS)
     assert file.read_text() == SPEC
     assert read_offsets(file) == SPEC_OFFSETS
@@ -65,7 +65,7 @@ def test_the_first_write_makes_the_file_as_rocketmq_writes_it(file: Path) -> Non
         ('{"offsetTable":{}}', {}),
     ],
 )
-def test_other_white_space_order_and_braces_in_names_are_read(
+def test_whitespace_order_and_braces_in_names_are_parsed(
     file: Path, backup: Path, text: str, offsets: dict[tuple[str, str, int], int]
 ) -> None:
     file.write_text(text)
@@ -73,14 +73,14 @@ def test_other_white_space_order_and_braces_in_names_are_read(
 
 
 @pytest.mark.quick
-def test_any_name_is_read_as_it_was_written(file: Path) -> None:
+def test_any_name_round_trips(file: Path) -> None:
     offsets = {("T", 'büro "1"\n{2}:3,\\', 0): 5}
     write_offsets(file, offsets)
     assert read_offsets(file) == offsets
 
 
 @pytest.mark.quick
-def test_a_write_keeps_the_other_queues_and_the_offsets_before_it(file: Path, backup: Path) -> None:
+def test_write_keeps_other_queues_and_a_backup(file: Path, backup: Path) -> None:
     file.write_text(PRETTY)
     write_offsets(file, {("T", "broker-a", 1): 3, ("U", "broker-a", 0): 1})
     assert read_offsets(file) == {**SPEC_OFFSETS, ("T", "broker-a", 1): 3, ("U", "broker-a", 0): 1}
@@ -89,9 +89,7 @@ def test_a_write_keeps_the_other_queues_and_the_offsets_before_it(file: Path, ba
 
 @pytest.mark.quick
 @pytest.mark.parametrize("damage", [None, "", SPEC[:60], '{"other":1}', "[]", SPEC.replace("12", '"x"')])
-def test_where_the_file_cannot_be_read_its_backup_counts(
-    file: Path, backup: Path, damage: str | None
-) -> None:
+def test_unreadable_file_falls_back_to_its_backup(file: Path, backup: Path, damage: str | None) -> None:
     backup.write_text(entry("b", 9))
     if damage is not None:
         file.write_text(damage)
@@ -99,7 +97,7 @@ def test_where_the_file_cannot_be_read_its_backup_counts(
 
 
 @pytest.mark.quick
-def test_a_damaged_file_never_takes_the_place_of_its_backup(file: Path, backup: Path) -> None:
+def test_damaged_file_never_replaces_its_backup(file: Path, backup: Path) -> None:
     file.write_text(SPEC[:60])
     backup.write_text(entry("b", 9))
     write_offsets(file, {("T", "b", 0): 10})
@@ -107,7 +105,7 @@ def test_a_damaged_file_never_takes_the_place_of_its_backup(file: Path, backup: 
 
 
 @pytest.mark.quick
-def test_where_neither_can_be_read_both_are_named_and_nothing_is_written(file: Path, backup: Path) -> None:
+def test_unreadable_file_and_backup_are_reported(file: Path, backup: Path) -> None:
     file.write_text("{")
     backup.write_bytes(b"\xff")
     with pytest.raises(BadInput) as refused:
@@ -118,16 +116,14 @@ def test_where_neither_can_be_read_both_are_named_and_nothing_is_written(file: P
 
 
 @pytest.mark.quick
-def test_a_client_that_never_wrote_has_no_offsets(file: Path, backup: Path) -> None:
+def test_client_that_never_wrote_has_no_offsets(file: Path, backup: Path) -> None:
     assert read_offsets(file) == {}
     file.touch()
     assert read_offsets(file) == {}
 
 
 @pytest.mark.quick
-def test_who_is_reading_a_file_while_it_is_written_reads_the_old_one_to_its_end(
-    file: Path, backup: Path
-) -> None:
+def test_concurrent_reader_sees_the_whole_old_file(file: Path, backup: Path) -> None:
     write_offsets(file, {("T", "b", 0): 1})
     write_offsets(file, {("T", "b", 0): 2})
     with open(file) as reading, open(backup) as reading_backup:
@@ -137,7 +133,7 @@ def test_who_is_reading_a_file_while_it_is_written_reads_the_old_one_to_its_end(
 
 
 @pytest.mark.quick
-def test_a_file_uri_is_that_file(file: Path) -> None:
+def test_file_uri_is_accepted(file: Path) -> None:
     for count, scheme in enumerate(("file:", "file://")):
         write_offsets(f"{scheme}{file}", {("T", "b", 0): count})
         assert read_offsets(file) == {("T", "b", 0): count}
@@ -145,7 +141,7 @@ def test_a_file_uri_is_that_file(file: Path) -> None:
 
 @pytest.mark.quick
 @pytest.mark.parametrize("uri", ["hdfs://host/offsets.json", "s3a:/bucket/offsets.json", "file://host/x"])
-def test_a_file_elsewhere_is_refused(uri: str) -> None:
+def test_remote_file_is_rejected(uri: str) -> None:
     for refuse in (lambda: read_offsets(uri), lambda: write_offsets(uri, {})):
         with pytest.raises(BadInput, match="must be local"):
             refuse()
@@ -162,7 +158,7 @@ while True:
 
 
 @pytest.mark.slow
-def test_a_writer_killed_at_any_moment_leaves_the_old_offsets_or_the_new(file: Path) -> None:
+def test_killed_writer_leaves_the_old_or_new_offsets(file: Path) -> None:
     seen = 0
 
     def look() -> int:

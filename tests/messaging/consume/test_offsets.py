@@ -39,7 +39,7 @@ FIRST, SECOND, OTHER = ("T", 0), ("T", 1), ("U", 0)
         "not back from where it was", "another run is further on", "nothing was recorded",
     ],
 )  # fmt: skip
-def test_an_offset_moves_on_or_back_from_what_the_run_has_read(
+def test_offset_is_compared_and_set_from_the_value_read(
     next_offset: int, was: int, may_decrease: bool, found: int | None, moves: bool
 ) -> None:
     reached = OffsetAdvance(FIRST, next_offset, was=was, may_decrease=may_decrease)
@@ -51,13 +51,11 @@ def test_an_offset_moves_on_or_back_from_what_the_run_has_read(
     ("found", "is_exclusive", "is_taken"),
     [(3, True, False), (5, True, False), (4, True, True), (4, False, False)],
 )
-def test_a_queue_that_a_run_reads_alone_is_taken_where_its_offset_is_another_s(
-    found: int, is_exclusive: bool, is_taken: bool
-) -> None:
+def test_exclusive_queue_overrides_a_foreign_offset(found: int, is_exclusive: bool, is_taken: bool) -> None:
     assert OffsetAdvance(FIRST, 5, was=3, is_exclusive=is_exclusive).is_taken(Offset(found)) == is_taken
 
 
-def test_a_reset_lets_go_what_waits_in_its_queues_and_in_no_other(store: StoreTables) -> None:
+def test_reset_clears_suspension_only_in_its_queues(store: StoreTables) -> None:
     come = [OffsetAdvance(queue, 4) for queue in (FIRST, SECOND)]
     commit(store, lambda at: plan_commit(at, "g", "", come, START_MS))
     commit(
@@ -72,7 +70,7 @@ def test_a_reset_lets_go_what_waits_in_its_queues_and_in_no_other(store: StoreTa
     assert (late["reset"], read_offsets(store.snapshot(), "g")[FIRST]) == ([FIRST], Offset(0, 1))
 
 
-def test_what_is_recorded_of_a_queue_leaves_all_others_as_they_are(store: StoreTables) -> None:
+def test_commit_changes_only_its_queue(store: StoreTables) -> None:
     def record(group: str, client: str, *reached: OffsetAdvance) -> Plan:
         return commit(store, lambda at: plan_commit(at, group, client, reached, START_MS)).plan
 
@@ -108,7 +106,7 @@ def test_what_is_recorded_of_a_queue_leaves_all_others_as_they_are(store: StoreT
     assert recorded("g", "client") == {FIRST: Offset(0, 2)}
 
 
-def test_where_a_queue_waits_is_changed_by_the_run_that_reads_it(store: StoreTables) -> None:
+def test_suspension_is_changed_by_the_reading_run(store: StoreTables) -> None:
     come = [OffsetAdvance(queue, 4) for queue in (FIRST, SECOND, OTHER)]
     waits = dict.fromkeys((FIRST, SECOND, OTHER), ((4, 1, START_MS), (5, 1, START_MS)))
     commit(store, lambda at: plan_commit(at, "g", "", come, START_MS))

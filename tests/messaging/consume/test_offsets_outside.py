@@ -42,7 +42,7 @@ def lags(store: StoreHarness) -> list[Any]:
 
 
 @pytest.mark.slow
-def test_an_offset_beyond_the_end_of_its_queue_becomes_the_end(
+def test_offset_beyond_the_end_of_its_queue_becomes_the_end(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = harness()
@@ -60,7 +60,7 @@ def test_an_offset_beyond_the_end_of_its_queue_becomes_the_end(
     assert listeners.handed() == [["T", 0, 2, "d", 0]]
 
 
-def test_an_offset_that_an_import_has_brought_before_its_messages_stays(
+def test_imported_offset_ahead_of_its_messages_is_kept(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = harness()
@@ -73,7 +73,7 @@ def test_an_offset_that_an_import_has_brought_before_its_messages_stays(
 
 
 @pytest.mark.nightly
-def test_an_offset_before_the_first_message_becomes_the_first(
+def test_offset_before_the_first_message_becomes_the_first(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = harness()
@@ -95,7 +95,7 @@ def test_an_offset_before_the_first_message_becomes_the_first(
 
 
 @pytest.mark.slow
-def test_offsets_are_reset_between_the_first_and_one_after_the_last(
+def test_reset_is_clamped_to_the_queue_range(
     harness: Callable[..., StoreHarness],
 ) -> None:
     store = harness()
@@ -110,7 +110,7 @@ def test_offsets_are_reset_between_the_first_and_one_after_the_last(
 
 
 @pytest.mark.slow
-def test_a_run_with_a_clock_far_ahead_does_not_park_an_orderly_queue(
+def test_future_clock_does_not_suspend_an_orderly_queue(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = harness()
@@ -157,7 +157,7 @@ def test_imports_version_all_groups_and_consumers_their_own(
 
 
 @pytest.mark.parametrize("is_old", [False, True])
-def test_an_import_and_a_consumer_that_record_a_groups_offsets_at_once_plan_again(
+def test_import_and_consumer_replan_after_an_offset_conflict(
     harness: Callable[..., StoreHarness], is_old: bool
 ) -> None:
     store = harness().store

@@ -40,7 +40,9 @@ A, C, D = ("T", 0), ("T", 1), ("U", 0)
     ],
     ids=["all", "short queues to their end", "one each", "not even one each", "none"],
 )
-def test_the_next_parts_share_a_page(messages: int, expected: dict[tuple[str, int], tuple[int, int]]) -> None:
+def test_consecutive_ranges_share_a_batch(
+    messages: int, expected: dict[tuple[str, int], tuple[int, int]]
+) -> None:
     starts, ends = {A: 5, C: 0, D: 2, ("T", 9): 4}, {A: 8, C: 10, D: 4, ("T", 9): 4}
     parts = next_ranges(starts, ends, {C: 3}, messages)
     assert {part.queue: (part.from_offset, part.to_offset) for part in parts} == expected
@@ -48,7 +50,7 @@ def test_the_next_parts_share_a_page(messages: int, expected: dict[tuple[str, in
 
 
 @pytest.mark.quick
-def test_pages_one_after_the_other_hand_over_every_message_once() -> None:
+def test_consecutive_batches_deliver_each_message_once() -> None:
     starts, ends, read = {A: 0, C: 3, D: 0}, {A: 50, C: 4, D: 7}, []
     while parts := next_ranges(starts, ends, {}, 8):
         assert sum(part.messages for part in parts) <= 8
@@ -100,7 +102,7 @@ def page(spark: SparkSession) -> FetchBatch:
         "one message at least", "the smaller limit counts",
     ],
 )  # fmt: skip
-def test_a_page_is_cut_where_it_has_so_many_messages_or_bytes(
+def test_batch_is_limited_by_messages_and_bytes(
     spark: SparkSession, messages: int | None, size_bytes: int | None, ends: tuple[int, int], left: int
 ) -> None:
     parts, bytes_left = limit_ranges(page(spark), messages, size_bytes)
@@ -118,7 +120,7 @@ SENT_BACK = {"source_offset": 100, "origin_offset": 100, "purpose": "retry", "to
     [("group:g#0", [0, 2], 1), ("group:g#1", [0, 1, 2], 0), ("group:g2#0", [0, 1, 2], 0)],
     ids=["by this group", "before the queue was reset", "by another group"],
 )
-def test_what_the_group_has_sent_back_is_not_handed_over_again(
+def test_retried_messages_are_not_delivered_again(
     store: StoreTables, expression: str, claim: str, handed: list[int], already: int
 ) -> None:
     tagged = {"properties": properties(TAGS="a")}

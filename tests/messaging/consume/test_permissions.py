@@ -31,7 +31,7 @@ def versions(store: StoreHarness, *tables: Table) -> list[int | None]:
 
 
 @pytest.mark.slow
-def test_a_store_that_may_only_be_read_is_read_until_a_message_fails(
+def test_read_only_store_is_consumed_until_a_message_fails(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = with_messages(harness(brokerPermission="4"), "ok", "later")
@@ -57,7 +57,7 @@ def test_a_store_that_may_only_be_read_is_read_until_a_message_fails(
     assert store.job("consume", START_MS, *consume, listeners.name("accept")).result["consumed"] == 1
 
 
-def test_a_store_that_may_not_be_read_answers_no_pull_and_has_no_consumers(
+def test_unreadable_store_rejects_pulls_and_consumers(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = with_messages(harness(brokerPermission="2"), "ok")
@@ -79,7 +79,7 @@ def test_a_store_that_may_not_be_read_answers_no_pull_and_has_no_consumers(
 
 
 @pytest.mark.slow
-def test_a_topics_permission_is_asked_for_by_pull_and_consume_alone(
+def test_topic_permission_applies_only_to_pull_and_consume(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = with_messages(harness(), "ok")

@@ -72,11 +72,11 @@ def lock(
         (-MAX_CLOCK_SKEW_MS - 1, True),  # its writer's clock was wrong: it may say any year
     ],
 )
-def test_a_lock_counts_for_clocks_a_minute_apart(later_ms: int, has_ended: bool) -> None:
+def test_lock_tolerates_a_minute_of_clock_skew(later_ms: int, has_ended: bool) -> None:
     assert MINE.has_ended(START_MS + later_ms) == has_ended
 
 
-def test_a_queue_is_one_runs_until_it_is_unlocked_or_its_lock_ends(store: StoreTables) -> None:
+def test_queue_is_exclusive_until_unlocked_or_expired(store: StoreTables) -> None:
     assert lock(store, [FIRST], MINE) == ([FIRST], [])
     other = replace(MINE, holder="other")
     assert lock(store, [FIRST, SECOND], other) == ([SECOND], [FIRST])
@@ -96,7 +96,7 @@ def test_a_queue_is_one_runs_until_it_is_unlocked_or_its_lock_ends(store: StoreT
     assert read_locks(store.snapshot(), "another group") == {}
 
 
-def test_a_lock_ends_with_the_process_that_reads(store: StoreTables) -> None:
+def test_lock_ends_with_its_process(store: StoreTables) -> None:
     living = process_of(store.spark)
     assert living is not None
     assert not is_gone(living)
@@ -111,7 +111,7 @@ def test_a_lock_ends_with_the_process_that_reads(store: StoreTables) -> None:
     assert lock(store, [FIRST, SECOND], replace(MINE, holder="third")) == ([SECOND], [FIRST])
 
 
-def test_two_that_lock_at_once_do_not_both_get_the_queue(store: StoreTables) -> None:
+def test_concurrent_lock_attempts_have_one_winner(store: StoreTables) -> None:
     taken: list[Any] = []
 
     def plan(at: Snapshot) -> Plan:
@@ -128,7 +128,7 @@ def record(store: StoreTables, *reached: OffsetAdvance, now_ms: int = 1) -> dict
     return commit(store, lambda at: plan_commit(at, "g", "", reached, now_ms)).result
 
 
-def test_a_run_that_lost_its_queue_moves_it_neither_back_nor_on(store: StoreTables) -> None:
+def test_run_that_lost_its_queue_cannot_commit(store: StoreTables) -> None:
     record(store, OffsetAdvance(FIRST, 2, was=0, is_exclusive=True))
     record(store, OffsetAdvance(FIRST, 4, was=2, is_exclusive=True))
     # One that began to read at 0, and is slow.
@@ -146,7 +146,7 @@ def test_a_run_that_lost_its_queue_moves_it_neither_back_nor_on(store: StoreTabl
     assert read_offsets(store.snapshot(), "g")[FIRST].next_offset == 0
 
 
-def test_a_run_that_lost_its_queue_does_not_have_it_wait(store: StoreTables) -> None:
+def test_run_that_lost_its_queue_cannot_suspend_it(store: StoreTables) -> None:
     record(store, OffsetAdvance(FIRST, 4, was=0), OffsetAdvance(SECOND, 1, was=0))
     mine, lost = (
         OffsetAdvance(SECOND, 1, was=1, is_exclusive=True),
@@ -157,7 +157,7 @@ def test_a_run_that_lost_its_queue_does_not_have_it_wait(store: StoreTables) -> 
     assert read_in_flight(store.snapshot(), "g") == {SECOND: ((1, 1, START_MS),)}
 
 
-def test_names_of_a_broker_are_values_and_not_sql(store: StoreTables) -> None:
+def test_broker_names_are_not_interpreted_as_sql(store: StoreTables) -> None:
     name, topics = "it's \\ a\ngroup", ["T') OR ('1' = '1", "T"]
 
     def plan_all(at: Snapshot, group: str, offset: int) -> Plan:
@@ -259,9 +259,7 @@ def two(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("orderly", [True, pytest.param(False, marks=pytest.mark.nightly)])
-def test_a_second_run_leaves_the_queues_that_another_reads_and_reads_the_others(
-    two: Two, orderly: bool
-) -> None:
+def test_second_run_reads_only_unlocked_queues(two: Two, orderly: bool) -> None:
     two.fill(0, 0)
     thread = two.begin(orderly)
     two.fill(0, 0, 1)
@@ -278,7 +276,7 @@ def test_a_second_run_leaves_the_queues_that_another_reads_and_reads_the_others(
 
 
 @pytest.mark.slow
-def test_the_offsets_of_a_run_whose_locks_were_taken_over_are_refused(two: Two) -> None:
+def test_commit_is_rejected_after_a_lock_takeover(two: Two) -> None:
     two.fill(0, 0)
     thread = two.begin(orderly=True)
     two.fill(0, 0)
@@ -309,9 +307,7 @@ def test_locks_are_renewed_while_a_run_reads(two: Two, monkeypatch: pytest.Monke
 
 
 @pytest.mark.slow
-def test_a_run_whose_locks_cannot_be_renewed_hands_nothing_more_over_once_they_ended(
-    two: Two, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_delivery_stops_when_unrenewed_locks_expire(two: Two, monkeypatch: pytest.MonkeyPatch) -> None:
     clock, has_failed = SimpleNamespace(monotonic=lambda: 0), threading.Event()
 
     def fails(store: StoreTables, holder: str, until_ms: int) -> None:
@@ -338,7 +334,7 @@ def test_a_run_whose_locks_cannot_be_renewed_hands_nothing_more_over_once_they_e
 
 
 @pytest.mark.slow
-def test_clients_with_queues_of_their_own_do_not_wait_for_each_other(two: Two) -> None:
+def test_clients_with_separate_queues_do_not_block_each_other(two: Two) -> None:
     two.fill(0, 3)
     thread = two.begin(orderly=False)
     result, _ = two.run("fast", START_MS, "--clients", "a,b", "--client-id", "b")
@@ -347,7 +343,7 @@ def test_clients_with_queues_of_their_own_do_not_wait_for_each_other(two: Two) -
 
 
 @pytest.mark.slow
-def test_a_store_of_an_earlier_version_gets_the_table(two: Two) -> None:
+def test_lock_table_is_created_in_an_older_store(two: Two) -> None:
     forget_tables(two.store.store, QUEUE_LOCKS.generation)
     two.fill(0)
     assert two.run()[0]["consumed"] == 1

@@ -34,7 +34,7 @@ def pair(harness: Callable[..., StoreHarness], tmp_path: Path) -> tuple[StoreHar
 
 
 @pytest.mark.nightly
-def test_a_group_that_lags_is_sent_to_the_slave_of_its_config(
+def test_lagging_group_reads_from_its_configured_slave(
     pair: tuple[StoreHarness, StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     master, slave = pair
@@ -77,7 +77,7 @@ def test_a_group_that_lags_is_sent_to_the_slave_of_its_config(
 
 
 @pytest.mark.slow
-def test_messages_come_from_the_slave_and_all_else_goes_to_the_master(
+def test_messages_come_from_the_slave_and_writes_go_to_the_master(
     pair: tuple[StoreHarness, StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     master, slave = pair
@@ -112,7 +112,7 @@ def test_messages_come_from_the_slave_and_all_else_goes_to_the_master(
 
 
 @pytest.mark.slow
-def test_a_copy_that_cannot_serve_is_refused(
+def test_unusable_replica_is_rejected(
     pair: tuple[StoreHarness, StoreHarness], harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     master, slave = pair
@@ -134,7 +134,7 @@ def test_a_copy_that_cannot_serve_is_refused(
 
 
 @pytest.mark.slow
-def test_a_slave_that_was_promoted_is_no_copy_any_more(pair: tuple[StoreHarness, StoreHarness]) -> None:
+def test_promoted_slave_is_rejected_as_a_replica(pair: tuple[StoreHarness, StoreHarness]) -> None:
     """Its log goes its own way: what the old master has at an offset is another message there."""
     master, slave = pair
     slave.job("promote", START_MS)
@@ -146,7 +146,7 @@ def test_a_slave_that_was_promoted_is_no_copy_any_more(pair: tuple[StoreHarness,
 
 
 @pytest.mark.slow
-def test_an_old_master_is_no_copy_until_it_is_cut_to_the_new_one(
+def test_old_master_is_rejected_until_it_rejoins(
     pair: tuple[StoreHarness, StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What it alone had lies at the offsets of the new master's messages."""
@@ -178,7 +178,7 @@ def test_an_old_master_is_no_copy_until_it_is_cut_to_the_new_one(
 
 
 @pytest.mark.slow
-def test_a_copy_that_is_promoted_meanwhile_is_read_no_further(
+def test_reading_stops_when_the_replica_is_promoted(
     pair: tuple[StoreHarness, StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     master, slave = pair
@@ -196,7 +196,7 @@ def test_a_copy_that_is_promoted_meanwhile_is_read_no_further(
 
 
 @pytest.mark.slow
-def test_a_slave_answers_where_its_master_is_gone(
+def test_slave_serves_when_its_master_is_gone(
     pair: tuple[StoreHarness, StoreHarness], tmp_path: Path
 ) -> None:
     master, slave = pair

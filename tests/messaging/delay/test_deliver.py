@@ -23,7 +23,7 @@ from tests.storage.store.earlier_versions import keep_clocks_as_rows
 pytestmark = pytest.mark.usefixtures("engine_of_choice")
 
 
-def test_each_is_delivered_where_it_was_meant_to_go_once_it_is_due(
+def test_due_messages_reach_their_target_once(
     harness: Callable[..., StoreHarness],
 ) -> None:
     """Vectors 2, 11 to 13 and 16: what a put makes of them is in tests/messaging/produce/test_divert.py."""
@@ -83,7 +83,7 @@ def test_each_is_delivered_where_it_was_meant_to_go_once_it_is_due(
 
 
 @pytest.mark.slow
-def test_a_message_that_fits_no_segment_in_its_topic_holds_no_other_up(
+def test_oversized_message_blocks_no_other_delivery(
     harness: Callable[..., StoreHarness],
 ) -> None:
     store = harness(mappedFileSizeCommitLog=4096)
@@ -101,7 +101,7 @@ def test_a_message_that_fits_no_segment_in_its_topic_holds_no_other_up(
 
 
 @pytest.mark.slow
-def test_vectors_7_8_10_and_17_rules_of_being_due(harness: Callable[..., StoreHarness]) -> None:
+def test_due_time_rules_of_vectors_7_8_10_and_17(harness: Callable[..., StoreHarness]) -> None:
     store = harness(messageDelayLevel="1s 5s 10s")
     scheduled = {"topic": SCHEDULE, "queue_id": 2}
     store.append(
@@ -143,7 +143,7 @@ def test_vectors_7_8_10_and_17_rules_of_being_due(harness: Callable[..., StoreHa
 
 
 @pytest.mark.slow
-def test_vector_6_an_imported_message_further_away_than_its_level_is_due_at_once(
+def test_import_due_later_than_its_level_is_due_at_once_vector_6(
     harness: Callable[..., StoreHarness],
 ) -> None:
     store = harness(messageDelayLevel="1s 5s 10s")
@@ -171,7 +171,7 @@ def test_vector_6_an_imported_message_further_away_than_its_level_is_due_at_once
 
 
 @pytest.mark.slow
-def test_a_message_delayed_after_a_deliver_has_started_waits(harness: Callable[..., StoreHarness]) -> None:
+def test_message_put_during_deliver_waits_for_the_next_run(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     store.put(START_MS, {"topic": "T", "unique_key": "first", "delay_level": 1})
     store.put(START_MS + 1_500, {"topic": "T", "unique_key": "k", "delay_level": 18})
@@ -194,7 +194,7 @@ def test_a_message_delayed_after_a_deliver_has_started_waits(harness: Callable[.
 
 
 @pytest.mark.slow
-def test_a_message_put_by_a_slower_clock_after_its_time_was_delivered_is_not_forgotten(
+def test_late_put_with_a_slow_clock_is_delivered(
     harness: Callable[..., StoreHarness],
 ) -> None:
     store = harness()
@@ -210,7 +210,7 @@ def test_a_message_put_by_a_slower_clock_after_its_time_was_delivered_is_not_for
 
 
 @pytest.mark.slow
-def test_a_cancel_that_was_looked_at_before_its_message_came_cancels_it(
+def test_cancellation_seen_before_its_message_applies(
     harness: Callable[..., StoreHarness],
 ) -> None:
     store = harness()
@@ -225,7 +225,7 @@ def test_a_cancel_that_was_looked_at_before_its_message_came_cancels_it(
 
 
 @pytest.mark.slow
-def test_what_is_put_between_two_appends_of_a_run_is_for_the_next_run(
+def test_put_between_two_deliver_appends_waits_for_the_next_run(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = harness()
@@ -273,9 +273,7 @@ def times_delivered(store: StoreHarness, *keys: str) -> list[int]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("upgraded_by", ["dispatch", pytest.param("deliver", marks=pytest.mark.nightly)])
-def test_a_clock_that_an_earlier_version_kept_is_gone_on_with(
-    with_a_clock: StoreHarness, upgraded_by: str
-) -> None:
+def test_clock_stored_by_an_earlier_version_is_used(with_a_clock: StoreHarness, upgraded_by: str) -> None:
     store = with_a_clock
     keep_clocks_as_rows(store.store)
     before = seen_by(store.store.snapshot(), "deliver")
@@ -298,7 +296,7 @@ def test_a_clock_that_an_earlier_version_kept_is_gone_on_with(
 @pytest.mark.slow
 @pytest.mark.usefixtures("few_or_many")
 @pytest.mark.parametrize("is_old", [False, pytest.param(True, marks=pytest.mark.nightly)])
-def test_a_deliver_that_was_killed_between_rows_and_progress_delivers_once(
+def test_deliver_killed_before_its_progress_commit_delivers_once(
     with_a_clock: StoreHarness, monkeypatch: pytest.MonkeyPatch, is_old: bool
 ) -> None:
     store = with_a_clock
@@ -318,7 +316,7 @@ def test_a_deliver_that_was_killed_between_rows_and_progress_delivers_once(
 
 
 @pytest.mark.slow
-def test_a_driver_with_an_older_clock_forgets_nothing_and_repeats_nothing(
+def test_older_clock_neither_skips_nor_repeats(
     with_a_clock: StoreHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = with_a_clock
@@ -345,7 +343,7 @@ def test_a_driver_with_an_older_clock_forgets_nothing_and_repeats_nothing(
 
 
 @pytest.mark.slow
-def test_progress_does_not_count_in_a_copy_whose_log_lacks_what_was_delivered(
+def test_progress_is_ignored_if_the_log_lacks_the_deliveries(
     with_a_clock: StoreHarness,
 ) -> None:
     store = with_a_clock
@@ -382,7 +380,7 @@ def test_each_plan_of_a_run_reads_the_clock(
 
 
 @pytest.mark.nightly
-def test_what_a_faster_clock_has_stored_is_due_by_that_clock(harness: Callable[..., StoreHarness]) -> None:
+def test_message_stored_by_a_faster_clock_is_due_by_that_clock(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     store.put(START_MS, {"topic": "T", "unique_key": "slow", "delay_level": 5})  # a minute
     store.put(START_MS, {"topic": "T", "unique_key": "timer", "deliver_at_ms": START_MS + 3_000_000})
@@ -403,7 +401,7 @@ def test_what_a_faster_clock_has_stored_is_due_by_that_clock(harness: Callable[.
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("few_or_many")
-def test_a_cancel_counts_wherever_an_append_ends(
+def test_cancellation_applies_across_append_boundaries(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = harness()
@@ -424,7 +422,7 @@ def test_a_cancel_counts_wherever_an_append_ends(
 
 
 @pytest.mark.slow
-def test_the_next_due_time_is_no_cancelled_one(
+def test_next_due_time_ignores_cancelled_messages(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = harness()
@@ -447,7 +445,7 @@ def test_the_next_due_time_is_no_cancelled_one(
 
 
 @pytest.mark.slow
-def test_timed_messages_a_broker_put_back_into_its_timer_come_once(
+def test_timers_rolled_by_a_broker_are_delivered_once(
     harness: Callable[..., StoreHarness],
 ) -> None:
     store = harness()
@@ -483,7 +481,7 @@ def test_timed_messages_a_broker_put_back_into_its_timer_come_once(
 
 
 @pytest.mark.slow
-def test_only_its_own_row_of_the_brokers_log_shows_that_an_imported_message_was_delivered(
+def test_imported_message_counts_as_delivered_only_by_its_own_copy(
     harness: Callable[..., StoreHarness],
 ) -> None:
     store = harness()
@@ -513,14 +511,14 @@ def test_only_its_own_row_of_the_brokers_log_shows_that_an_imported_message_was_
     assert store.deliver(START_MS + 20_000)["delivered"] == 0
 
 
-def test_a_time_of_day_is_one_of_the_stores_time_zone(harness: Callable[..., StoreHarness]) -> None:
+def test_time_of_day_uses_the_store_time_zone(harness: Callable[..., StoreHarness]) -> None:
     store = harness(timeZone="Asia/Kolkata")
     store.put(START_MS, {"topic": "T", "deliver_at_time": "03:43:30"})  # START_MS is 22:13:20 in UTC
     assert [row.due_ms for row in store.rows()] == [START_MS + 10_000]
 
 
 @pytest.mark.slow
-def test_vectors_18_and_21_a_level_list_is_gone_through_also_when_runs_were_missed(
+def test_level_list_completes_despite_missed_runs_vectors_18_and_21(
     harness: Callable[..., StoreHarness],
 ) -> None:
     store = harness(messageDelayLevel="1s 5s 10s 30s")
@@ -556,7 +554,7 @@ def test_vectors_18_and_21_a_level_list_is_gone_through_also_when_runs_were_miss
 @pytest.mark.slow
 @pytest.mark.usefixtures("few_or_many")
 @pytest.mark.parametrize(("due", "appends"), [(5, 3), (4, 2)])
-def test_more_than_fits_an_append_is_delivered_in_several_in_the_same_order(
+def test_large_delivery_is_split_in_order(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch, due: int, appends: int
 ) -> None:
     store = harness()

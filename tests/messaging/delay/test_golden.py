@@ -107,7 +107,7 @@ def expect_alike(made: list[Any], pairs: list[tuple[Any, Any]], but: tuple[str, 
             assert getattr(ours, name) == getattr(theirs, name), (name, where)
 
 
-def test_delivered_rows(imported: StoreTables) -> None:
+def test_delivered_rows_match_the_broker(imported: StoreTables) -> None:
     rows = Rows(imported)
     pairs = [pair for pair in rows.delivered() if pair[1].reconsume_times == pair[0].reconsume_times]
     levels = imported.settings.delay_levels_ms
@@ -122,7 +122,7 @@ def test_delivered_rows(imported: StoreTables) -> None:
 
 
 @pytest.mark.slow
-def test_retried_and_dead_rows(imported: StoreTables) -> None:
+def test_retries_and_dead_letters_match_the_broker(imported: StoreTables) -> None:
     rows = Rows(imported)
     group = SubscriptionGroupConfig("CG_ORDER")
     settings = Settings.of({**imported.settings.given, "storeHost": "127.0.0.1:20911"})
@@ -154,7 +154,7 @@ def test_retried_and_dead_rows(imported: StoreTables) -> None:
         expect_alike(made, chosen)
 
 
-def test_committed_put_back_and_discarded_rows(imported: StoreTables) -> None:
+def test_transaction_rows_match_the_broker(imported: StoreTables) -> None:
     rows = Rows(imported)
     by_offset = {row.physical_offset: row for row in rows.all}
     committed = [
@@ -192,7 +192,7 @@ def test_committed_put_back_and_discarded_rows(imported: StoreTables) -> None:
 
 
 @pytest.mark.slow
-def test_an_import_goes_on_where_the_broker_stopped(
+def test_delivery_resumes_where_the_broker_stopped(
     imported: StoreTables, commitlake: Callable[..., JobRun], tmp_path: Path
 ) -> None:
     rows = Rows(imported)

@@ -33,7 +33,7 @@ TABLE = delay_levels_ms(LEVELS_OF_3_1)
         (30, (8,)),  # vector 20
     ],
 )
-def test_vectors_18_to_20_lists_of_the_table_of_3_1(seconds: int, levels: tuple[int, ...]) -> None:
+def test_level_lists_of_vectors_18_to_20(seconds: int, levels: tuple[int, ...]) -> None:
     assert decomposition(seconds, TABLE) == levels
 
 
@@ -48,12 +48,12 @@ def test_every_second_of_a_day_is_the_sum_of_its_levels(table: str) -> None:
 
 
 @pytest.mark.quick
-def test_a_table_without_seconds_has_no_list_for_some_times() -> None:
+def test_level_table_without_seconds_cannot_reach_every_time() -> None:
     assert decomposition(90, delay_levels_ms("1m 5m")) is None
     assert decomposition(120, delay_levels_ms("1m 5m")) == (1, 1)
 
 
-def test_lists_in_spark_are_those_of_the_plain_function(spark: SparkSession) -> None:
+def test_spark_level_lists_match_the_python_function(spark: SparkSession) -> None:
     rows = spark.range(0, DAY_SECONDS, 997).select(
         "id",
         list_until(F.col("id"), TABLE).alias("text"),
@@ -73,7 +73,7 @@ def test_lists_in_spark_are_those_of_the_plain_function(spark: SparkSession) -> 
         (0, "12:30:75", None),
     ],
 )
-def test_how_far_a_time_of_day_is_away(spark: SparkSession, now: int, time: str, seconds: int | None) -> None:
+def test_delay_until_a_time_of_day(spark: SparkSession, now: int, time: str, seconds: int | None) -> None:
     # now: seconds of the day, 2023-11-14 in UTC
     row = spark.range(1).select(seconds_until(F.lit(time), 1_699_920_000_000 + now * 1000 + 999)).first()
     assert row is not None
@@ -91,7 +91,7 @@ def test_how_far_a_time_of_day_is_away(spark: SparkSession, now: int, time: str,
         *((text, None, None) for text in ("6;3", "0,1", "-1", "x", "3,,4", "1 2", "8 7,12")),
     ],
 )
-def test_a_level_list_as_it_is_written(
+def test_level_list_parsing(
     spark: SparkSession, text: str, levels: list[int] | None, rest: str | None
 ) -> None:
     row = (
@@ -120,9 +120,7 @@ MARCH_29, OCTOBER_25 = 1_774_742_400, 1_792_886_400  # 2026, midnight in UTC: Be
         pytest.param(OCTOBER_25 - 7200 + 1, "00:00:00", 25 * 3600 - 1, id="a day of 25 hours"),
     ],
 )
-def test_a_time_of_day_in_a_zone_whose_clocks_change(
-    spark: SparkSession, now: int, time: str, away: int
-) -> None:
+def test_time_of_day_across_a_clock_change(spark: SparkSession, now: int, time: str, away: int) -> None:
     seconds = seconds_until(F.lit(time), now * 1000, "Europe/Berlin")
     row = spark.range(1).select(seconds.alias("away"), list_until(seconds, TABLE).alias("list")).first()
     assert row is not None
@@ -131,7 +129,7 @@ def test_a_time_of_day_in_a_zone_whose_clocks_change(
     assert sum(TABLE[level - 1] for level in levels) == away * 1000
 
 
-def test_a_summer_time_moves_no_time_of_day(spark: SparkSession) -> None:
+def test_daylight_saving_does_not_shift_a_time_of_day(spark: SparkSession) -> None:
     """29 March 2026, 00:30 in UTC: half an hour later Berlin's clocks go from two to three."""
     session = spark.newSession()
     session.conf.set("spark.sql.session.timeZone", "Europe/Berlin")

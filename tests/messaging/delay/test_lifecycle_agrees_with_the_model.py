@@ -202,7 +202,7 @@ def answer(key: str) -> list[tuple[str, str]]:
     ("seed", "steps"),
     [(1, STEPS // 3), *(pytest.param(seed, STEPS, marks=pytest.mark.nightly) for seed in range(2, 7))],
 )
-def test_random_histories(
+def test_random_histories_match_the_model(
     harness: Callable[..., StoreHarness],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

@@ -149,7 +149,7 @@ def test_records_span_chunk_boundaries():
     ],
     ids=["document size", "document depth", "line", "record"],
 )
-def test_limits(monkeypatch, text):
+def test_size_limits_are_enforced(monkeypatch, text):
     monkeypatch.setattr(limits, "MAX_LINE_BYTES", 5_000)
     monkeypatch.setattr(limits, "MAX_DOCUMENT_BYTES", 5_000)
     with pytest.raises(BadInput) as raised:

@@ -36,7 +36,7 @@ def summary(row, other_fields):
 
 
 @pytest.mark.parametrize("case", cases_of("put_messages"))
-def test_message_file(spark, case):
+def test_sample_message_file_is_read_as_expected(spark, case):
     path, expected = SAMPLES / case["file"], case["expected"]
     if "rows" in expected and case["file"] not in REJECTED:
         rows = read_messages(spark, path)  # without the case's --format, which is detected
@@ -52,7 +52,7 @@ def test_message_file(spark, case):
 
 
 @pytest.mark.parametrize("case", cases_of("create_store"))
-def test_broker_conf(spark, commitlake, tmp_path, case):
+def test_sample_broker_conf_is_read_as_expected(spark, commitlake, tmp_path, case):
     run = commitlake(*case["command"].split(), SAMPLES / case["file"], "--store", tmp_path / "store")
     assert run.exit_status == 0, run.stderr
     settings, expected = StoreTables(spark, str(tmp_path / "store")).settings, case["expected"]["settings"]

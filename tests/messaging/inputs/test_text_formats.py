@@ -182,7 +182,7 @@ def test_kcat_headers_become_properties(read):
         ({"a.jsonl": '{"order_id":1}'}, {"columns": {"keys": "ordr_id"}}, "INPUT_MISSING_COLUMN"),
     ],
 )
-def test_rejected_input(read, files, options, code):
+def test_invalid_input_is_rejected(read, files, options, code):
     with pytest.raises(BadInput) as raised:
         read(files, **options)
     assert raised.value.code == code

@@ -12,7 +12,7 @@ from tests.messaging.produce.input_rows import accepted_rows
 from tests.model.log import Message, record_size
 
 
-def test_properties_are_stored_in_rocketmqs_order_and_empty_ones_are_not(spark: SparkSession) -> None:
+def test_properties_use_rocketmq_order_and_drop_empty_values(spark: SparkSession) -> None:
     full, empty = accepted_rows(
         spark,
         {"unique_key": "U", "properties": {"p": "1"}, "keys": ["k1", "k2"], "tags": "t"},
@@ -33,14 +33,14 @@ def test_properties_are_stored_in_rocketmqs_order_and_empty_ones_are_not(spark: 
     ],
     ids=["with a key that the put makes", "with one of its own", "as they are stored", "a V2 record"],
 )
-def test_a_message_s_size_is_its_record_s(spark: SparkSession, row: dict[str, Any], properties: str) -> None:
+def test_message_size_equals_record_size(spark: SparkSession, row: dict[str, Any], properties: str) -> None:
     [message] = accepted_rows(spark, {"body": "bödy", **row})
     body = "bödy".encode()
     assert message.size_bytes == record_size(Message(message.topic, body, properties))
     assert message.wire_bytes == len(body) + len(properties.encode())
 
 
-def test_a_parked_message_s_size_has_its_parking_topic_and_one_digit_of_its_queue(
+def test_parked_size_counts_the_parking_topic_and_one_queue_digit(
     spark: SparkSession,
 ) -> None:
     [message] = accepted_rows(spark, {"unique_key": "U", "delay_level": 1})
@@ -48,7 +48,7 @@ def test_a_parked_message_s_size_has_its_parking_topic_and_one_digit_of_its_queu
     assert message.size_bytes == record_size(Message("SCHEDULE_TOPIC_XXXX", b"b", properties))
 
 
-def test_a_body_may_come_as_text_or_in_base64(spark: SparkSession) -> None:
+def test_body_may_come_as_text_or_in_base64(spark: SparkSession) -> None:
     rows = accepted_rows(spark, {"body": "a", "body_base64": None}, {"body": None, "body_base64": "AP8="})
     assert [bytes(row.stored_body) for row in rows] == [b"a", b"\x00\xff"]
 
@@ -65,14 +65,14 @@ def test_a_body_may_come_as_text_or_in_base64(spark: SparkSession) -> None:
         ("long", 2**32, 1),
     ],
 )
-def test_a_sharding_key_is_taken_as_java_hashes_it(
+def test_sharding_key_uses_the_java_hash(
     spark: SparkSession, type_name: str, key: str | int, java_hash: int
 ) -> None:
     [message] = accepted_rows(spark, {"sharding_key": key}, types={"sharding_key": type_name})
     assert message.shard == java_hash
 
 
-def test_bodies_from_a_size_on_are_compressed_and_say_so(spark: SparkSession) -> None:
+def test_large_bodies_are_compressed_and_flagged(spark: SparkSession) -> None:
     large = "x" * 100
     long, short, already = accepted_rows(
         spark, {"body": large}, {"body": large[1:]}, {"body": large, "sys_flag": 1}, compress_over=100, codec=Codec.zlib
@@ -83,7 +83,7 @@ def test_bodies_from_a_size_on_are_compressed_and_say_so(spark: SparkSession) ->
     assert (bytes(already.stored_body), already.stored_sys_flag) == (large.encode(), 1)
 
 
-def test_host_bits_are_what_the_hosts_are_whatever_the_flag_says(spark: SparkSession) -> None:
+def test_host_flags_follow_the_hosts(spark: SparkSession) -> None:
     six, four = accepted_rows(
         spark, {"born_host": "[::1]:1", "sys_flag": 0}, {"born_host": "10.0.0.1:1", "sys_flag": 0x30}
     )
@@ -91,11 +91,11 @@ def test_host_bits_are_what_the_hosts_are_whatever_the_flag_says(spark: SparkSes
     assert six.size_bytes == four.size_bytes + 12
 
 
-def test_numbers_of_a_time_column_are_its_milliseconds(spark: SparkSession) -> None:
+def test_numeric_time_column_is_milliseconds(spark: SparkSession) -> None:
     [message] = accepted_rows(spark, {"born_timestamp": str(START_MS)}, types={"born_timestamp": "string"})
     assert message.born_timestamp == START_MS
 
 
-def test_a_column_whose_type_can_hold_none_of_it_is_refused_whole(spark: SparkSession) -> None:
+def test_column_of_an_unusable_type_is_rejected(spark: SparkSession) -> None:
     with pytest.raises(BadInput, match="queue_id has the type boolean; expected whole numbers"):
         accepted_rows(spark, {"queue_id": True}, types={"queue_id": "boolean"})

@@ -68,7 +68,7 @@ def dies_after(monkeypatch: pytest.MonkeyPatch, appends: int) -> None:
 @pytest.mark.parametrize(
     "options", [(), ("--batch-id", "mine"), ("--selector", "random", "--batch-id", "mine")]
 )
-def test_an_arranged_put_that_was_cut_short_goes_on(
+def test_interrupted_sorted_put_resumes(
     commitlake: Commitlake,
     store: StoreTables,
     tmp_path: Path,
@@ -91,7 +91,7 @@ def test_an_arranged_put_that_was_cut_short_goes_on(
     assert commitlake(*arguments).result["already"] == ROWS
 
 
-def test_a_put_whose_parts_end_elsewhere_is_not_told_to_put_its_messages_twice(
+def test_changed_part_boundaries_do_not_advise_a_duplicate_put(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source, _ = out_of_order(tmp_path)
@@ -109,7 +109,7 @@ def test_a_put_whose_parts_end_elsewhere_is_not_told_to_put_its_messages_twice(
 
 
 @pytest.mark.quick
-def test_files_begin_about_equally_many_rows_apart() -> None:
+def test_staged_files_have_similar_row_counts() -> None:
     arrivals = np.arange(1_000, dtype=np.int64)[::-1]
     falling = CountedSplit((1, 0), rows=1_000, arrivals=[arrivals[:300:100], arrivals[300::100]])
     tiny = CountedSplit((2, 0), rows=1, arrivals=[np.array([-5], np.int64)])
@@ -120,7 +120,7 @@ def test_files_begin_about_equally_many_rows_apart() -> None:
     assert [len(numbers) for numbers in file_boundaries([tiny], True, 5)] == [0, 0]
 
 
-def test_batches_that_are_arranged_stay_whole(
+def test_sorting_keeps_batches_whole(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Every batch takes one turn over the queues, also where the input is large enough for several files."""
@@ -136,7 +136,7 @@ def test_batches_that_are_arranged_stay_whole(
 @pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("appends", [1, 3])
-def test_an_arranged_put_killed_between_two_appends_goes_on(
+def test_sorted_put_killed_between_appends_resumes(
     commitlake: Commitlake,
     new_store: Callable[..., StoreTables],
     tmp_path: Path,

@@ -33,7 +33,7 @@ def append_line(path: Path) -> None:
         file.write('{"topic": "orders", "body": "late"}\n')
 
 
-def test_a_file_that_grows_between_the_passes_is_not_put(
+def test_file_that_grows_between_the_passes_is_not_put(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source = write_jsonl(tmp_path / "input.jsonl", [{"topic": "orders", "body": str(n)} for n in range(5)])
@@ -46,7 +46,7 @@ def test_a_file_that_grows_between_the_passes_is_not_put(
     assert (again.exit_status, again.result["appended"]) == (0, 6), again.stderr
 
 
-def test_a_file_that_grows_while_it_is_written_is_not_put(
+def test_file_that_grows_while_it_is_written_is_not_put(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The look at the files comes before the growth: the row beyond the count fails the pass itself."""
@@ -59,7 +59,7 @@ def test_a_file_that_grows_while_it_is_written_is_not_put(
     assert store.commitlog.count() == 0
 
 
-def test_a_file_that_goes_away_is_missed_whatever_the_session_says(
+def test_deleted_file_fails_even_in_a_lenient_session(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source = tmp_path / "input"
@@ -80,7 +80,7 @@ def test_a_file_that_goes_away_is_missed_whatever_the_session_says(
 
 
 @pytest.mark.parametrize("is_there", [False, True], ids=["made meanwhile", "changed meanwhile"])
-def test_a_topic_that_gets_other_queues_between_the_passes_is_counted_again(
+def test_queue_count_change_between_passes_triggers_a_recount(
     commitlake: Commitlake,
     store: StoreTables,
     tmp_path: Path,
@@ -115,7 +115,7 @@ def test_a_topic_that_gets_other_queues_between_the_passes_is_counted_again(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_gone", [False, True], ids=["its last row is shorter", "its last row is gone"])
-def test_a_file_that_shrinks_while_it_is_written_stops_the_log(
+def test_file_shrinking_during_the_write_blocks_the_log(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch, is_gone: bool
 ) -> None:
     """The look at the files comes before: shorter, the pass itself fails; without the row, the commit is not as planned."""
@@ -149,7 +149,7 @@ def cancelled(at_ms: int) -> list[dict[str, Any]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("named", [(), ("--batch-id", "mine")], ids=["by its files", "by a batch id"])
-def test_a_put_that_has_ended_is_there_whatever_has_changed_since(
+def test_finished_put_is_recognized_after_later_changes(
     harness: Callable[..., StoreHarness], named: tuple[str, ...]
 ) -> None:
     store = harness()
@@ -170,7 +170,7 @@ def test_a_put_that_has_ended_is_there_whatever_has_changed_since(
 
 
 @pytest.mark.slow
-def test_the_late_cancel_of_a_put_that_was_cut_short_is_put_and_comes_to_nobody(
+def test_late_cancellation_in_a_resumed_put_is_never_delivered(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = harness()
@@ -203,7 +203,7 @@ def test_the_late_cancel_of_a_put_that_was_cut_short_is_put_and_comes_to_nobody(
 
 
 @pytest.mark.slow
-def test_queues_that_change_between_two_appends_of_a_batch_id_leave_each_message_once(
+def test_queue_change_between_appends_keeps_each_message_once(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What is counted again is compared with what the id has put so far: it is the same input."""

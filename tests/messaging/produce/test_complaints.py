@@ -93,12 +93,12 @@ def reasons(spark: SparkSession, tmp_path_factory: pytest.TempPathFactory) -> di
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_a_row_that_cannot_be_put_says_why(reasons: dict[str, str | None], name: str) -> None:
+def test_invalid_row_has_a_reason(reasons: dict[str, str | None], name: str) -> None:
     assert REFUSED[name][1] in (reasons[name] or "")
 
 
 @pytest.mark.parametrize("name", GOOD)
-def test_a_row_at_the_edge_of_what_is_allowed_is_good(reasons: dict[str, str | None], name: str) -> None:
+def test_row_at_the_limit_is_valid(reasons: dict[str, str | None], name: str) -> None:
     assert reasons[name] is None
 
 
@@ -111,7 +111,7 @@ def test_a_row_at_the_edge_of_what_is_allowed_is_good(reasons: dict[str, str | N
     ],
     ids=["it fits a segment exactly", "a byte too long", "it would not fit when it comes back"],
 )
-def test_a_record_has_to_fit_a_segment(
+def test_record_has_to_fit_a_segment(
     spark: SparkSession, row: dict[str, Any], free: int, said: str | None
 ) -> None:
     settings = {"mappedFileSizeCommitLog": str(135 + free)}
@@ -120,7 +120,7 @@ def test_a_record_has_to_fit_a_segment(
     assert (said or "") in (message.reason or "")
 
 
-def test_the_selector_hash_needs_a_key_or_a_queue(spark: SparkSession) -> None:
+def test_hash_selector_needs_a_key_or_a_queue(spark: SparkSession) -> None:
     rows = accepted_rows(
         spark, {"sharding_key": "k"}, {"queue_id": 0}, {}, needs_sharding_key=True
     )  # fmt: skip
@@ -129,7 +129,7 @@ def test_the_selector_hash_needs_a_key_or_a_queue(spark: SparkSession) -> None:
     ]  # fmt: skip
 
 
-def test_what_is_wrong_with_a_topic_is_said_of_its_rows_alone(spark: SparkSession) -> None:
+def test_topic_violation_marks_only_its_rows(spark: SparkSession) -> None:
     rows = accepted_rows(
         spark, {"topic": "closed"}, {"topic": "open"}, topics=("closed", "open"), topic_violations={"closed": "no"}
     )  # fmt: skip

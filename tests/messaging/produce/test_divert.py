@@ -23,7 +23,7 @@ def waits(message: Any) -> tuple[Any, ...]:
         pytest.param(25, 17, 7_200_000, 18, id="vector 3: no level is above the last"),
     ],
 )
-def test_a_level_waits_in_its_queue_from_its_append_on(
+def test_delay_level_is_due_from_its_append_time(
     spark: SparkSession, level: int, parked_queue: int, after_ms: int, stored_level: int
 ) -> None:
     [message] = accepted_rows(spark, {"delay_level": level})
@@ -32,7 +32,7 @@ def test_a_level_waits_in_its_queue_from_its_append_on(
 
 
 @pytest.mark.parametrize("level", [0, -1, None])
-def test_vector_4_a_level_that_is_none_does_not_wait(spark: SparkSession, level: int | None) -> None:
+def test_invalid_level_is_not_delayed_vector_4(spark: SparkSession, level: int | None) -> None:
     [message] = accepted_rows(spark, {"delay_level": level})
     assert (*waits(message), message.diverting_pairs) == (*AT_ONCE, "")
 
@@ -80,7 +80,7 @@ def test_vector_4_a_level_that_is_none_does_not_wait(spark: SparkSession, level:
         ),
     ],
 )
-def test_a_time_waits_in_the_slot_before_it_and_is_due_when_the_slot_is_over(
+def test_timer_waits_in_the_preceding_slot(
     spark: SparkSession, row: dict[str, Any], now: int, slot: int, due: int
 ) -> None:
     [message] = accepted_rows(spark, row, now_ms=now)
@@ -89,12 +89,12 @@ def test_a_time_waits_in_the_slot_before_it_and_is_due_when_the_slot_is_over(
 
 
 @pytest.mark.parametrize("deliver_at_ms", [START_MS - 1, START_MS])
-def test_vector_14_a_time_that_is_over_does_not_wait(spark: SparkSession, deliver_at_ms: int) -> None:
+def test_past_time_is_not_delayed_vector_14(spark: SparkSession, deliver_at_ms: int) -> None:
     [message] = accepted_rows(spark, {"deliver_at_ms": deliver_at_ms})
     assert (*waits(message), message.diverting_pairs) == (*AT_ONCE, raw(TIMER_DELIVER_MS=deliver_at_ms))
 
 
-def test_a_last_property_that_is_not_closed_is_closed_before_another_follows(spark: SparkSession) -> None:
+def test_unterminated_property_is_closed_before_appending(spark: SparkSession) -> None:
     alone, followed = accepted_rows(
         spark, {"properties_raw": "TAGS\x01a"}, {"properties_raw": "TAGS\x01a", "deliver_at_ms": START_MS}
     )
@@ -102,20 +102,20 @@ def test_a_last_property_that_is_not_closed_is_closed_before_another_follows(spa
     assert followed.stored_properties + followed.diverting_pairs == raw(TAGS="a", TIMER_DELIVER_MS=START_MS)
 
 
-def test_vector_16_a_level_goes_before_a_time_and_takes_its_place(spark: SparkSession) -> None:
+def test_level_takes_precedence_over_time_vector_16(spark: SparkSession) -> None:
     [message] = accepted_rows(spark, {"properties_raw": raw(UNIQ_KEY="k", DELAY=3, TIMER_DELAY_SEC=90)})
     assert waits(message) == (SCHEDULE, None, 10_000)
     assert message.stored_properties + message.diverting_pairs == raw(UNIQ_KEY="k", DELAY=3, REAL_TOPIC="T")
 
 
-def test_what_came_out_of_the_timer_once_does_not_go_into_it_again(spark: SparkSession) -> None:
+def test_delivered_timer_is_not_scheduled_again(spark: SparkSession) -> None:
     [message] = accepted_rows(
         spark, {"properties_raw": raw(TIMER_OUT_MS=START_MS, TIMER_DELIVER_MS=START_MS + 90_000)}
     )
     assert waits(message) == AT_ONCE
 
 
-def test_vector_29_a_half_waits_for_its_end_until_it_is_asked_about(spark: SparkSession) -> None:
+def test_half_message_waits_until_its_check_vector_29(spark: SparkSession) -> None:
     half = {"transaction": True, "producer_group": "pg", "unique_key": "k"}
     [message] = accepted_rows(spark, {**half, "born_timestamp": START_MS - 5})
     assert (*waits(message), message.parked_queue, message.is_half) == (
@@ -128,14 +128,14 @@ def test_vector_29_a_half_waits_for_its_end_until_it_is_asked_about(spark: Spark
     assert message.diverting_pairs == raw(TRAN_MSG="true", PGROUP="pg", REAL_TOPIC="T")
 
 
-def test_a_half_with_an_immunity_of_its_own_is_asked_about_after_it(spark: SparkSession) -> None:
+def test_half_message_immunity_delays_its_check(spark: SparkSession) -> None:
     half = {"transaction": True, "producer_group": "pg", "born_timestamp": START_MS}
     immune = {"properties": {"CHECK_IMMUNITY_TIME_IN_SECONDS": "60"}}
     [message] = accepted_rows(spark, {**half, **immune})
     assert waits(message) == (HALF, START_MS + 60_000, None)
 
 
-def test_a_level_list_waits_its_first_level_and_keeps_the_rest(spark: SparkSession) -> None:
+def test_level_list_waits_its_first_level_and_keeps_the_rest(spark: SparkSession) -> None:
     first, last, none = accepted_rows(
         spark, {"deliver_through": [2, 3, 1]}, {"deliver_through": [2]}, {"deliver_through": []}
     )
@@ -146,7 +146,7 @@ def test_a_level_list_waits_its_first_level_and_keeps_the_rest(spark: SparkSessi
 
 
 @pytest.mark.parametrize(("seconds", "is_good"), [(259_200, True), (259_201, False)])
-def test_vector_15_a_horizon_refuses_what_is_beyond_it(
+def test_time_beyond_the_horizon_is_rejected_vector_15(
     spark: SparkSession, seconds: int, is_good: bool
 ) -> None:
     settings = {"timerMaxDelaySec": "259200"}

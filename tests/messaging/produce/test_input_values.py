@@ -43,7 +43,7 @@ def body(row: Any) -> str:
 # --- numbers and moments ---
 
 
-def test_a_timestamp_column_is_the_moment_it_says(
+def test_timestamp_column_keeps_its_instant(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     """deliver_at_ms as TIMESTAMP was read as seconds: years early, so at once."""
@@ -62,7 +62,7 @@ def test_a_timestamp_column_is_the_moment_it_says(
     assert {row.born_timestamp for row in stored} == {AT_LATER}
 
 
-def test_numbers_with_a_fraction_are_refused_row_by_row(
+def test_fractional_numbers_are_rejected_per_row(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     table = store.spark.createDataFrame(
@@ -98,7 +98,7 @@ def test_numbers_with_a_fraction_are_refused_row_by_row(
         ("properties", "array('p', '1')", "properties has the type array<string>; expected a map of strings"),
     ],
 )  # fmt: skip
-def test_a_type_that_cannot_be_meant_is_refused(
+def test_unusable_column_type_is_rejected(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path, column: str, value: str, sentence: str
 ) -> None:
     body = "" if column == "body" else ", 'b' AS body"
@@ -126,9 +126,7 @@ OUT_OF_YEARS = {
 }  # fmt: skip
 
 
-def test_times_that_no_calendar_has_are_refused(
-    commitlake: Commitlake, store: StoreTables, tmp_path: Path
-) -> None:
+def test_out_of_range_times_are_rejected(commitlake: Commitlake, store: StoreTables, tmp_path: Path) -> None:
     good = [
         {"body": "last year", "deliver_at_ms": 253_402_300_799_999},
         {"body": "any order", "arrival": 0},
@@ -156,7 +154,7 @@ def test_times_that_no_calendar_has_are_refused(
 
 
 @pytest.mark.slow
-def test_columns_that_directories_name_are_columns(
+def test_partition_directories_become_columns(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     """Parquet written with partitionBy lost these columns without a word."""
@@ -183,7 +181,7 @@ def test_columns_that_directories_name_are_columns(
         assert found == {"a": (True, "3", "007"), "b": (False, None, "a b:c"), "c": (True, "4", None)}, format
 
 
-def test_directories_of_other_columns_are_refused(
+def test_unknown_partition_columns_are_rejected(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     line = {"topic": "T", "body": "b"}
@@ -200,7 +198,7 @@ def test_directories_of_other_columns_are_refused(
     assert put(commitlake, store, tmp_path / "day" / "dt=2026-11-23").result["appended"] == 1
 
 
-def test_many_unknown_names_in_bad_lines_hide_no_column_of_good_ones(
+def test_unknown_fields_of_bad_lines_hide_no_valid_column(
     harness: Callable[..., StoreHarness],
 ) -> None:
     one = harness()
@@ -214,7 +212,7 @@ def test_many_unknown_names_in_bad_lines_hide_no_column_of_good_ones(
     assert (properties["TAGS"], properties["REAL_QID"], properties["DELAY"]) == ("t", "2", "3")
 
 
-def test_a_delta_table_may_lie_anywhere_and_be_partitioned_by_anything(
+def test_delta_input_accepts_any_path_and_partitioning(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     """A space or a colon in its path or in a partition's value was an error that was a number."""
@@ -249,9 +247,7 @@ def test_csv_files_have_one_header(
     assert store.commitlog.count() == 0
 
 
-def test_csv_rows_have_the_fields_of_the_header(
-    commitlake: Commitlake, store: StoreTables, tmp_path: Path
-) -> None:
+def test_csv_rows_must_match_the_header(commitlake: Commitlake, store: StoreTables, tmp_path: Path) -> None:
     source = tmp_path / "a.csv"
     source.write_text(
         'topic,body,tags\nT,a,x\nT,few\nT,many,x,y\nT,"quoted\nline, and ü",x\n', encoding="utf-8"
@@ -266,9 +262,7 @@ def test_csv_rows_have_the_fields_of_the_header(
 
 
 @pytest.mark.slow
-def test_bytes_that_are_not_utf8_are_refused_and_not_replaced(
-    commitlake: Commitlake, store: StoreTables, tmp_path: Path
-) -> None:
+def test_invalid_utf8_is_rejected(commitlake: Commitlake, store: StoreTables, tmp_path: Path) -> None:
     lines = tmp_path / "a.jsonl"
     texts = ["good", "written \N{REPLACEMENT CHARACTER}"]  # a character like any other, where it is written
     bad = b'{"topic": "T", "tags": "\xe9", "body": "caf\xe9"}\n'
@@ -288,9 +282,7 @@ def test_bytes_that_are_not_utf8_are_refused_and_not_replaced(
     assert "keys has bytes that are not UTF-8" in run.stderr
 
 
-def test_half_of_a_surrogate_pair_is_no_text(
-    commitlake: Commitlake, store: StoreTables, tmp_path: Path
-) -> None:
+def test_lone_surrogate_is_rejected(commitlake: Commitlake, store: StoreTables, tmp_path: Path) -> None:
     source = tmp_path / "a.jsonl"
     good = [r"\ud83d\ude00", r"\\ud83d", r"\uD7ff"]
     bad = [r"\ud83d", r"\uDE00 \ud83d", r"\ud83d\ud83d\ude00"]
@@ -303,7 +295,7 @@ def test_half_of_a_surrogate_pair_is_no_text(
     assert [body(row) for row in rows(store)] == ["\U0001f600", r"\ud83d", "\ud7ff"]
 
 
-def test_a_line_end_in_a_name_is_a_character_like_others(harness: Callable[..., StoreHarness]) -> None:
+def test_newline_in_a_name_is_preserved(harness: Callable[..., StoreHarness]) -> None:
     """Java's `$` also matches before a line end."""
     one = harness()
     cases = {
@@ -329,7 +321,7 @@ def test_a_line_end_in_a_name_is_a_character_like_others(harness: Callable[..., 
     assert len(one.store.messages.collect()) == len(good)
 
 
-def test_blank_lines_are_no_messages_whatever_ends_them(
+def test_blank_lines_are_skipped_with_any_line_ending(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     source = tmp_path / "a.jsonl"

@@ -20,7 +20,7 @@ from tests.harness import START_MS, StoreHarness
     '{"topic":"T","body":"1"}\r{"topic":"T","body":"2"}\r',
     '{"topic":"T","body":"1"} trailing\n',
 ])  # fmt: skip
-def test_what_follows_an_object_on_its_line_is_not_dropped(
+def test_trailing_text_after_a_json_object_is_not_dropped(
     harness: Callable[..., StoreHarness], text: str
 ) -> None:
     one = harness()
@@ -28,7 +28,7 @@ def test_what_follows_an_object_on_its_line_is_not_dropped(
     assert done.exit_status == 2 or len(one.rows()) == 2, (done, one.bodies())
 
 
-def test_two_puts_of_other_content_under_one_batch_id_side_by_side(
+def test_concurrent_puts_of_different_content_under_one_batch_id(
     harness: Callable[..., StoreHarness],
 ) -> None:
     one = harness()
@@ -49,16 +49,14 @@ def test_two_puts_of_other_content_under_one_batch_id_side_by_side(
     assert done.exit_status == 2 or {"x1", "x2"} <= set(one.bodies()), (done, one.bodies())
 
 
-def test_an_unclosed_quote_does_not_swallow_rows(harness: Callable[..., StoreHarness]) -> None:
+def test_unclosed_quote_does_not_swallow_rows(harness: Callable[..., StoreHarness]) -> None:
     one = harness()
     done = one.put_text("a.csv", 'topic,body\nT,"unclosed\nT,2\nT,3\n', format="csv")
     assert done.exit_status == 2, (done.result, one.bodies())
 
 
 @pytest.mark.slow
-def test_a_file_with_a_colon_in_its_name_is_refused_by_name(
-    harness: Callable[..., StoreHarness], tmp_path: Path
-) -> None:
+def test_file_name_with_a_colon_is_rejected(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
     """Hadoop cannot read it on this machine; a colon in a directory's name is as good as any other character."""
     one, source = harness(), tmp_path / "at 10:00" / "part:1"
     source.mkdir(parents=True)
@@ -76,7 +74,7 @@ def test_a_file_with_a_colon_in_its_name_is_refused_by_name(
     assert one.bodies() == ["a", "b", "b"]
 
 
-def test_a_clock_below_0_parks_nothing_for_ever(harness: Callable[..., StoreHarness]) -> None:
+def test_negative_clock_parks_nothing_forever(harness: Callable[..., StoreHarness]) -> None:
     one = harness()
     path = one.input({"topic": "T", "body": "plain"}, {"topic": "T", "body": "timed", "delay_ms": 1000})
     done = one.run("put_messages", -5, "--input", path)
@@ -85,21 +83,21 @@ def test_a_clock_below_0_parks_nothing_for_ever(harness: Callable[..., StoreHarn
 
 
 @pytest.mark.parametrize("now", [10**18, 2**63])
-def test_a_clock_that_no_calendar_has_is_refused(harness: Callable[..., StoreHarness], now: int) -> None:
+def test_out_of_range_clock_is_rejected(harness: Callable[..., StoreHarness], now: int) -> None:
     one = harness()
     done = one.run("put_messages", now, "--input", one.input({"topic": "T", "body": "b"}))
     assert done.exit_status == 2, done
 
 
 @pytest.mark.parametrize("more", [[], ["--split-batches"]])
-def test_a_batch_larger_than_a_segment(harness: Callable[..., StoreHarness], more: list[str]) -> None:
+def test_batch_larger_than_a_segment(harness: Callable[..., StoreHarness], more: list[str]) -> None:
     one = harness(mappedFileSizeCommitLog="1000")
     path = one.input(*[{"topic": "T", "body": "b" * 300, "batch": "k"} for _ in range(4)])
     done = one.run("put_messages", START_MS, "--input", path, *more)
     assert done.exit_status in (0, 2), done
 
 
-def test_a_result_that_cannot_be_written(
+def test_unwritable_result_path_is_reported(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = harness()
@@ -119,7 +117,7 @@ def test_a_result_that_cannot_be_written(
     assert recorded == ["failed"]
 
 
-def test_parquet_that_is_none(harness: Callable[..., StoreHarness]) -> None:
+def test_invalid_parquet_is_rejected(harness: Callable[..., StoreHarness]) -> None:
     one = harness()
     done = one.put_text("a.parquet", '{"topic":"T"}\n', format="parquet")
     assert done.exit_status == 2, done.stderr
@@ -142,9 +140,7 @@ def test_parquet_that_is_none(harness: Callable[..., StoreHarness]) -> None:
         ("delta", "part-0.parquet", 0, False),  # its sizes are not frozen
     ],
 )
-def test_only_plain_text_is_known_to_have_few_rows(
-    format: str, name: str, size_bytes: int, is_short: bool
-) -> None:
+def test_only_plain_text_has_a_row_estimate(format: str, name: str, size_bytes: int, is_short: bool) -> None:
     """Their slim rows come to the driver."""
     file = InputFile(name, name, name, size_bytes, 0)
     assert MessageInput("in", format, (file,), frozenset(), {}).is_short == is_short

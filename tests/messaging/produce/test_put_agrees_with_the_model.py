@@ -103,7 +103,7 @@ def make_topics(commitlake: Callable[..., JobRun], store: StoreTables) -> None:
         pytest.param(3, 4_096, id="several records", marks=pytest.mark.nightly),
     ],
 )
-def test_random_batches_lie_where_the_model_puts_them(
+def test_random_batches_match_the_model(
     commitlake: Callable[..., JobRun],
     new_store: Callable[..., StoreTables],
     tmp_path: Path,
@@ -130,7 +130,7 @@ def test_random_batches_lie_where_the_model_puts_them(
 
 
 @pytest.mark.usefixtures("short_or_long")
-def test_files_are_put_in_the_order_of_their_names_whatever_their_size(
+def test_files_are_put_in_name_order(
     commitlake: Callable[..., JobRun], new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     """Spark reads the largest file first; messages lie in the order of names, and rows within a file in theirs."""

@@ -11,7 +11,7 @@ DAY_MS = 86_400_000
 
 
 @pytest.mark.slow
-def test_a_clock_far_ahead_of_the_log_is_refused_unless_it_is_forced(
+def test_future_clock_is_rejected_unless_forced(
     harness: Callable[..., StoreHarness],
 ) -> None:
     store = harness()
@@ -36,7 +36,7 @@ def test_a_clock_far_ahead_of_the_log_is_refused_unless_it_is_forced(
 
 
 @pytest.mark.slow
-def test_how_far_ahead_is_a_setting_and_the_machine_s_clock_is_believed(
+def test_clock_skew_limit_is_configurable_and_exempts_the_system_clock(
     harness: Callable[..., StoreHarness],
 ) -> None:
     strict = harness(clockAheadMaxSec="60")
@@ -52,7 +52,7 @@ def test_how_far_ahead_is_a_setting_and_the_machine_s_clock_is_believed(
     assert lenient.put(START_MS + 400 * DAY_MS, {"topic": "T"})["appended"] == 1
 
 
-def test_a_clock_is_read_again_unless_it_is_fixed() -> None:
+def test_clock_is_read_again_unless_it_is_fixed() -> None:
     run, fixed = Run("deliver", "store"), Run("deliver", "store", START_MS)
     first = run.now_ms
     while run.now_ms == first:

@@ -36,9 +36,7 @@ def put(commitlake: Commitlake, store: StoreTables, source: Path, *more: str) ->
 
 
 @pytest.mark.quick
-def test_the_same_files_put_twice_go_in_once(
-    commitlake: Commitlake, store: StoreTables, tmp_path: Path
-) -> None:
+def test_repeated_put_appends_nothing(commitlake: Commitlake, store: StoreTables, tmp_path: Path) -> None:
     source = write_jsonl(
         tmp_path / "a.jsonl", [{"topic": "orders", "body": "a"}, {"topic": "orders", "body": ""}]
     )
@@ -51,7 +49,7 @@ def test_the_same_files_put_twice_go_in_once(
     assert bodies(store) == ["a", ""]
 
 
-def test_a_batch_id_stands_for_one_input(commitlake: Commitlake, store: StoreTables, tmp_path: Path) -> None:
+def test_batch_id_is_bound_to_one_input(commitlake: Commitlake, store: StoreTables, tmp_path: Path) -> None:
     source = write_jsonl(tmp_path / "a.jsonl", [{"topic": "orders", "body": "a", "tags": "x"}])
     assert put(commitlake, store, source, "--batch-id", "B:1").result["appended"] == 1
     moved = write_jsonl(tmp_path / "b.jsonl", [{"topic": "orders", "body": "a", "tags": "x"}])
@@ -64,7 +62,7 @@ def test_a_batch_id_stands_for_one_input(commitlake: Commitlake, store: StoreTab
     assert bodies(store) == ["a", "a"]
 
 
-def test_messages_of_a_topic_with_several_tags_say_so_wherever_they_wait(
+def test_multi_tag_flag_is_set_on_pending_messages_too(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     topics = ("topics", "--store", store.uri)
@@ -75,9 +73,7 @@ def test_messages_of_a_topic_with_several_tags_say_so_wherever_they_wait(
     assert [row.sys_flag for row in store.commitlog.orderBy("physical_offset").collect()] == [0, 2, 2]
 
 
-def test_a_message_without_a_unique_key_gets_one_and_nothing_else(
-    commitlake: Commitlake, store: StoreTables, tmp_path: Path
-) -> None:
+def test_missing_unique_key_is_generated(commitlake: Commitlake, store: StoreTables, tmp_path: Path) -> None:
     source = write_jsonl(
         tmp_path / "a.jsonl", [{"topic": "orders", "body": "a", "tags": "t", "keys": ["k1", "k2"]}]
     )
@@ -114,7 +110,7 @@ def test_quarantine_puts_the_good_rows_and_keeps_the_others(
 
 
 @pytest.mark.slow
-def test_bad_rows_of_a_batch_id_are_kept_once_and_those_of_another_input_are_refused(
+def test_rejected_rows_are_stored_once_per_batch_id(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     def quarantined(*lines: str) -> tuple[int, list[str]]:
@@ -135,7 +131,7 @@ def test_bad_rows_of_a_batch_id_are_kept_once_and_those_of_another_input_are_ref
     assert quarantined("first") == (0, ["first", "second"])
 
 
-def test_one_bad_row_and_nothing_is_put(commitlake: Commitlake, store: StoreTables, tmp_path: Path) -> None:
+def test_one_bad_row_rejects_the_put(commitlake: Commitlake, store: StoreTables, tmp_path: Path) -> None:
     rows = [{"topic": "orders", "body": "a"}] * 30 + [{"topic": "orders"}] * 25
     run = put(commitlake, store, write_jsonl(tmp_path / "a.jsonl", rows))
     assert run.exit_status == 2
@@ -149,7 +145,7 @@ def test_one_bad_row_and_nothing_is_put(commitlake: Commitlake, store: StoreTabl
 
 
 @pytest.mark.parametrize("options", [(), ("--selector", "random")], ids=["by arrival", "by a selector"])
-def test_bad_rows_of_an_input_to_be_arranged_are_named_by_their_lines(
+def test_bad_rows_of_a_sorted_input_have_line_numbers(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path, options: tuple[str, ...]
 ) -> None:
     order = {} if options else {"arrival": 1}
@@ -161,7 +157,7 @@ def test_bad_rows_of_an_input_to_be_arranged_are_named_by_their_lines(
     assert "calling the selector" not in run.stderr
 
 
-def test_lines_without_text_count_as_lines(
+def test_blank_lines_count_in_line_numbers(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     good, bad = '{"topic": "orders", "body": "a"}\n', '{"topic": "orders"}\n'
@@ -178,7 +174,7 @@ def test_lines_without_text_count_as_lines(
     assert [line.strip() for line in listed] == ["b.jsonl line 3", "b.jsonl line 6", "c.jsonl line 1"]
 
 
-def test_each_bad_row_is_told_with_its_line(
+def test_each_bad_row_is_reported_with_its_line(
     commitlake: Commitlake, new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     """Of the reasons, which are in test_complaints.py, those that the store knows."""
@@ -200,7 +196,7 @@ def test_each_bad_row_is_told_with_its_line(
     assert "line 2:" not in run.stderr
 
 
-def test_a_topic_is_made_on_the_fly_with_four_queues_or_refused(
+def test_topic_is_auto_created_with_four_queues_or_rejected(
     commitlake: Commitlake, store: StoreTables, new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     source = write_jsonl(tmp_path / "a.jsonl", [{"topic": "new", "body": str(n)} for n in range(8)])
@@ -214,7 +210,7 @@ def test_a_topic_is_made_on_the_fly_with_four_queues_or_refused(
     assert "topic new does not exist and autoCreateTopicEnable is false" in refused.stderr
 
 
-def test_round_robin_goes_on_where_the_last_put_ended(
+def test_round_robin_continues_across_puts(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     for number, count in enumerate([3, 3]):
@@ -227,7 +223,7 @@ def test_round_robin_goes_on_where_the_last_put_ended(
     assert queues == [0, 1, 2, 3, 0, 1]
 
 
-def test_a_topic_that_is_not_writable_is_refused(
+def test_topic_that_is_not_writable_is_rejected(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     assert commitlake("topics", "--store", store.uri, "create", "closed", "--perm", "R").exit_status == 0
@@ -236,7 +232,7 @@ def test_a_topic_that_is_not_writable_is_refused(
     assert "topic closed is not writable" in run.stderr
 
 
-def test_what_is_put_to_retries_is_for_a_group_and_no_batch(
+def test_retry_topic_put_needs_a_group_and_no_batch(
     commitlake: Commitlake, store: StoreTables, new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     retry = {"topic": "%RETRY%billing", "body": "a"}
@@ -264,7 +260,7 @@ def test_arrival_decides_the_order(commitlake: Commitlake, store: StoreTables, t
 
 
 @pytest.mark.slow
-def test_a_bad_row_without_an_arrival_does_not_keep_the_others_out(
+def test_bad_row_without_arrival_does_not_block_the_others(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     lines = [
@@ -305,7 +301,7 @@ def test_bodies_are_compressed_only_when_asked(
         ("zlib", 0x301, "java.util.zip.InflaterInputStream"),
     ],
 )
-def test_what_is_compressed_a_rocketmq_consumer_can_read(
+def test_compressed_body_is_readable_by_rocketmq_clients(
     spark: SparkSession, compression: str, sys_flag: int, reader: str
 ) -> None:
     # Larger than a block of LZ4, so that its blocks could build on each other.
@@ -324,7 +320,7 @@ def test_what_is_compressed_a_rocketmq_consumer_can_read(
         unpacked(bytes(packed), sys_flag, len(body) - 1)
 
 
-def test_a_batch_too_large_is_refused_or_cut(
+def test_oversized_batch_is_rejected_or_split(
     commitlake: Commitlake, new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     store = new_store(maxMessageSize="400")
@@ -340,7 +336,7 @@ def test_a_batch_too_large_is_refused_or_cut(
     assert placed == [(0, 0), (0, 1), (1, 0), (1, 1), (2, 0)]  # each part takes its own turn
 
 
-def test_a_batch_of_two_topics_is_refused_whole(
+def test_batch_with_two_topics_is_rejected(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     rows = [
@@ -354,7 +350,7 @@ def test_a_batch_of_two_topics_is_refused_whole(
     assert store.rejected_messages.count() == 2
 
 
-def test_a_selector_of_ones_own_chooses(
+def test_custom_selector_chooses_the_queue(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "my_selectors.py").write_text(
@@ -378,7 +374,7 @@ def test_a_selector_of_ones_own_chooses(
 
 
 @pytest.mark.slow
-def test_the_selector_random_spreads_a_batch_alike_each_time(
+def test_random_selector_is_repeatable(
     commitlake: Commitlake, new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     """A queue or a sharding key of the row's own decides before it."""
@@ -403,7 +399,7 @@ def test_the_selector_random_spreads_a_batch_alike_each_time(
     assert len(set(first[88:])) == 1
 
 
-def test_the_selector_random_chooses_one_queue_for_a_batch(
+def test_random_selector_keeps_a_batch_in_one_queue(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     rows = [{"topic": "T", "body": f"{n}", "batch": f"b{n // 8}"} for n in range(64)]
@@ -414,7 +410,7 @@ def test_the_selector_random_chooses_one_queue_for_a_batch(
     assert len(set(queues)) > 1
 
 
-def test_csv_and_delta_are_inputs_too(commitlake: Commitlake, store: StoreTables, tmp_path: Path) -> None:
+def test_csv_and_delta_inputs(commitlake: Commitlake, store: StoreTables, tmp_path: Path) -> None:
     table = tmp_path / "delta"
     spark = store.spark
     spark.createDataFrame([("T", bytearray(b"\x00\xff"))], "topic string, body binary").write.format(
@@ -431,7 +427,7 @@ def test_csv_and_delta_are_inputs_too(commitlake: Commitlake, store: StoreTables
     assert lines.properties.startswith("p\x011\x02")
 
 
-def test_wrong_arguments_say_what_was_expected(
+def test_invalid_arguments_give_a_clear_error(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     source = write_jsonl(tmp_path / "a.jsonl", [{"topic": "T", "body": ""}])
@@ -456,7 +452,7 @@ def test_wrong_arguments_say_what_was_expected(
     assert unknown.result["status"] == "failed"
 
 
-def test_a_run_leaves_its_result_in_job_runs_and_where_it_is_told(
+def test_result_is_written_to_job_runs_and_the_result_path(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
     source = write_jsonl(

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.usefixtures("engine_of_choice")
 
 
 @pytest.mark.slow
-def test_dead_letters_go_back_to_where_they_came_from_once(harness: Callable[..., StoreHarness]) -> None:
+def test_dead_letters_are_redriven_to_their_topic_once(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     dead = {"topic": "%DLQ%g", "reconsume_times": 17}
     rows = store.append(
@@ -52,7 +52,7 @@ def test_dead_letters_go_back_to_where_they_came_from_once(harness: Callable[...
 
 
 @pytest.mark.slow
-def test_a_dead_letter_belongs_to_the_topic_it_is_redriven_to(harness: Callable[..., StoreHarness]) -> None:
+def test_redriven_message_belongs_to_its_new_topic(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     origin = {"UNIQ_KEY": "a", "ORIGIN_MESSAGE_ID": "AA"}
     store.append({"topic": "%DLQ%g", "properties": raw(RETRY_TOPIC="T", **origin)})
@@ -71,7 +71,7 @@ def test_a_dead_letter_belongs_to_the_topic_it_is_redriven_to(harness: Callable[
     assert store.rows()[-1].topic == "X"
 
 
-def test_what_cannot_be_redriven_is_refused(harness: Callable[..., StoreHarness]) -> None:
+def test_invalid_redrive_is_rejected(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     store.put(START_MS, {"topic": "T", "delay_level": 3})
     run = store.job("redrive", START_MS, "--where", "queue_id >= 0", exit_status=2)
@@ -92,7 +92,7 @@ def test_what_cannot_be_redriven_is_refused(harness: Callable[..., StoreHarness]
         ("java_method('java.lang.Math', 'abs', -1) = '1'", "this is a call of java_method"),
     ],
 )
-def test_a_condition_only_reads_columns(
+def test_redrive_condition_must_be_read_only(
     harness: Callable[..., StoreHarness], where: str, sentence: str
 ) -> None:
     store = harness()
@@ -101,7 +101,7 @@ def test_a_condition_only_reads_columns(
         assert sentence in refused.stderr
 
 
-def test_a_row_whose_queue_the_topic_does_not_have_goes_to_one_it_has(
+def test_redrive_maps_a_missing_queue_to_an_existing_one(
     harness: Callable[..., StoreHarness],
 ) -> None:
     store = harness()

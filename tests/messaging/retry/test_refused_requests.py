@@ -9,7 +9,7 @@ import pytest
 from tests.harness import START_MS, StoreHarness
 
 
-def test_nor_in_requests(harness: Callable[..., StoreHarness]) -> None:
+def test_malformed_requests_are_rejected(harness: Callable[..., StoreHarness]) -> None:
     one = harness()
     one.put(START_MS, {"topic": "T"}, {"topic": "T"})
     a, b = (row.physical_offset for row in one.rows())
@@ -20,7 +20,7 @@ def test_nor_in_requests(harness: Callable[..., StoreHarness]) -> None:
 
 
 @pytest.mark.slow
-def test_a_half_and_a_waiting_message_are_not_sent_back(harness: Callable[..., StoreHarness]) -> None:
+def test_half_and_scheduled_messages_cannot_be_sent_back(harness: Callable[..., StoreHarness]) -> None:
     one = harness()
     one.put(START_MS, {"topic": "T", "body": "half", "transaction": "true", "producer_group": "p"},
             {"topic": "T", "body": "later", "deliver_at_ms": START_MS + 10**9})  # fmt: skip
@@ -34,7 +34,7 @@ def test_a_half_and_a_waiting_message_are_not_sent_back(harness: Callable[..., S
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["req[1].jsonl", "req*.csv", "{a,b}?.parquet"])
-def test_a_requests_own_name_is_no_glob_pattern(harness: Callable[..., StoreHarness], name: str) -> None:
+def test_request_file_name_is_not_a_glob(harness: Callable[..., StoreHarness], name: str) -> None:
     one = harness()
     one.put(START_MS, {"topic": "T"})
     offset = one.rows()[0].physical_offset
@@ -51,7 +51,7 @@ def test_a_requests_own_name_is_no_glob_pattern(harness: Callable[..., StoreHarn
 
 
 @pytest.mark.parametrize("topic", ["rmq_sys_wheel_timer", "SCHEDULE_TOPIC_XXXX", "RMQ_SYS_TRANS_HALF_TOPIC"])
-def test_redrive_refuses_the_topics_a_put_refuses(harness: Callable[..., StoreHarness], topic: str) -> None:
+def test_redrive_refuses_the_topics_a_put_rejects(harness: Callable[..., StoreHarness], topic: str) -> None:
     one = harness()
     one.put(START_MS, {"topic": "T"})
     done = one.run("redrive", START_MS + 1, "--where", "topic='T'", "--to-topic", topic)
@@ -59,7 +59,7 @@ def test_redrive_refuses_the_topics_a_put_refuses(harness: Callable[..., StoreHa
 
 
 @pytest.mark.parametrize("topic", ["bad name", "ReadOnly"])
-def test_a_dry_run_refuses_the_topics_that_the_redrive_refuses(
+def test_dry_run_refuses_the_topics_that_the_redrive_rejects(
     harness: Callable[..., StoreHarness], topic: str
 ) -> None:
     one = harness()

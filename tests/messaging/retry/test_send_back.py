@@ -18,7 +18,7 @@ RETRY_G, DEAD_G = "%RETRY%g", "%DLQ%g"
 
 
 @pytest.mark.slow
-def test_vectors_22_to_27_a_failed_message_comes_later_or_is_dead(
+def test_failed_message_is_retried_or_dead_lettered_vectors_22_to_27(
     harness: Callable[..., StoreHarness],
 ) -> None:
     store = harness()
@@ -99,7 +99,7 @@ def test_vectors_22_to_27_a_failed_message_comes_later_or_is_dead(
         ),
     ],
 )
-def test_retries_wait_by_a_ladder_of_their_own_and_not_by_a_custom_level_table(
+def test_retry_backoff_ignores_custom_delay_levels(
     harness: Callable[..., StoreHarness], ladder: dict[str, str], waits_ms: list[int]
 ) -> None:
     store = harness(messageDelayLevel="1s 3s 5s", **ladder)
@@ -123,7 +123,7 @@ def test_retries_wait_by_a_ladder_of_their_own_and_not_by_a_custom_level_table(
     store.assert_log_invariants()
 
 
-def test_vector_28_without_retry_queues_a_failure_is_dropped_and_counted(
+def test_failure_without_retry_queues_is_dropped_and_counted_vector_28(
     harness: Callable[..., StoreHarness],
 ) -> None:
     store = harness()
@@ -135,7 +135,7 @@ def test_vector_28_without_retry_queues_a_failure_is_dropped_and_counted(
     assert [failure.outcome for failure in store.store.failures.collect()] == ["dropped"]
 
 
-def test_requests_about_no_message_are_refused(harness: Callable[..., StoreHarness]) -> None:
+def test_request_for_an_unknown_message_is_rejected(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     (row,) = store.append({"properties": raw(UNIQ_KEY="a")})
     path = store.input(
@@ -151,7 +151,7 @@ def test_requests_about_no_message_are_refused(harness: Callable[..., StoreHarne
     assert len(store.rows()) == 1
 
 
-def test_the_name_of_a_send_back_may_not_be_taken_for_a_put(harness: Callable[..., StoreHarness]) -> None:
+def test_send_back_batch_id_cannot_collide_with_a_put(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     (row,) = store.append({"properties": raw(UNIQ_KEY="a")})
     path = store.input({"physical_offset": row.physical_offset})
@@ -169,7 +169,7 @@ def queue_nums(store: StoreHarness, topic: str) -> tuple[int, int]:
 
 
 @pytest.mark.slow
-def test_retries_go_to_queues_that_the_retry_topic_has(harness: Callable[..., StoreHarness]) -> None:
+def test_retries_use_existing_retry_queues(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     rows = store.append(*[{"queue_id": 3, "properties": raw(UNIQ_KEY=f"k{n}")} for n in range(13)])
     send_back = (
@@ -196,7 +196,7 @@ def test_retries_go_to_queues_that_the_retry_topic_has(harness: Callable[..., St
 
 
 @pytest.mark.slow
-def test_no_retry_goes_where_the_retry_topic_ends(harness: Callable[..., StoreHarness]) -> None:
+def test_retries_fit_a_topic_with_fewer_queues_than_the_group(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     rows = store.append(*[{"properties": raw(UNIQ_KEY=f"k{n}")} for n in range(6)])
     group = SubscriptionGroupConfig("g", retry_queue_nums=8)
@@ -214,7 +214,7 @@ def test_no_retry_goes_where_the_retry_topic_ends(harness: Callable[..., StoreHa
     assert queues == {"0", "1"}
 
 
-def test_the_plan_of_copies_stays_short(
+def test_retry_query_plan_stays_small(
     harness: Callable[..., StoreHarness], capsys: pytest.CaptureFixture[str]
 ) -> None:
     """As one expression their properties were a plan of half a million characters, which Spark took ten seconds to read."""

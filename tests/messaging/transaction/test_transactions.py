@@ -72,9 +72,7 @@ def times_asked(store: StoreHarness, *keys: str) -> list[int]:
 @pytest.mark.parametrize(
     "upgraded_by", ["dispatch", pytest.param("check_transactions", marks=pytest.mark.nightly)]
 )
-def test_a_clock_that_an_earlier_version_kept_has_no_half_asked_about_twice(
-    asked: StoreHarness, upgraded_by: str
-) -> None:
+def test_clock_of_an_earlier_version_causes_no_repeated_check(asked: StoreHarness, upgraded_by: str) -> None:
     store = asked
     keep_clocks_as_rows(store.store)
     before = seen_by(store.store.snapshot(), "check_transactions")
@@ -94,7 +92,7 @@ def test_a_clock_that_an_earlier_version_kept_has_no_half_asked_about_twice(
 
 
 @pytest.mark.slow
-def test_a_check_that_was_killed_between_rows_and_progress_asks_no_more_than_once(
+def test_check_killed_before_its_progress_commit_runs_once(
     asked: StoreHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = asked
@@ -110,7 +108,7 @@ def test_a_check_that_was_killed_between_rows_and_progress_asks_no_more_than_onc
 
 
 @pytest.mark.slow
-def test_a_half_that_fits_no_segment_once_it_is_put_back_holds_no_other_up(
+def test_oversized_half_message_blocks_no_other_check(
     harness: Callable[..., StoreHarness], answers: None
 ) -> None:
     """As an import may bring it: a check adds a property to it, a rollback or a commit takes some away."""
@@ -130,7 +128,7 @@ def test_a_half_that_fits_no_segment_once_it_is_put_back_holds_no_other_up(
 
 
 @pytest.mark.slow
-def test_progress_does_not_count_in_a_copy_whose_log_lacks_the_questions(asked: StoreHarness) -> None:
+def test_progress_is_ignored_if_the_log_lacks_the_checks(asked: StoreHarness) -> None:
     store = asked
     copy = store.copied("copy")
     assert checked(store, START_MS + 63_000) == 2
@@ -148,7 +146,7 @@ def half(key: str, body: str = "b", **more: object) -> dict[str, object]:
 
 
 @pytest.mark.slow
-def test_vectors_30_and_31_a_commit_is_a_message_and_a_mark_once(
+def test_commit_appends_one_message_and_one_marker_vectors_30_and_31(
     harness: Callable[..., StoreHarness],
 ) -> None:
     store = harness()
@@ -207,7 +205,7 @@ REFUSED: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.slow
-def test_ends_that_do_not_fit_their_half_are_refused(harness: Callable[..., StoreHarness]) -> None:
+def test_end_that_mismatches_its_half_message_is_rejected(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     store.put(START_MS, half("u1"), half("u2"), half("u3"))
     halves = [{"producer_group": "pg", "physical_offset": row.physical_offset} for row in store.rows()]
@@ -243,7 +241,7 @@ def test_ends_that_do_not_fit_their_half_are_refused(harness: Callable[..., Stor
 
 
 @pytest.mark.slow
-def test_of_the_ends_of_one_half_the_first_counts_however_few_fit_an_append(
+def test_first_end_wins_across_appends(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = harness(storeHost="[2001:db8::1]:10911")
@@ -271,7 +269,7 @@ def test_of_the_ends_of_one_half_the_first_counts_however_few_fit_an_append(
     store.assert_log_invariants()
 
 
-def test_a_state_that_is_none_is_refused(harness: Callable[..., StoreHarness]) -> None:
+def test_invalid_state_is_rejected(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     bad = store.input({"producer_group": "pg", "physical_offset": 0, "state": "MAYBE"})
     refused = store.job("end_transactions", START_MS, "--input", bad, exit_status=2)
@@ -281,7 +279,7 @@ def test_a_state_that_is_none_is_refused(harness: Callable[..., StoreHarness]) -
 @pytest.mark.parametrize(
     ("read", "name"), [(read_end_requests, "producer_group"), (read_outcomes, "unique_key")]
 )
-def test_requests_are_carried_out_as_they_were_when_they_were_checked(
+def test_requests_run_as_they_were_validated(
     harness: Callable[..., StoreHarness], read: Callable[..., Any], name: str
 ) -> None:
     store = harness()
@@ -293,7 +291,7 @@ def test_requests_are_carried_out_as_they_were_when_they_were_checked(
 
 
 @pytest.mark.slow
-def test_an_end_whose_state_is_not_known_ends_nothing(harness: Callable[..., StoreHarness]) -> None:
+def test_unknown_state_ends_nothing(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     store.put(START_MS, half("u1"), half("u2"), half("u3"))
     offsets = [row.physical_offset for row in store.rows()]
@@ -309,7 +307,7 @@ def test_an_end_whose_state_is_not_known_ends_nothing(harness: Callable[..., Sto
 
 
 @pytest.mark.slow
-def test_vectors_32_and_33_questions_are_asked_and_then_given_up(
+def test_half_message_is_checked_then_discarded_vectors_32_and_33(
     harness: Callable[..., StoreHarness], answers: None
 ) -> None:
     store = harness()
@@ -351,7 +349,7 @@ def test_vectors_32_and_33_questions_are_asked_and_then_given_up(
 
 
 @pytest.mark.slow
-def test_vectors_34_35_and_37_an_end_settles_the_newest_copy(
+def test_end_resolves_the_newest_copy_vectors_34_35_and_37(
     harness: Callable[..., StoreHarness], answers: None
 ) -> None:
     store = harness()
@@ -390,7 +388,7 @@ def test_vectors_34_35_and_37_an_end_settles_the_newest_copy(
 
 
 @pytest.mark.slow
-def test_vector_37_a_half_born_in_the_future_is_asked_at_once(
+def test_half_message_born_in_the_future_is_checked_at_once_vector_37(
     harness: Callable[..., StoreHarness], answers: None
 ) -> None:
     store = harness()
@@ -418,9 +416,7 @@ def test_vector_37_a_half_born_in_the_future_is_asked_at_once(
 
 
 @pytest.mark.slow
-def test_a_scheduler_that_runs_often_asks_once_an_interval(
-    harness: Callable[..., StoreHarness], answers: None
-) -> None:
+def test_frequent_runs_check_once_per_interval(harness: Callable[..., StoreHarness], answers: None) -> None:
     store = harness()
     immune = {"properties": {"CHECK_IMMUNITY_TIME_IN_SECONDS": "40"}}
     store.put(
@@ -446,7 +442,7 @@ def test_a_scheduler_that_runs_often_asks_once_an_interval(
 
 
 @pytest.mark.slow
-def test_the_interval_is_a_setting_and_comes_before_giving_up(
+def test_check_interval_is_configurable_and_precedes_discard(
     harness: Callable[..., StoreHarness], answers: None
 ) -> None:
     store = harness(transactionCheckInterval="1000", transactionCheckMax="2", fileReservedTime="1")
@@ -469,7 +465,7 @@ def test_the_interval_is_a_setting_and_comes_before_giving_up(
 
 
 @pytest.mark.slow
-def test_more_halves_than_an_append_holds_are_all_asked_about(
+def test_checks_span_several_appends(
     harness: Callable[..., StoreHarness], answers: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = harness()
@@ -485,7 +481,7 @@ def test_more_halves_than_an_append_holds_are_all_asked_about(
 
 
 @pytest.mark.slow
-def test_a_clock_that_goes_back_finds_the_halves_born_in_its_future(
+def test_clock_moved_back_finds_future_half_messages(
     harness: Callable[..., StoreHarness], answers: None
 ) -> None:
     store = harness()
@@ -498,7 +494,7 @@ def test_a_clock_that_goes_back_finds_the_halves_born_in_its_future(
 
 
 @pytest.mark.slow
-def test_a_clock_behind_the_log_asks_about_no_half_at_its_very_limit(
+def test_clock_behind_the_log_checks_nothing_at_the_timeout_boundary(
     harness: Callable[..., StoreHarness], answers: None
 ) -> None:
     store = harness()
@@ -509,7 +505,7 @@ def test_a_clock_behind_the_log_asks_about_no_half_at_its_very_limit(
     assert times_asked(store, *born) == [1, 0, 0, 1]
 
 
-def test_a_half_is_asked_about_when_it_is_older_than_its_limit(
+def test_half_message_is_checked_after_its_timeout(
     harness: Callable[..., StoreHarness], answers: None
 ) -> None:
     store = harness()
@@ -529,7 +525,7 @@ def test_a_half_is_asked_about_when_it_is_older_than_its_limit(
 
 
 @pytest.mark.slow
-def test_an_end_is_refused_once_the_immunity_is_over(harness: Callable[..., StoreHarness]) -> None:
+def test_end_is_rejected_after_the_immunity_period(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     immune = {"properties": {"CHECK_IMMUNITY_TIME_IN_SECONDS": "60"}, "born_timestamp": START_MS}
     store.put(START_MS, half("in time", **immune), half("late", **immune))
@@ -544,7 +540,7 @@ def test_an_end_is_refused_once_the_immunity_is_over(harness: Callable[..., Stor
 
 
 @pytest.mark.slow
-def test_a_local_transaction_ends_what_it_was_run_for(
+def test_local_transaction_ends_its_half_messages(
     harness: Callable[..., StoreHarness], answers: None
 ) -> None:
     store = harness()
@@ -575,9 +571,7 @@ def test_a_local_transaction_ends_what_it_was_run_for(
 
 
 @pytest.mark.slow
-def test_a_local_transaction_is_not_run_where_slaves_lack_its_half(
-    harness: Callable[..., StoreHarness], answers: None
-) -> None:
+def test_local_transaction_waits_for_slaves(harness: Callable[..., StoreHarness], answers: None) -> None:
     store = harness(inSyncReplicas="2")
     source = store.input(half("u1", "commit"), {"topic": "T", "body": "p"})
     put = ("put_messages", START_MS, "--input", source, "--local-transaction", "answers_of_a_test:by_body")
@@ -593,7 +587,7 @@ def test_a_local_transaction_is_not_run_where_slaves_lack_its_half(
 
 
 @pytest.mark.slow
-def test_a_local_transaction_is_run_for_halves_that_were_put_back(
+def test_local_transaction_covers_re_appended_half_messages(
     harness: Callable[..., StoreHarness], answers: None
 ) -> None:
     store = harness(transactionCheckMax="1")
@@ -630,7 +624,7 @@ def test_a_local_transaction_is_run_for_halves_that_were_put_back(
 
 
 @pytest.mark.slow
-def test_vector_36_marks_of_an_imported_broker_settle_the_halves_they_list(
+def test_imported_markers_resolve_their_half_messages_vector_36(
     harness: Callable[..., StoreHarness], answers: None
 ) -> None:
     store = harness()
@@ -660,7 +654,7 @@ def test_vector_36_marks_of_an_imported_broker_settle_the_halves_they_list(
 
 
 @pytest.mark.slow
-def test_a_local_transaction_ends_nothing_of_a_batch_whose_id_goes_on_after_its_own(
+def test_local_transaction_ignores_batch_ids_with_the_same_prefix(
     harness: Callable[..., StoreHarness], answers: None
 ) -> None:
     store = harness()

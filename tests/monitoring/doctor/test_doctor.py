@@ -33,7 +33,7 @@ from tests.harness import START_MS, StoreHarness
 
 
 @pytest.mark.quick
-def test_without_java_it_says_so_and_how_to_fix_it(monkeypatch, tmp_path):
+def test_missing_java_is_reported_with_a_remedy(monkeypatch, tmp_path):
     monkeypatch.delenv("JAVA_HOME", raising=False)
     monkeypatch.setenv("PATH", str(tmp_path))
     run = run_job(["doctor"])
@@ -55,7 +55,7 @@ def test_without_java_it_says_so_and_how_to_fix_it(monkeypatch, tmp_path):
         ("echo 'no idea' >&2", Verdict.bad),
     ],
 )
-def test_the_java_that_spark_would_start_is_asked(monkeypatch, tmp_path, script, verdict):
+def test_doctor_checks_the_java_that_spark_starts(monkeypatch, tmp_path, script, verdict):
     java = tmp_path / "bin" / "java"
     java.parent.mkdir()
     java.write_text(f"#!/bin/sh\n{script}\n")
@@ -65,7 +65,7 @@ def test_the_java_that_spark_would_start_is_asked(monkeypatch, tmp_path, script,
 
 
 @pytest.mark.quick
-def test_a_java_home_without_java_is_named(monkeypatch, tmp_path):
+def test_invalid_java_home_is_reported(monkeypatch, tmp_path):
     monkeypatch.setenv("JAVA_HOME", str(tmp_path))
     check = machine.java()
     assert check.verdict == Verdict.bad
@@ -92,14 +92,14 @@ def project_with(directory: Path, jars: dict[str, bytes], pinned: dict[str, byte
         ({"a.jar": b"a", "b.jar": b"b"}, "2 in"),
     ],
 )
-def test_jars_are_those_that_were_pinned(tmp_path, jars, said):
+def test_jars_match_the_pinned_versions(tmp_path, jars, said):
     check = machine.jars(project_with(tmp_path, jars, {"a.jar": b"a", "b.jar": b"b"}))
     assert said in check.found
     assert check.verdict == (Verdict.ok if said == "2 in" else Verdict.bad)
 
 
 @pytest.mark.quick
-def test_delta_for_another_spark_is_refused(tmp_path):
+def test_delta_for_another_spark_is_rejected(tmp_path):
     delta = version("delta-spark")
     right = project_with(tmp_path, {f"delta-spark_4.1_2.13-{delta}.jar": b""}, {})
     assert machine.delta_and_spark(right).verdict == Verdict.ok
@@ -112,7 +112,7 @@ def test_delta_for_another_spark_is_refused(tmp_path):
 
 
 @pytest.mark.quick
-def test_a_package_of_another_version_is_named():
+def test_wrong_package_version_is_reported():
     found = version("pyspark")
     assert machine.package_violation(Requirement(f"pyspark=={found}")) is None
     assert machine.package_violation(Requirement("pyspark<4")) == f"pyspark is {found}, expected <4"
@@ -120,7 +120,7 @@ def test_a_package_of_another_version_is_named():
 
 
 @pytest.mark.quick
-def test_a_driver_larger_than_the_machine_is_bad(monkeypatch):
+def test_driver_memory_above_the_machine_fails(monkeypatch):
     monkeypatch.setattr(machine, "machine_memory", lambda: 8 * 1024**3)
     verdicts = [machine.memory(asked).verdict for asked in ("4g", "7g", "9g")]
     assert verdicts == [Verdict.ok, Verdict.warn, Verdict.bad]
@@ -128,7 +128,7 @@ def test_a_driver_larger_than_the_machine_is_bad(monkeypatch):
 
 
 @pytest.mark.quick
-def test_a_full_disk_is_bad(monkeypatch, tmp_path):
+def test_full_disk_fails(monkeypatch, tmp_path):
     usage = shutil.disk_usage(tmp_path)
     for free, verdict in ((10**8, Verdict.bad), (2 * 10**9, Verdict.warn), (10**11, Verdict.ok)):
         monkeypatch.setattr(shutil, "disk_usage", lambda _, free=free: usage._replace(free=free))
@@ -136,7 +136,7 @@ def test_a_full_disk_is_bad(monkeypatch, tmp_path):
 
 
 @pytest.mark.quick
-def test_a_look_that_fails_is_a_bad_check_and_the_others_go_on():
+def test_crashing_check_fails_without_stopping_the_others():
     def fails():
         raise OSError("the wire is cut\nand more")
 
@@ -148,7 +148,7 @@ def test_a_look_that_fails_is_a_bad_check_and_the_others_go_on():
 
 @pytest.mark.quick
 @pytest.mark.skipif(sys.platform != "linux", reason="the option is Linux's")
-def test_the_archive_of_classes_is_one_that_java_uses(spark, tmp_path):
+def test_class_archive_is_in_use(spark, tmp_path):
     other = tmp_path / "classes.jsa"
     assert (class_archive(spark, other).verdict, class_archive(spark, other).remedy) == (
         Verdict.warn,
@@ -162,7 +162,7 @@ def test_the_archive_of_classes_is_one_that_java_uses(spark, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_store_that_is_well_and_then_is_not(spark, commitlake, store: StoreTables, tmp_path):
+def test_healthy_store_then_damaged_store(spark, commitlake, store: StoreTables, tmp_path):
     harness = StoreHarness(commitlake, store, tmp_path)
     harness.put(START_MS, {"topic": "T"})
     assert dispatch(store).verdict == Verdict.warn
@@ -216,13 +216,13 @@ def test_a_store_that_is_well_and_then_is_not(spark, commitlake, store: StoreTab
     assert runs == 0  # who only looks leaves no run
 
 
-def test_a_run_that_holds_the_lock_is_told(store: StoreTables):
+def test_lock_holder_is_reported(store: StoreTables):
     check = under_lock(store.spark, store.uri, lambda: writing(store))
     assert (check.verdict, check.found) == (Verdict.warn, "another run holds the lock right now")
     assert writing(store).verdict == Verdict.ok
 
 
-def test_a_place_without_a_store_is_bad_and_stays_as_it_is(commitlake, tmp_path):
+def test_missing_store_fails_and_is_not_created(commitlake, tmp_path):
     run = commitlake("doctor", "--store", tmp_path / "none")
     assert run.exit_status == 1
     assert "no store at" in run.stderr

@@ -48,7 +48,7 @@ def full() -> str:
     return page_of(FULL)
 
 
-def test_what_a_person_should_look_at_comes_first(full):
+def test_alerts_come_first(full):
     told = Read(full).text
     assert "Needs attention 3 messages not dispatched yet: run dispatch." in told
     assert "2 delayed messages overdue, by up to 2 min: run deliver." in told
@@ -61,14 +61,14 @@ def test_what_a_person_should_look_at_comes_first(full):
     assert told.index("Needs attention") < told.index("Messages stored from")
 
 
-def test_what_expires_next(full):
+def test_next_expiry_is_shown(full):
     told = Read(full).text
     assert "1 segment has expired. The next expires at 2026-11-21 10:00:00 UTC." in told
     told = Read(page_of({**FULL, "settings": []})).text
     assert "fileReservedTime is not set" in told
 
 
-def test_an_empty_store_reads_well():
+def test_empty_store_renders():
     told = Read(page_of(EMPTY)).text
     for sentence in (
         "Nothing needs attention.",
@@ -85,7 +85,7 @@ def test_an_empty_store_reads_well():
         assert sentence in told
 
 
-def test_nothing_of_a_row_becomes_markup_or_script(full):
+def test_row_values_are_escaped(full):
     read = Read(full)
     assert NASTY in Read(full).text
     assert not [tag for tag, _ in read.tags if tag in ("img", "b", "iframe", "object")]
@@ -101,7 +101,7 @@ def test_nothing_of_a_row_becomes_markup_or_script(full):
 
 
 @pytest.mark.parametrize("version", [None, "1"])
-def test_nothing_is_loaded_from_anywhere(version):
+def test_page_loads_no_external_resources(version):
     page = page_of(FULL, version)
     read = Read(page)
     loading = [
@@ -121,7 +121,7 @@ def test_nothing_is_loaded_from_anywhere(version):
     assert ("connect-src 'none'" in policy) == (version is None)
 
 
-def test_every_number_leads_to_the_sql_that_was_run(full):
+def test_every_figure_links_to_its_sql(full):
     read = Read(full)
     ids = [attributes["id"] for _, attributes in read.tags if "id" in attributes]
     assert len(ids) == len(set(ids))
@@ -134,7 +134,7 @@ def test_every_number_leads_to_the_sql_that_was_run(full):
         assert " ".join(answer.query.sql.split()) in words
 
 
-def test_a_long_list_says_that_it_was_cut():
+def test_truncated_list_is_labelled():
     topics = [
         {"topic": f"t{n}", "queues": 1, "messages": 1, "largest_queue": 1, "last_message_ms": 1}
         | {"topics": ROWS_SHOWN, "topics_with_messages": ROWS_SHOWN}
@@ -144,17 +144,17 @@ def test_a_long_list_says_that_it_was_cut():
     assert "Only the first 200" not in Read(page_of({**FULL, "topics": topics[1:]})).text
 
 
-def test_the_section_of_checks_is_left_out_where_there_is_no_table_of_them():
+def test_validation_section_is_omitted_without_its_table():
     without = {name: one for name, one in found(FULL).items() if not name.startswith("quality")}
     assert "Quality" not in [section.title for section in sections(without, NOW)]
 
 
 @pytest.mark.parametrize("range_ms", [0, 999, 179_000, 180_000, 86_400_000, 10 * 365 * 86_400_000, 2**53])
-def test_a_chart_over_time_has_a_bounded_number_of_bars(range_ms):
+def test_chart_over_time_has_a_bounded_number_of_bars(range_ms):
     assert range_ms // bucket_ms(range_ms) + 1 <= MAX_BUCKETS
 
 
-def test_a_chart_has_the_rows_of_its_answer():
+def test_chart_data_matches_its_query():
     (growth,) = [section for section in sections(found(FULL), NOW) if section.anchor == "throughput"]
     messages, sizes = growth.charts
     for chart, name in ((messages, "messages"), (sizes, "bytes")):

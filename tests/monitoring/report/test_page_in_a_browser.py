@@ -51,7 +51,7 @@ def first_cells(page: Page, table: str) -> list[str]:
     return page.locator(f"#{table} tbody tr td:first-child").all_inner_texts()
 
 
-def test_it_draws_its_charts_without_a_complaint_or_a_network(page, file):
+def test_charts_render_offline_without_console_errors(page, file):
     drawn = page.locator("figure .chart svg")
     assert drawn.count() == page.locator("figure").count() == 7
     # As many bars as there are buckets, and each can be seen.
@@ -64,7 +64,7 @@ def test_it_draws_its_charts_without_a_complaint_or_a_network(page, file):
     assert [url for url in page.asked if not url.startswith(("blob:", "data:"))] == [file.as_uri()]
 
 
-def test_tables_sort_by_what_a_number_is_and_filter(page):
+def test_tables_sort_numerically_and_filter(page):
     assert first_cells(page, "topics-1")[:2] == [NASTY, "topic-38"]
     messages = page.locator("#topics-1 th", has_text="Messages")
     # A click is answered a moment later: expect() looks again until its time is over.
@@ -82,14 +82,14 @@ def test_tables_sort_by_what_a_number_is_and_filter(page):
     assert page.said == []
 
 
-def test_a_number_leads_to_its_sql(page):
+def test_figure_links_to_its_sql(page):
     assert not page.locator("#sql-log").is_visible()
     page.locator("a.tile", has_text="Segments").click()
     page.locator("#sql-log").wait_for(state="visible")
     assert "count(DISTINCT segment)" in page.locator("#sql-log").inner_text()
 
 
-def test_on_a_phone_nothing_is_wider_than_the_screen(browser, file):
+def test_page_fits_a_phone_screen(browser, file):
     shown = browser.new_page(viewport=PHONE)
     open_page(shown, file)
     assert shown.evaluate("document.documentElement.scrollWidth") == PHONE["width"]
@@ -100,7 +100,7 @@ def test_on_a_phone_nothing_is_wider_than_the_screen(browser, file):
 
 
 @pytest.mark.nightly
-def test_light_and_dark_are_two_pages_to_the_eye(browser, file, tmp_path):
+def test_light_and_dark_themes_differ(browser, file, tmp_path):
     light, dark = take_pictures(browser, file, tmp_path)
     assert light.stat().st_size < 300_000 > dark.stat().st_size
     shown = browser.new_page(color_scheme="light")
@@ -125,7 +125,7 @@ def test_light_and_dark_are_two_pages_to_the_eye(browser, file, tmp_path):
 
 
 @pytest.mark.nightly
-def test_a_live_page_loads_itself_again_and_ends_with_control_c(browser, store):
+def test_live_page_reloads_and_stops_on_ctrl_c(browser, store):
     command = [
         sys.executable,
         "-c",

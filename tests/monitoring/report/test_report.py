@@ -90,7 +90,7 @@ def section(told: Overview, anchor: str):
 
 
 @pytest.mark.slow
-def test_the_log_at_a_glance(told, told_store):
+def test_log_overview(told, told_store):
     log = told_store.read(COMMITLOG)
     tiles = {tile.label: tile.value for tile in section(told, "glance").tiles}
     last = log.orderBy(log.physical_offset.desc()).first()
@@ -134,7 +134,7 @@ def test_dead_letters_show_their_reason(harness):
 
 
 @pytest.mark.slow
-def test_what_waits_is_counted_by_when_it_is_due(told):
+def test_pending_messages_are_counted_by_due_time(told):
     (chart,) = section(told, "delays").charts
     due = {row["due"]: row["messages"] for row in chart.spec["data"]["values"]}
     assert due == {"overdue": 1, "1 h": 1, "later": 1}
@@ -146,7 +146,7 @@ def test_what_waits_is_counted_by_when_it_is_due(told):
 
 
 @pytest.mark.slow
-def test_the_sql_on_the_page_gives_its_numbers_to_who_runs_it(told, told_store, commitlake):
+def test_displayed_sql_reproduces_the_figures(told, told_store, commitlake):
     asked = section(told, "topics").queries[0]
     run = commitlake("sql", "--store", told_store.uri, asked.sql, "--output", "json")
     assert [json.loads(line) for line in run.lines] == [
@@ -155,7 +155,7 @@ def test_the_sql_on_the_page_gives_its_numbers_to_who_runs_it(told, told_store, 
 
 
 @pytest.mark.slow
-def test_the_job_writes_the_page(told_store, commitlake, tmp_path):
+def test_job_writes_the_page(told_store, commitlake, tmp_path):
     out = tmp_path / "page.html"
     run = commitlake("report", "--store", told_store.uri, "--out", out, "--now", NOW)
     assert run.exit_status == 0
@@ -165,7 +165,7 @@ def test_the_job_writes_the_page(told_store, commitlake, tmp_path):
 
 
 @pytest.mark.slow
-def test_the_newest_check_and_those_before(told_store, monkeypatch):
+def test_latest_and_earlier_validations_are_shown(told_store, monkeypatch):
     columns = (
         "run_id string, checked_ms long, suite string, expectation string, severity string, "
         "from_append_seq long, to_append_seq long, checked long, broken long, complaints array<string>"
@@ -215,14 +215,14 @@ def test_the_newest_check_and_those_before(told_store, monkeypatch):
         (("--out", "."), "a directory; expected a file in it"),
     ],
 )
-def test_a_page_that_has_no_place_is_refused_before_anything_is_read(given, sentence):
+def test_invalid_output_path_is_rejected_before_reading(given, sentence):
     run = run_job(["report", "--store", "no/such/store", *given])
     assert run.exit_status == 2
     assert sentence in run.stderr
 
 
 @pytest.mark.quick
-def test_a_page_is_there_whole_or_not_at_all(tmp_path: Path, monkeypatch):
+def test_page_is_written_atomically(tmp_path: Path, monkeypatch):
     out = tmp_path / "page.html"
     assert write_text(out, "ä") == 2
     monkeypatch.setattr(
@@ -234,7 +234,7 @@ def test_a_page_is_there_whole_or_not_at_all(tmp_path: Path, monkeypatch):
 
 
 @pytest.mark.quick
-def test_a_live_page_is_served_to_this_machine_only_and_exchanged():
+def test_live_page_binds_to_loopback_and_is_refreshed():
     with LivePage(0) as live:
         live.show("one")
         assert read(live.address) == "one"

@@ -173,6 +173,6 @@ def test_bad_input_shows_an_error(page, path, status, code):
     assert (page.get_by_role("alert").get_attribute("data-code"), page.locator("i").count()) == (code, 0)
 
 
-def test_other_methods_and_host_names_are_refused(page):
+def test_other_methods_and_host_names_are_rejected(page):
     assert page.request.post("/search").status == 405
     assert page.request.get("/message?offset=0", headers={"Host": "elsewhere.example"}).status == 404

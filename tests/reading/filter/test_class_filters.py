@@ -70,13 +70,13 @@ def said(rows: DataFrame) -> list[tuple]:
     return sorted(tuple(row) for row in rows.collect())
 
 
-def test_an_uploaded_class_sees_whole_messages_on_the_executors(spark: SparkSession) -> None:
+def test_uploaded_class_sees_whole_messages_on_the_executors(spark: SparkSession) -> None:
     answers = verdicts(log_rows(spark, "abc", "abcd"), upload().load(), "readers")
     assert said(answers) == [(0, False, None), (100, True, None)]
     assert answers.columns == ["physical_offset", "match", "error"]
 
 
-def test_an_error_is_no_verdict(spark: SparkSession) -> None:
+def test_filter_exception_is_not_a_match_result(spark: SparkSession) -> None:
     answers = verdicts(log_rows(spark, "abcd", "oops", "none"), upload().load(), "readers")
     assert said(answers) == [
         (0, True, None),
@@ -85,7 +85,7 @@ def test_an_error_is_no_verdict(spark: SparkSession) -> None:
     ]
 
 
-def test_two_sources_with_classes_of_one_name_are_two_filters(spark: SparkSession) -> None:
+def test_same_class_name_in_two_sources_gives_two_filters(spark: SparkSession) -> None:
     rows = log_rows(spark, "abc")
     larger, smaller = upload(), upload(source=SOURCE.replace("LARGE = 3", "LARGE = 2"))
     assert said(
@@ -96,7 +96,9 @@ def test_two_sources_with_classes_of_one_name_are_two_filters(spark: SparkSessio
     ]
 
 
-def test_a_class_of_a_module(spark: SparkSession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_filter_class_loads_from_a_module(
+    spark: SparkSession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "filters_of_a_test.py").write_text(SOURCE)
     monkeypatch.chdir(tmp_path)
     large = load_class_filter("--filter", "filters_of_a_test:Large")
@@ -106,7 +108,7 @@ def test_a_class_of_a_module(spark: SparkSession, tmp_path: Path, monkeypatch: p
 
 
 @pytest.mark.quick
-def test_a_source_that_was_changed_is_not_run() -> None:
+def test_tampered_source_is_not_run() -> None:
     uploaded = upload()
     changed = replace(uploaded, source="raise SystemExit(7)")
     with pytest.raises(BadInput, match=f"CRC {source_crc(changed.source)}.*{uploaded.crc}"):
@@ -125,20 +127,20 @@ def test_a_source_that_was_changed_is_not_run() -> None:
         ("WantsMore", SOURCE, "WantsMore.*TypeError: .*size"),
     ],
 )  # fmt: skip
-def test_an_upload_that_is_no_filter_is_refused(class_name: str, source: str, complaint: str) -> None:
+def test_invalid_upload_is_rejected(class_name: str, source: str, complaint: str) -> None:
     with pytest.raises(BadInput, match=complaint):
         upload(class_name, source)
 
 
 @pytest.mark.quick
-def test_uploads_are_refused_unless_the_store_takes_them() -> None:
+def test_uploads_are_rejected_unless_enabled() -> None:
     expect_uploads(Settings.of({"filterSupportUpload": "true"}))
     with pytest.raises(BadInput, match=r"filterSupportUpload is false"):
         expect_uploads(Settings.of({}))
 
 
 @pytest.mark.quick
-def test_an_upload_in_the_tables_is_not_run_where_the_store_takes_none(
+def test_stored_upload_is_not_run_when_uploads_are_disabled(
     new_store: Callable[..., StoreTables],
 ) -> None:
     for takes in ("true", "false"):
@@ -151,7 +153,7 @@ def test_an_upload_in_the_tables_is_not_run_where_the_store_takes_none(
             find_class_filter(store.snapshot(), "readers", "orders", "Large")
 
 
-def test_the_crc_is_rocketmqs() -> None:
+def test_crc_matches_rocketmq() -> None:
     assert source_crc("") == 0
     assert (
         source_crc("123456789") == 0xCBF43926 & 0x7FFFFFFF

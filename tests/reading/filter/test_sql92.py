@@ -74,13 +74,13 @@ def answer_of(spark: SparkSession) -> dict[str, bool | None]:
 
 
 @pytest.mark.quick
-def test_there_are_all_vectors() -> None:
+def test_all_vectors_are_present() -> None:
     assert [number for number, *_ in VECTORS] == [str(number) for number in range(1, 126)]
 
 
 @pytest.mark.quick
 @pytest.mark.parametrize(("number", "expression", "properties", "result"), VECTORS)
-def test_a_vector(
+def test_specification_vector(
     answer_of: dict[str, bool | None], number: str, expression: str, properties: dict[str, str], result: str
 ) -> None:
     if result == "P":
@@ -91,7 +91,7 @@ def test_a_vector(
 
 
 @pytest.mark.slow
-def test_every_answer_of_a_real_rocketmq(spark: SparkSession) -> None:
+def test_results_match_a_real_rocketmq(spark: SparkSession) -> None:
     with gzip.open(PROJECT / "tests" / "data" / "sql92.jsonl.gz", "rt", encoding="utf-8") as lines:
         cases = [json.loads(line) for line in lines]
     accepted = []
@@ -112,7 +112,7 @@ def test_every_answer_of_a_real_rocketmq(spark: SparkSession) -> None:
 
 
 @pytest.mark.quick
-def test_what_the_vectors_leave_open(spark: SparkSession) -> None:
+def test_cases_beyond_the_vectors(spark: SparkSession) -> None:
     cases: list[tuple[str, dict[str, str] | None, bool | None]] = [
         ("a IS NULL", None, True),  # no properties at all
         ("TRUE", {}, True),
@@ -185,7 +185,7 @@ WHOLE_NUMBERS = """
         ("double", "a > 1.5", 1.5, DOUBLES),
     ],
 )
-def test_strings_are_numbers_where_java_says_so(
+def test_strings_convert_to_numbers_as_in_java(
     spark: SparkSession, kind: str, expression: str, limit: float, texts: str
 ) -> None:
     chance = random.Random(7)
@@ -204,7 +204,7 @@ def test_strings_are_numbers_where_java_says_so(
 
 @pytest.mark.quick
 @pytest.mark.parametrize("table", [ALL_OF, ANY_OF])
-def test_terms_may_be_taken_together_in_any_pairs(table: str) -> None:
+def test_boolean_operators_are_associative(table: str) -> None:
     rows = table.split()
 
     def of(left: str, right: str) -> str:
@@ -214,7 +214,7 @@ def test_terms_may_be_taken_together_in_any_pairs(table: str) -> None:
         assert of(of(first, second), third) == of(first, of(second, third))
 
 
-def test_many_terms_side_by_side_and_one_in_the_other(spark: SparkSession) -> None:
+def test_long_and_nested_expressions(spark: SparkSession) -> None:
     flat = " OR ".join(f"a = {number}" for number in range(200))
     deep = "a = 0"
     for number in range(1, 20):
@@ -233,7 +233,7 @@ def deep_answer(a: int) -> bool:
 
 
 @pytest.mark.quick
-def test_the_properties_string_of_the_log(spark: SparkSession) -> None:
+def test_filter_reads_raw_log_properties(spark: SparkSession) -> None:
     rows = spark.createDataFrame(
         [("amount\x01600\x02region\x01us-1\x02",), ("vip\x01true",), ("amount\x01600\x02",), ("",), (None,)],
         "properties string",

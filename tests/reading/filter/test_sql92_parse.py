@@ -53,13 +53,13 @@ NUMBERS = "numbers or names of properties to compare by"
         ("'a text that is too long to be shown in full'", "found \"'a text that is too long to be shown in …\" at"),
     ],
 )  # fmt: skip
-def test_a_refusal_says_what_was_expected_what_was_found_and_where(expression: str, complaint: str) -> None:
+def test_syntax_error_gives_expected_found_and_position(expression: str, complaint: str) -> None:
     with pytest.raises(FilterSyntaxError, match=complaint):
         parse(expression)
 
 
 @pytest.mark.parametrize("rest", ["garbage #", ") #", "'x' #", "5L", "- #", "+ 2", "-- no line end"])
-def test_what_comes_behind_a_filter_is_not_read(rest: str) -> None:
+def test_trailing_text_is_ignored(rest: str) -> None:
     assert parse(f"a = 1 {rest}") == Equality(A, Literal(1))
 
 
@@ -89,7 +89,7 @@ def test_not_binds_more_tightly_than_a_comparison() -> None:
     assert parse("NOT (a = 'x')") == Not(Equality(A, Literal("x")))
 
 
-def test_signs() -> None:
+def test_signed_numbers() -> None:
     assert parse("- -a > + 3") == Comparison(UnaryMinus(UnaryMinus(A)), ">", Literal(3))
 
 
@@ -99,7 +99,7 @@ def test_between_is_two_comparisons() -> None:
     )
 
 
-def test_the_name_before_in_may_have_parentheses() -> None:
+def test_name_before_in_may_have_parentheses() -> None:
     assert parse("((a)) NOT IN ('x', 'y')") == Not(OneOf(A, ("x", "y")))
 
 
@@ -115,12 +115,12 @@ def test_the_name_before_in_may_have_parentheses() -> None:
     ],
     ids=["NOT", "signs", "AND in OR", "comparisons"],
 )
-def test_a_filter_nested_too_deeply_is_refused(nested: Callable[[int], str], levels: int) -> None:
+def test_filter_nested_too_deeply_is_rejected(nested: Callable[[int], str], levels: int) -> None:
     with pytest.raises(FilterSyntaxError, match=f"nested at most {MAX_DEPTH} levels deep"):
         parse(nested(levels))
 
 
-def test_parentheses_alone_and_long_lists_are_not_deep() -> None:
+def test_redundant_parentheses_and_long_lists_are_not_too_deep() -> None:
     assert parse("(" * 1_000 + "a = 1" + ")" * 1_000) == parse("a = 1")
     parse(" AND ".join(["a = 1"] * 5_000))
     parse("NOT " * (MAX_DEPTH - 3) + "a IS NULL")

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.quick
 
 
 @pytest.mark.parametrize("expression", [None, "", "*"])
-def test_everything(expression: str | None) -> None:
+def test_wildcard_matches_everything(expression: str | None) -> None:
     assert TagFilter.parse(expression) == TagFilter(matches_all=True)
 
 
@@ -34,22 +34,22 @@ def test_everything(expression: str | None) -> None:
         ("|| ", set()),
     ],
 )
-def test_a_list_of_tags(expression: str, tags: set[str]) -> None:
+def test_list_of_tags(expression: str, tags: set[str]) -> None:
     assert TagFilter.parse(expression) == TagFilter(frozenset(tags))
 
 
 @pytest.mark.parametrize("expression", ["||", "||||"])
-def test_nothing_but_separators_is_refused(expression: str) -> None:
+def test_only_separators_is_rejected(expression: str) -> None:
     with pytest.raises(FilterSyntaxError, match=r"expected tags with \|\| between them, or \* for all"):
         TagFilter.parse(expression)
 
 
 @pytest.mark.parametrize("text", ["", "Aa", "BB", "TagA", "文", "😀", "polygenelubricants"])
-def test_the_hash_is_javas(text: str) -> None:
+def test_tag_hash_matches_java(text: str) -> None:
     assert java_hash_of(text) == model.java_hash(text)
 
 
-def test_the_queue_matches_by_hash_and_the_message_by_its_tag(spark: SparkSession) -> None:
+def test_queue_filters_by_hash_and_message_by_tag(spark: SparkSession) -> None:
     asked = TagFilter.parse("Aa || polygenelubricants")
     rows = spark.createDataFrame(
         [
@@ -74,7 +74,7 @@ def test_the_queue_matches_by_hash_and_the_message_by_its_tag(spark: SparkSessio
 
 
 @pytest.mark.parametrize(("expression", "matches"), [("*", True), ("  ", False)])
-def test_all_and_nothing(spark: SparkSession, expression: str, matches: bool) -> None:
+def test_conditions_for_all_tags_and_no_tags(spark: SparkSession, expression: str, matches: bool) -> None:
     asked = TagFilter.parse(expression)
     rows = spark.createDataFrame([("TagA", java_hash_of("TagA")), (None, 0)], "tags string, tags_code long")
     matched = rows.select(asked.matches_code(F.col("tags_code")), asked.matches_tags(F.col("tags")))

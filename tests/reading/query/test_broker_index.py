@@ -41,18 +41,18 @@ def offsets(found: list[IndexItem]) -> list[int]:
     return [item.physical_offset for item in found]
 
 
-def test_the_newest_are_kept_where_the_number_cuts():
+def test_limit_keeps_the_newest():
     files, items = index_files((0, 1_000), (100, 2_000), (200, 3_000), items_in_a_file=2)
     assert offsets(query(files, items, 0, 10_000, limit=2)) == [200, 100]
 
 
-def test_times_are_kept_in_whole_seconds_after_the_files_first():
+def test_index_times_are_whole_seconds_from_the_file_start():
     files, items = index_files((0, 1_000), (100, 2_900), items_in_a_file=10)
     assert offsets(query(files, items, 0, 2_000, limit=9)) == [100, 0]  # 2,900 reads as 2,000
     assert offsets(query(files, items, 2_500, 9_000, limit=9)) == []  # and is missed here
 
 
-def test_the_first_item_of_a_later_file_looks_later_than_it_is():
+def test_first_item_of_a_later_file_has_a_later_index_time():
     files, items = index_files((0, 1_000), (100, 9_000), items_in_a_file=1)
     assert files[1].time_read(items[1]) == 17_000
     assert offsets(query(files, items, 0, 10_000, limit=9)) == [0]
@@ -92,14 +92,14 @@ def expect_all_answers(name: str, hashes: list[int], keys: list[Key]) -> None:
 
 
 @pytest.mark.parametrize("name", ["a", "b"])
-def test_all_of_a_brokers_answers(name):
+def test_all_key_queries_match_the_broker(name):
     keys = keys_in_order(name)
     expect_all_answers(name, [key_hash(topic, key) for topic, key, *_ in keys], keys)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["a", pytest.param("b", marks=pytest.mark.nightly)])
-def test_all_of_a_brokers_answers_from_the_index_that_dispatch_has_written(
+def test_key_queries_match_the_broker_after_dispatch(
     dispatched_broker: Callable[[str], StoreTables], name: str
 ) -> None:
     order = {(offset, key): number for number, (_, key, offset, _) in enumerate(keys_in_order(name))}
@@ -110,7 +110,7 @@ def test_all_of_a_brokers_answers_from_the_index_that_dispatch_has_written(
     expect_all_answers(name, [row.key_hash for row in rows], [tuple(row)[1:] for row in rows])
 
 
-def test_a_brokers_answers_from_the_tables(golden_a: StoreTables):
+def test_key_queries_from_tables_match_the_broker(golden_a: StoreTables):
     at = golden_a.snapshot()
     for case in cases("a", "queryByKey")[1::36]:
         answer = broker_messages_by_key(at, case["topic"], case["key"], limit=case["maxNum"])
@@ -118,7 +118,7 @@ def test_a_brokers_answers_from_the_tables(golden_a: StoreTables):
         assert [row.physical_offset for row in rows] == case["offsets"], case
 
 
-def test_an_answer_that_was_cut_says_so(golden_a: StoreTables):
+def test_truncated_answer_is_flagged(golden_a: StoreTables):
     at = golden_a.snapshot()
     several = next(case for case in cases("a", "queryByKey") if len(case["offsets"]) > 1)
     one = broker_messages_by_key(at, several["topic"], several["key"], limit=1)
@@ -127,7 +127,7 @@ def test_an_answer_that_was_cut_says_so(golden_a: StoreTables):
 
 
 @pytest.mark.slow
-def test_what_a_killed_dispatch_has_left_is_no_second_item(harness: Callable[..., StoreHarness]) -> None:
+def test_killed_dispatch_leaves_no_duplicate_item(harness: Callable[..., StoreHarness]) -> None:
     one = harness()
     one.put(START_MS, {"topic": "T", "keys": ["k"]})
     one.job("dispatch", START_MS)

@@ -30,14 +30,14 @@ from tests.harness import SCHEDULE, StoreHarness, raw
 from tests.reading.query.golden import cases, log_row
 
 
-def test_every_message_is_found_by_a_brokers_id(golden_a: StoreTables):
+def test_every_message_is_found_by_its_broker_id(golden_a: StoreTables):
     at = golden_a.snapshot()
     message = cases("a", "message")[400]
     (row,) = message_by_id(at, message["msgId"].lower()).rows.collect()
     assert (row.physical_offset, row.message_id) == (message["commitLogOffset"], message["msgId"])
 
 
-def test_an_id_that_is_a_unique_key_finds_all_its_rows(golden_a: StoreTables):
+def test_unique_key_as_id_finds_all_copies(golden_a: StoreTables):
     at = golden_a.snapshot()
     delayed = next(m for m in cases("a", "message") if m["topic"] == "SCHEDULE_TOPIC_XXXX")
     key = delayed["properties"]["UNIQ_KEY"]
@@ -46,17 +46,17 @@ def test_an_id_that_is_a_unique_key_finds_all_its_rows(golden_a: StoreTables):
     assert [row.physical_offset for row in rows] == sorted(expected, reverse=True)
 
 
-def test_an_id_of_another_store_is_not_found(golden_a: StoreTables):
+def test_id_of_another_store_is_not_found(golden_a: StoreTables):
     assert message_by_id(golden_a.snapshot(), "0A000001000051AF0000000000000000").rows.isEmpty()
 
 
 @pytest.mark.parametrize("text", ["", "7F00", "not an id at all, but of 32 bytes"])
-def test_what_is_no_id_is_refused(golden_a: StoreTables, text: str):
+def test_invalid_id_is_rejected(golden_a: StoreTables, text: str):
     with pytest.raises(BadInput, match="is not a valid message id"):
         message_by_id(golden_a.snapshot(), text)
 
 
-def test_by_key_gives_whole_words_only_newest_first(golden_a: StoreTables):
+def test_by_key_matches_whole_keys_newest_first(golden_a: StoreTables):
     case = next(c for c in cases("a", "queryByKey") if len(c["offsets"]) > 2)
     answer = messages_by_key(golden_a.snapshot(), case["topic"], case["key"])
     rows = answer.rows.select("physical_offset", "keys").collect()
@@ -64,7 +64,7 @@ def test_by_key_gives_whole_words_only_newest_first(golden_a: StoreTables):
     assert all(case["key"] in row["keys"] for row in rows)
 
 
-def test_by_key_between_two_times(golden_a: StoreTables):
+def test_by_key_within_a_time_range(golden_a: StoreTables):
     at = golden_a.snapshot()
     case = next(c for c in cases("a", "queryByKey") if len(c["offsets"]) > 2)
     rows = messages_by_key(at, case["topic"], case["key"]).rows.orderBy("physical_offset").collect()
@@ -75,12 +75,12 @@ def test_by_key_between_two_times(golden_a: StoreTables):
     assert all(row.store_timestamp == rows[1].store_timestamp for row in between.rows.collect())
 
 
-def test_by_unique_key_leaves_words_of_keys_out(golden_a: StoreTables):
+def test_by_unique_key_ignores_other_keys(golden_a: StoreTables):
     case = cases("a", "queryByKey")[0]
     assert messages_by_unique_key(golden_a.snapshot(), case["key"], case["topic"]).rows.isEmpty()
 
 
-def test_a_place_in_the_log_and_in_a_queue(golden_a: StoreTables):
+def test_lookup_by_physical_and_queue_offset(golden_a: StoreTables):
     at = golden_a.snapshot()
     message = cases("a", "message")[100]
     (row,) = messages_at_offset(at, message["commitLogOffset"]).collect()
@@ -90,7 +90,7 @@ def test_a_place_in_the_log_and_in_a_queue(golden_a: StoreTables):
     assert messages_at_offset(at, message["commitLogOffset"] + 1).isEmpty()
 
 
-def test_many_places_are_joined_and_few_are_named_with_the_same_rows(golden_a: StoreTables, monkeypatch):
+def test_joined_and_inline_offset_lookups_agree(golden_a: StoreTables, monkeypatch):
     at = golden_a.snapshot()
     places = at.read(CONSUME_QUEUE).where((F.col("topic") == "BatchTopic") & (F.col("queue_id") == 3))
     named = {row.physical_offset for row in messages_of(at, places).collect()}
@@ -100,7 +100,7 @@ def test_many_places_are_joined_and_few_are_named_with_the_same_rows(golden_a: S
     assert len(named) == 21
 
 
-def test_an_id_traces_the_copies_that_a_broker_has_made(harness: Callable[..., StoreHarness]) -> None:
+def test_trace_finds_copies_made_by_a_broker(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     broker, key = {"append_id": "import:broker"}, raw(UNIQ_KEY="k1")
     waited, _ = store.append({"topic": SCHEDULE, "properties": key, **broker}, {"topic": "T", **broker})
@@ -118,7 +118,7 @@ def test_an_id_traces_the_copies_that_a_broker_has_made(harness: Callable[..., S
         assert [found.physical_offset for found in answer.rows.collect()] == copies
 
 
-def test_hash_of_a_key_is_the_one_the_index_holds(spark):
+def test_key_hash_matches_the_index(spark):
     keys = ["k1", "", "订单-1", "🚀" * 3, "polygenelubricants"]
     rows = spark.createDataFrame([(key,) for key in keys], "key string")
     hashes = rows.select("key", java_hash(F.concat(F.lit("T#"), "key")).alias("code")).collect()
@@ -127,7 +127,7 @@ def test_hash_of_a_key_is_the_one_the_index_holds(spark):
 
 
 @pytest.mark.slow
-def test_appends_that_are_not_dispatched_yet_are_found_by_id_and_key_but_not_in_their_queue(
+def test_undispatched_messages_are_found_by_id_and_key_only(
     spark, golden: Callable[[str], StoreTables], tmp_path
 ):
     shutil.copytree(golden("b").uri.removeprefix("file:"), tmp_path / "b")

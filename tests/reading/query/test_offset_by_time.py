@@ -36,7 +36,7 @@ def found(
 @pytest.mark.parametrize(
     ("timestamp", "lower", "upper"), [(50, 0, 0), (100, 0, 2), (200, 3, 2), (300, 3, 4), (400, 5, 4)]
 )
-def test_the_table_of_the_specification(timestamp, lower, upper):
+def test_table_of_the_specification(timestamp, lower, upper):
     times = [100, 100, 100, 300, 300]
     assert (found(times, timestamp, "lower"), found(times, timestamp, "upper")) == (lower, upper)
 
@@ -53,7 +53,7 @@ def test_the_table_of_the_specification(timestamp, lower, upper):
         (50, 8, 7),
     ],
 )
-def test_the_answer_depends_on_where_files_end(timestamp, lower, upper):
+def test_result_depends_on_segment_boundaries(timestamp, lower, upper):
     times = [10, 10, 20, 20, 20, 30, 35, 40]
     if timestamp == 25:
         lower = 5
@@ -68,20 +68,20 @@ def test_the_answer_depends_on_where_files_end(timestamp, lower, upper):
         (-2, "lower", 0), (-1, "upper", 2**60 - 2), (-2, "upper", None),
     ],
 )  # fmt: skip
-def test_far_more_files_than_messages_are_not_looked_through(timestamp, boundary, first_offset):
+def test_empty_segment_range_is_not_enumerated(timestamp, boundary, first_offset):
     """An imported record may say any offset."""
     files = queue_files(QueueState("t", 0, 0, 2**60, 0, True), 2)
     file = choose_file(files, {0: 10, 1: 10, 2**60 - 1: 30}, timestamp, boundary)
     assert (None if file is None else file.first_offset) == first_offset
 
 
-def test_messages_below_the_logs_start_are_older_than_any_time():
+def test_expired_messages_precede_any_time():
     times = [10, 20, 30, 40]
     assert found(times, 15, "lower", log_start=200) == 2
     assert found(times, 35, "upper", log_start=200) == 2
 
 
-def test_an_expired_queue_answers_its_end():
+def test_expired_queue_returns_its_end_offset():
     times = [10, 20, 30]
     assert found(times, 15, "lower", log_start=1_000) == 3
     assert found(times, 15, "upper", log_start=1_000) == 3
@@ -108,7 +108,7 @@ def expect_all_answers(name: str, times: Times) -> None:
 
 
 @pytest.mark.parametrize("name", ["a", "b"])
-def test_all_of_a_brokers_answers(name):
+def test_all_offsets_match_the_broker(name):
     entries = (
         (m["topic"], m["queueId"], m["queueOffset"], m["storeTimestamp"]) for m in cases(name, "message")
     )
@@ -117,7 +117,7 @@ def test_all_of_a_brokers_answers(name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["a", pytest.param("b", marks=pytest.mark.nightly)])
-def test_all_of_a_brokers_answers_from_the_queues_that_dispatch_has_written(
+def test_offsets_match_the_broker_after_dispatch(
     dispatched_broker: Callable[[str], StoreTables], name: str
 ) -> None:
     queues = dispatched_broker(name).snapshot().read(CONSUME_QUEUE)
@@ -125,7 +125,7 @@ def test_all_of_a_brokers_answers_from_the_queues_that_dispatch_has_written(
     expect_all_answers(name, times_in_order(tuple(entry) for entry in entries))
 
 
-def test_a_brokers_answers_from_the_tables(golden_a: StoreTables):
+def test_offsets_from_tables_match_the_broker(golden_a: StoreTables):
     at = golden_a.snapshot()
     for case in cases("a", "offsetByTime")[5::80]:
         queue = read_queue(at, case["topic"], case["queueId"])
@@ -133,7 +133,7 @@ def test_a_brokers_answers_from_the_tables(golden_a: StoreTables):
         assert answer == [case["lower"], case["upper"]], case
 
 
-def test_rows_come_from_the_offset_on(golden_a: StoreTables):
+def test_rows_start_at_the_found_offset(golden_a: StoreTables):
     case = next(c for c in cases("a", "offsetByTime") if c["topic"] == "PayTopic" and 0 < c["lower"] < 40)
     answer = messages_from_time(golden_a.snapshot(), "PayTopic", case["queueId"], case["timestamp"], limit=3)
     assert answer.result == {"offset": case["lower"]}
@@ -141,5 +141,5 @@ def test_rows_come_from_the_offset_on(golden_a: StoreTables):
     assert offsets[:3] == [case["lower"], case["lower"] + 1, case["lower"] + 2]
 
 
-def test_there_are_answers():
+def test_golden_answers_are_present():
     assert len(answers("a")) > 1_600

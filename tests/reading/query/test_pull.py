@@ -15,7 +15,7 @@ from tests.reading.query.golden import cases
 
 
 @pytest.mark.parametrize("name", ["a", "b"])
-def test_statuses_and_next_offsets_of_all_a_brokers_pulls(name):
+def test_pull_statuses_and_offsets_match_the_broker(name):
     bounds = {(q["topic"], q["queueId"]): (q["min"], q["max"]) for q in cases(name, "queue")}
     asked = cases(name, "pull")
     assert len(asked) == 208
@@ -30,7 +30,7 @@ def test_statuses_and_next_offsets_of_all_a_brokers_pulls(name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["a", pytest.param("b", marks=pytest.mark.nightly)])
-def test_all_a_brokers_pulls_from_the_tables_that_dispatch_has_written(
+def test_pulls_match_the_broker_after_dispatch(
     dispatched_broker: Callable[[str], StoreTables], name: str
 ) -> None:
     at = dispatched_broker(name).snapshot()
@@ -53,7 +53,7 @@ def test_all_a_brokers_pulls_from_the_tables_that_dispatch_has_written(
         assert (found if status == "FOUND" else []) == case["queueOffsets"], case
 
 
-def test_a_brokers_pulls_from_the_tables(golden_a: StoreTables):
+def test_pulls_from_tables_match_the_broker(golden_a: StoreTables):
     at = golden_a.snapshot()
     for case in cases("a", "pull")[1::26]:
         answer = pull(at, case["topic"], case["queueId"], case["offset"], case["maxMsgNums"])
@@ -63,20 +63,20 @@ def test_a_brokers_pulls_from_the_tables(golden_a: StoreTables):
         assert answer.complete
 
 
-def test_bounds_of_all_a_brokers_queues(golden_a: StoreTables):
+def test_queue_bounds_match_the_broker(golden_a: StoreTables):
     at = golden_a.snapshot()
     for case in cases("a", "queue")[::9]:
         queue = read_queue(at, case["topic"], case["queueId"])
         assert (queue.min_offset, queue.max_offset) == (case["min"], case["max"])
 
 
-def test_a_page_is_as_long_as_it_was_asked_to_be(golden_a: StoreTables):
+def test_pull_returns_the_requested_count(golden_a: StoreTables):
     answer = pull(golden_a.snapshot(), "OrderTopic", 2, 0, 90)
     assert answer.rows.count() == 90
     assert answer.result["next_offset"] == 90
 
 
-def test_a_page_too_long_to_be_named_is_joined_with_the_same_answer(golden_a: StoreTables, monkeypatch):
+def test_large_pull_uses_a_join_with_the_same_result(golden_a: StoreTables, monkeypatch):
     def page() -> tuple[list[int], object]:
         answer = pull(golden_a.snapshot(), "OrderTopic", 2, 5, 40)
         return [row.queue_offset for row in answer.rows.select("queue_offset").collect()], answer.result
@@ -86,17 +86,17 @@ def test_a_page_too_long_to_be_named_is_joined_with_the_same_answer(golden_a: St
     assert page() == named == (list(range(5, 45)), {"pull_status": "FOUND", "next_offset": 45})
 
 
-def test_an_unknown_topic_is_named_with_the_nearest_one(golden_a: StoreTables):
+def test_unknown_topic_gets_a_suggestion(golden_a: StoreTables):
     with pytest.raises(BadInput, match="no topic 'PayTopik' in this store; did you mean PayTopic"):
         pull(golden_a.snapshot(), "PayTopik", 0, 0, 1)
 
 
-def test_a_queue_the_topic_does_not_have_is_refused(golden_a: StoreTables):
+def test_unknown_queue_is_rejected(golden_a: StoreTables):
     with pytest.raises(BadInput, match="topic PayTopic has queues 0 to 3, not 4"):
         pull(golden_a.snapshot(), "PayTopic", 4, 0, 1)
 
 
-def test_an_empty_queue_has_no_message(golden_a: StoreTables):
+def test_empty_queue_has_no_message(golden_a: StoreTables):
     answer = pull(golden_a.snapshot(), "TxTopic", 2, 0, 1)
     assert answer.result == {"pull_status": "NO_MESSAGE_IN_QUEUE", "next_offset": 0}
     assert answer.rows.isEmpty()

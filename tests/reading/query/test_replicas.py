@@ -29,7 +29,7 @@ def trio(
 
 
 @pytest.mark.slow
-def test_the_slave_that_has_most_of_the_log_answers(
+def test_slave_with_the_longest_log_is_read(
     trio: tuple[StoreHarness, StoreHarness, StoreHarness],
 ) -> None:
     master, fast, slow = trio
@@ -63,7 +63,7 @@ def election(store: StoreHarness) -> tuple[str | None, list[tuple[Any, ...]]]:
 
 
 @pytest.mark.slow
-def test_the_slave_with_the_longest_log_is_elected_once_the_master_is_gone(
+def test_slave_with_the_longest_log_is_elected_once_the_master_is_gone(
     trio: tuple[StoreHarness, StoreHarness, StoreHarness], tmp_path: Path
 ) -> None:
     master, _, slow = trio
@@ -81,7 +81,7 @@ def test_the_slave_with_the_longest_log_is_elected_once_the_master_is_gone(
 
 
 @pytest.mark.slow
-def test_the_copies_say_themselves_what_they_are(
+def test_replicas_report_their_own_roles(
     trio: tuple[StoreHarness, StoreHarness, StoreHarness],
 ) -> None:
     """What a slave's rows say of them is as of its last run."""
@@ -96,7 +96,7 @@ def test_the_copies_say_themselves_what_they_are(
 
 
 @pytest.mark.slow
-def test_a_copy_that_is_damaged_is_passed_over(trio: tuple[StoreHarness, StoreHarness, StoreHarness]) -> None:
+def test_damaged_replica_is_skipped(trio: tuple[StoreHarness, StoreHarness, StoreHarness]) -> None:
     master, fast, slow = trio
     for each in trio:
         each.job("settings", START_MS, "set", "slaveReadEnable=true")
@@ -107,7 +107,7 @@ def test_a_copy_that_is_damaged_is_passed_over(trio: tuple[StoreHarness, StoreHa
 
 
 @pytest.mark.slow
-def test_a_copy_that_has_other_messages_than_its_master_is_not_read(
+def test_diverged_replica_is_not_read(
     trio: tuple[StoreHarness, StoreHarness, StoreHarness],
 ) -> None:
     """The master is put back as it was earlier, and then goes on."""
@@ -132,7 +132,7 @@ def test_a_copy_that_has_other_messages_than_its_master_is_not_read(
 
 
 @pytest.mark.slow
-def test_a_copy_of_a_damaged_master_is_read_and_elected(
+def test_replica_of_a_damaged_master_is_read_and_elected(
     trio: tuple[StoreHarness, StoreHarness, StoreHarness],
 ) -> None:
     master, fast, _ = trio
@@ -144,7 +144,7 @@ def test_a_copy_of_a_damaged_master_is_read_and_elected(
 
 
 @pytest.mark.slow
-def test_a_slave_that_is_not_in_sync_is_elected_only_where_that_is_allowed(
+def test_out_of_sync_slave_needs_unclean_election(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     master = harness(haMaxGapNotInSync="0")
@@ -157,7 +157,7 @@ def test_a_slave_that_is_not_in_sync_is_elected_only_where_that_is_allowed(
     assert election(slave)[0] == "1"
 
 
-def test_a_later_epoch_is_worth_more_than_a_longer_log() -> None:
+def test_later_epoch_outranks_a_longer_log() -> None:
     def order(name: str, epoch: int, max_offset: int, priority: int) -> tuple[Any, ...]:
         return Candidate(name, "", "SLAVE", True, epoch, max_offset, priority).order
 

@@ -41,7 +41,7 @@ def do_while_it_reads(monkeypatch: pytest.MonkeyPatch, do: Callable[[], object])
     "is_recorded", [False, True], ids=["not recorded", "recorded by a run that was killed"]
 )
 @pytest.mark.parametrize("options", [(), ("--orderly",)])
-def test_a_consumer_beside_the_cut_records_nothing_of_what_was_cut_off(
+def test_consumer_racing_a_truncation_commits_no_truncated_offset(
     split: Split, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_recorded: bool, options: tuple[str, ...]
 ) -> None:
     old, new = split
@@ -65,7 +65,7 @@ def test_a_consumer_beside_the_cut_records_nothing_of_what_was_cut_off(
     assert [(row[3], row[4]) for row in listeners.handed()] == [("new-0", 0), ("new-1", 0), ("new-2", 0)]
 
 
-def test_nor_in_the_file_of_a_broadcasting_client(
+def test_broadcasting_client_racing_a_truncation_commits_no_truncated_offset(
     split: Split, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, new = split
@@ -96,7 +96,7 @@ def test_nor_in_the_file_of_a_broadcasting_client(
 @pytest.mark.parametrize(
     ("options", "has_read"), [((), True), (("--orderly",), True), ((), False)], ids=["", "orderly", "first"]
 )
-def test_nor_by_a_commit_that_was_planned_before_the_cut_and_is_written_after_it(
+def test_commit_planned_before_a_truncation_records_no_truncated_offset(
     split: Split, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: tuple[str, ...], has_read: bool
 ) -> None:
     old, new = split
@@ -129,7 +129,7 @@ def test_nor_by_a_commit_that_was_planned_before_the_cut_and_is_written_after_it
     assert [row[3] for row in listeners.handed()] == [*both, "new-0", "new-1", "new-2"]
 
 
-def test_a_damaged_append_that_is_set_aside_after_what_is_read_changes_nothing(
+def test_truncation_beyond_the_consumed_range_changes_nothing(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = harness()
@@ -152,7 +152,7 @@ def test_a_damaged_append_that_is_set_aside_after_what_is_read_changes_nothing(
     assert len(listeners.handed()) == 1
 
 
-def test_a_group_reads_a_store_whose_cuts_are_lost(
+def test_group_consumes_after_the_cuts_table_is_lost(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = harness()

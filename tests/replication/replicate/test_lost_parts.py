@@ -74,9 +74,7 @@ def expect_one_log(old: StoreHarness, new: StoreHarness) -> None:
 
 
 @pytest.mark.parametrize("more", [(), (message("longer" * 40, "Q", 3),)])
-def test_a_tail_that_an_old_master_has_lost_is_cut_off_as_if_it_were_there(
-    lost_tail: Split, more: tuple[dict[str, Any], ...]
-) -> None:
+def test_lost_tail_of_an_old_master_is_truncated(lost_tail: Split, more: tuple[dict[str, Any], ...]) -> None:
     old, new = lost_tail
     if more:
         new.put(START_MS + 2, *more)
@@ -87,7 +85,7 @@ def test_a_tail_that_an_old_master_has_lost_is_cut_off_as_if_it_were_there(
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 0
 
 
-def test_a_cut_of_a_lost_tail_that_was_killed_at_one_step_after_the_other_is_made_again(
+def test_lost_tail_truncation_resumes_after_a_kill_at_each_step(
     lost_tail: Split, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, new = lost_tail
@@ -116,7 +114,7 @@ def fence_before(
 
 
 @pytest.mark.parametrize("step", ["_plan_bounds", "_plan_holes", "_plan_cut"])
-def test_a_cut_of_a_lost_tail_whose_number_a_fence_has_taken_is_made(
+def test_lost_tail_truncation_retries_after_a_fence_conflict(
     lost_tail: Split, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     old, new = lost_tail
@@ -127,7 +125,7 @@ def test_a_cut_of_a_lost_tail_whose_number_a_fence_has_taken_is_made(
 
 
 @pytest.mark.parametrize("table", ["holes", "queue_bounds"])
-def test_a_table_that_was_put_back_while_a_cut_was_half_made_hides_no_end(
+def test_table_restored_during_truncation_keeps_the_log_end(
     lost_tail: Split, monkeypatch: pytest.MonkeyPatch, table: str
 ) -> None:
     """The master knows where the queues ended."""
@@ -145,7 +143,7 @@ def test_a_table_that_was_put_back_while_a_cut_was_half_made_hides_no_end(
 @pytest.mark.parametrize(
     ("step", "versions"), [("_plan_bounds", "all"), ("commit_log_deletion", "the newest")]
 )
-def test_bounds_whose_files_are_lost_while_a_cut_is_half_made_hide_nothing(
+def test_bounds_lost_during_truncation_hide_no_messages(
     split: Split, monkeypatch: pytest.MonkeyPatch, versions: str, step: str
 ) -> None:
     old, new = split
@@ -162,7 +160,7 @@ def test_bounds_whose_files_are_lost_while_a_cut_is_half_made_hide_nothing(
     expect_one_log(old, new)
 
 
-def test_a_queue_goes_no_further_again_where_a_fence_has_taken_the_number(
+def test_queue_end_stays_truncated_after_a_fence_conflict(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old = harness()
@@ -174,7 +172,7 @@ def test_a_queue_goes_no_further_again_where_a_fence_has_taken_the_number(
     expect_one_log(old, new)
 
 
-def test_a_queue_whose_messages_are_all_lost_goes_on_where_its_master_has_it(
+def test_fully_lost_queue_continues_at_the_master_offset(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     old = harness()
@@ -187,7 +185,7 @@ def test_a_queue_whose_messages_are_all_lost_goes_on_where_its_master_has_it(
     old.job("export_store", START_MS, "--to", str(tmp_path / "export"))
 
 
-def test_of_a_queue_that_has_lost_messages_on_both_sides_of_a_cut_the_master_says_the_end(
+def test_master_decides_the_end_of_a_queue_with_losses_around_a_truncation(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     old = harness()
@@ -209,7 +207,7 @@ def test_of_a_queue_that_has_lost_messages_on_both_sides_of_a_cut_the_master_say
     assert ends == [("", cut, None), ("Q", cut, 1)]
 
 
-def test_bounds_that_a_repair_puts_back_beside_a_cut_hide_nothing(
+def test_bounds_repaired_during_truncation_hide_no_messages(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old = harness()
@@ -238,7 +236,7 @@ def test_bounds_that_a_repair_puts_back_beside_a_cut_hide_nothing(
     expect_one_log(old, new)
 
 
-def test_a_slave_that_ends_inside_a_record_of_its_master_is_refused(
+def test_slave_ending_inside_a_master_record_is_rejected(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     master = harness()
@@ -263,7 +261,7 @@ def expiring_pair(harness: Callable[..., StoreHarness], tmp_path: Path) -> tuple
     return master, slave
 
 
-def test_a_rolled_message_expires_once_all_copies_have_its_roll(
+def test_rolled_message_expires_once_all_replicas_have_the_copy(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     master, slave = expiring_pair(harness, tmp_path)
@@ -290,7 +288,7 @@ def test_a_rolled_message_expires_once_all_copies_have_its_roll(
     assert (done.result["rolled"], done.result["segments_expired"] > 0) == (0, True)
 
 
-def test_what_has_expired_here_and_is_owed_at_the_new_master_is_not_cut_off(
+def test_expired_message_pending_at_the_new_master_blocks_truncation(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     master, slave = expiring_pair(harness, tmp_path)
@@ -304,7 +302,7 @@ def test_what_has_expired_here_and_is_owed_at_the_new_master_is_not_cut_off(
     assert "waits" in master.bodies()
 
 
-def test_a_damaged_last_append_is_set_aside_before_another_file_is_given_up(
+def test_damaged_last_append_is_truncated_before_removing_a_lost_file(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """And the queues that have lost nothing go on where they did."""
@@ -333,7 +331,7 @@ def test_a_damaged_last_append_is_set_aside_before_another_file_is_given_up(
     assert [row.queue_offset for row in entries] == [0, 2]
 
 
-def test_a_queue_that_was_quiet_over_an_older_loss_goes_on_where_the_master_has_it(
+def test_idle_queue_with_an_older_loss_continues_at_the_master_offset(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     old = harness()
@@ -353,7 +351,7 @@ def test_a_queue_that_was_quiet_over_an_older_loss_goes_on_where_the_master_has_
     assert log_of(old.store) == log_of(new.store)
 
 
-def test_holes_of_a_cut_that_was_killed_are_forgotten_once_the_file_is_back(
+def test_holes_of_a_killed_repair_are_dropped_when_the_file_returns(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = harness()
@@ -374,9 +372,7 @@ def test_holes_of_a_cut_that_was_killed_are_forgotten_once_the_file_is_back(
     one.job("export_store", START_MS, "--to", tmp_path / "export")
 
 
-def test_a_slave_that_has_lost_what_its_master_has_is_no_copy_in_sync(
-    harness: Callable[..., StoreHarness], tmp_path: Path
-) -> None:
+def test_slave_with_lost_rows_is_not_in_sync(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
     master = harness()
     master.put(START_MS, message("a"))
     slave = slave_of(master, tmp_path / "slave")
@@ -397,7 +393,7 @@ def test_a_slave_that_has_lost_what_its_master_has_is_no_copy_in_sync(
 
 
 @pytest.mark.parametrize("step", ["_plan_detach", "_plan_epoch"])
-def test_a_promotion_that_was_stopped_halfway_is_named_by_both_stores(
+def test_interrupted_promotion_is_reported_by_both_stores(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     old = harness()
@@ -413,7 +409,7 @@ def test_a_promotion_that_was_stopped_halfway_is_named_by_both_stores(
     replicate(old.store.uri, new.store.uri)
 
 
-def test_a_slave_of_a_store_whose_promotion_was_stopped_is_not_taken_for_its_old_master(
+def test_slave_of_a_half_promoted_store_is_not_its_old_master(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = harness()
@@ -427,9 +423,7 @@ def test_a_slave_of_a_store_whose_promotion_was_stopped_is_not_taken_for_its_old
     assert f"`commitlake promote --store {store.store.uri}`" in refused.stderr
 
 
-def test_a_path_in_which_delta_makes_no_table_is_refused(
-    harness: Callable[..., StoreHarness], tmp_path: Path
-) -> None:
+def test_path_unusable_for_delta_is_rejected(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
     made = run_job(["create_store", "--store", str(tmp_path / "a`b" / "store")])
     assert (made.exit_status, "backtick" in made.stderr) == (2, True)
     assert not (tmp_path / "a`b").exists()

@@ -35,7 +35,7 @@ def epochs(store: StoreTables) -> list[tuple[int, int]]:
 
 
 @pytest.mark.slow
-def test_an_old_master_rejoins_and_what_it_alone_had_is_kept_aside(
+def test_old_master_rejoins_and_keeps_its_truncated_rows(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     old = harness(mappedFileSizeCommitLog="1024")
@@ -96,7 +96,7 @@ def test_an_old_master_rejoins_and_what_it_alone_had_is_kept_aside(
 
 
 @pytest.mark.slow
-def test_a_put_that_was_planned_before_the_promotion_is_refused(
+def test_put_that_was_planned_before_the_promotion_is_rejected(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old = harness()
@@ -120,7 +120,7 @@ def test_a_put_that_was_planned_before_the_promotion_is_refused(
 
 
 @pytest.mark.slow
-def test_who_is_promoted_second_follows_who_was_first(
+def test_second_of_two_promotions_follows_the_first(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     old = harness()
@@ -144,9 +144,7 @@ def test_who_is_promoted_second_follows_who_was_first(
 
 
 @pytest.mark.slow
-def test_a_master_that_was_never_fenced_is_cut_when_it_comes_back(
-    harness: Callable[..., StoreHarness], tmp_path: Path
-) -> None:
+def test_unfenced_master_is_truncated_on_rejoin(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
     old = harness()
     old.put(START_MS, {"topic": "T", "body": "both"})
     new = slave_of(old, tmp_path / "new")
@@ -165,7 +163,7 @@ def test_a_master_that_was_never_fenced_is_cut_when_it_comes_back(
 
 
 @pytest.mark.slow
-def test_an_old_master_of_an_earlier_version_gets_what_its_fence_needs(
+def test_old_master_of_an_earlier_version_is_upgraded_for_fencing(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     old = harness()
@@ -179,7 +177,7 @@ def test_an_old_master_of_an_earlier_version_gets_what_its_fence_needs(
 
 
 @pytest.mark.slow
-def test_a_promoted_slave_has_its_masters_role_also_after_a_run_that_was_killed(
+def test_promoted_slave_takes_the_master_role_after_a_killed_run(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old = harness(brokerRole="SYNC_MASTER", minInSyncReplicas="2")
@@ -202,7 +200,7 @@ def test_a_promoted_slave_has_its_masters_role_also_after_a_run_that_was_killed(
 
 
 @pytest.mark.slow
-def test_an_old_master_has_its_role_again_where_the_new_one_is_lost_at_once(
+def test_old_master_is_promoted_again_if_the_new_one_is_lost(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     old = harness(brokerRole="SYNC_MASTER")
@@ -218,7 +216,7 @@ def test_an_old_master_has_its_role_again_where_the_new_one_is_lost_at_once(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_at_same_byte", [False, True])
-def test_of_two_slaves_that_were_promoted_one_goes_on_with_a_later_epoch(
+def test_one_of_two_promoted_slaves_continues_with_a_later_epoch(
     harness: Callable[..., StoreHarness], tmp_path: Path, is_at_same_byte: bool
 ) -> None:
     old = harness()
@@ -242,7 +240,7 @@ def test_of_two_slaves_that_were_promoted_one_goes_on_with_a_later_epoch(
 
 
 @pytest.mark.slow
-def test_a_promotion_with_a_number_of_its_own_that_was_killed_is_made_again(
+def test_killed_promotion_with_an_explicit_epoch_resumes(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old = harness()
@@ -259,7 +257,7 @@ def test_a_promotion_with_a_number_of_its_own_that_was_killed_is_made_again(
 
 
 @pytest.mark.slow
-def test_an_old_master_follows_a_slave_that_was_promoted_before_it_had_a_message(
+def test_old_master_follows_a_slave_promoted_while_empty(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     old, unrelated = harness(), harness()
@@ -282,7 +280,7 @@ def test_an_old_master_follows_a_slave_that_was_promoted_before_it_had_a_message
     old.assert_log_invariants()
 
 
-def test_an_epoch_after_which_no_later_one_fits_is_refused_before_the_first_step(
+def test_maximum_epoch_is_rejected_before_any_change(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     old = harness()
@@ -303,7 +301,7 @@ def test_an_epoch_after_which_no_later_one_fits_is_refused_before_the_first_step
     assert not is_slave(old.store.snapshot())
 
 
-def test_a_promotion_of_an_ordinary_master_says_that_it_was_one(harness: Callable[..., StoreHarness]) -> None:
+def test_promoting_a_master_reports_it(harness: Callable[..., StoreHarness]) -> None:
     master = harness()
     promoted = master.run("promote", START_MS, "--epoch", 2)
     assert (promoted.exit_status, promoted.result["epoch"]) == (0, 2)
@@ -311,7 +309,7 @@ def test_a_promotion_of_an_ordinary_master_says_that_it_was_one(harness: Callabl
 
 
 @pytest.mark.slow
-def test_a_promotion_that_was_killed_once_it_had_let_go_fences_no_store_but_its_old_master(
+def test_promotion_killed_after_detaching_fences_only_its_old_master(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, other, empty = harness(), harness(), harness()
@@ -336,7 +334,7 @@ def test_a_promotion_that_was_killed_once_it_had_let_go_fences_no_store_but_its_
 
 
 @pytest.mark.slow
-def test_a_promotion_that_is_made_again_says_that_the_old_master_is_not_fenced(
+def test_repeated_promotion_reports_an_unfenced_old_master(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old = harness()
@@ -353,7 +351,7 @@ def test_a_promotion_that_is_made_again_says_that_the_old_master_is_not_fenced(
 
 
 @pytest.mark.slow
-def test_an_old_master_is_not_promoted_again_before_it_has_followed_the_new_one(
+def test_old_master_must_rejoin_before_another_promotion(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     old = harness()
@@ -373,9 +371,7 @@ def test_an_old_master_is_not_promoted_again_before_it_has_followed_the_new_one(
 
 
 @pytest.mark.slow
-def test_a_slave_whose_master_has_a_new_master_is_not_promoted_without_naming_it(
-    harness: Callable[..., StoreHarness], tmp_path: Path
-) -> None:
+def test_promotion_must_name_the_current_master(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
     old = harness()
     old.put(START_MS, {"topic": "T"})
     first, second = (slave_of(old, tmp_path / name) for name in ("first", "second"))
@@ -388,7 +384,7 @@ def test_a_slave_whose_master_has_a_new_master_is_not_promoted_without_naming_it
 
 
 @pytest.mark.slow
-def test_a_damaged_append_of_the_old_master_is_set_aside_before_the_fence(
+def test_damaged_append_of_the_old_master_is_truncated_before_fencing(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old = harness()
@@ -411,7 +407,7 @@ def test_a_damaged_append_of_the_old_master_is_set_aside_before_the_fence(
 
 
 @pytest.mark.slow
-def test_a_store_whose_promotion_was_killed_names_it_where_its_master_is_to_be_read(
+def test_reading_from_a_half_promoted_store_reports_the_promotion(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old = harness()
@@ -430,7 +426,7 @@ def test_a_store_whose_promotion_was_killed_names_it_where_its_master_is_to_be_r
 
 
 @pytest.mark.slow
-def test_an_old_master_that_was_put_back_and_has_gone_on_is_not_fenced(
+def test_restored_and_diverged_old_master_is_not_fenced(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     """Its log is another by then. Put back alone, it is shorter and can follow."""
@@ -456,9 +452,7 @@ def test_an_old_master_that_was_put_back_and_has_gone_on_is_not_fenced(
 
 
 @pytest.mark.slow
-def test_an_old_master_that_has_lost_a_file_is_fenced(
-    harness: Callable[..., StoreHarness], tmp_path: Path
-) -> None:
+def test_old_master_with_a_lost_file_is_fenced(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
     old = harness()
     for body in ("one", "two"):
         old.put(START_MS, {"topic": "T", "body": body})
@@ -474,7 +468,7 @@ def test_an_old_master_that_has_lost_a_file_is_fenced(
 
 
 @pytest.mark.slow
-def test_an_old_master_that_is_named_late_is_not_said_to_be_fenced(
+def test_old_master_named_late_is_not_reported_as_fenced(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     old = harness()
@@ -491,7 +485,7 @@ def test_an_old_master_that_is_named_late_is_not_said_to_be_fenced(
 
 
 @pytest.mark.slow
-def test_a_store_of_another_set_is_not_cut_to_a_master_whose_log_begins_with_its_epoch(
+def test_unrelated_store_with_the_same_epoch_is_not_truncated(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     """What they would be compared by has expired there."""

@@ -56,7 +56,7 @@ def bounds_of(store: StoreTables) -> dict[tuple[str, int], tuple[int, int]]:
 
 
 @pytest.mark.slow
-def test_a_slave_has_what_its_master_has(
+def test_slave_equals_its_master(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Listeners(tmp_path, monkeypatch)
@@ -109,7 +109,7 @@ def test_a_slave_has_what_its_master_has(
 
 
 @pytest.mark.slow
-def test_a_new_slave_may_begin_with_the_last_segment(
+def test_new_slave_may_begin_with_the_last_segment(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     master = harness(mappedFileSizeCommitLog="1024")
@@ -132,7 +132,7 @@ def test_a_new_slave_may_begin_with_the_last_segment(
 
 
 @pytest.mark.slow
-def test_a_large_log_is_copied_in_parts_of_whole_appends(
+def test_large_log_is_copied_in_parts_of_whole_appends(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     master = harness(mappedFileSizeCommitLog="1024")
@@ -152,7 +152,7 @@ def test_a_large_log_is_copied_in_parts_of_whole_appends(
 
 
 @pytest.mark.slow
-def test_what_a_repair_will_cut_off_is_not_copied(
+def test_append_awaiting_repair_is_not_copied(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     master = harness()
@@ -182,7 +182,7 @@ def test_what_a_repair_will_cut_off_is_not_copied(
     ],
     ids=["crc", "length", "queue"],
 )
-def test_rows_that_are_not_right_are_not_copied(
+def test_invalid_rows_are_not_copied(
     harness: Callable[..., StoreHarness], tmp_path: Path, broken: dict[str, str], reason: str
 ) -> None:
     master = harness()
@@ -220,7 +220,7 @@ def lose_an_append(master: StoreHarness, append_seq: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("append_id", ["put", "import:1"])
-def test_what_a_master_has_lost_is_not_passed_over(
+def test_master_losses_are_not_skipped(
     harness: Callable[..., StoreHarness], tmp_path: Path, append_id: str
 ) -> None:
     """Also of what an import brought, which may have gaps of its own."""
@@ -266,7 +266,7 @@ def followed(
 
 
 @pytest.mark.slow
-def test_it_follows_no_store_that_is_not_its_master(
+def test_slave_rejects_another_master(
     followed: tuple[str, str], new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
     master, slave = followed
@@ -301,7 +301,7 @@ def test_it_follows_no_store_that_is_not_its_master(
     assert own.settings["brokerRole"] == "ASYNC_MASTER"
 
 
-def test_an_id_is_not_one_that_means_something_else(followed: tuple[str, str], tmp_path: Path) -> None:
+def test_reserved_replica_id_is_rejected(followed: tuple[str, str], tmp_path: Path) -> None:
     for name in ("0", "00", "01", " ", "master", "auto"):
         refused = replicate(str(tmp_path / "new"), followed[0], "--replica-id", name, exit_status=2)
         assert refused.result["error_code"] == "INVALID_REPLICA_ID"
@@ -309,7 +309,7 @@ def test_an_id_is_not_one_that_means_something_else(followed: tuple[str, str], t
 
 
 @pytest.mark.slow
-def test_of_two_slaves_that_were_given_one_id_the_second_is_told_before_it_copies(
+def test_duplicate_replica_id_is_rejected_before_copying(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     master = harness()
@@ -339,7 +339,7 @@ def test_of_two_slaves_that_were_given_one_id_the_second_is_told_before_it_copie
 
 
 @pytest.mark.slow
-def test_a_slave_has_one_row_at_its_master_by_whichever_path_it_is_named(
+def test_slave_has_one_replica_row_under_any_path(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     master = harness()
@@ -350,7 +350,7 @@ def test_a_slave_has_one_row_at_its_master_by_whichever_path_it_is_named(
     assert [row.replica_id for row in master.store.replicas.collect()] == ["5"]
 
 
-def test_a_slave_without_messages_is_told_that_what_it_lacks_has_expired(
+def test_empty_slave_is_told_that_the_log_start_expired(
     followed: tuple[str, str], new_store: Callable[..., StoreTables]
 ) -> None:
     empty, master = new_store(), StoreTables(new_store().spark, followed[0])
@@ -366,7 +366,7 @@ def test_a_slave_without_messages_is_told_that_what_it_lacks_has_expired(
 
 
 @pytest.mark.slow
-def test_a_first_put_that_was_planned_before_an_empty_store_became_a_slave_is_refused(
+def test_put_planned_before_the_store_became_a_slave_is_rejected(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     master, empty = harness(), harness()
@@ -391,7 +391,7 @@ def test_a_first_put_that_was_planned_before_an_empty_store_became_a_slave_is_re
 
 
 @pytest.mark.slow
-def test_an_empty_store_begins_where_its_master_does(harness: Callable[..., StoreHarness]) -> None:
+def test_empty_slave_starts_at_the_master_log_start(harness: Callable[..., StoreHarness]) -> None:
     master, empty = (harness(mappedFileSizeCommitLog="1024") for _ in range(2))
     master.put(START_MS, *[{"topic": "T", "queue_id": 0, "body": "b" * 300}] * 5)
     ended = replicate(empty.store.uri, master.store.uri, "--from-last-file").result
@@ -401,7 +401,7 @@ def test_an_empty_store_begins_where_its_master_does(harness: Callable[..., Stor
 
 
 @pytest.mark.slow
-def test_the_rest_of_a_segment_is_not_taken_for_messages_that_have_expired(
+def test_segment_padding_is_not_mistaken_for_expiry(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     message = {"topic": "T", "queue_id": 0, "body": "b" * 300}
@@ -439,7 +439,7 @@ run_cycle
 """.strip().splitlines()
 
 
-def test_a_slave_refuses_what_its_master_does_not_have(followed: tuple[str, str], tmp_path: Path) -> None:
+def test_slave_rejects_local_writes(followed: tuple[str, str], tmp_path: Path) -> None:
     master, slave = followed
     files = {"source": '{"topic": "T", "body": "b"}', "failures": '{"physical_offset": 0}',
              "ends": '{"producer_group": "p", "physical_offset": 0, "queue_offset": 0, "state": "COMMIT"}'}  # fmt: skip
@@ -454,7 +454,7 @@ def test_a_slave_refuses_what_its_master_does_not_have(followed: tuple[str, str]
 
 
 @pytest.mark.slow
-def test_a_slave_is_read_and_kept_by_its_own_jobs(
+def test_slave_supports_reads_and_maintenance(
     followed: tuple[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Listeners(tmp_path, monkeypatch)
@@ -477,7 +477,7 @@ def test_a_slave_is_read_and_kept_by_its_own_jobs(
 
 
 @pytest.mark.slow
-def test_a_slave_that_is_made_again_has_nothing_of_the_log_for_its_master(
+def test_recreated_slave_resets_its_acknowledged_offset(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     master = harness()

@@ -52,7 +52,7 @@ def acks_of(master: StoreHarness) -> dict[str, tuple[int, bool]]:
 
 
 @pytest.mark.slow
-def test_a_sync_master_says_whether_its_slaves_have_what_was_put(
+def test_sync_master_reports_slave_acknowledgement(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     master = harness(brokerRole="SYNC_MASTER", inSyncReplicas="2")
@@ -91,7 +91,7 @@ def test_a_sync_master_says_whether_its_slaves_have_what_was_put(
     assert (again["appended"], again["send_status"]) == (0, "SEND_OK")
 
 
-def test_an_async_master_waits_only_where_it_is_asked_to(harness: Callable[..., StoreHarness]) -> None:
+def test_async_master_waits_only_on_request(harness: Callable[..., StoreHarness]) -> None:
     master = harness(inSyncReplicas="2")
     assert put(master).result["send_status"] == "SEND_OK"
     assert put(master, "--wait-for-replicas", 1).result["send_status"] == "FLUSH_SLAVE_TIMEOUT"
@@ -100,7 +100,7 @@ def test_an_async_master_waits_only_where_it_is_asked_to(harness: Callable[..., 
 
 
 @pytest.mark.slow
-def test_a_sync_master_with_too_few_copies_in_sync_takes_nothing(
+def test_sync_master_rejects_puts_with_too_few_replicas(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     master = harness(brokerRole="SYNC_MASTER", minInSyncReplicas="2", haMaxGapNotInSync="0")
@@ -112,7 +112,7 @@ def test_a_sync_master_with_too_few_copies_in_sync_takes_nothing(
 
 
 @pytest.mark.slow
-def test_consumers_see_what_all_copies_in_sync_have(
+def test_consumers_read_up_to_the_confirm_offset(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     listeners = Listeners(tmp_path, monkeypatch)
@@ -153,7 +153,7 @@ def test_consumers_see_what_all_copies_in_sync_have(
 
 
 @pytest.mark.slow
-def test_a_slave_shows_nothing_before_its_first_run_has_ended(
+def test_slave_shows_nothing_before_its_first_run_has_ended(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It does not know yet what its master's consumers may read."""
@@ -174,7 +174,7 @@ def test_a_slave_shows_nothing_before_its_first_run_has_ended(
 
 
 @pytest.mark.slow
-def test_a_slave_is_in_sync_once_it_has_what_consumers_have_seen(
+def test_slave_is_in_sync_at_the_confirm_offset(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     master = harness(allAckInSyncStateSet="true")
@@ -202,7 +202,7 @@ def test_a_slave_is_in_sync_once_it_has_what_consumers_have_seen(
 
 
 @pytest.mark.slow
-def test_what_a_slave_has_of_a_log_that_was_put_back_counts_for_no_other_message(
+def test_acknowledgement_of_a_restored_log_does_not_cover_new_messages(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     master = harness(brokerRole="SYNC_MASTER", inSyncReplicas="2", allAckInSyncStateSet="true")
@@ -225,7 +225,7 @@ def test_what_a_slave_has_of_a_log_that_was_put_back_counts_for_no_other_message
 
 
 @pytest.mark.slow
-def test_a_promoted_slave_is_not_its_own_slave(
+def test_promoted_slave_is_not_its_own_slave(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A run of replicate that is still to write the set of its master comes too late."""
@@ -249,7 +249,7 @@ def test_a_promoted_slave_is_not_its_own_slave(
 
 
 @pytest.mark.slow
-def test_a_confirm_offset_that_goes_back_gives_no_entry_twice(
+def test_confirm_offset_moving_back_repeats_no_entry(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     master = harness()

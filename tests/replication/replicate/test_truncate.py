@@ -61,7 +61,7 @@ def expect_one_log(old: StoreHarness, new: StoreHarness) -> None:
     "statuses",
     [{"plan_record_cut": 0}, {"_plan_bounds": 0}, {"plan_invalidate_progress": 1, "commit_log_deletion": 1}],
 )
-def test_a_dispatch_beside_the_cut_leaves_nothing_of_what_was_cut_off(
+def test_concurrent_dispatch_leaves_no_truncated_entries(
     split: Split, monkeypatch: pytest.MonkeyPatch, statuses: dict[str, int]
 ) -> None:
     old, new = split
@@ -81,7 +81,7 @@ def test_a_dispatch_beside_the_cut_leaves_nothing_of_what_was_cut_off(
     expect_one_log(old, new)
 
 
-def test_an_orderly_message_that_is_cut_off_leaves_its_tries_to_no_other(split: Split) -> None:
+def test_truncated_orderly_message_passes_on_no_attempts(split: Split) -> None:
     old, new = split
     for group, queue_offset in (("cut", 2), ("kept", 1)):
         waits = {("T", 0): ((queue_offset, 2, START_MS),)}
@@ -107,9 +107,7 @@ def fenced_before_the_cut(split: Split, monkeypatch: pytest.MonkeyPatch, is_kill
     return fenced
 
 
-def test_a_cut_whose_number_a_fence_has_taken_is_made_with_the_next(
-    split: Split, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_truncation_retries_after_fence_conflict(split: Split, monkeypatch: pytest.MonkeyPatch) -> None:
     old, new = split
     fenced = fenced_before_the_cut(split, monkeypatch, is_killed=False)
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 3
@@ -117,9 +115,7 @@ def test_a_cut_whose_number_a_fence_has_taken_is_made_with_the_next(
     expect_one_log(old, new)
 
 
-def test_a_run_that_was_killed_once_a_fence_had_its_number_is_made_again(
-    split: Split, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_run_killed_after_a_fence_conflict_resumes(split: Split, monkeypatch: pytest.MonkeyPatch) -> None:
     old, new = split
     fenced = fenced_before_the_cut(split, monkeypatch, is_killed=True)
     replicate(old.store.uri, new.store.uri, exit_status=9)
@@ -131,7 +127,7 @@ def test_a_run_that_was_killed_once_a_fence_had_its_number_is_made_again(
     expect_one_log(old, new)
 
 
-def test_a_run_that_is_killed_while_it_copies_an_epoch_is_gone_on_with(
+def test_run_killed_while_copying_an_epoch_resumes(
     split: Split, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """The rows it has copied are the master's: they are not taken for those of a master that was deposed."""
@@ -156,7 +152,7 @@ def test_a_run_that_is_killed_while_it_copies_an_epoch_is_gone_on_with(
         assert log_of(store) == log_of(new.store)[-store.commitlog.count() :]
 
 
-def test_a_put_that_was_planned_while_the_store_was_master_is_refused_once_it_follows(
+def test_put_planned_as_master_is_rejected_after_demotion(
     pair: Split, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, new = pair
@@ -180,9 +176,7 @@ def test_a_put_that_was_planned_while_the_store_was_master_is_refused_once_it_fo
     assert log_of(old.store) == log_of(new.store)
 
 
-def test_a_store_that_is_promoted_while_it_joins_stays_a_master(
-    pair: Split, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_store_promoted_while_joining_stays_master(pair: Split, monkeypatch: pytest.MonkeyPatch) -> None:
     old, new = pair
     joins = follow.expect_joins
 
@@ -198,7 +192,7 @@ def test_a_store_that_is_promoted_while_it_joins_stays_a_master(
     new.put(START_MS, {"topic": "T", "body": "new"})
 
 
-def test_two_runs_that_join_at_once_both_end_well(split: Split, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_joins_both_succeed(split: Split, monkeypatch: pytest.MonkeyPatch) -> None:
     old, new = split
     joins = follow.expect_joins
 
@@ -213,7 +207,7 @@ def test_two_runs_that_join_at_once_both_end_well(split: Split, monkeypatch: pyt
     expect_one_log(old, new)
 
 
-def test_after_a_fail_back_what_the_cut_took_of_a_delivery_is_delivered_again(split: Split) -> None:
+def test_truncated_delivery_is_repeated_after_failback(split: Split) -> None:
     old, new = split
     wait = {"topic": "T", "queue_id": 0, "body": "delayed", "delay_level": 1}
     replicate(old.store.uri, new.store.uri)
@@ -230,9 +224,7 @@ def test_after_a_fail_back_what_the_cut_took_of_a_delivery_is_delivered_again(sp
     assert [bytes(row.body) for row in new.rows()].count(b"delayed") == 2  # parked, and delivered once
 
 
-def test_a_master_that_was_put_back_as_it_was_earlier_cuts_nothing_off(
-    harness: Callable[..., StoreHarness], tmp_path: Path
-) -> None:
+def test_restored_master_truncates_no_slave(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
     """Its log had a cut long ago: that says nothing about what it has lost since."""
     master = harness()
     master.put(START_MS, {"topic": "T", "body": "one"})
@@ -249,7 +241,7 @@ def test_a_master_that_was_put_back_as_it_was_earlier_cuts_nothing_off(
     assert len(slave.rows()) == 3
 
 
-def test_a_dispatch_of_a_log_that_was_cut_since_it_was_read_is_planned_again(split: Split) -> None:
+def test_dispatch_replans_after_a_truncation(split: Split) -> None:
     old, new = split
     at = old.store.snapshot()
     assert at.transaction_version(COMMITLOG) == 1
@@ -258,7 +250,7 @@ def test_a_dispatch_of_a_log_that_was_cut_since_it_was_read_is_planned_again(spl
         plan_dispatch(at)
 
 
-def test_what_another_run_has_copied_meanwhile_is_not_cut_off(split: Split) -> None:
+def test_rows_copied_by_a_concurrent_run_are_not_truncated(split: Split) -> None:
     old, new = split
     master = Master.read(open_master(old.store, new.store.uri))
     replicate(old.store.uri, new.store.uri)
@@ -266,7 +258,7 @@ def test_what_another_run_has_copied_meanwhile_is_not_cut_off(split: Split) -> N
     expect_one_log(old, new)
 
 
-def test_a_cut_that_another_run_has_recorded_is_made_where_it_was_recorded(split: Split) -> None:
+def test_truncation_recorded_by_another_run_uses_its_offset(split: Split) -> None:
     """Its bounds have gone back already. A run that finds another point cuts there too: no message comes over another."""
     old, new = split
     ends = [row.physical_offset + row.size_bytes for row in old.rows()]
@@ -280,7 +272,7 @@ def test_a_cut_that_another_run_has_recorded_is_made_where_it_was_recorded(split
     expect_one_log(old, new)
 
 
-def test_a_run_that_follows_another_master_by_now_cuts_nothing(split: Split) -> None:
+def test_run_truncates_nothing_after_the_master_changed(split: Split) -> None:
     old, new = split
     follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), START_MS)
     with pytest.raises(BadInput, match="does not follow"):
@@ -289,7 +281,7 @@ def test_a_run_that_follows_another_master_by_now_cuts_nothing(split: Split) -> 
 
 
 @pytest.mark.parametrize("has_followed_it_before", [False, True])
-def test_a_put_in_flight_is_refused_also_where_the_run_was_killed_once_it_had_taken_the_role(
+def test_inflight_put_is_rejected_after_a_run_killed_at_demotion(
     pair: Split, monkeypatch: pytest.MonkeyPatch, has_followed_it_before: bool
 ) -> None:
     old, new = pair
@@ -321,9 +313,7 @@ def test_a_put_in_flight_is_refused_also_where_the_run_was_killed_once_it_had_ta
     assert log_of(old.store) == log_of(new.store)
 
 
-def test_a_job_that_finds_a_cut_half_made_names_the_job_that_makes_it(
-    split: Split, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unfinished_truncation_error_names_the_remedy(split: Split, monkeypatch: pytest.MonkeyPatch) -> None:
     old, new = split
     with monkeypatch.context() as killed:
         killed.setattr(truncate, "commit_log_deletion", lambda *_: sys.exit(9))
@@ -335,7 +325,7 @@ def test_a_job_that_finds_a_cut_half_made_names_the_job_that_makes_it(
     expect_one_log(old, new)
 
 
-def test_a_cut_of_a_later_time_hides_none_of_now(split: Split) -> None:
+def test_future_dated_truncation_does_not_hide_a_current_one(split: Split) -> None:
     """The log was put back below the cut of append 9 that an earlier life recorded."""
     old, new = split
     cut = old.store.spark.createDataFrame([(9, 0)], CUTS.columns)
@@ -344,7 +334,7 @@ def test_a_cut_of_a_later_time_hides_none_of_now(split: Split) -> None:
     expect_one_log(old, new)
 
 
-def test_a_step_that_comes_late_does_nothing_to_another_cut(split: Split) -> None:
+def test_late_step_does_not_affect_another_truncation(split: Split) -> None:
     old, new = split
     first, second = (old.rows()[number].physical_offset for number in (1, 3))
     commit(old.store, lambda at: truncate._plan_record(at, first))
@@ -359,7 +349,7 @@ def test_a_step_that_comes_late_does_nothing_to_another_cut(split: Split) -> Non
     assert log_of(old.store) == log_of(new.store)
 
 
-def test_a_run_whose_store_was_promoted_while_it_recorded_a_cut_cuts_nothing(
+def test_run_promoted_while_recording_a_truncation_truncates_nothing(
     pair: Split, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     master, slave = pair
@@ -377,7 +367,7 @@ def test_a_run_whose_store_was_promoted_while_it_recorded_a_cut_cuts_nothing(
     assert len(slave.rows()) == 2
 
 
-def test_a_cut_that_another_run_has_recorded_since_is_made_before_a_run_goes_on(
+def test_concurrently_recorded_truncation_is_finished_first(
     split: Split, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old, new = split
@@ -397,7 +387,7 @@ def test_a_cut_that_another_run_has_recorded_since_is_made_before_a_run_goes_on(
 
 
 @pytest.mark.parametrize("number", [1, 2])
-def test_a_cut_of_a_later_time_takes_nothing_of_a_log_that_was_put_back(split: Split, number: int) -> None:
+def test_future_dated_truncation_spares_a_restored_log(split: Split, number: int) -> None:
     """The log has grown again, to the cut's number or to just before it, by messages that nobody has cut off."""
     store = split[0].store
     offset = split[0].rows()[2 * number - 2].physical_offset
@@ -426,7 +416,7 @@ def failed_back(split: Split) -> Split:
 
 
 @pytest.mark.parametrize("expires", ["master", "slave"])
-def test_a_cut_of_long_ago_says_nothing_of_logs_that_begin_after_it(split: Split, expires: str) -> None:
+def test_old_truncation_does_not_apply_to_logs_starting_after_it(split: Split, expires: str) -> None:
     old, new = failed_back(split)
     one = old if expires == "master" else new
     one.job("dispatch", START_MS)
@@ -438,7 +428,9 @@ def test_a_cut_of_long_ago_says_nothing_of_logs_that_begin_after_it(split: Split
     assert [row.body for row in new.rows()][-2:] == [b"later-0", b"later-1"]
 
 
-def test_nor_of_a_slave_that_began_with_the_last_segment(split: Split, tmp_path: Path) -> None:
+def test_old_truncation_does_not_apply_to_a_slave_started_from_the_last_segment(
+    split: Split, tmp_path: Path
+) -> None:
     old, _ = failed_back(split)
     last = tmp_path / "last"
     assert replicate(str(last), old.store.uri, "--from-last-file").result["copied"] == 1
@@ -447,7 +439,7 @@ def test_nor_of_a_slave_that_began_with_the_last_segment(split: Split, tmp_path:
         assert (ended["copied"], ended["truncated_from"]) == (0, None)
 
 
-def test_a_slave_that_begins_after_what_it_shares_with_its_master_keeps_its_rows(
+def test_slave_starting_after_the_common_prefix_keeps_its_rows(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     message = {"topic": "T", "queue_id": 0, "body": "b" * 300}
@@ -477,7 +469,7 @@ def test_a_slave_that_begins_after_what_it_shares_with_its_master_keeps_its_rows
 
 
 @pytest.mark.parametrize("has_cut", [False, True])
-def test_a_run_whose_master_has_gone_on_since_it_read_it_takes_what_another_run_has_copied(
+def test_run_with_a_stale_master_snapshot_accepts_concurrently_copied_rows(
     pair: Split, monkeypatch: pytest.MonkeyPatch, has_cut: bool
 ) -> None:
     master, slave = pair
@@ -501,7 +493,7 @@ def test_a_run_whose_master_has_gone_on_since_it_read_it_takes_what_another_run_
     assert log_of(slave.store) == log_of(master.store)
 
 
-def test_a_cut_planned_before_a_promotion_is_not_recorded_after_it(
+def test_truncation_planned_before_a_promotion_is_not_recorded_after_it(
     split: Split, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     old, new = split
@@ -528,7 +520,7 @@ def test_a_cut_planned_before_a_promotion_is_not_recorded_after_it(
 
 
 @pytest.mark.parametrize("step", ["commit_in_parts", "offset_planners"])
-def test_a_cut_is_reported_also_where_the_run_that_made_it_was_killed(
+def test_truncation_is_reported_after_a_killed_run(
     split: Split, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     old, new = split
@@ -542,7 +534,7 @@ def test_a_cut_is_reported_also_where_the_run_that_made_it_was_killed(
     assert replicate(old.store.uri, new.store.uri).result["truncated_from"] is None
 
 
-def test_a_promotion_says_which_cut_it_has_made(split: Split) -> None:
+def test_promotion_reports_its_truncation(split: Split) -> None:
     old, new = split
     follow.join_master(old.store, follow.ReplicationOptions(new.store.uri), START_MS)
     offset = old.rows()[2].physical_offset
@@ -553,7 +545,7 @@ def test_a_promotion_says_which_cut_it_has_made(split: Split) -> None:
     assert cut_rows(old) == ["old-0", "old-1"]
 
 
-def test_a_damaged_append_of_a_slave_is_not_hidden_by_a_fence(
+def test_fence_does_not_hide_a_damaged_slave_append(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     master = harness()
@@ -579,7 +571,7 @@ def test_a_damaged_append_of_a_slave_is_not_hidden_by_a_fence(
     assert log_of(StoreTables(master.store.spark, str(tmp_path / "slave"))) == log_of(master.store)
 
 
-def test_a_master_named_by_another_path_is_the_same(pair: Split, tmp_path: Path) -> None:
+def test_master_is_recognized_under_another_path(pair: Split, tmp_path: Path) -> None:
     master, slave = pair
     link = tmp_path / "link"
     link.symlink_to(master.store.uri)
@@ -598,7 +590,7 @@ def test_a_master_named_by_another_path_is_the_same(pair: Split, tmp_path: Path)
 
 # The row after the cut begins at it, or, as it does not fit there, with the next segment.
 @pytest.mark.parametrize("body", ["b0", "b0" * 400], ids=["at the cut", "in the next segment"])
-def test_a_cut_in_bytes_that_the_master_has_lost_cuts_no_slave(
+def test_truncation_within_master_holes_spares_the_slave(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, body: str
 ) -> None:
     master = harness(mappedFileSizeCommitLog="1024")

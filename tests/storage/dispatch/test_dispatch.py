@@ -33,7 +33,7 @@ def offsets(rows: DataFrame) -> list[int]:
 
 
 @pytest.mark.quick
-def test_an_append_gives_entries_keys_parked_rows_and_claims_once(store: StoreTables) -> None:
+def test_append_is_dispatched_to_every_derived_table_once(store: StoreTables) -> None:
     append(store, MESSAGE, PARKED_MESSAGE, DELIVERED)
     first = dispatch(store)
     assert first.counts == {"consume_queue": 3, "message_index": 2, "parked": 1, "claims": 1, "progress": 4}
@@ -47,20 +47,20 @@ def test_an_append_gives_entries_keys_parked_rows_and_claims_once(store: StoreTa
     assert offsets(store.claims) == [200]
 
 
-def test_an_append_that_gives_a_table_nothing_is_covered_all_the_same(store: StoreTables) -> None:
+def test_append_without_derived_rows_still_advances_progress(store: StoreTables) -> None:
     append(store, MESSAGE)
     dispatch(store)
     assert [last_derived_append(store.snapshot(), table) for table in DERIVED] == [0, 0, 0, 0]
     assert store.snapshot().transaction_version(PARKED) == -1  # and nothing was committed for it
 
 
-def test_an_empty_log_has_nothing_to_dispatch(store: StoreTables) -> None:
+def test_empty_log_has_nothing_to_dispatch(store: StoreTables) -> None:
     assert (dispatch(store).counts, dispatch(store).result) == ({}, {"dispatched_to": 0})
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("writes_before_the_crash", [1, 3])
-def test_a_crash_between_two_tables_repeats_nothing_and_leaves_nothing_out(
+def test_crash_between_tables_neither_repeats_nor_skips(
     store: StoreTables, writes_before_the_crash: int
 ) -> None:
     append(store, MESSAGE, PARKED_MESSAGE, DELIVERED)
@@ -78,7 +78,7 @@ def test_a_crash_between_two_tables_repeats_nothing_and_leaves_nothing_out(
     assert {last_derived_append(store.snapshot(), table) for table in DERIVED} == {1}
 
 
-def test_two_overlapping_runs_give_each_entry_once(store: StoreTables) -> None:
+def test_overlapping_runs_write_each_entry_once(store: StoreTables) -> None:
     append(store, MESSAGE, MESSAGE)
     plans = 0
 
@@ -96,7 +96,7 @@ def test_two_overlapping_runs_give_each_entry_once(store: StoreTables) -> None:
     assert offsets(store.consume_queue) == [0, 100, 200]
 
 
-def test_two_runs_at_the_same_time_give_each_entry_once(store: StoreTables) -> None:
+def test_concurrent_runs_write_each_entry_once(store: StoreTables) -> None:
     append(store, MESSAGE, MESSAGE, PARKED_MESSAGE)
     found: list[CommitResult] = []
     runs = [threading.Thread(target=lambda: found.append(dispatch(store))) for _ in range(2)]
@@ -111,7 +111,7 @@ def test_two_runs_at_the_same_time_give_each_entry_once(store: StoreTables) -> N
 
 
 @pytest.mark.slow
-def test_a_rebuild_gives_equal_tables(store: StoreTables) -> None:
+def test_rebuild_gives_equal_tables(store: StoreTables) -> None:
     append(store, MESSAGE, PARKED_MESSAGE, DELIVERED)
     dispatch(store)
     append(store, MESSAGE)
@@ -125,7 +125,7 @@ def test_a_rebuild_gives_equal_tables(store: StoreTables) -> None:
 
 
 @pytest.mark.slow
-def test_a_rebuild_that_others_overtake_loses_nothing(store: StoreTables) -> None:
+def test_overtaken_rebuild_loses_nothing(store: StoreTables) -> None:
     append(store, MESSAGE)
     plans = 0
 
@@ -144,7 +144,7 @@ def test_a_rebuild_that_others_overtake_loses_nothing(store: StoreTables) -> Non
 
 
 @pytest.mark.nightly
-def test_a_rebuild_that_is_overtaken_while_it_looks_around_loses_nothing(
+def test_rebuild_overtaken_while_planning_loses_nothing(
     store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     append(store, MESSAGE)
@@ -184,7 +184,7 @@ def test_bodies_are_never_read(store: StoreTables) -> None:
     assert "body" in COMMITLOG.names
 
 
-def test_the_job_says_what_it_did(commitlake: Callable[..., JobRun], store: StoreTables) -> None:
+def test_result_has_the_counts(commitlake: Callable[..., JobRun], store: StoreTables) -> None:
     append(store, MESSAGE, MESSAGE)
     said = [commitlake("dispatch", "--store", store.uri).result for _ in range(2)]
     assert [(run["queue_entries"], run["index_entries"], run["dispatched_to"]) for run in said] == [
@@ -195,7 +195,7 @@ def test_the_job_says_what_it_did(commitlake: Callable[..., JobRun], store: Stor
     assert (rebuilt["queue_entries"], rebuilt["index_entries"]) == (2, 4)
 
 
-def test_a_run_that_failed_is_in_job_runs_and_one_with_wrong_input_is_not(
+def test_job_runs_records_failures_but_not_bad_input(
     commitlake: Callable[..., JobRun], store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fails(failure: Exception) -> JobRun:

@@ -23,7 +23,7 @@ def keys(spark: SparkSession, *rows: dict) -> list[str]:
 
 
 @pytest.mark.quick
-def test_the_tag_is_hashed_and_no_tag_is_0(spark: SparkSession) -> None:
+def test_tag_is_hashed_and_no_tag_is_0(spark: SparkSession) -> None:
     rows = [
         {"properties": properties(TAGS="TagA")},
         {"properties": ""},
@@ -32,7 +32,7 @@ def test_the_tag_is_hashed_and_no_tag_is_0(spark: SparkSession) -> None:
     assert tags_codes(spark, *rows) == [2_598_919, 0, -1_910_022_912]
 
 
-def test_a_row_of_the_schedule_topic_has_its_delivery_time_instead(spark: SparkSession) -> None:
+def test_schedule_entry_holds_the_delivery_time(spark: SparkSession) -> None:
     parked = {"topic": "SCHEDULE_TOPIC_XXXX", "store_timestamp": 10_000}
     assert tags_codes(
         spark,
@@ -45,13 +45,13 @@ def test_a_row_of_the_schedule_topic_has_its_delivery_time_instead(spark: SparkS
     ) == [77, 15_000, 15_000, 2_598_919, 2_598_919, 2_598_919]
 
 
-def test_a_level_that_no_table_knows_waits_a_second(spark: SparkSession) -> None:
+def test_unknown_level_waits_one_second(spark: SparkSession) -> None:
     row = {"topic": "SCHEDULE_TOPIC_XXXX", "store_timestamp": 10_000, "properties": properties(DELAY="1")}
     without_levels = consume_queue_entries(log_rows(spark, row), ())
     assert [entry.tags_code for entry in without_levels.collect()] == [11_000]
 
 
-def test_open_and_rolled_back_transactions_have_no_queue_entry_and_only_open_ones_are_indexed(
+def test_open_and_rolled_back_transactions_have_no_queue_entry(
     spark: SparkSession,
 ) -> None:
     rows = [

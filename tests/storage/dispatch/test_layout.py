@@ -36,11 +36,11 @@ MESSAGE = {"properties": properties(UNIQ_KEY="u", TAGS="TagA", KEYS="k")}
 
 
 @pytest.mark.quick
-def test_a_million_rows_are_a_file_and_one_more_are_two() -> None:
+def test_files_hold_at_most_a_million_rows() -> None:
     assert [file_count(rows) for rows in (0, 1, 1_000_000, 1_000_001)] == [1, 1, 1, 2]
 
 
-def test_the_span_of_a_queue_is_half_open(spark: SparkSession) -> None:
+def test_queue_range_is_half_open(spark: SparkSession) -> None:
     spans = queue_spans(log_rows(spark, {"queue_offset": 5}, {"queue_offset": 7}, {"queue_id": 1}))
     assert sorted(spans, key=lambda span: span.queue_id) == [
         QueueSpan("orders", 0, 5, 8), QueueSpan("orders", 1, 2, 3),
@@ -48,9 +48,7 @@ def test_the_span_of_a_queue_is_half_open(spark: SparkSession) -> None:
     assert sum(span.entries for span in spans) == 4
 
 
-def test_hashes_that_are_near_each_other_lie_in_one_file(
-    spark: SparkSession, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_nearby_hashes_share_a_file(spark: SparkSession, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(layout, "SINGLE_TASK_ROWS", 1)
     monkeypatch.setattr(layout, "ROWS_PER_FILE", 2)
     hashes = [2**31 - 1, 0, 2**30, 2**30 - 1]
@@ -61,7 +59,7 @@ def test_hashes_that_are_near_each_other_lie_in_one_file(
     assert [(row.file, row.key_hash) for row in found] == [(0, 0), (0, 2**30 - 1), (1, 2**30), (1, 2**31 - 1)]
 
 
-def test_many_rows_lie_sorted_in_files_that_do_not_overlap(
+def test_large_output_is_sorted_into_disjoint_files(
     store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(layout, "SINGLE_TASK_ROWS", 10)
@@ -84,7 +82,7 @@ def test_many_rows_lie_sorted_in_files_that_do_not_overlap(
 
 
 @pytest.mark.slow
-def test_rows_that_are_not_moved_lie_sorted_in_a_file_a_task(
+def test_unshuffled_rows_are_sorted_within_each_task(
     store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(layout, "SINGLE_TASK_ROWS", 10)
@@ -109,7 +107,7 @@ def test_rows_that_are_not_moved_lie_sorted_in_a_file_a_task(
         pytest.param(4, id="moved"),
     ],
 )
-def test_many_rows_are_the_same_rows_in_files_of_differences(
+def test_delta_encoded_files_keep_every_row(
     store: StoreTables, monkeypatch: pytest.MonkeyPatch, unmoved: int
 ) -> None:
     """As many are made again, dispatched and merged; what else reads Delta tables reads them too."""

@@ -29,7 +29,7 @@ def runs(*rows: int) -> list[SortedRun]:
 
 
 @pytest.mark.quick
-def test_files_with_rows_of_the_same_appends_are_one_run() -> None:
+def test_files_of_the_same_appends_form_one_run() -> None:
     assert joined_runs([SortedRun(4, 4, 5), SortedRun(0, 3, 10), SortedRun(2, 3, 10)]) == [
         SortedRun(0, 3, 20, 2),
         SortedRun(4, 4, 5),
@@ -37,7 +37,7 @@ def test_files_with_rows_of_the_same_appends_are_one_run() -> None:
 
 
 @pytest.mark.quick
-def test_the_newest_runs_are_merged_as_far_back_as_none_is_much_larger() -> None:
+def test_newest_runs_of_similar_size_are_merged() -> None:
     assert mergeable(runs(1000, 30, 10), fan_in=2) == runs(1000, 30, 10)[1:]
     assert mergeable(runs(100, 30, 10), fan_in=2) == runs(100, 30, 10)
     assert mergeable(runs(100, 30, 10), fan_in=4) == []
@@ -46,7 +46,7 @@ def test_the_newest_runs_are_merged_as_far_back_as_none_is_much_larger() -> None
 
 
 @pytest.mark.quick
-def test_a_thousand_dispatches_leave_a_dozen_runs_and_write_a_row_a_few_times() -> None:
+def test_merging_bounds_run_count_and_write_amplification() -> None:
     now: list[SortedRun] = []
     rewritten = 0
     for number in range(1000):
@@ -63,7 +63,7 @@ def test_a_thousand_dispatches_leave_a_dozen_runs_and_write_a_row_a_few_times() 
 
 
 @pytest.mark.slow
-def test_merging_keeps_every_row_and_goes_on_after_it(
+def test_merge_keeps_every_row_and_dispatch_continues(
     store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for _ in range(3):
@@ -85,7 +85,7 @@ def test_merging_keeps_every_row_and_goes_on_after_it(
 
 
 @pytest.mark.nightly
-def test_a_merge_that_a_dispatch_overtakes_plans_again(store: StoreTables) -> None:
+def test_merge_replans_after_a_concurrent_dispatch(store: StoreTables) -> None:
     for _ in range(2):
         append(store, MESSAGE)
         commit(store, plan_dispatch)
@@ -106,7 +106,7 @@ def test_a_merge_that_a_dispatch_overtakes_plans_again(store: StoreTables) -> No
 
 
 @pytest.mark.slow
-def test_maintain_merges_and_says_how_many_files(
+def test_maintain_merges_runs_and_reports_files(
     commitlake: Callable[..., JobRun], store: StoreTables
 ) -> None:
     for _ in range(3):

@@ -11,7 +11,7 @@ from commitlake.pipelines.storage.log.append_ids import expect_batch_id, is_put_
 @pytest.mark.parametrize(
     "name", [None, "orders", "orders:2026-11-23", "a/b@c+d.e_f", "important:1", "1-2", "orders:1-"]
 )
-def test_names_a_batch_can_have(name: str | None) -> None:
+def test_valid_batch_ids(name: str | None) -> None:
     expect_batch_id(name)
 
 
@@ -27,12 +27,12 @@ def test_names_a_batch_can_have(name: str | None) -> None:
         ("or ders", "expected 1 to 200 letters"),
     ],
 )
-def test_names_a_batch_cannot_have(name: str, said: str) -> None:
+def test_invalid_batch_ids(name: str, said: str) -> None:
     with pytest.raises(BadInput, match=said):
         expect_batch_id(name)
 
 
-def test_only_rows_of_the_batch_itself_are_its_own(spark: SparkSession) -> None:
+def test_batch_matches_only_its_own_appends(spark: SparkSession) -> None:
     ids = [
         "orders:0-5",
         "orders:5-12",

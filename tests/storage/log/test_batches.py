@@ -27,18 +27,18 @@ def units(
     return units_of(table, lambda topic: 4, on_wire, split, in_log)
 
 
-def test_neighbours_of_one_name_are_one_unit() -> None:
+def test_adjacent_rows_with_one_batch_name_form_a_unit() -> None:
     assert units({}, {}, {"batch": None}, {"batch": "c"}) == (
         [SendUnit(0, 2, "T", None, 200), SendUnit(2, 1, "T", None, 100), SendUnit(3, 1, "T", None, 100)],
         [],
     )
 
 
-def test_the_same_name_further_on_is_another_batch() -> None:
+def test_nonadjacent_rows_with_one_name_are_separate_batches() -> None:
     assert [unit.rows for unit in units({}, {"batch": None}, {})[0]] == [1, 1, 1]
 
 
-def test_messages_without_a_batch_stay_apart_and_bad_ones_of_them_are_left_out() -> None:
+def test_unbatched_messages_stay_separate_and_invalid_ones_are_excluded() -> None:
     alone = {"batch": None}
     assert units(alone, {**alone, "reason": "bad"}, alone) == (
         [SendUnit(0, 1, "T", None, 100), SendUnit(2, 1, "T", None, 100)],
@@ -50,12 +50,12 @@ def test_messages_without_a_batch_stay_apart_and_bad_ones_of_them_are_left_out()
     ("more", "queue"),
     [({"queue_id": 3}, 3), ({"shard": -6}, 2), ({"queue_id": 0, "shard": 2}, 0), ({}, None)],
 )
-def test_the_queue_of_a_unit_is_what_its_messages_say(more: dict[str, Any], queue: int | None) -> None:
+def test_unit_takes_the_queue_of_its_messages(more: dict[str, Any], queue: int | None) -> None:
     [unit] = units(more, more)[0]
     assert unit.queue_id == queue
 
 
-def test_a_parked_message_keeps_where_it_is_parked() -> None:
+def test_parked_message_keeps_its_parking_queue() -> None:
     [unit] = units({"batch": None, "parked_topic": "W", "parked_queue": 2, "queue_id": 1})[0]
     assert unit == SendUnit(0, 1, "T", 1, 100, ("W", 2))
 
@@ -71,11 +71,11 @@ def test_a_parked_message_keeps_where_it_is_parked() -> None:
     ],
     ids=["two topics", "two queues", "two keys", "retry topic"],
 )  # fmt: skip
-def test_a_batch_that_a_broker_refuses_is_refused_whole(rows: list[dict[str, Any]], complaint: str) -> None:
+def test_invalid_batch_is_rejected_whole(rows: list[dict[str, Any]], complaint: str) -> None:
     assert units(*rows) == ([], [(0, 1, complaint), (1, 2, complaint)])
 
 
-def test_a_bad_message_of_a_batch_keeps_its_own_reason_and_the_others_get_one() -> None:
+def test_every_message_of_a_rejected_batch_gets_a_reason() -> None:
     assert units({}, {"reason": "bad"}, {}) == (
         [],
         [
@@ -85,7 +85,7 @@ def test_a_bad_message_of_a_batch_keeps_its_own_reason_and_the_others_get_one() 
     )
 
 
-def test_a_batch_of_exactly_the_limit_is_put_whole() -> None:
+def test_batch_of_exactly_the_limit_is_put_whole() -> None:
     assert units({}, {}, on_wire=100, in_log=200)[0] == [SendUnit(0, 2, "T", None, 200)]
 
 
@@ -96,7 +96,7 @@ def test_a_batch_of_exactly_the_limit_is_put_whole() -> None:
         ({"in_log": 199}, "is 200 bytes in the log; at most 199 (mappedFileSizeCommitLog minus 8)"),
     ],
 )
-def test_a_byte_more_is_refused_or_cut(limits: dict[str, int], said: str) -> None:
+def test_batch_over_the_limit_is_rejected_or_split(limits: dict[str, int], said: str) -> None:
     found, bad = units({}, {}, **limits)
     assert found == []
     assert [each for _, _, each in bad] == [f"batch 'b' {said}: make it smaller or pass --split-batches"] * 2
@@ -106,13 +106,13 @@ def test_a_byte_more_is_refused_or_cut(limits: dict[str, int], said: str) -> Non
     )
 
 
-def test_a_batch_is_cut_into_as_few_parts_as_fit() -> None:
+def test_batch_is_split_into_the_fewest_parts() -> None:
     found, _ = units(*[{}] * 5, on_wire=100, split=True)
     assert [(unit.first_row, unit.rows, unit.size_bytes) for unit in found] == [
         (0, 2, 200), (2, 2, 200), (4, 1, 100),
     ]  # fmt: skip
 
 
-def test_a_message_that_is_too_large_alone_is_a_part_of_its_own() -> None:
+def test_oversized_message_gets_its_own_part() -> None:
     found, bad = units({}, {"wire_bytes": 500}, {}, on_wire=100, split=True)
     assert ([unit.rows for unit in found], bad) == ([1, 1, 1], [])

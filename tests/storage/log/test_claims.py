@@ -17,7 +17,7 @@ from commitlake.pipelines.storage.log.claims import (
 from tests.storage.dispatch.log_rows import log_rows
 
 
-def test_claims_are_the_rows_that_claim(spark: SparkSession) -> None:
+def test_claims_are_derived_from_claiming_rows(spark: SparkSession) -> None:
     rows = [{}, {"claim": "settle", "source_offset": 0, "origin_offset": 0, "purpose": "deliver"}]
     assert [
         (row.source_offset, row.claim, row.physical_offset)
@@ -26,14 +26,14 @@ def test_claims_are_the_rows_that_claim(spark: SparkSession) -> None:
 
 
 @pytest.mark.quick
-def test_offsets_near_each_other_are_one_span_and_far_ones_are_not() -> None:
+def test_nearby_offsets_merge_into_one_range() -> None:
     offsets = np.array([NEAR_BYTES, 0, 2 * NEAR_BYTES + 1])
     assert spans_of_offsets(offsets) == [(0, NEAR_BYTES), (2 * NEAR_BYTES + 1, 2 * NEAR_BYTES + 1)]
     assert spans_of_offsets(np.array([], np.int64)) == []
 
 
 @pytest.mark.quick
-def test_of_many_spans_the_nearest_are_joined_and_no_offset_is_left_out() -> None:
+def test_range_limit_merges_the_nearest_and_keeps_every_offset() -> None:
     far = NEAR_BYTES * 10
     offsets = np.array([n * far + (n % 7) for n in range(100)])
     spans = spans_of_offsets(offsets)
@@ -43,7 +43,7 @@ def test_of_many_spans_the_nearest_are_joined_and_no_offset_is_left_out() -> Non
 
 @pytest.mark.quick
 @pytest.mark.parametrize("named", [1, 2, 3, 50])
-def test_joined_spans_hold_what_each_of_them_held(named: int) -> None:
+def test_merged_ranges_contain_their_inputs(named: int) -> None:
     spans = [(n * n, n * n + n) for n in range(9)]
     joined = joined_spans(spans, named)
     assert len(joined) == min(named, 9)
@@ -55,7 +55,7 @@ def test_joined_spans_hold_what_each_of_them_held(named: int) -> None:
 @pytest.mark.parametrize(
     ("count", "named"), [(count, named) for count in range(2, 7) for named in range(1, count)]
 )
-def test_the_spans_nearest_to_each_other_are_joined(count: int, named: int) -> None:
+def test_nearest_ranges_merge_first(count: int, named: int) -> None:
     random = Random(count)
     spans, start = [], 0
     for gap in random.sample(range(1, 1_000), count):

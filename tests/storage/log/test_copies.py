@@ -45,7 +45,7 @@ def placed(
 
 
 @pytest.mark.quick
-def test_copies_lie_in_their_order_and_those_of_one_order_as_their_sources() -> None:
+def test_copies_are_ordered_by_key_then_source() -> None:
     rows, after = placed(
         {"source_offset": 10, "order": 2}, {"source_offset": 30, "order": 1}, {"source_offset": 20, "order": 1}
     )  # fmt: skip
@@ -54,7 +54,7 @@ def test_copies_lie_in_their_order_and_those_of_one_order_as_their_sources() -> 
 
 
 @pytest.mark.quick
-def test_copies_of_one_source_lie_by_their_rank() -> None:
+def test_copies_of_one_source_are_ordered_by_rank() -> None:
     mark, message = {"rank": 1, "topic": "OP"}, {"rank": 0}
     rows, after = placed({**mark}, {**message})
     assert [offset for _, offset, _ in rows] == [1_000, 1_100]
@@ -62,20 +62,20 @@ def test_copies_of_one_source_lie_by_their_rank() -> None:
 
 
 @pytest.mark.quick
-def test_a_copy_of_an_inner_batch_takes_a_place_for_each_of_its_messages() -> None:
+def test_copied_inner_batch_takes_one_offset_per_message() -> None:
     rows, after = placed({"places": 3}, {"order": 1}, {"order": 2, "places": 0}, {"order": 3})
     assert [queue_offset for _, _, queue_offset in rows] == [7, 10, 11, 11]
     assert after.next_of("T", 0) == 12
 
 
 @pytest.mark.quick
-def test_a_queue_below_0_that_an_import_has_brought_is_gone_on_with() -> None:
+def test_imported_negative_queue_id_is_continued() -> None:
     rows, after = placed({"queue_id": -2}, {"order": 1, "queue_id": -1})
     assert [queue_offset for _, _, queue_offset in rows] == [1, 0]
     assert (after.next_of("T", -2), after.next_of("T", -1), after.next_of("T", 0)) == (2, 1, 7)
 
 
-def test_a_copy_keeps_what_it_is_not_told_and_knows_where_it_comes_from(spark: SparkSession) -> None:
+def test_copy_keeps_unchanged_fields_and_its_lineage(spark: SparkSession) -> None:
     decided = {"claim": F.lit("settle"), "purpose": F.lit("deliver"), "order": F.lit(0)}
     rows = log_rows(
         spark,
@@ -100,7 +100,7 @@ def test_a_copy_keeps_what_it_is_not_told_and_knows_where_it_comes_from(spark: S
         ("t" * 128, 0, 91 + 1 + 128 + 3 + 4),  # a V2 record
     ],
 )
-def test_a_body_s_length_is_told_from_its_record_s(
+def test_body_length_is_derived_from_record_size(
     spark: SparkSession, topic: str, sys_flag: int, size: int
 ) -> None:
     given = {"topic": topic, "sys_flag": sys_flag, "properties": "a\x01b\x02", "size_bytes": size}
@@ -120,7 +120,7 @@ def copied(store: StoreHarness, now: int, *chosen: dict[str, Any]) -> CopyPlan:
 
 
 @pytest.mark.parametrize("ranks", [(0, 0), (0, 1)], ids=["the same twice", "two of one claim"])
-def test_what_is_chosen_twice_is_not_copied(
+def test_duplicate_selection_is_not_copied(
     harness: Callable[..., StoreHarness], ranks: tuple[int, int]
 ) -> None:
     store = harness()
@@ -131,7 +131,7 @@ def test_what_is_chosen_twice_is_not_copied(
         )
 
 
-def test_two_copies_of_a_source_that_claim_different_things_are_made(
+def test_copies_with_different_claims_are_both_written(
     harness: Callable[..., StoreHarness],
 ) -> None:
     store = harness()
@@ -143,7 +143,7 @@ def test_two_copies_of_a_source_that_claim_different_things_are_made(
     assert found[0].physical_offset == row.size_bytes
 
 
-def test_what_is_gone_or_is_not_to_be_copied_gives_none_and_a_slow_clock_stores_nothing_earlier(
+def test_missing_sources_yield_no_copy_and_store_times_never_decrease(
     harness: Callable[..., StoreHarness],
 ) -> None:
     store = harness()
@@ -178,7 +178,7 @@ def test_what_is_gone_or_is_not_to_be_copied_gives_none_and_a_slow_clock_stores_
         pytest.param([1, *[99] * 20, 2, 3], True, id="few-among-many"),
     ],
 )
-def test_bodies_are_moved_only_where_the_order_changes_or_few_are_read_from_afar(
+def test_bodies_are_shuffled_only_for_reordering_or_sparse_reads(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch, waits: list[int], is_moved: bool
 ) -> None:
     monkeypatch.setattr(copies, "TARGET_FILE_BYTES", 200)

@@ -151,7 +151,7 @@ def placed_rows(messages: DataFrame, placement: Placement) -> list[tuple[Any, ..
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("seed", [1, 2])
-def test_each_row_lies_where_a_loop_over_the_input_puts_it(spark: SparkSession, kind: str, seed: int) -> None:
+def test_offsets_match_a_sequential_loop(spark: SparkSession, kind: str, seed: int) -> None:
     rows = random_slim(random.Random(f"{kind} {seed}"), KINDS[kind])
     unused = tuple(
         name

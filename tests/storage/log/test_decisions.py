@@ -26,7 +26,7 @@ FIXED = {"source_offset": pa.array(OFFSETS, pa.int64())}
         ({"delay": pa.array([0.5, 1.0, 2.0])}, True),
     ],
 )  # fmt: skip
-def test_what_is_looked_up_is_what_is_joined(
+def test_lookup_and_join_give_the_same_decisions(
     spark: SparkSession, columns: dict[str, pa.Array], is_joined: bool
 ) -> None:
     log = spark.range(0, 1_001, 100).withColumnRenamed("id", "physical_offset")
@@ -39,13 +39,13 @@ def test_what_is_looked_up_is_what_is_joined(
     assert found.count() == len(OFFSETS)
 
 
-def test_a_source_that_is_decided_twice_comes_twice(spark: SparkSession) -> None:
+def test_source_with_two_decisions_appears_twice(spark: SparkSession) -> None:
     log = spark.range(0, 1_001, 100).withColumnRenamed("id", "physical_offset")
     twice = pa.table({"source_offset": pa.array([100, 100, 500]), "rank": pa.array([0, 1, 0])})
     assert sorted(map(tuple, with_decisions(log, twice).collect())) == [(100, 0), (100, 1), (500, 0)]
 
 
-def test_one_without_an_offset_is_about_no_row(spark: SparkSession) -> None:
+def test_decision_without_an_offset_matches_no_row(spark: SparkSession) -> None:
     log = spark.range(0, 1_001, 100).withColumnRenamed("id", "physical_offset")
     decided = pa.table({"source_offset": pa.array([None, 100, None], pa.int64()), "order": [1, 2, 3]})
     assert [tuple(row) for row in with_decisions(log, decided).collect()] == [(100, 2)]
@@ -53,7 +53,7 @@ def test_one_without_an_offset_is_about_no_row(spark: SparkSession) -> None:
     assert with_decisions(log, nothing).collect() == []
 
 
-def test_many_different_texts_are_joined(spark: SparkSession) -> None:
+def test_many_distinct_texts_use_a_join(spark: SparkSession) -> None:
     count = MAX_INLINED_STRINGS + 1
     log = spark.range(count).withColumnRenamed("id", "physical_offset")
     decided = pa.table({"source_offset": pa.array(range(count)), "claim": [f"g{n}" for n in range(count)]})

@@ -26,7 +26,7 @@ def messages() -> list[StoredMessage]:
     )
 
 
-def test_each_has_the_values_of_its_row(messages: list[StoredMessage]) -> None:
+def test_message_has_its_row_values(messages: list[StoredMessage]) -> None:
     first, second = messages
     assert (first.topic, first.body, first.tags, first.keys, first.queue_offset) == ("T", b"a", "x", None, 7)
     assert (second.topic, second.body, second.tags, second.keys, second.queue_offset) == (
@@ -40,7 +40,7 @@ def test_each_has_the_values_of_its_row(messages: list[StoredMessage]) -> None:
     assert first != second
 
 
-def test_a_changed_one_keeps_the_rest(messages: list[StoredMessage]) -> None:
+def test_modified_message_keeps_other_fields(messages: list[StoredMessage]) -> None:
     message = messages[1]
     assert message.body == b"b"
     placed = message.placed("V", 3).tried(2)
@@ -49,7 +49,7 @@ def test_a_changed_one_keeps_the_rest(messages: list[StoredMessage]) -> None:
     assert replace(message, topic="W").topic == "W"
 
 
-def test_a_consumed_one_says_since_when(messages: list[StoredMessage]) -> None:
+def test_consumed_message_has_its_start_time(messages: list[StoredMessage]) -> None:
     message = messages[0].placed("V", 3)
     assert message.properties == {"TAGS": "x"}
     message.start_consuming(5)
@@ -57,7 +57,7 @@ def test_a_consumed_one_says_since_when(messages: list[StoredMessage]) -> None:
     assert messages[0].properties == {"TAGS": "x"}
 
 
-def test_it_has_all_that_the_log_has_of_it(messages: list[StoredMessage]) -> None:
+def test_message_exposes_every_log_column(messages: list[StoredMessage]) -> None:
     assert {*COMMITLOG.names} <= {field.name for field in fields(Message)}
     assert {name: getattr(messages[1], name) for name in ("segment", "append_seq", "claim")} == {
         "segment": 8,
@@ -66,7 +66,7 @@ def test_it_has_all_that_the_log_has_of_it(messages: list[StoredMessage]) -> Non
     }
 
 
-def test_a_pickled_one_leaves_its_batch_behind(messages: list[StoredMessage]) -> None:
+def test_pickled_message_omits_its_batch(messages: list[StoredMessage]) -> None:
     sent = pickle.loads(pickle.dumps(messages[0]))
     assert type(sent) is Message
     assert (sent.topic, sent.body, sent.properties) == ("T", b"a", {"TAGS": "x"})

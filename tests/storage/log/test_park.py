@@ -6,7 +6,7 @@ from commitlake.pipelines.storage.log.park import parked_messages
 from tests.storage.dispatch.log_rows import log_rows, properties
 
 
-def test_parked_rows_are_told_by_their_due_time(spark: SparkSession) -> None:
+def test_parked_rows_are_identified_by_due_time(spark: SparkSession) -> None:
     rows = [
         {},
         {

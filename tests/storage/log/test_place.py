@@ -30,14 +30,14 @@ def rolled(sizes: list[int], log_offset: int, segment_bytes: int) -> tuple[list[
         pytest.param([92], 100, [0], [100], 192, id="the last one ended with its segment"),
     ],
 )
-def test_a_record_stays_in_its_segment_where_8_bytes_are_left_after_it(
+def test_record_needs_8_spare_bytes_in_its_segment(
     sizes: list[int], log_offset: int, units: list[int], offsets: list[int], end: int
 ) -> None:
     assert rolled(sizes, log_offset, 100) == (units, offsets, end)
 
 
 @pytest.mark.parametrize(("free", "offsets"), [(8, (0, 1, 2)), (7, (0, 2, 4))])
-def test_a_message_that_fits_its_segment_exactly_stays_in_it(
+def test_message_that_fits_its_segment_exactly_stays_in_it(
     harness: Callable[..., StoreHarness], free: int, offsets: tuple[int, ...]
 ) -> None:
     """Two of three messages fit a segment with 8 bytes free; with 7 each opens one."""
@@ -52,13 +52,13 @@ def test_a_message_that_fits_its_segment_exactly_stays_in_it(
 
 
 @pytest.mark.quick
-def test_a_record_larger_than_a_segment_is_an_error_that_says_so() -> None:
+def test_record_larger_than_a_segment_is_an_error() -> None:
     with pytest.raises(StoreError, match=r"93 bytes .* 100 bytes .* at most 92"):
         rolled([40, 93], 0, 100)
 
 
 @pytest.mark.slow
-def test_what_waits_has_room_for_what_its_copies_gain(harness: Callable[..., StoreHarness]) -> None:
+def test_pending_message_reserves_room_for_its_copies(harness: Callable[..., StoreHarness]) -> None:
     small = harness(mappedFileSizeCommitLog="4096")
     timed = {"topic": "T" * 100, "unique_key": "K", "deliver_at_ms": START_MS + 10_000}
     too_long = small.input({**timed, "body": "b" * 3_780})
@@ -71,7 +71,7 @@ def test_what_waits_has_room_for_what_its_copies_gain(harness: Callable[..., Sto
 
 @pytest.mark.quick
 @pytest.mark.parametrize("rows", [0, 1, 2, *range(40, 60)])
-def test_each_row_takes_the_places_after_those_of_its_queue_before_it(rows: int) -> None:
+def test_queue_offsets_are_consecutive(rows: int) -> None:
     chance = np.random.default_rng(rows)
     codes, places = chance.integers(-3, 3, rows), chance.integers(0, 4, rows)
     next_place: dict[int, int] = {}

@@ -44,7 +44,7 @@ def test_permissions(text, bits):
 
 @pytest.mark.quick
 @pytest.mark.parametrize("text", ["8", "RR", "", "read", "-", "16"])
-def test_permissions_that_are_refused(text):
+def test_invalid_permissions_are_rejected(text):
     with pytest.raises(BadInput, match="expected letters of RWX or a number from 0 to 7"):
         permission(text)
 
@@ -62,7 +62,7 @@ def test_permissions_are_shown_as_rocketmq_shows_them():
 
 
 @pytest.mark.quick
-def test_a_new_stores_topics_are_those_of_a_real_broker():
+def test_default_topics_match_a_real_broker():
     topics = {config.topic: config for config in first_topics(Settings.of({"brokerName": "broker-a"}))}
     queues_and_perm = {name: (config.write_queue_nums, config.perm) for name, config in topics.items()}
     assert queues_and_perm == {
@@ -83,7 +83,7 @@ def test_a_new_stores_topics_are_those_of_a_real_broker():
 
 
 @pytest.mark.quick
-def test_without_auto_create_there_is_nothing_to_copy_topics_from():
+def test_disabled_auto_create_has_no_template_topic():
     settings = Settings.of({"autoCreateTopicEnable": "false"})
     assert "TBW102" not in {config.topic for config in first_topics(settings)}
 
@@ -93,7 +93,7 @@ def test_without_auto_create_there_is_nothing_to_copy_topics_from():
     ("default_queues", "name", "queues"),
     [(8, "orders", 4), (2, "orders", 2), (8, "%RETRY%g", 1), (8, "%DLQ%g", 1)],
 )
-def test_topics_made_on_the_fly(default_queues, name, queues):
+def test_topics_are_auto_created(default_queues, name, queues):
     made = auto_created_topic(name, TopicConfig("TBW102", default_queues, default_queues, 7))
     assert made == TopicConfig(name, queues, queues, 6)
 
@@ -126,13 +126,13 @@ def test_attributes_are_added_changed_and_removed():
         ({}, "+reserve.time=1,+reserve.time=2", "attribute reserve.time is changed twice; change it once"),
     ],
 )  # fmt: skip
-def test_attributes_that_are_refused(old, change, complaint):
+def test_invalid_attributes_are_rejected(old, change, complaint):
     with pytest.raises(BadInput) as refused:
         altered_attributes(old, [change])
     assert str(refused.value) == complaint
 
 
-def test_a_topic_is_made_changed_and_deleted(store):
+def test_create_update_and_delete_a_topic(store):
     def topic():
         return read_topics(store.snapshot()).get("orders")
 
@@ -144,7 +144,7 @@ def test_a_topic_is_made_changed_and_deleted(store):
     assert topic() is None
 
 
-def test_what_is_so_already_writes_nothing(store):
+def test_unchanged_metadata_writes_nothing(store):
     commit(store, lambda at: plan_create_topic(at, TopicConfig("orders")))
     number = store.snapshot().transaction_version(TOPICS)
     again = [
@@ -158,7 +158,7 @@ def test_what_is_so_already_writes_nothing(store):
 
 
 @pytest.mark.quick
-def test_topics_that_are_refused():
+def test_invalid_topics_are_rejected():
     settings = Settings.of({})
     topics = {config.topic: config for config in [*first_topics(settings), TopicConfig("orders", 8, 8)]}
 
@@ -191,7 +191,7 @@ def test_topics_that_are_refused():
         assert str(refusal.value) == sentence
 
 
-def test_a_group_is_made_changed_and_deleted(store):
+def test_create_update_and_delete_a_group(store):
     assert sorted(read_groups(store.snapshot())) == sorted(FIRST_GROUPS)
     commit(store, lambda at: plan_create_group(at, SubscriptionGroupConfig("pay", retry_max_times=3)))
     commit(store, lambda at: plan_update_group(at, "pay", {"consume_enable": False}))
@@ -203,7 +203,7 @@ def test_a_group_is_made_changed_and_deleted(store):
 
 
 @pytest.mark.quick
-def test_groups_that_are_refused():
+def test_invalid_groups_are_rejected():
     groups = {"pay": SubscriptionGroupConfig("pay")}
 
     def create(name, **columns):
@@ -235,7 +235,7 @@ def test_groups_that_are_refused():
         assert str(refusal.value) == sentence
 
 
-def test_two_writers_at_once_both_get_their_topic(store):
+def test_concurrent_writers_both_create_their_topic(store):
     def plan_while_another_writes(at):
         plan = plan_create_topic(at, TopicConfig("mine"))
         if "theirs" not in read_topics(store.snapshot()):
@@ -246,7 +246,7 @@ def test_two_writers_at_once_both_get_their_topic(store):
     assert {"mine", "theirs"} <= set(read_topics(store.snapshot()))
 
 
-def test_a_topic_has_a_bounded_number_of_queues(new_store):
+def test_topic_has_a_bounded_number_of_queues(new_store):
     store = new_store(maxTopicQueueNums="20")
     commit(store, lambda at: plan_create_topic(at, TopicConfig("T", 20, 20)))
     for plan in (

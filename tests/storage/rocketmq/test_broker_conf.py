@@ -9,7 +9,7 @@ from commitlake.pipelines.storage.rocketmq.broker_conf import read_broker_conf
 pytestmark = pytest.mark.quick
 
 
-def test_a_broker_conf_is_read_as_java_reads_it(spark: SparkSession) -> None:
+def test_broker_conf_is_read_as_java_reads_it(spark: SparkSession) -> None:
     text = r"""
 # a comment
   ! another
@@ -40,12 +40,12 @@ lonely
     }
 
 
-def test_a_comment_does_not_go_on_and_a_line_that_goes_on_has_no_comments(spark: SparkSession) -> None:
+def test_comments_and_line_continuations_follow_java(spark: SparkSession) -> None:
     text = "# text \\\na=1\nb=x\\\n#y\n"
     assert read_broker_conf(spark, text, "broker.conf") == {"a": "1", "b": "x#y"}
 
 
-def test_an_escape_that_java_refuses_is_named_with_its_file(spark: SparkSession) -> None:
+def test_invalid_escape_is_reported_with_its_file(spark: SparkSession) -> None:
     with pytest.raises(
         BadInput, match=r"^b\.conf is not a broker\.conf that Java can read: Malformed .uxxxx"
     ):

@@ -20,7 +20,7 @@ PACKED = [
 
 
 @pytest.mark.parametrize(("sys_flag", "pack"), PACKED)
-def test_a_body_up_to_the_limit_is_whole(sys_flag, pack):
+def test_body_at_the_limit_decompresses(sys_flag, pack):
     body = b"0123456789" * 100_000
     assert unpacked(pack(body), sys_flag, len(body)) == body
     assert unpacked(pack(b""), sys_flag, 1) == b""
@@ -28,7 +28,7 @@ def test_a_body_up_to_the_limit_is_whole(sys_flag, pack):
 
 
 @pytest.mark.parametrize(("sys_flag", "pack"), PACKED)
-def test_a_larger_one_is_refused_before_it_fills_the_memory(sys_flag, pack):
+def test_oversized_body_is_rejected_before_exhausting_memory(sys_flag, pack):
     bomb = pack(bytes(256 * MIB))
     tracemalloc.start()
     before = pa.total_allocated_bytes()
@@ -40,7 +40,7 @@ def test_a_larger_one_is_refused_before_it_fills_the_memory(sys_flag, pack):
 
 
 @pytest.mark.parametrize(("sys_flag", "pack"), PACKED)
-def test_half_a_body_is_not_taken_for_one(sys_flag, pack):
+def test_truncated_body_is_rejected(sys_flag, pack):
     packed = pack(bytes(range(256)) * 1_000)
     with pytest.raises(Exception):  # noqa: B017, PT011  each library has its own
         unpacked(packed[: len(packed) // 2], sys_flag, 10 * MIB)

@@ -21,14 +21,14 @@ def hashes(spark: SparkSession, *texts: str | None) -> list[int | None]:
 
 
 @pytest.mark.quick
-def test_known_strings(spark: SparkSession) -> None:
+def test_known_string_hashes(spark: SparkSession) -> None:
     assert hashes(spark, "TagA", "zzzzzzzz", "polygenelubricants", "a", "") == [
         2_598_919, -1_910_022_912, -(2**31), 97, 0,
     ]  # fmt: skip
     assert hashes(spark, None) == [None]
 
 
-def test_a_character_beyond_the_first_65536_counts_as_the_two_units_java_keeps_it_in(
+def test_supplementary_character_hashes_as_two_utf16_units(
     spark: SparkSession,
 ) -> None:
     assert hashes(spark, "é", "文", "😀") == [0xE9, 0x6587, 31 * 0xD83D + 0xDE00]

@@ -45,7 +45,7 @@ def test_message_ids_of_ipv4_and_ipv6_hosts(spark):
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1:10911", "[2001:db8::1]:10911"])
-def test_an_id_holds_the_offset_wherever_it_is_made_or_read(spark, host):
+def test_offset_round_trips_through_ids_in_python_and_sql(spark, host):
     offsets = [0, 256, 2**40 + 17, 2**63 - 1]
     rows = spark.createDataFrame(
         [(host, offset) for offset in offsets], "store_host string, physical_offset long"

@@ -14,7 +14,7 @@ from commitlake.pipelines.storage.rocketmq.settings import Settings
 @pytest.mark.parametrize(
     "name", ["orders", "%RETRY%group", "a|b-c_d%", "x" * 127, "%RETRY%" + "x" * 248, "%DLQ%" + "x" * 250]
 )
-def test_names_a_topic_can_have(name):
+def test_valid_topic_names(name):
     assert topic_name_violation(name) is None
 
 
@@ -33,18 +33,18 @@ def test_names_a_topic_can_have(name):
         ("%DLQ%" + "x" * 251, 'topic "%DLQ%xxxxxxxxxxxxxxx…" has 256 characters; at most 255'),
     ],
 )
-def test_names_a_topic_cannot_have(name, complaint):
+def test_invalid_topic_names(name, complaint):
     assert topic_name_violation(name) == complaint
 
 
 @pytest.mark.quick
-def test_a_groups_name_leaves_room_for_its_retry_topics():
+def test_groups_name_leaves_room_for_its_retry_topics():
     assert group_name_violation("x" * 120) is None
     assert group_name_violation("x" * 121) == 'group "xxxxxxxxxxxxxxxxxxxx…" has 121 characters; at most 120'
 
 
 @pytest.mark.quick
-def test_the_stores_own_topics():
+def test_system_topics():
     settings = Settings.of({"brokerName": "b1", "brokerClusterName": "c1"})
     own = ("TBW102", "b1", "c1", "c1_REPLY_TOPIC", "rmq_sys_anything", "TRANS_CHECK_MAX_TIME_TOPIC")
     assert [

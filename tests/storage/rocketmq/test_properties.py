@@ -49,16 +49,16 @@ def spark_says(
         ("", None),
     ],
 )
-def test_a_property(spark: SparkSession, text: str, value: str | None) -> None:
+def test_property_lookup(spark: SparkSession, text: str, value: str | None) -> None:
     assert decoded(text).get("K") == value
     assert spark_says(spark, [text], "K") == [(decoded(text), value)]
 
 
-def test_no_properties_at_all(spark: SparkSession) -> None:
+def test_empty_properties(spark: SparkSession) -> None:
     assert spark_says(spark, [None], "K") == [(None, None)]
 
 
-def test_random_strings_of_separators_and_names(spark: SparkSession) -> None:
+def test_random_property_strings_parse_like_the_model(spark: SparkSession) -> None:
     chance = random.Random(3)
     texts: list[str | None] = [
         "".join(chance.choices("\x01\x02AKé", weights=(4, 3, 2, 4, 1), k=chance.randrange(24)))
@@ -69,7 +69,7 @@ def test_random_strings_of_separators_and_names(spark: SparkSession) -> None:
     ]
 
 
-def test_random_strings_without_some_names(spark: SparkSession) -> None:
+def test_properties_are_removed_from_random_strings(spark: SparkSession) -> None:
     chance = random.Random(4)
     pairs = ["A\x01x\x02", "K\x01y\x02", "AK\x01A\x01z\x02", "K\x01", "\x02", "\x01", "é\x01K\x01K\x02"]
     texts = [

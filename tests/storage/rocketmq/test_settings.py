@@ -15,7 +15,7 @@ def refusal(**settings: str) -> str:
     return str(refused.value)
 
 
-def test_defaults_are_rocketmqs_but_for_three():
+def test_only_three_defaults_differ_from_rocketmq():
     settings = Settings.of({})
     assert settings.segment_bytes == 1_073_741_824
     assert settings.max_message_bytes == 4_194_304
@@ -36,13 +36,13 @@ def test_defaults_are_rocketmqs_but_for_three():
     )
 
 
-def test_every_default_is_a_value_its_own_parser_takes():
+def test_every_default_parses():
     for name, setting in SETTINGS.items():
         text = str(setting.default).lower() if isinstance(setting.default, bool) else str(setting.default)
         assert setting.parse(text) == setting.default, name
 
 
-def test_a_time_zone_is_one_that_there_is():
+def test_time_zone_must_exist():
     assert [Settings.of({"timeZone": zone})["timeZone"] for zone in ("Asia/Tokyo", "+05:30")] == [
         "Asia/Tokyo",
         "+05:30",
@@ -62,7 +62,7 @@ def test_values_are_typed():
     assert settings.given["brokerId"] == " 3 "
 
 
-def test_a_name_that_has_no_effect_here_is_kept_and_listed():
+def test_setting_without_effect_is_kept_and_listed():
     settings = Settings.of({"flushDiskType": "SYNC_FLUSH", "maxMessageSize": "100"})
     assert settings.without_effect == ["flushDiskType"]
     assert settings.given["flushDiskType"] == "SYNC_FLUSH"
@@ -95,7 +95,7 @@ def test_passwords_are_not_kept():
         ("mapedFileSizeCommitLogs", "mappedFileSizeCommitLog"),
     ],
 )
-def test_an_unknown_name_is_refused_with_the_nearest_known_one(misspelt, meant):
+def test_unknown_name_gets_a_suggestion(misspelt, meant):
     assert (
         refusal(**{misspelt: "1"}) == f'setting "{misspelt}" is not known; the nearest known name is {meant}'
     )
@@ -116,15 +116,15 @@ def test_an_unknown_name_is_refused_with_the_nearest_known_one(misspelt, meant):
         ("brokerName", " ", "a non-empty value"),
     ],
 )
-def test_a_value_that_cannot_be_is_refused(name, text, expected):
+def test_invalid_value_is_rejected(name, text, expected):
     assert refusal(**{name: text}) == f'setting {name} is "{text}"; expected {expected}'
 
 
-def test_bytes_that_are_not_text_are_refused():
+def test_bytes_that_are_not_text_are_rejected():
     assert refusal(brokerName="\udcff") == "setting brokerName is '\\udcff'; expected text in UTF-8"
 
 
-def test_everything_wrong_is_said_at_once():
+def test_all_errors_are_reported_together():
     said = refusal(maxMessageSize="x", brokerRol="SLAVE")
     assert 'maxMessageSize is "x"' in said
     assert "the nearest known name is brokerRole" in said
@@ -156,7 +156,7 @@ def test_delay_levels(text, levels):
         ("", 1, ""),
     ],
 )
-def test_vector_9_delay_levels_a_broker_would_not_start_with_are_refused(text, level, token):
+def test_invalid_delay_levels_are_rejected_vector_9(text, level, token):
     expected = f'whole numbers with a unit s, m, h or d, one space between them; level {level} is "{token}"'
     assert refusal(messageDelayLevel=text) == f'setting messageDelayLevel is "{text}"; expected {expected}'
 
@@ -176,13 +176,13 @@ def test_store_host(given, expected):
     assert Settings.of(given).store_host == expected
 
 
-def test_a_broker_known_by_name_only_needs_a_store_host():
+def test_broker_host_name_requires_a_store_host():
     assert refusal(brokerIP1="a.name.example") == (
         'brokerIP1 is "a.name.example", but records store an IP address; set storeHost to ip:port'
     )
 
 
-def test_hosts_are_written_in_one_way():
+def test_hosts_are_normalized():
     assert host("[2001:DB8:0:0::1]:080") == "[2001:db8::1]:80"
 
 
@@ -197,13 +197,13 @@ def test_timer_precision_is_one_of_four(asked, taken):
     assert Settings.of({"timerPrecisionMs": asked})["timerPrecisionMs"] == taken
 
 
-def test_the_old_spelling_of_the_segment_size_acts():
+def test_old_segment_size_spelling_applies():
     settings = Settings.of({"mapedFileSizeCommitLog": "4096"})
     assert settings.segment_bytes == 4_096
     assert settings.without_effect == []
 
 
-def test_a_default_said_aloud_is_no_difference():
+def test_explicit_default_is_not_a_change():
     stored = Settings.of({"fileReservedTime": "72", "flushDiskType": "SYNC_FLUSH"})
     assert stored.differences(Settings.of({"flushDiskType": "SYNC_FLUSH"})) == []
     assert stored.differences(Settings.of({"fileReservedTime": "48"})) == [

@@ -43,7 +43,7 @@ def next_cut(store: StoreTables) -> Callable[[Snapshot], Plan]:
 
 
 @pytest.mark.quick
-def test_commits_are_numbered_from_0_without_gaps(store: StoreTables) -> None:
+def test_transaction_versions_start_at_0_without_gaps(store: StoreTables) -> None:
     assert store.snapshot().transaction_version(CUTS) == -1
     for number in range(3):
         committed = commit(store, next_cut(store))
@@ -51,7 +51,7 @@ def test_commits_are_numbered_from_0_without_gaps(store: StoreTables) -> None:
         assert store.snapshot().transaction_version(CUTS) == number
 
 
-def test_a_writer_who_comes_second_plans_again_from_the_new_head(store: StoreTables) -> None:
+def test_losing_writer_replans_from_a_new_snapshot(store: StoreTables) -> None:
     plans = 0
 
     def planner(at: Snapshot) -> Plan:
@@ -67,7 +67,7 @@ def test_a_writer_who_comes_second_plans_again_from_the_new_head(store: StoreTab
     assert sorted(row.append_seq for row in store.cuts.collect()) == [0, 1]
 
 
-def test_a_stale_write_is_refused_and_leaves_nothing(store: StoreTables) -> None:
+def test_stale_write_is_rejected_and_leaves_nothing(store: StoreTables) -> None:
     stale = store.snapshot()
     stale.transaction_version(CUTS)
     commit(store, next_cut(store))
@@ -76,7 +76,7 @@ def test_a_stale_write_is_refused_and_leaves_nothing(store: StoreTables) -> None
     assert [row.append_seq for row in store.cuts.collect()] == [0]
 
 
-def test_who_loses_every_attempt_is_told_to_run_again(store: StoreTables) -> None:
+def test_exhausted_retries_raise_a_conflict(store: StoreTables) -> None:
     stale = store.snapshot()
     stale.transaction_version(CUTS)
     commit(store, next_cut(store))
@@ -85,7 +85,7 @@ def test_who_loses_every_attempt_is_told_to_run_again(store: StoreTables) -> Non
     assert "plan again" not in str(refused.value)
 
 
-def test_delta_itself_refuses_a_number_taken_without_our_lock(
+def test_delta_rejects_a_taken_version_without_our_lock(
     store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As on an object store: no lock, and the look at the head just before the write saw nothing."""
@@ -98,7 +98,7 @@ def test_delta_itself_refuses_a_number_taken_without_our_lock(
     assert [row.append_seq for row in store.cuts.collect()] == [0]
 
 
-def test_threads_of_one_session_all_get_their_turn(store: StoreTables) -> None:
+def test_threads_of_one_session_all_commit(store: StoreTables) -> None:
     failures: list[BaseException] = []
 
     def write() -> None:
@@ -117,7 +117,7 @@ def test_threads_of_one_session_all_get_their_turn(store: StoreTables) -> None:
     assert sorted(row.append_seq for row in store.cuts.collect()) == list(range(6))
 
 
-def test_a_cache_may_lose_its_race_without_harm(store: StoreTables) -> None:
+def test_cache_write_may_lose_a_conflict(store: StoreTables) -> None:
     rows = store.spark.createDataFrame([("T", 0, 0, 1, 0)], QUEUE_BOUNDS.columns)
     stale = store.snapshot()
     stale.transaction_version(QUEUE_BOUNDS)
@@ -130,7 +130,7 @@ def test_a_cache_may_lose_its_race_without_harm(store: StoreTables) -> None:
     assert store.queue_bounds.count() == 1
 
 
-def test_a_write_afterwards_is_planned_from_what_the_others_have_written(store: StoreTables) -> None:
+def test_final_write_is_planned_after_the_other_writes(store: StoreTables) -> None:
     seen = []
 
     def afterwards(at: Snapshot) -> Write:
@@ -148,13 +148,13 @@ def test_a_write_afterwards_is_planned_from_what_the_others_have_written(store: 
 @pytest.mark.parametrize(
     ("table", "key"), [(CONSUMER_OFFSETS, ""), (PROGRESS, "deliver"), (JOB_RUNS, ""), (JOB_RUNS, "g")]
 )
-def test_a_table_is_numbered_in_one_way(store: StoreTables, table: Table, key: str) -> None:
+def test_table_has_one_versioning_scheme(store: StoreTables, table: Table, key: str) -> None:
     with pytest.raises(AssertionError, match=f"{table.name} is numbered by"):
         store.snapshot().transaction_version(table, key)
 
 
 @pytest.mark.slow
-def test_of_writes_side_by_side_one_may_come_second_and_the_others_stay(store: StoreTables) -> None:
+def test_concurrent_writes_remain_when_one_conflicts(store: StoreTables) -> None:
     plans = 0
 
     def planner(at: Snapshot) -> Plan:
@@ -174,7 +174,7 @@ def test_of_writes_side_by_side_one_may_come_second_and_the_others_stay(store: S
 
 
 @pytest.mark.nightly
-def test_what_fails_beside_a_lost_race_is_told(store: StoreTables) -> None:
+def test_failure_takes_precedence_over_a_concurrent_conflict(store: StoreTables) -> None:
     stale = store.snapshot()
     stale.transaction_version(CUTS)
     commit(store, next_cut(store))
@@ -186,7 +186,7 @@ def test_what_fails_beside_a_lost_race_is_told(store: StoreTables) -> None:
     assert [row.append_seq for row in store.cuts.collect()] == [0]
 
 
-def test_keys_of_a_table_are_numbered_apart(store: StoreTables) -> None:
+def test_keys_have_separate_transaction_versions(store: StoreTables) -> None:
     for group in ("x", "y", "x"):
         commit(store, replaced_offset(store, group))
     at = store.snapshot()
@@ -197,14 +197,14 @@ def test_keys_of_a_table_are_numbered_apart(store: StoreTables) -> None:
     assert store.consumer_offsets.count() == 2
 
 
-def test_an_empty_append_with_a_number_is_a_fence(store: StoreTables) -> None:
+def test_empty_versioned_append_is_a_fence(store: StoreTables) -> None:
     commit(store, lambda at: Plan((at.append(CUTS, cut(store, 0).limit(0)),)))
     assert store.snapshot().transaction_version(CUTS) == 0
     assert store.cuts.count() == 0
 
 
 @pytest.mark.parametrize("name", CONFLICTS[1:])
-def test_each_of_deltas_conflicts_is_one_bare_and_wrapped(spark: SparkSession, name: str) -> None:
+def test_delta_conflicts_are_recognized_bare_and_wrapped(spark: SparkSession, name: str) -> None:
     """The first of the eight is abstract in Java: what the others are made of."""
     import delta.exceptions  # noqa: F401  (registers the Python classes)
 
@@ -219,7 +219,7 @@ def test_each_of_deltas_conflicts_is_one_bare_and_wrapped(spark: SparkSession, n
     assert is_conflict(wrapped)
 
 
-def test_a_log_store_that_finds_the_commits_file_is_a_conflict_and_other_failures_are_none(
+def test_only_an_existing_commit_file_is_a_log_store_conflict(
     spark: SparkSession,
 ) -> None:
     java = spark._jvm
@@ -240,7 +240,7 @@ def as_py4j_raises(thrown: Any) -> Exception:
     return Py4JJavaError("An error occurred", thrown)
 
 
-def test_deltas_own_tries_used_up_is_a_conflict(spark: SparkSession) -> None:
+def test_exhausted_delta_retries_are_a_conflict(spark: SparkSession) -> None:
     errors = spark._jvm.org.apache.spark.sql.delta.DeltaErrors
     assert is_conflict(as_py4j_raises(errors.maxCommitRetriesExceededException(3, 9, 6, 1, 100)))
 
@@ -252,7 +252,7 @@ def without_lock(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("without_lock")
-def test_without_a_lock_writers_that_save_at_the_same_moment_all_get_their_turn(
+def test_simultaneous_writers_all_commit_without_a_lock(
     store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     meet_before_saving(monkeypatch, 3)
@@ -262,7 +262,7 @@ def test_without_a_lock_writers_that_save_at_the_same_moment_all_get_their_turn(
 
 @pytest.mark.usefixtures("without_lock")
 @pytest.mark.parametrize("fails", [False, True])
-def test_a_commit_is_ours_also_when_others_have_come_since(
+def test_own_commit_is_found_after_later_commits(
     store: StoreTables, monkeypatch: pytest.MonkeyPatch, fails: bool
 ) -> None:
     """Between a write and the proof that it is ours another writer commits: ours is no longer the newest version."""
@@ -306,7 +306,7 @@ def save_and_fail_once(save: Callable[..., None]) -> Callable[..., None]:
     ],
     ids=["epochs", "progress", "queue_bounds"],
 )
-def test_a_small_table_is_replaced_without_deltas_writer(
+def test_small_table_is_replaced_without_deltas_writer(
     store: StoreTables, monkeypatch: pytest.MonkeyPatch, table: Table, some_rows: list[tuple[Any, ...]]
 ) -> None:
     """As it is made, with rows in several files, and without rows again; the commit after it knows all files, too."""
@@ -398,7 +398,7 @@ def test_rows_outside_of_the_partitions_replaced_are_not_written(store: StoreTab
 
 @pytest.mark.usefixtures("without_lock")
 @pytest.mark.parametrize(("groups", "lost_races"), [("xy", 0), ("xx", 1)])
-def test_without_a_lock_only_writers_of_one_group_are_in_each_others_way(
+def test_only_writers_of_one_group_conflict_without_a_lock(
     store: StoreTables, monkeypatch: pytest.MonkeyPatch, groups: str, lost_races: int
 ) -> None:
     for group in set(groups):
@@ -417,7 +417,7 @@ def names_of(store: StoreTables, table: Table) -> set[str]:
 
 
 @pytest.mark.parametrize("number_of_writers", [1, 2])
-def test_a_replacement_whose_answer_is_lost_is_made_once(
+def test_replacement_whose_answer_is_lost_is_made_once(
     store: StoreTables, monkeypatch: pytest.MonkeyPatch, number_of_writers: int
 ) -> None:
     monkeypatch.setattr(module, "save", save_and_fail_once(module.save))

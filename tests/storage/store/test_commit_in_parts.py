@@ -18,7 +18,7 @@ def committing(planner: Callable[[Any], Plan]) -> CommitResult:
     return CommitResult(planner(None))
 
 
-def test_parts_are_committed_until_nothing_is_left_and_their_counts_add_up() -> None:
+def test_parts_are_committed_until_done_and_counts_add_up() -> None:
     parts = {None: ("from the start", 2, 7), 7: ("from 7", 3, 9), 9: ("from 9", 1, None)}
     seen: list[str] = []
 
@@ -33,6 +33,6 @@ def test_parts_are_committed_until_nothing_is_left_and_their_counts_add_up() -> 
     assert result == {"said": "from 9", "rows": 6, "stopped": None}
 
 
-def test_one_part_is_enough_where_nothing_more_is_left() -> None:
+def test_single_part_commits_once() -> None:
     result = commit_in_parts(committing, lambda at, _: Plan((), {"rows": 0, "more": False}), ("rows",))
     assert result == {"rows": 0, "more": False}

@@ -31,7 +31,7 @@ def expect_answers(one: StoreHarness, now: int) -> None:
 
 
 @pytest.mark.slow
-def test_a_log_with_any_numbers_is_read_by_everyone(harness: Callable[..., StoreHarness]) -> None:
+def test_readers_accept_extreme_log_values(harness: Callable[..., StoreHarness]) -> None:
     one = harness()
     half = raw(REAL_TOPIC="T", REAL_QID=0, TRAN_MSG="true", PGROUP="p")
     rows: list[dict[str, Any]] = []
@@ -113,7 +113,7 @@ INPUT_ROWS = st.one_of(
 
 
 @pytest.mark.nightly
-def test_whatever_numbers_are_given_a_quarantine_puts_the_good_rows(
+def test_quarantine_puts_valid_rows_despite_extreme_values(
     harness: Callable[..., StoreHarness],
 ) -> None:
     one = harness()

@@ -39,13 +39,11 @@ SECONDS = 30
         ("abfss://c@account.dfs.core.windows.net/a", None),
     ],
 )
-def test_which_uri_is_a_local_directory(uri: str, path: str | None) -> None:
+def test_local_uris_are_recognized(uri: str, path: str | None) -> None:
     assert local_path(uri) == path
 
 
-def test_a_store_has_one_location_whatever_it_is_called(
-    store: StoreTables, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_store_location_is_canonical(store: StoreTables, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(Path(store.uri).parent)
     name = Path(store.uri).name
     for uri in (
@@ -70,7 +68,7 @@ def is_held(store: StoreTables) -> bool:
     return not is_free(store, within=0.5)
 
 
-def test_the_lock_may_be_taken_again_by_who_holds_it(store: StoreTables) -> None:
+def test_lock_is_reentrant(store: StoreTables) -> None:
     def twice() -> int:
         return under_lock(store.spark, store.uri, lambda: 1)
 
@@ -78,7 +76,7 @@ def test_the_lock_may_be_taken_again_by_who_holds_it(store: StoreTables) -> None
     assert is_free(store)
 
 
-def test_two_names_of_one_directory_are_one_lock(store: StoreTables, tmp_path: Path) -> None:
+def test_aliases_of_a_directory_share_a_lock(store: StoreTables, tmp_path: Path) -> None:
     link = tmp_path / "link"
     link.symlink_to(store.uri, target_is_directory=True)
     names = [store.uri, str(link), f"file://{link}", f"{link}/"]
@@ -96,7 +94,7 @@ def test_two_names_of_one_directory_are_one_lock(store: StoreTables, tmp_path: P
     assert most == 1
 
 
-def test_two_names_of_one_directory_commit_one_after_the_other(store: StoreTables, tmp_path: Path) -> None:
+def test_aliases_of_a_directory_commit_serially(store: StoreTables, tmp_path: Path) -> None:
     link = tmp_path / "link"
     link.symlink_to(store.uri, target_is_directory=True)
 
@@ -134,7 +132,7 @@ def after(event: threading.Event, *steps: Callable[[], object]) -> None:
     threading.Thread(target=walk, daemon=True).start()
 
 
-def test_control_c_in_a_write_waits_for_its_end_with_the_lock_and_says_so(
+def test_ctrl_c_waits_for_the_write_and_keeps_the_lock(
     store: StoreTables,
     control_c: Callable[[], None],
     monkeypatch: pytest.MonkeyPatch,
@@ -160,7 +158,7 @@ def test_control_c_in_a_write_waits_for_its_end_with_the_lock_and_says_so(
     assert is_free(store)
 
 
-def test_a_second_control_c_does_not_wait_and_the_write_keeps_the_lock(
+def test_second_ctrl_c_exits_while_the_write_keeps_the_lock(
     store: StoreTables, control_c: Callable[[], None]
 ) -> None:
     begun, may_end = threading.Event(), threading.Event()
@@ -177,9 +175,7 @@ def test_a_second_control_c_does_not_wait_and_the_write_keeps_the_lock(
     assert is_free(store)
 
 
-def test_control_c_before_the_lock_is_there_writes_nothing(
-    store: StoreTables, control_c: Callable[[], None]
-) -> None:
+def test_ctrl_c_before_locking_writes_nothing(store: StoreTables, control_c: Callable[[], None]) -> None:
     held, may_end = threading.Event(), threading.Event()
     written = []
 
@@ -201,7 +197,7 @@ def test_control_c_before_the_lock_is_there_writes_nothing(
     assert written == []
 
 
-def test_what_a_write_raises_is_raised_and_gives_the_lock_back(store: StoreTables) -> None:
+def test_failed_write_releases_the_lock(store: StoreTables) -> None:
     def fail() -> None:
         raise OSError("no disk")
 

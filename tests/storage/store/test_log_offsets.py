@@ -29,11 +29,11 @@ from tests.harness import START_MS, StoreHarness
 from tests.storage.dispatch.log_rows import append
 
 
-def test_an_empty_store_starts_at_byte_0(store: StoreTables) -> None:
+def test_empty_store_starts_at_byte_0(store: StoreTables) -> None:
     assert read_log_offsets(store.snapshot()) == LogOffsets(-1, 0, 0, 0, {}, {}, -1)
 
 
-def test_the_head_is_the_same_from_bounds_and_from_the_appends(
+def test_offsets_from_bounds_and_appends_agree(
     commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     source = write_jsonl(tmp_path / "a.jsonl", [{"topic": "T", "body": str(n)} for n in range(5)])
@@ -58,9 +58,7 @@ def test_the_head_is_the_same_from_bounds_and_from_the_appends(
 
 
 @pytest.mark.slow
-def test_bounds_of_appends_that_the_log_does_not_have_stop_whoever_appends(
-    harness: Callable[..., StoreHarness], tmp_path: Path
-) -> None:
+def test_bounds_ahead_of_the_log_block_appends(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
     """A copy in the order of names: its log is older than its bounds, from which offsets would be given twice."""
     first = harness()
     first.put(START_MS, {"topic": "T", "queue_id": 0, "body": "kept"})
@@ -86,7 +84,7 @@ def test_bounds_of_appends_that_the_log_does_not_have_stop_whoever_appends(
     assert [row.queue_offset for row in copy.rows()] == list(range(5))
 
 
-def test_bounds_that_are_newer_than_a_snapshots_log_are_anothers_append(
+def test_bounds_newer_than_the_snapshot_are_a_concurrent_append(
     harness: Callable[..., StoreHarness],
 ) -> None:
     store = harness()
@@ -102,7 +100,7 @@ def test_bounds_that_are_newer_than_a_snapshots_log_are_anothers_append(
 
 @pytest.mark.slow
 @pytest.mark.quick
-def test_a_log_that_has_lost_rows_to_a_restore_is_refused_until_they_are_back(store: StoreTables) -> None:
+def test_restored_log_is_rejected_until_its_rows_return(store: StoreTables) -> None:
     versions = []
     for _ in range(3):
         append(store, {})
@@ -128,7 +126,7 @@ def test_a_log_that_has_lost_rows_to_a_restore_is_refused_until_they_are_back(st
     assert read_log_offsets(store.snapshot()).next_offset == 400
 
 
-def test_bounds_are_of_the_log_or_older_whatever_is_appended_while_they_are_read(
+def test_bounds_never_run_ahead_during_concurrent_appends(
     store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     append(store, {})
@@ -151,7 +149,7 @@ def restore(store: StoreTables, table: Table, version: int) -> None:
     store.spark.sql(f"RESTORE TABLE {delta_table(store.path(table))} TO VERSION AS OF {version}")
 
 
-def test_open_and_rolled_back_rows_take_no_place_in_their_queue(store: StoreTables) -> None:
+def test_open_and_rolled_back_rows_take_no_queue_offset(store: StoreTables) -> None:
     append(
         store,
         {"queue_offset": 7},
@@ -163,7 +161,7 @@ def test_open_and_rolled_back_rows_take_no_place_in_their_queue(store: StoreTabl
     assert read_log_offsets(store.snapshot()) == head
 
 
-def test_bounds_are_followed_by_the_appends_since_and_another_writer_may_bring_them_up(
+def test_later_appends_extend_bounds_and_any_writer_updates_them(
     store: StoreTables,
 ) -> None:
     append(store, {"queue_offset": 7}, {"queue_offset": 8})
@@ -180,7 +178,7 @@ def test_bounds_are_followed_by_the_appends_since_and_another_writer_may_bring_t
 
 
 @pytest.mark.slow
-def test_whoever_appends_brings_the_bounds_up(
+def test_append_updates_the_bounds(
     commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
     source = write_jsonl(tmp_path / "a.jsonl", [{"topic": "T", "body": ""}])

@@ -22,9 +22,7 @@ from commitlake.schemas import CUTS
         ("gs://bucket/s", "GCSLogStore"),
     ],
 )
-def test_deltas_own_choices_put_a_file_and_are_looked_at_there(
-    spark, tmp_path: Path, path: str, log_store: str
-) -> None:
+def test_default_log_stores_are_checked_by_file(spark, tmp_path: Path, path: str, log_store: str) -> None:
     spark.range(1).write.format("delta").save(str(tmp_path / "t"))
     delegating = TableLog(spark, str(tmp_path / "t")).delta_log.store()
     name = log_store_class(delegating, spark._jvm.org.apache.hadoop.fs.Path(path))
@@ -32,7 +30,7 @@ def test_deltas_own_choices_put_a_file_and_are_looked_at_there(
     assert name in FILE_LOG_STORES
 
 
-def test_the_one_configured_for_a_scheme_is_the_one_that_counts(spark) -> None:
+def test_log_store_of_the_scheme_takes_precedence(spark) -> None:
     jvm = spark._jvm
     settings = jvm.org.apache.spark.SparkEnv.get().conf()
     settings.set("spark.delta.logStore.lake.impl", "io.delta.storage.AzureLogStore")
@@ -70,9 +68,9 @@ def early_end(store: StoreTables, monkeypatch: pytest.MonkeyPatch) -> StoreTable
     return store
 
 
-def test_the_newest_version_is_the_log_stores(early_end: StoreTables) -> None:
+def test_latest_version_comes_from_the_log_store(early_end: StoreTables) -> None:
     assert early_end.delta(CUTS).newest().transaction_version("cuts") == 0
 
 
-def test_the_commits_since_a_version_are_the_log_stores(early_end: StoreTables) -> None:
+def test_recent_commits_come_from_the_log_store(early_end: StoreTables) -> None:
     assert [info.rows for info in early_end.delta(CUTS).commits_since(0)] == [1]

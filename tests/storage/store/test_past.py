@@ -25,7 +25,7 @@ from tests.harness import START_MS, StoreHarness, raw
 
 
 @pytest.mark.slow
-def test_a_store_of_a_past_time_has_what_was_there_then_and_takes_no_commit(store: StoreTables) -> None:
+def test_as_of_store_has_past_rows_and_is_read_only(store: StoreTables) -> None:
     now_ms = time.time_ns() // 1_000_000 + 1
     time.sleep(0.01)
     commit(store, lambda at: plan_create_topic(at, TopicConfig("Later")))
@@ -49,7 +49,7 @@ def test_a_store_of_a_past_time_has_what_was_there_then_and_takes_no_commit(stor
             write()
 
 
-def test_a_time_before_the_store_was_made_is_refused(store: StoreTables) -> None:
+def test_time_before_creation_is_rejected(store: StoreTables) -> None:
     with pytest.raises(BadInput, match="1999-01-01") as raised:
         StoreTables(store.spark, store.uri, as_of="1999-01-01")
     assert raised.value.code == "AS_OF_TOO_EARLY"
@@ -58,7 +58,7 @@ def test_a_time_before_the_store_was_made_is_refused(store: StoreTables) -> None
 
 
 @pytest.mark.slow
-def test_every_view_and_the_progress_of_groups_are_as_they_were(harness: Callable[..., StoreHarness]) -> None:
+def test_views_and_group_progress_honour_as_of(harness: Callable[..., StoreHarness]) -> None:
     at_work = harness(messageDelayLevel="1s 5s")
     store = at_work.store
 

@@ -42,7 +42,7 @@ def written(
     monkeypatch.setattr(owner, name, changed)
 
 
-def test_an_append_that_misses_rows_is_told_by_the_job_that_wrote_it(
+def test_writer_reports_an_append_with_missing_rows(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store_life = harness()
@@ -55,7 +55,7 @@ def test_an_append_that_misses_rows_is_told_by_the_job_that_wrote_it(
 
 
 @pytest.mark.slow
-def test_an_append_that_is_not_as_planned_blocks_the_log_until_it_is_cut_off(
+def test_mismatched_append_blocks_the_log_until_truncated(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = (store_life := harness()).store
@@ -90,7 +90,7 @@ def test_an_append_that_is_not_as_planned_blocks_the_log_until_it_is_cut_off(
 
 
 @pytest.mark.slow
-def test_bounds_do_not_follow_an_append_that_is_not_as_planned(
+def test_bounds_do_not_include_a_mismatched_append(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store_life = harness()
@@ -109,7 +109,7 @@ def test_bounds_do_not_follow_an_append_that_is_not_as_planned(
 
 @pytest.mark.nightly
 @pytest.mark.slow
-def test_a_repair_that_was_cut_short_is_made_again(
+def test_interrupted_repair_resumes(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = (store_life := harness()).store
@@ -132,7 +132,7 @@ def test_a_repair_that_was_cut_short_is_made_again(
 
 @pytest.mark.nightly
 @pytest.mark.slow
-def test_copies_that_are_not_as_planned_are_cut_off_and_made_again(
+def test_mismatched_copies_are_truncated_and_rewritten(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store_life = harness(messageDelayLevel="1s 5s")
@@ -149,7 +149,7 @@ def test_copies_that_are_not_as_planned_are_cut_off_and_made_again(
 
 @pytest.mark.nightly
 @pytest.mark.slow
-def test_an_import_that_is_not_as_planned_is_cut_off_and_goes_on(
+def test_mismatched_import_is_truncated_and_resumes(
     commitlake: Callable[..., JobRun],
     golden_broker: Callable[[str], Path],
     tmp_path: Path,
@@ -173,7 +173,7 @@ def test_an_import_that_is_not_as_planned_is_cut_off_and_goes_on(
     assert run("import_store", "--from", golden_broker("b")).result["messages"] == 0
 
 
-def test_a_dispatch_that_writes_other_rows_than_it_counted_says_so(
+def test_dispatch_reports_a_row_count_mismatch(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store_life = harness()

@@ -77,7 +77,7 @@ def copied(store: StoreTables, directory: Path, between: Callable[[], None], las
 
 @pytest.mark.slow
 @pytest.mark.quick
-def test_progress_counts_while_its_table_and_its_log_are_the_same(store: StoreTables) -> None:
+def test_progress_is_valid_while_table_and_log_are_unchanged(store: StoreTables) -> None:
     append(store, MESSAGE)
     dispatch(store)
     append(store, MESSAGE)
@@ -88,7 +88,7 @@ def test_progress_counts_while_its_table_and_its_log_are_the_same(store: StoreTa
 
 
 @pytest.mark.slow
-def test_a_table_that_was_made_again_covers_nothing(store: StoreTables) -> None:
+def test_recreated_table_has_no_progress(store: StoreTables) -> None:
     append(store, MESSAGE)
     dispatch(store)
     delete(store, CONSUME_QUEUE)
@@ -103,9 +103,7 @@ def test_a_table_that_was_made_again_covers_nothing(store: StoreTables) -> None:
 
 
 @pytest.mark.slow
-def test_a_table_copied_from_before_covers_nothing_and_is_written_again(
-    store: StoreTables, tmp_path: Path
-) -> None:
+def test_table_replaced_by_an_older_copy_is_rebuilt(store: StoreTables, tmp_path: Path) -> None:
     append(store, MESSAGE)
     dispatch(store)
     shutil.copytree(store.path(MESSAGE_INDEX), tmp_path / "before")
@@ -122,7 +120,7 @@ def test_a_table_copied_from_before_covers_nothing_and_is_written_again(
 
 @pytest.mark.slow
 @pytest.mark.quick
-def test_a_table_that_was_restored_to_an_earlier_version_covers_nothing_and_is_written_again(
+def test_restored_table_is_rebuilt(
     store: StoreTables,
 ) -> None:
     append(store, MESSAGE)
@@ -149,7 +147,7 @@ def test_a_table_that_was_restored_to_an_earlier_version_covers_nothing_and_is_w
 
 
 @pytest.mark.slow
-def test_packing_keeps_what_covers_a_table_and_a_restore_shows_in_a_store_of_an_earlier_version(
+def test_compaction_keeps_progress_and_an_older_store_detects_a_restore(
     store: StoreTables,
 ) -> None:
     for _ in range(2):
@@ -165,7 +163,7 @@ def test_packing_keeps_what_covers_a_table_and_a_restore_shows_in_a_store_of_an_
 
 
 @pytest.mark.slow
-def test_what_was_done_of_a_log_that_is_restored_counts_again_once_its_rows_are_back(
+def test_progress_is_valid_again_when_restored_rows_return(
     harness: Callable[..., StoreHarness],
 ) -> None:
     one = harness()
@@ -210,7 +208,7 @@ def restore(store: StoreTables, table: Table, version: int) -> None:
     store.spark.sql(f"RESTORE TABLE {delta_table(store.path(table))} TO VERSION AS OF {version}")
 
 
-def test_a_missing_table_is_named_and_nothing_is_written_in_its_place(store: StoreTables) -> None:
+def test_missing_table_is_reported_and_not_recreated(store: StoreTables) -> None:
     append(store, MESSAGE)
     delete(store, PROGRESS, CLAIMS)
     with pytest.raises(TableMissingError, match="has no table progress: run `commitlake dispatch"):
@@ -224,7 +222,7 @@ def test_a_missing_table_is_named_and_nothing_is_written_in_its_place(store: Sto
 @pytest.mark.parametrize(
     "appends", [2, *(pytest.param(count, marks=pytest.mark.nightly) for count in (1, 3))]
 )
-def test_in_a_copy_made_in_the_order_of_names_new_appends_are_dispatched(
+def test_store_copied_in_name_order_dispatches_new_appends(
     store: StoreTables, tmp_path: Path, appends: int
 ) -> None:
     append(store, MESSAGE)
@@ -248,7 +246,7 @@ def test_in_a_copy_made_in_the_order_of_names_new_appends_are_dispatched(
 
 
 @pytest.mark.slow
-def test_rows_of_appends_the_log_does_not_have_do_not_count_and_are_dropped(store: StoreTables) -> None:
+def test_derived_rows_ahead_of_the_log_are_ignored_and_dropped(store: StoreTables) -> None:
     append(store, MESSAGE)
     dispatch(store)
     surplus = store.consume_queue.withColumn("append_seq", F.lit(1).cast("long"))
@@ -263,9 +261,7 @@ def test_rows_of_appends_the_log_does_not_have_do_not_count_and_are_dropped(stor
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_old", [False, True])
-def test_what_a_job_remembers_counts_for_its_log_only(
-    store: StoreTables, tmp_path: Path, is_old: bool
-) -> None:
+def test_job_progress_applies_only_to_its_log(store: StoreTables, tmp_path: Path, is_old: bool) -> None:
     append(store, MESSAGE)
     see(store, ClockProgress(0, 9_000))
     assert seen_by(store.snapshot(), "deliver") == ClockProgress(0, 9_000)
@@ -286,7 +282,7 @@ def test_what_a_job_remembers_counts_for_its_log_only(
 
 @pytest.mark.slow
 @pytest.mark.quick
-def test_clocks_that_an_earlier_version_kept_as_rows_are_read_as_before_and_upgraded(
+def test_clock_rows_of_an_earlier_version_are_read_and_upgraded(
     store: StoreTables,
 ) -> None:
     append(store, MESSAGE)
@@ -313,7 +309,7 @@ def test_clocks_that_an_earlier_version_kept_as_rows_are_read_as_before_and_upgr
     assert seen_of_both(store) == [ClockProgress(0, 9_000), ClockProgress(0, 7_000)]
 
 
-def test_a_job_whose_clock_an_earlier_version_has_dropped_has_seen_nothing(store: StoreTables) -> None:
+def test_clock_dropped_by_an_earlier_version_restarts_the_job(store: StoreTables) -> None:
     append(store, MESSAGE)
     see(store, ClockProgress(0, 9_000))
     forget_clocks(store)
@@ -323,7 +319,7 @@ def test_a_job_whose_clock_an_earlier_version_has_dropped_has_seen_nothing(store
     assert seen_by(store.snapshot(), "deliver") == ClockProgress(0, 9_500)
 
 
-def test_a_clock_without_the_proof_of_its_append_does_not_count(store: StoreTables) -> None:
+def test_clock_without_an_append_id_is_ignored(store: StoreTables) -> None:
     append(store, MESSAGE)
     see(store, ClockProgress(0, 9_000))
     keep_clocks_as_rows(store)
@@ -347,7 +343,7 @@ def seen_of_both(store: StoreTables) -> list[ClockProgress]:
 
 
 @pytest.mark.slow
-def test_progress_of_an_older_version_is_proven_by_the_rows_and_upgraded(
+def test_older_progress_is_verified_by_rows_and_upgraded(
     store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     append(store, MESSAGE)
@@ -393,7 +389,7 @@ def test_progress_newer_than_the_pinned_log_covers_that_log(store: StoreTables) 
     assert at.transaction_version(COMMITLOG) == 0
 
 
-def test_progress_that_another_writer_has_brought_further_is_left_to_it(store: StoreTables) -> None:
+def test_progress_advanced_by_another_writer_is_kept(store: StoreTables) -> None:
     append(store, MESSAGE)
     see(store, ClockProgress(0, 9_000))
     at = store.snapshot()
@@ -444,9 +440,7 @@ def consume(filled: StoreHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.nightly
-def test_after_a_rebuild_that_was_killed_nothing_is_skipped_and_nothing_done_again(
-    filled: StoreHarness, consume: Consume
-) -> None:
+def test_killed_rebuild_neither_skips_nor_repeats(filled: StoreHarness, consume: Consume) -> None:
     delete(filled.store, *DERIVED)
     make_tables(filled.store)
     said = consume(exit_status=1).stderr
@@ -465,7 +459,7 @@ def test_after_a_rebuild_that_was_killed_nothing_is_skipped_and_nothing_done_aga
     "moment",
     [Moment.DURING, *(pytest.param(m, marks=pytest.mark.nightly) for m in (Moment.BEFORE, Moment.AFTER))],
 )
-def test_whenever_a_rebuild_is_killed_a_group_reads_every_message_once(
+def test_group_reads_each_message_once_after_a_killed_rebuild(
     filled: StoreHarness, consume: Consume, moment: Moment
 ) -> None:
     uri = filled.store.uri
@@ -484,9 +478,7 @@ def test_whenever_a_rebuild_is_killed_a_group_reads_every_message_once(
 @pytest.mark.nightly
 @pytest.mark.slow
 @pytest.mark.parametrize("job", ["dispatch", "create_store"])
-def test_deleted_tables_are_filled_again_by_any_dispatch(
-    filled: StoreHarness, consume: Consume, job: str
-) -> None:
+def test_dispatch_refills_deleted_tables(filled: StoreHarness, consume: Consume, job: str) -> None:
     delete(filled.store, *DERIVED, PROGRESS)
     filled.job(job, START_MS)
     filled.put(START_MS, {"topic": "T", "queue_id": 0})
@@ -500,7 +492,7 @@ def test_deleted_tables_are_filled_again_by_any_dispatch(
 @pytest.mark.parametrize(
     "job", [("dispatch", "--rebuild"), pytest.param(("create_store",), marks=pytest.mark.nightly)]
 )
-def test_a_table_whose_making_was_killed_is_made(filled: StoreHarness, job: tuple[str, ...]) -> None:
+def test_interrupted_table_creation_is_completed(filled: StoreHarness, job: tuple[str, ...]) -> None:
     delete(filled.store, CLAIMS)
     log = Path(filled.store.path(CLAIMS), "_delta_log")
     log.mkdir(parents=True)
@@ -511,9 +503,7 @@ def test_a_table_whose_making_was_killed_is_made(filled: StoreHarness, job: tupl
 
 
 @pytest.mark.slow
-def test_readers_beside_a_dispatch_that_writes_a_table_again_see_all_or_wait(
-    filled: StoreHarness, consume: Consume
-) -> None:
+def test_readers_during_a_rebuild_see_everything_or_wait(filled: StoreHarness, consume: Consume) -> None:
     delete(filled.store, *DERIVED)
     make_tables(filled.store)
 

@@ -13,13 +13,13 @@ from commitlake.schemas import FILTER_CLASSES, FLOORS, SUBSCRIPTION_GROUPS
 pytestmark = pytest.mark.quick
 
 
-def test_the_same_rows_are_no_write(store: StoreTables) -> None:
+def test_unchanged_rows_are_not_written(store: StoreTables) -> None:
     at = store.snapshot()
     groups = read_groups(at)
     assert write_if_changed(at, SUBSCRIPTION_GROUPS, groups, dict(reversed(groups.items()))) == ()
 
 
-def test_a_table_without_rows_is_replaced_without_a_replay_of_its_log(store: StoreTables) -> None:
+def test_empty_table_is_replaced_without_log_replay(store: StoreTables) -> None:
     newest = store.delta(FILTER_CLASSES).newest()
     newest.load_state()
     with newest.with_files(store.spark) as are_known:
@@ -27,7 +27,7 @@ def test_a_table_without_rows_is_replaced_without_a_replay_of_its_log(store: Sto
         assert newest.is_empty
 
 
-def test_a_table_is_replaced_as_a_whole_by_dataclasses_or_mappings(store: StoreTables) -> None:
+def test_table_is_replaced_from_dataclasses_or_mappings(store: StoreTables) -> None:
     def plan(at: Snapshot) -> Plan:
         groups = {"b": SubscriptionGroupConfig("b", retry_max_times=3), "a": SubscriptionGroupConfig("a")}
         floors = {name: {"follower": name, "position": 7} for name in ("half", "dispatch")}

@@ -67,7 +67,7 @@ def copy(store: StoreTables, directory: Path) -> StoreTables:
 
 
 @pytest.mark.quick
-def test_a_groups_partitions_are_read_as_delta_reads_them(store: StoreTables) -> None:
+def test_group_partitions_match_a_delta_read(store: StoreTables) -> None:
     for next_offset in (3, 4):  # the second time puts rows in the place of others
         for group, topics in GROUPS.items():
             record(store, group, topics, next_offset)
@@ -80,7 +80,7 @@ def test_a_groups_partitions_are_read_as_delta_reads_them(store: StoreTables) ->
     assert at.rows(CONSUMER_OFFSETS, group="nobody") == ()
 
 
-def test_a_pinned_version_is_read_whatever_came_after_it(store: StoreTables) -> None:
+def test_pinned_version_ignores_later_commits(store: StoreTables) -> None:
     record(store, "one", ["T"], 3)
     before = store.snapshot()
     before.version(CONSUMER_OFFSETS)
@@ -90,7 +90,7 @@ def test_a_pinned_version_is_read_whatever_came_after_it(store: StoreTables) -> 
         assert [row.next_offset for row in by_delta(at, "one")] == [next_offset] * 2
 
 
-def test_what_another_process_has_committed_is_seen(store: StoreTables, tmp_path: Path) -> None:
+def test_commits_of_other_processes_are_visible(store: StoreTables, tmp_path: Path) -> None:
     record(store, "one", ["T"], 3)
     other = copy(store, tmp_path / "other")
     record(other, "one", ["T"], 7)
@@ -99,7 +99,7 @@ def test_what_another_process_has_committed_is_seen(store: StoreTables, tmp_path
     assert offsets(store.snapshot()) == [7, 7]
 
 
-def test_a_store_made_anew_in_the_place_of_another_is_seen(store: StoreTables, tmp_path: Path) -> None:
+def test_recreated_store_is_detected(store: StoreTables, tmp_path: Path) -> None:
     other = copy(store, tmp_path / "other")
     for made, next_offset in ((store, 3), (other, 7)):  # as many commits, at different times
         record(made, "one", ["T"], next_offset)
@@ -109,7 +109,7 @@ def test_a_store_made_anew_in_the_place_of_another_is_seen(store: StoreTables, t
     assert offsets(store.snapshot()) == [7, 7]
 
 
-def test_only_a_table_that_is_known_to_have_no_rows_is_empty(store: StoreTables) -> None:
+def test_is_empty_requires_metadata_proof(store: StoreTables) -> None:
     before = store.snapshot()
     assert before.is_empty(CONSUMER_OFFSETS)
     record(store, "one", ["T"], 3)
@@ -117,7 +117,9 @@ def test_only_a_table_that_is_known_to_have_no_rows_is_empty(store: StoreTables)
     assert not store.snapshot().is_empty(CONSUMER_OFFSETS)
 
 
-def test_without_checksum_files_delta_is_asked(new_store: Callable[..., StoreTables], tmp_path: Path) -> None:
+def test_missing_checksum_files_fall_back_to_delta(
+    new_store: Callable[..., StoreTables], tmp_path: Path
+) -> None:
     written = new_store()
     commit(written, lambda at: Plan((progress_write(at, {"follower": 5}),)))
     record(written, "one", ["T"], 3)
@@ -143,7 +145,7 @@ def expect_jobs(spark: SparkSession, expected: int) -> Iterator[None]:
 
 
 @pytest.mark.slow
-def test_small_tables_have_the_rows_and_types_that_spark_reads(harness: Callable[..., StoreHarness]) -> None:
+def test_small_table_rows_and_types_match_spark(harness: Callable[..., StoreHarness]) -> None:
     one = harness()
     one.job("topics", START_MS, "create", "quoted", "--queues", 3, "--attributes", "+message.type=DELAY")
     one.put(START_MS, {"topic": "T", "body": "b", "delay_level": 3}, {"topic": "T", "body": "b"})
@@ -160,7 +162,7 @@ def test_small_tables_have_the_rows_and_types_that_spark_reads(harness: Callable
     )
 
 
-def test_a_small_table_whose_file_is_damaged_is_an_error_as_of_any_table(store: StoreTables) -> None:
+def test_damaged_small_table_gives_the_usual_error(store: StoreTables) -> None:
     record(store, "one", ["T"], 3)
     for file in Path(store.uri, CONSUMER_OFFSETS.name).rglob("*.parquet"):
         file.write_bytes(file.read_bytes()[:-20])
@@ -169,7 +171,7 @@ def test_a_small_table_whose_file_is_damaged_is_an_error_as_of_any_table(store: 
 
 
 @pytest.mark.slow
-def test_rows_of_later_appends_are_those_that_delta_reads(harness: Callable[..., StoreHarness]) -> None:
+def test_read_after_matches_a_delta_read(harness: Callable[..., StoreHarness]) -> None:
     one = harness(mappedFileSizeCommitLog="4096")
     for number in range(4):
         one.put(START_MS + number, *({"topic": "T", "body": "b" * 300} for _ in range(5)))
@@ -186,7 +188,7 @@ def test_rows_of_later_appends_are_those_that_delta_reads(harness: Callable[...,
 
 
 @pytest.mark.slow
-def test_where_little_is_done_a_small_table_is_one_task_but_for_rows_of_users_code(
+def test_small_session_uses_one_task_except_for_user_code(
     harness: Callable[..., StoreHarness],
 ) -> None:
     one = harness(mappedFileSizeCommitLog="4096")
@@ -214,7 +216,7 @@ def plan_of(rows: DataFrame) -> str:
 
 
 @pytest.mark.slow
-def test_a_table_whose_path_spark_could_take_for_a_pattern_has_its_rows_once(
+def test_glob_characters_in_a_path_do_not_duplicate_rows(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
     """Its copy beside it has files of the same names, which the pattern would match too."""
@@ -236,7 +238,7 @@ def log_files(store: StoreTables, pattern: str) -> list[Path]:
 
 
 @pytest.mark.slow
-def test_a_checksum_file_of_another_commit_is_not_believed(store: StoreTables, tmp_path: Path) -> None:
+def test_checksum_file_of_another_commit_is_ignored(store: StoreTables, tmp_path: Path) -> None:
     record(store, "one", ["T"], 3)
     other = copy(store, tmp_path / "other")
     record(store, "one", ["T"], 7)
@@ -256,7 +258,7 @@ def test_a_checksum_file_of_another_commit_is_not_believed(store: StoreTables, t
     assert offsets(store.snapshot()) == [10, 10]
 
 
-def test_nothing_is_written_after_a_commit_whose_file_is_lost(store: StoreTables) -> None:
+def test_lost_commit_file_blocks_writes(store: StoreTables) -> None:
     for next_offset in (3, 7):
         record(store, "one", ["T"], next_offset)
     version = store.snapshot().version(CONSUMER_OFFSETS)
@@ -268,7 +270,7 @@ def test_nothing_is_written_after_a_commit_whose_file_is_lost(store: StoreTables
     assert store.snapshot().version(CONSUMER_OFFSETS) == version - 1
 
 
-def test_a_table_whose_columns_have_other_names_in_its_files_is_read_by_delta(store: StoreTables) -> None:
+def test_column_mapped_table_is_read_through_delta(store: StoreTables) -> None:
     record(store, "one", ["T"], 3)
     table = f"delta.`{store.path(CONSUMER_OFFSETS)}`"
     store.spark.sql(f"ALTER TABLE {table} SET TBLPROPERTIES ('delta.columnMapping.mode' = 'name')")

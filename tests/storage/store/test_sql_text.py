@@ -16,7 +16,7 @@ NAMES = (
 
 
 @pytest.mark.parametrize("is_escaped", ["false", "true"])
-def test_a_text_literal_is_the_text_however_spark_reads_escapes(spark, is_escaped):
+def test_text_literal_is_independent_of_escape_settings(spark, is_escaped):
     before = spark.conf.get("spark.sql.parser.escapedStringLiterals")
     spark.conf.set("spark.sql.parser.escapedStringLiterals", is_escaped)
     try:
@@ -31,7 +31,7 @@ def test_a_text_literal_is_the_text_however_spark_reads_escapes(spark, is_escape
 
 
 @pytest.mark.slow
-def test_what_is_replaced_is_what_is_named_and_nothing_else(store: StoreTables):
+def test_replace_predicate_matches_only_named_values(store: StoreTables):
     """One name a commit, as consumers record their offsets; a name that ends its text would take the others' rows along."""
     spark = store.spark
     names = [name for name in NAMES if name and "\0" not in name]
@@ -50,7 +50,7 @@ def test_what_is_replaced_is_what_is_named_and_nothing_else(store: StoreTables):
     assert found == {name: 2 if name in ("T') OR ('1' = '1", "a\\b", "two\nlines") else 1 for name in names}
 
 
-def test_a_directory_with_a_backtick_is_one_table(spark, tmp_path):
+def test_backtick_in_a_path_is_quoted(spark, tmp_path):
     path = str(tmp_path / "a`b")
     spark.range(3).write.format("delta").save(path)
     assert spark.sql(f"SELECT * FROM {delta_table(path)}").count() == 3

@@ -29,7 +29,7 @@ def failing(
         raise failure("in the block")
 
 
-def test_threads_have_ended_when_the_block_does(spark: SparkSession) -> None:
+def test_threads_end_with_the_block(spark: SparkSession) -> None:
     with spark_thread_pool(spark) as threads:
         counted = [threads.submit(spark.range(number).count) for number in range(3)]
     assert all(count.done() for count in counted)
@@ -37,9 +37,7 @@ def test_threads_have_ended_when_the_block_does(spark: SparkSession) -> None:
 
 
 @pytest.mark.parametrize("failure", [KeyboardInterrupt, ValueError])
-def test_a_job_that_begins_after_the_failure_is_cancelled(
-    spark: SparkSession, failure: type[BaseException]
-) -> None:
+def test_job_started_after_a_failure_is_cancelled(spark: SparkSession, failure: type[BaseException]) -> None:
     is_in_thread, has_failed = Event(), Event()
     begun = []
 
@@ -62,7 +60,7 @@ def test_a_job_that_begins_after_the_failure_is_cancelled(
     assert spark.range(7).count() == 7
 
 
-def test_a_control_c_while_threads_are_waited_for_cancels_what_they_begin(spark: SparkSession) -> None:
+def test_ctrl_c_while_waiting_cancels_queued_jobs(spark: SparkSession) -> None:
     begun = []
 
     def late() -> None:
@@ -80,7 +78,7 @@ def test_a_control_c_while_threads_are_waited_for_cancels_what_they_begin(spark:
     assert "cancelled" in str(begun[0].exception())
 
 
-def test_jobs_of_others_go_on(spark: SparkSession) -> None:
+def test_unrelated_jobs_continue(spark: SparkSession) -> None:
     with spark_thread_pool(spark) as others:
         counted = others.submit(slow(spark, 3).collect)
         with pytest.raises(ValueError, match="in the block"):

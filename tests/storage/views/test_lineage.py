@@ -12,7 +12,7 @@ def told(store: StoreTables) -> dict[int, tuple[int, bool]]:
     return {row.physical_offset: (row.origin_offset, row.inferred) for row in rows}
 
 
-def test_a_brokers_copies_share_the_origin_that_their_properties_name(
+def test_broker_copies_share_their_origin(
     harness: Callable[..., StoreHarness],
 ) -> None:
     store = harness()
@@ -62,7 +62,7 @@ def test_a_brokers_copies_share_the_origin_that_their_properties_name(
     }
 
 
-def test_what_a_real_broker_delivered_has_the_row_that_waited_as_its_origin(
+def test_delivered_broker_message_originates_from_its_scheduled_row(
     dispatched_broker: Callable[[str], StoreTables],
 ) -> None:
     store = dispatched_broker("a")

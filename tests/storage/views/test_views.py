@@ -37,7 +37,7 @@ def test_properties_are_decoded_as_a_broker_does(spark, text, expected):
     assert same.sql == expected
 
 
-def test_a_view_says_what_it_reads():
+def test_view_declares_its_inputs():
     assert View("v", "", "SELECT * FROM {messages} AS m JOIN {topics} AS t ON true").reads == (
         "messages",
         "topics",
@@ -52,14 +52,14 @@ def test_every_view_reads_tables_and_earlier_views_only():
 
 
 @pytest.mark.slow
-def test_every_view_can_be_read_of_an_empty_store(store: StoreTables):
+def test_every_view_reads_on_an_empty_store(store: StoreTables):
     for name in VIEWS:
         rows = getattr(store, name)
         assert rows.where("topic NOT LIKE '%\\\\_%'").count() >= 0, name
     assert store.messages.columns[: len(COMMITLOG.names)] == COMMITLOG.names
 
 
-def test_messages_are_what_the_brokers_own_decoder_reads(golden_a: StoreTables):
+def test_messages_match_the_broker_decoder(golden_a: StoreTables):
     wanted = {message["commitLogOffset"]: message for message in cases("a", "message")}
     rows = golden_a.messages.select(
         "physical_offset", "message_id", "properties", "tags", "unique_key", "keys"
@@ -84,7 +84,7 @@ def test_body_text_is_set_for_utf8_bodies(golden_a: StoreTables):
     assert {row.body_text is None for row in rows} == {True, False}
 
 
-def test_status_of_a_brokers_queues(golden_a: StoreTables):
+def test_queue_status_matches_the_broker(golden_a: StoreTables):
     found = {
         (row.topic, row.queue_id): (row.min_offset, row.max_offset) for row in golden_a.topic_status.collect()
     }
