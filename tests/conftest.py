@@ -59,7 +59,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     length = Counter[Path]()
     for item in items:
         length[item.path] += SLOW_IS if item.get_closest_marker("slow") else 1
-    items.sort(key=lambda item: (item.path.name != "test_private_apis.py", -length[item.path]))
+    items.sort(key=lambda item: (item.path.parent.name != "private_apis", -length[item.path]))
 
 
 @pytest.hookimpl(wrapper=True)

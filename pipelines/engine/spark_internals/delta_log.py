@@ -6,8 +6,7 @@ taken. Its Python package cannot read these values, so this module reads them fr
 
 import json
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterator
 from functools import cached_property
 from itertools import takewhile
 from typing import Any
@@ -28,8 +27,6 @@ from commitlake.pipelines.engine.spark_internals.delta_log_stores import FILE_LO
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path, is_not_found, read_bytes
 from commitlake.pipelines.engine.spark_internals.jvm import java_causes, java_session, jvm
 from commitlake.pipelines.engine.spark_internals.lost_rows import LostRows, loses_rows
-from commitlake.pipelines.engine.spark_internals.replacement import ReplacementScope, replace_rows
-from commitlake.pipelines.engine.spark_internals.snapshot_state import forget_state, put_files, put_state
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.uris import S3_SCHEMES, scheme_of
 
@@ -364,62 +361,14 @@ class DeltaSnapshot:
         return str(found.get()) if found.isDefined() else None
 
     def load_state(self) -> None:
-        """Preload the table state that Delta needs to commit. Uses the `.crc` file if possible, to avoid a log replay."""
-        checksum = self._checksum_file
-        parts = [] if checksum is None else [checksum.setTransactions(), checksum.domainMetadata()]
-        is_whole = bool(parts) and all(part.isDefined() for part in parts)
-        if not is_whole or not put_state(self._table.java, self._snapshot, checksum):
-            self._snapshot.transactions()
-
-    @contextmanager
-    def with_files(self, spark: SparkSession) -> Iterator[bool]:
-        """Temporarily supply Delta with the data file list from the `.crc` file, and yield whether that was possible.
-
-        This saves a log replay in a commit that replaces rows. Call `load_state` first.
-        """
-        if not self._lists_its_files:
-            yield False
-            return
-        with put_files(spark, self._table.java, self._snapshot, self._checksum_file) as are_put:
-            yield are_put
-
-    def replace_rows(
-        self,
-        rows: DataFrame,
-        metadata: str,
-        number: tuple[str, int],
-        partitions: Mapping[str, Sequence[str]],
-        where: str,
-    ) -> bool:
-        """Overwrite partitions without Delta's usual scan for their files. Return False if that shortcut is unavailable.
-
-        Call `load_state` first.
-        """
-        if not self._lists_its_files:
-            return False
-        replaced, files = ReplacementScope(partitions, where), self._checksum_file.allFiles().get()
-        removed = [
-            files.apply(index)
-            for index, file in enumerate(self.listed_files() or ())
-            if replaced.covers(file.partition)
-        ]
-        return replace_rows(self._snapshot, replaced, removed, rows, metadata, number)
-
-    @property
-    def _lists_its_files(self) -> bool:
-        """Whether Delta's `.crc` file has a complete list of data files, judging by their count and total size."""
-        checksum, listed = self._checksum_file, self.listed_files()
-        return listed is not None and (len(listed), sum(file.size for file in listed)) == (
-            checksum.numFiles(),
-            checksum.tableSizeBytes(),
-        )
+        """Replay the Delta log now, as the next commit must. Delta caches the result, so this can run in advance."""
+        self._snapshot.transactions()
 
     def write_checkpoint(self) -> None:
         """Checkpoint this version without Delta's cleanup of old commits, which other sessions may still need.
 
         Delta raises an error if the log does not match the version's checksum file.
         """
-        forget_state(self._table.java, self._snapshot)
         self._table.delta_log.writeCheckpointFiles(self._snapshot, self._table.java.scala.Option.empty())
 
     @cached_property

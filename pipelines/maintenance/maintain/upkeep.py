@@ -54,11 +54,8 @@ def compact_table(store: StoreTables, table: Table, dry_run: bool = False) -> in
 
 
 def _optimize(store: StoreTables, table: Table, session: SparkSession) -> Row | None:
-    newest = store.delta(table).newest()
-    newest.load_state()
-    with newest.with_files(session):
-        done = session.sql(f"OPTIMIZE {delta_table(store.path(table))}")
-        return done.select("metrics.numFilesRemoved").first()
+    done = session.sql(f"OPTIMIZE {delta_table(store.path(table))}")
+    return done.select("metrics.numFilesRemoved").first()
 
 
 def checkpoint(store: StoreTables, table: Table) -> bool:

@@ -7,7 +7,6 @@ therefore proves nothing: a write has succeeded only if a version after the plan
 import logging
 import uuid
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NoReturn
@@ -23,7 +22,7 @@ from tenacity import (
 
 from commitlake.pipelines.engine.spark_internals.conflicts import is_conflict
 from commitlake.pipelines.engine.spark_internals.delta_commits import CommitInfo
-from commitlake.pipelines.engine.spark_internals.delta_log import DeltaSnapshot, commit_file
+from commitlake.pipelines.engine.spark_internals.delta_log import commit_file
 from commitlake.pipelines.engine.spark_internals.sessions import cloned, moved
 from commitlake.pipelines.errors import CommitConflictError, StoreError
 from commitlake.pipelines.storage.store.floors import LOG_END_WATERMARK, read_floors
@@ -161,10 +160,10 @@ def _outcome(store: StoreTables, write: Write) -> CommitInfo | Exception:
 def _write_once(store: StoreTables, write: Write) -> CommitInfo:
     if write.base_version < 0:
         create_missing(store, (write.table,))
-    newest = expect_no_conflict(store, write)
+    expect_no_conflict(store, write)
     token = with_plan(str(uuid.uuid4()), write.planned)
     try:
-        save(store, write, newest, token)
+        save(store, write, token)
     except Exception as failure:
         # The JVM may have committed before the failure, so check the Delta log.
         ours = find_commit(store, write, token)
@@ -179,41 +178,26 @@ def _write_once(store: StoreTables, write: Write) -> CommitInfo:
     return ours
 
 
-def save(store: StoreTables, write: Write, newest: DeltaSnapshot | None, token: str) -> None:
+def save(store: StoreTables, write: Write, token: str) -> None:
     """Write the rows to Delta, with the unique `token` as the commit's userMetadata.
 
     Delta silently skips the write if another writer has used its `txnVersion`, so callers must confirm it with
-    `find_commit`. `newest` is the table's latest Delta snapshot, as returned by `expect_no_conflict`.
+    `find_commit`.
     """
-    rows, is_whole = _with_row_group_limit(write).select(*write.table.names), write.replace_where == "true"
-    number = (
-        None
-        if write.transaction_version is None
-        else (app_id(write.table, write.key), write.transaction_version)
-    )
-    if (
-        newest
-        and number
-        and write.repartition_by is None
-        and write.partitions is not None
-        and write.replace_where is not None
-        and newest.replace_rows(rows, token, number, write.partitions, write.replace_where)
-    ):
-        return
+    rows = _with_row_group_limit(write).select(*write.table.names)
     mode = "append" if write.replace_where is None else "overwrite"
     writer = rows.write.format("delta").mode(mode).option("userMetadata", token)
-    if number is not None:
-        writer = writer.option("txnAppId", number[0]).option("txnVersion", number[1])
+    if write.transaction_version is not None:
+        writer = writer.options(txnAppId=app_id(write.table, write.key), txnVersion=write.transaction_version)
     if write.repartition_by is not None:
         writer = writer.partitionBy(list(write.repartition_by))
         writer = writer.options(overwriteSchema="true", partitionOverwriteMode="static")
-    elif is_whole:
+    elif write.replace_where == "true":
         # Add the columns introduced after the table was created.
         writer = writer.option("mergeSchema", "true")
     elif write.replace_where is not None:
         writer = writer.option("replaceWhere", write.replace_where)
-    with _files_known(store, write, newest):
-        writer.save(store.path(write.table))
+    writer.save(store.path(write.table))
 
 
 def _with_row_group_limit(write: Write) -> DataFrame:
@@ -233,36 +217,16 @@ def _with_row_group_limit(write: Write) -> DataFrame:
     return moved(write.rows, session)
 
 
-def expect_no_conflict(store: StoreTables, write: Write) -> DeltaSnapshot | None:
-    """Check for conflicts just before a write, and load the Delta state that its commit needs.
-
-    Returns:
-        The table's latest snapshot, or None for a blind append.
+def expect_no_conflict(store: StoreTables, write: Write) -> None:
+    """Check for conflicts just before a write. A blind append has none.
 
     Raises:
         CommitConflictError: If another writer has committed since the plan's snapshot.
     """
-    if write.after is None and write.replace_where is None:
-        return None
-    newest = store.delta(write.table).newest()
-    if write.after is not None:
-        _expect_last(store, write, newest)
-    newest.load_state()
-    return newest
-
-
-def _files_known(
-    store: StoreTables, write: Write, newest: DeltaSnapshot | None
-) -> AbstractContextManager[object]:
-    """Return a context in which an overwrite reuses the table's known file list instead of replaying the Delta log.
-
-    For an append, the context does nothing.
-    """
-    return nullcontext() if newest is None or write.replace_where is None else newest.with_files(store.spark)
-
-
-def _expect_last(store: StoreTables, write: Write, newest: DeltaSnapshot) -> None:
+    if write.after is None:
+        return
     table = store.delta(write.table)
+    newest = table.newest()
     expect_no_retention(table.path, newest)
     if table.has_lost_commit(newest.version):
         name, lost = write.table.name, commit_file(newest.version + 1)

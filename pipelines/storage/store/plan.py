@@ -39,7 +39,6 @@ class Write:
         key: The group whose transaction version is used, or "" for the table's.
         may_lose: Skip the write if it conflicts, instead of planning again. For tables that only cache derivable values.
         planned: The expected contents, if known.
-        partitions: If whole partitions are replaced, their values by column; empty for the whole table.
         all_groups_after: If `key` is set, the transaction version of the last write that covered all consumer groups.
         repartition_by: If a replacement of the whole table changes its partitioning, the new partition columns.
     """
@@ -52,7 +51,6 @@ class Write:
     key: str = ""
     may_lose: bool = False
     planned: PlannedContents | None = None
-    partitions: Mapping[str, Sequence[str]] | None = None
     all_groups_after: int | None = None
     repartition_by: tuple[str, ...] | None = None
 

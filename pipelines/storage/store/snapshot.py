@@ -286,9 +286,7 @@ class Snapshot:
     ) -> Write:
         """Plan an append that conflicts if another writer advances the Delta `txnVersion` after this snapshot."""
         number, version = self.transaction_version(table, key), self.version(table)
-        return Write(
-            table, rows, number, version, None, key, may_lose, planned, None, self._all_groups(table)
-        )
+        return Write(table, rows, number, version, None, key, may_lose, planned, self._all_groups(table))
 
     def append_unnumbered(self, table: Table, rows: DataFrame) -> Write:
         """Plan an append without conflict detection, for history tables such as `job_runs`."""
@@ -305,10 +303,7 @@ class Snapshot:
     ) -> Write:
         """Plan to replace the rows that match `where` (default: all) with `rows`."""
         number, version = self.transaction_version(table, key), self.version(table)
-        whole: Mapping[str, Sequence[str]] | None = {} if where == "true" else None
-        return Write(
-            table, rows, number, version, where, key, may_lose, planned, whole, self._all_groups(table)
-        )
+        return Write(table, rows, number, version, where, key, may_lose, planned, self._all_groups(table))
 
     def replace_partitions(
         self, table: Table, rows: DataFrame, partitions: Mapping[str, Sequence[str]], key: str = ""
@@ -327,17 +322,7 @@ class Snapshot:
             # Every write replaces the same file, so all writers must compete for one transaction version.
             others = self.read(table).where(f"NOT ({where})")
             return self.replace(table, others.unionByName(rows).coalesce(1), key=ALL_GROUPS)
-        number, version = self.transaction_version(table, key), self.version(table)
-        return Write(
-            table,
-            rows,
-            number,
-            version,
-            where,
-            key,
-            partitions=partitions,
-            all_groups_after=self._all_groups(table),
-        )
+        return self.replace(table, rows, where, key)
 
     def _all_groups(self, table: Table) -> int | None:
         return self.transaction_version(table, ALL_GROUPS) if table.numbered_by == "group" else None

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 from py4j.protocol import Py4JJavaError
 from pyspark.errors.exceptions import captured
-from pyspark.sql import DataFrame, DataFrameWriter, SparkSession
+from pyspark.sql import DataFrame, SparkSession
 
 import commitlake.pipelines.storage.store.commit as module
 from commitlake.pipelines.engine.spark_internals.conflicts import CONFLICTS, is_conflict
-from commitlake.pipelines.errors import CommitConflictError, StoreError
+from commitlake.pipelines.errors import CommitConflictError
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -306,16 +306,12 @@ def save_and_fail_once(save: Callable[..., None]) -> Callable[..., None]:
     ],
     ids=["epochs", "progress", "queue_bounds"],
 )
-def test_small_table_is_replaced_without_deltas_writer(
-    store: StoreTables, monkeypatch: pytest.MonkeyPatch, table: Table, some_rows: list[tuple[Any, ...]]
+def test_replace_overwrites_every_file(
+    store: StoreTables, table: Table, some_rows: list[tuple[Any, ...]]
 ) -> None:
     """As it is made, with rows in several files, and without rows again; the commit after it knows all files, too."""
 
-    def no_writer(*_: Any, **__: Any) -> None:
-        raise AssertionError("it asks for the files to remove by queries")
-
     rows = store.spark.createDataFrame(some_rows, table.columns)
-    monkeypatch.setattr(DataFrameWriter, "save", no_writer)
     for written in (rows.repartition(2), rows.coalesce(1), rows.limit(0), rows):
         before = names_of(store, table)
         expected = written.collect()
@@ -327,32 +323,22 @@ def test_small_table_is_replaced_without_deltas_writer(
 
 
 @pytest.mark.parametrize(
-    ("group", "twin", "is_read_by_name"),
+    ("group", "twin"),
     [
-        *[
-            (group, twin, True)
-            for group, twin in (
-                ("g", "G"),
-                ("it's", "its"),
-                ('a "b"', 'a "b" '),
-                ("back\\slash", "back\\\\slash"),
-                ("a/b=c", "a%2Fb=c"),
-                ("100%", "100%25"),
-                ("Gruppe ü 你好", "Gruppe u\u0308 你好"),
-            )
-        ],
-        # Their files cannot be read by their names (EXTERNAL_OR_GLOB): Delta's writer replaces them.
-        ("{x}[y]*?", "xy", False),
-        ("${spark.master}", "local", False),
+        ("g", "G"),
+        ("it's", "its"),
+        ('a "b"', 'a "b" '),
+        ("back\\slash", "back\\\\slash"),
+        ("a/b=c", "a%2Fb=c"),
+        ("100%", "100%25"),
+        ("Gruppe ü 你好", "Gruppe u\u0308 你好"),
+        # The files of these cannot be read by name (EXTERNAL_OR_GLOB).
+        ("{x}[y]*?", "xy"),
+        ("${spark.master}", "local"),
     ],
 )
-def test_partitions_are_replaced_without_deltas_writer(
-    store: StoreTables, monkeypatch: pytest.MonkeyPatch, group: str, twin: str, is_read_by_name: bool
-) -> None:
+def test_replace_partitions_keeps_other_partitions(store: StoreTables, group: str, twin: str) -> None:
     """Of two groups with almost the same name, and of one topic of a group: what else is there stays."""
-
-    def no_writer(*_: Any, **__: Any) -> None:
-        raise AssertionError("it asks for the files to remove by queries")
 
     def found() -> list[tuple[Any, ...]]:
         read = store.spark.read.format("delta").load(store.path(CONSUMER_OFFSETS)).collect()
@@ -362,8 +348,6 @@ def test_partitions_are_replaced_without_deltas_writer(
         )
         return sorted((row.group, row.topic, row.next_offset) for row in read)
 
-    if is_read_by_name:
-        monkeypatch.setattr(DataFrameWriter, "save", no_writer)
     for next_offset in (1, 2):
         commit(store, replaced_offset(store, twin, 7))
         commit(store, replaced_offset(store, group, next_offset))
@@ -390,7 +374,7 @@ def test_rows_outside_of_the_partitions_replaced_are_not_written(store: StoreTab
         rows = offset(store, "y").union(offset(store, "x", 2))
         return Plan((at.replace_partitions(CONSUMER_OFFSETS, rows, {"group": ["x"]}, key="x"),))
 
-    with pytest.raises(StoreError, match=r"`group` IN .'x'. .*'y'.* Nothing was committed"):
+    with pytest.raises(captured.AnalysisException, match=r"DELTA_REPLACE_WHERE_MISMATCH.*`group` IN .'x'."):
         commit(store, of_another)
     assert store.consumer_offsets.collect() == before
     assert store.snapshot().transaction_version(CONSUMER_OFFSETS, "x") == 0

@@ -8,7 +8,7 @@ from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.small_tables import write_if_changed
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
-from commitlake.schemas import FILTER_CLASSES, FLOORS, SUBSCRIPTION_GROUPS
+from commitlake.schemas import FLOORS, SUBSCRIPTION_GROUPS
 
 pytestmark = pytest.mark.quick
 
@@ -17,14 +17,6 @@ def test_unchanged_rows_are_not_written(store: StoreTables) -> None:
     at = store.snapshot()
     groups = read_groups(at)
     assert write_if_changed(at, SUBSCRIPTION_GROUPS, groups, dict(reversed(groups.items()))) == ()
-
-
-def test_empty_table_is_replaced_without_log_replay(store: StoreTables) -> None:
-    newest = store.delta(FILTER_CLASSES).newest()
-    newest.load_state()
-    with newest.with_files(store.spark) as are_known:
-        assert are_known
-        assert newest.is_empty
 
 
 def test_table_is_replaced_from_dataclasses_or_mappings(store: StoreTables) -> None:

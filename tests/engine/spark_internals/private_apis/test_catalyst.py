@@ -1,0 +1,157 @@
+"""Private APIs of Catalyst's expressions and parser, and of PySpark's Arrow support."""
+
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pytest
+from pyspark.errors import PySparkTypeError, PySparkValueError
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.engine.spark_internals import (
+    arrow,
+    catalyst,
+    jvm,
+    parser,
+)
+from commitlake.pipelines.errors import BadInput
+
+pytestmark = pytest.mark.quick
+
+NO_END = np.full(1, 2**62, np.int64)
+
+
+def evaluate(spark, column):
+    return spark.range(1).select(column.alias("value")).collect()[0]["value"]
+
+
+def test_arrow_row_limited_batches(spark):
+    """Uses the settings maxRecordsPerBatch and maxBytesPerBatch of Arrow."""
+
+    def sizes(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        for batch in batches:
+            yield pa.RecordBatch.from_pydict({"rows": [batch.num_rows]})
+
+    spark.conf.set(arrow.MAX_RECORDS_PER_BATCH, 1)
+    with arrow.row_limited_batches(spark, 1):
+        rows = spark.range(0, 150, 1, 1).mapInArrow(sizes, "rows long").collect()
+    assert [row.rows for row in rows] == [100, 50]
+
+
+def test_arrow_over_columns(spark):
+    """Uses annotations, from which `arrow_udf` infers the kind of a function."""
+
+    def doubled(numbers: Any) -> Any:
+        return pa.array([2 * number.as_py() for number in numbers])
+
+    assert evaluate(spark, arrow.over_columns(doubled, "long", F.lit(21).cast("long"))) == 42
+
+
+def test_arrow_frame_of(spark):
+    """Uses to_arrow_schema and _make_type_verifier of pyspark.sql."""
+    columns = "number int, map map<string,string>, names array<string>, bytes binary, real double"
+    rows = [(1, {"a": "b"}, ["c", None], b"\x00", 0.5), {"number": 2}]
+    found = arrow.frame_of(spark, rows, columns)
+    assert (
+        found.schema.simpleString()
+        == "struct<number:int,map:map<string,string>,names:array<string>,bytes:binary,real:double>"
+    )
+    assert [tuple(row) for row in found.collect()] == [rows[0], (2, None, None, None, None)]
+    assert "PythonRDD" not in found._jdf.queryExecution().toRdd().toDebugString()
+    for value in (1.5, 1.0, True, "7", 2**31):
+        with pytest.raises((PySparkTypeError, PySparkValueError)):
+            arrow.frame_of(spark, [(value,)], "number int")
+    with pytest.raises(BadInput, match="UTF-8"):
+        arrow.frame_of(spark, [("\udcff",)], "name string")
+
+
+def test_catalyst_hive_hash(spark):
+    """Uses Catalyst's HiveHash."""
+    assert evaluate(spark, catalyst.hive_hash(F.lit("ab"))) == 31 * 97 + 98
+
+
+def test_catalyst_string_hash(spark):
+    """Uses Catalyst's Invoke on java.lang.String."""
+    assert evaluate(spark, catalyst.string_hash(F.lit("ü"))) == 252
+
+
+def test_catalyst_is_ascii(spark):
+    """Uses UTF8String.isFullAscii."""
+    assert evaluate(spark, F.array(catalyst.is_ascii(F.lit("u")), catalyst.is_ascii(F.lit("ü")))) == [
+        True,
+        False,
+    ]
+
+
+def test_catalyst_runtime_literal(spark):
+    """Uses Decimal.toLong, called by Invoke while a task runs."""
+    assert evaluate(spark, catalyst.runtime_literal(2**63 - 1)) == 2**63 - 1
+
+
+def test_catalyst_number_of(spark):
+    """Uses UTF8String.split, GenericArrayData and ArrayBasedMapData.toJavaMap."""
+    assert evaluate(spark, catalyst.number_of(["a", "ü"], F.lit("ü"))) == 1
+
+
+def test_catalyst_search(spark):
+    """Uses Catalyst's StaticInvoke and a long[] as Literal, filled by Platform.copyMemory."""
+    assert evaluate(spark, catalyst.search(np.array([3, 5], np.int64), F.lit(5).cast("long"))) == 1
+
+
+def test_catalyst_number_at(spark):
+    """Uses UnsafeArrayData.fromPrimitiveArray as Literal."""
+    assert evaluate(spark, catalyst.number_at(np.array([3, 5], np.int64), F.lit(1))) == 5
+
+
+def test_catalyst_running_counter(spark):
+    """Uses an object in a Literal, of which every task gets a copy of its own."""
+    counter = catalyst.running_counter(np.array([10], np.int64), NO_END, F.lit(0), F.col("id"))
+    rows = spark.range(0, 4, 1, 2).select(counter.alias("value")).collect()
+    assert [row.value for row in rows] == [10, 10, 10, 12]
+
+
+def test_catalyst_counter_overflow(spark):
+    """Uses the JVM's message for an index outside an array."""
+    beyond = catalyst.running_counter(np.array([10], np.int64), NO_END, F.lit(1), F.lit(1).cast("long"))
+    with pytest.raises(Exception, match="out of bounds") as failed:
+        evaluate(spark, beyond)
+    assert catalyst.counter_overflow(failed.value) is not None
+
+
+def test_catalyst_occurrences(spark):
+    """Uses commons-lang's StringUtils.countMatches."""
+    assert evaluate(spark, catalyst.occurrences(F.lit("a,b,c"), ",")) == 2
+
+
+def test_catalyst_parts_between(spark):
+    """Uses commons-lang's StringUtils.substringsBetween and Array.getLength."""
+    assert evaluate(spark, catalyst.parts_between(F.lit("<a><b>"), "<", ">")) == 2
+
+
+def test_catalyst_after_last(spark):
+    """Uses commons-lang's StringUtils, Guava's Strings and UTF8String.fromString."""
+    assert evaluate(spark, catalyst.after_last(F.lit(";k=a;k=b;"), "k=", ";")) == "b"
+
+
+def test_parser_reads_of_query(spark):
+    """Uses Catalyst's parsePlan, the classes it makes, and the groups of ExpressionInfo."""
+    query = (
+        "WITH w AS (SELECT * FROM a.b) SELECT upper(x), count(*) FROM w JOIN c USING (x) GROUP BY ALL LIMIT 1"
+    )
+    assert parser.reads_of_query(spark, query).relations == {"a.b", "c"}
+    with pytest.raises(parser.NotReadOnlyError, match="reflect"):
+        parser.reads_of_query(spark, "SELECT reflect('java.lang.System', 'exit', 1)")
+
+
+def test_parser_reads_of_expression(spark):
+    """Uses Catalyst's parseExpression."""
+    assert parser.reads_of_expression(spark, "x IN (SELECT y FROM t)").relations == {"t"}
+
+
+def test_parser_is_too_deep(spark):
+    """Uses the stack overflow of Catalyst's parser."""
+    overflow = jvm.jvm(spark).java.lang.StackOverflowError()
+    failure = ValueError()
+    failure._origin = overflow  # type: ignore[attr-defined]
+    assert parser.is_too_deep(failure)

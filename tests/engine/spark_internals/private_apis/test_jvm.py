@@ -1,0 +1,257 @@
+"""Private APIs of py4j, sessions, Hadoop file systems and Python workers."""
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import pytest
+from py4j.java_gateway import JavaClass
+
+from commitlake.pipelines.engine.spark_internals import (
+    files,
+    jvm,
+    process,
+    sessions,
+)
+from commitlake.pipelines.engine.spark_internals.java_properties import java_properties
+from commitlake.pipelines.engine.spark_internals.python_workers import without_spark_archives
+from commitlake.pipelines.errors import BadInput
+
+pytestmark = pytest.mark.quick
+
+
+def test_files_hadoop_path(spark, sample):
+    """Uses SessionState.newHadoopConf."""
+    path, file_system = files.hadoop_path(spark, sample.path)
+    assert file_system.exists(path)
+
+
+def test_files_default_scheme(spark):
+    """Uses SparkContext.hadoopConfiguration."""
+    assert files.default_scheme(spark) == "file"
+
+
+def test_files_read_text(spark, sample):
+    """Uses commons-io's IOUtils.toString."""
+    assert "a token" in (files.read_text(spark, f"{sample.path}/_delta_log/{0:020d}.json") or "")
+
+
+def test_files_read_bytes(spark, sample):
+    """Uses commons-io's IOUtils.toByteArray."""
+    Path(f"{sample.path}-bytes").write_bytes(bytes(range(256)))
+    assert files.read_bytes(spark, f"{sample.path}-bytes") == bytes(range(256))
+
+
+def test_files_existing_path(spark, sample):
+    """Uses Hadoop's FileSystem.exists."""
+    path, _ = files.existing_path(spark, sample.path, "a table")
+    assert str(path.toString()) == sample.path
+    with pytest.raises(BadInput, match=f"nothing at {sample.path}-none; expected a table"):
+        files.existing_path(spark, f"{sample.path}-none", "a table")
+
+
+def test_files_copy_file(spark, sample):
+    """Uses Hadoop's FileUtil.copy."""
+    Path(f"{sample.path}-source").write_text("ü")
+    files.copy_file(spark, f"{sample.path}-source", f"{sample.path}-copy")
+    assert Path(f"{sample.path}-copy").read_text() == "ü"
+
+
+def test_files_length_of(spark, sample):
+    """Uses Hadoop's FileStatus."""
+    log = f"{sample.path}/_delta_log/{0:020d}.json"
+    assert files.length_of(spark, log) == Path(log).stat().st_size
+
+
+def test_files_sizes_and_times(spark, sample):
+    """Uses Hadoop's FileStatus."""
+    log = f"{sample.path}/_delta_log/{0:020d}.json"
+    (found, none) = files.sizes_and_times(spark, [f"file:{log}", f"file:{log}.none"])
+    assert found == (Path(log).stat().st_size, sample.snapshot.last_commit_written_ms)
+    assert none is None
+
+
+def test_files_locked_by_jvm(spark, sample):
+    """Uses the file lock of java.nio, which is POSIX's."""
+    import fcntl
+
+    path = Path(f"{sample.path}-lock")
+    with (
+        files.locked_by_jvm(spark, path, 1, lambda: None),
+        path.open("r+") as opened,
+        pytest.raises(OSError, match="unavailable"),
+    ):
+        fcntl.lockf(opened, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def test_java_properties_java_properties(spark):
+    """Uses java.util.Properties as a map of py4j."""
+    assert java_properties(spark, "a: b") == {"a": "b"}
+
+
+def test_jvm_is_running(spark):
+    """Uses SparkContext._active_spark_context."""
+    assert jvm.is_running()
+    asked = "from commitlake.pipelines.engine.spark_internals.jvm import is_running; print(is_running())"
+    assert subprocess.run([sys.executable, "-c", asked], capture_output=True, text=True).stdout == "False\n"
+
+
+def test_jvm_jvm(spark):
+    """Uses SparkSession._jvm."""
+    assert jvm.jvm(spark).java.lang.Math.max(1, 2) == 2
+
+
+def test_jvm_cache_jvm_lookups(spark):
+    """Uses `__getattr__` of py4j's JVMView, JavaPackage and JavaClass."""
+    jvm.cache_jvm_lookups()
+    math = jvm.jvm(spark).java.lang.Math
+    assert isinstance(math, JavaClass)
+    assert jvm.jvm(spark).java.lang.Math is math
+
+
+def test_jvm_skip_pandas_import(spark):
+    """Uses `can_convert` of PySpark's converters for NumPy."""
+    jvm.skip_pandas_import()
+    arrays = jvm.jvm(spark).java.util.Arrays
+    assert arrays.toString(np.array([1, 2], np.int64)) == "[1, 2]"
+    assert arrays.toString(np.array([0.5])) == "[0.5]"
+    assert jvm.jvm(spark).java.lang.Long.toHexString(np.int64(255)) == "ff"
+
+
+def test_jvm_java_session(spark):
+    """Uses SparkSession._jsparkSession."""
+    assert jvm.java_session(spark).version() == spark.version
+
+
+def java_failure(spark):
+    with pytest.raises(Exception, match="ümlaut") as failed:
+        jvm.jvm(spark).java.lang.Integer.parseInt("ümlaut")
+    return failed.value
+
+
+def test_jvm_java_causes(spark):
+    """Uses `java_exception` of Py4JJavaError and `_origin` of PySpark's exceptions."""
+    assert len(list(jvm.java_causes(java_failure(spark)))) == 1
+    with pytest.raises(Exception, match="nonsense") as converted:
+        spark.sql("nonsense")
+    assert list(jvm.java_causes(converted.value))
+
+
+def test_jvm_spark_errors(spark):
+    """Uses `java_exception` of Py4JJavaError, and PySpark's convert_exception."""
+    rows = spark.sql("SELECT CAST(concat('a', id) AS INT) FROM range(9)")
+    with pytest.raises(Exception, match="awaitResult") as failed:
+        list(rows.toLocalIterator(prefetchPartitions=True))
+    assert "CAST_INVALID_INPUT" in [error.getCondition() for error in jvm.spark_errors(failed.value)]
+
+
+def test_jvm_is_java(spark):
+    """Uses SparkContext._gateway and py4j's is_instance_of."""
+    (cause,) = jvm.java_causes(java_failure(spark))
+    assert jvm.is_java(cause, "java.lang.IllegalArgumentException")
+
+
+def test_jvm_is_java_failure(spark):
+    """Uses py4j's Py4JJavaError."""
+    with pytest.raises(Exception, match=r"no\.such\.Name") as failed:
+        jvm.jvm(spark).java.lang.Class.forName("no.such.Name")
+    assert jvm.is_java_failure(failed.value)
+
+
+def test_jvm_innermost_text(spark):
+    """Uses `java_exception` of Py4JJavaError and `_origin` of PySpark's exceptions."""
+    assert jvm.innermost_text(java_failure(spark)) == 'For input string: "ümlaut"'
+
+
+def test_process_process_of(spark):
+    """Uses Spark's Utils.getProcessName."""
+    if Path("/proc/self/stat").exists():
+        assert process.process_of(spark)
+
+
+def test_process_is_gone(spark):
+    """Uses the fields of /proc/PID/stat."""
+    own = process.process_of(spark)
+    assert own is None or not process.is_gone(own)
+
+
+def test_process_has_mapped(spark, sample):
+    """Uses /proc/PID/maps."""
+    assert process.has_mapped(spark, Path(sample.path)) in (False, None)
+
+
+def test_python_workers_without_spark_archives(spark):
+    """Uses where Spark's archives lie on the path of a worker."""
+
+    def archives(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        import sys
+
+        for _ in batches:
+            found = [path for path in sys.path if path.endswith((".jar", ".zip"))]
+            yield pa.RecordBatch.from_pydict({"found": [" ".join(found)]})
+
+    (row,) = spark.range(0, 1, 1, 1).mapInArrow(archives, "found string").collect()
+    assert without_spark_archives(row.found.split()) == row.found.split()
+
+
+def test_python_workers_main(spark):
+    """Uses `worker` of pyspark.daemon, which it replaces."""
+
+    def name(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        from pyspark import daemon
+
+        for _ in batches:
+            yield pa.RecordBatch.from_pydict({"name": [daemon.worker.__name__]})
+
+    (row,) = spark.range(0, 1, 1, 1).mapInArrow(name, "name string").collect()
+    assert row.name == "run_task_with_quick_ack"
+
+
+def test_sessions_cloned(spark):
+    """Uses SparkSession.cloneSession in Java."""
+    spark.conf.set("spark.sql.session.timeZone", "UTC")
+    copy = sessions.cloned(spark)
+    copy.conf.set("spark.sql.session.timeZone", "Asia/Tokyo")
+    assert spark.conf.get("spark.sql.session.timeZone") == "UTC"
+
+
+def test_sessions_compile_plans(spark):
+    """Uses spark.sql.codegen.factoryMode, a setting that Spark does not document."""
+    interpreting = sessions.cloned(spark)
+    interpreting.conf.set("spark.sql.codegen.wholeStage", "false")
+    interpreting.conf.set("spark.sql.codegen.factoryMode", "NO_CODEGEN")
+    sessions.compile_plans(interpreting)
+    assert interpreting.conf.get("spark.sql.codegen.factoryMode") == "FALLBACK"
+    plan = interpreting.range(9).selectExpr("sum(id)")._jdf.queryExecution().executedPlan().toString()
+    assert "*(1)" in plan or "AdaptiveSparkPlan" in plan
+
+
+def test_sessions_make_active(spark):
+    """Uses SparkSession.setActiveSession of Spark's classic session in Java."""
+    active = jvm.jvm(spark).org.apache.spark.sql.classic.SparkSession
+    active.clearActiveSession()
+    sessions.make_active(spark)
+    assert active.getActiveSession().get().equals(jvm.java_session(spark))
+
+
+def test_files_move_path(spark, sample):
+    """Uses the return value of Hadoop's FileSystem.rename."""
+    root = Path(f"{sample.path}-moves")
+    root.mkdir()
+    (root / "a").write_text("moved")
+    files.move_path(spark, f"{root}/a", f"{root}/new/b")
+    assert (root / "new" / "b").read_text() == "moved"
+
+
+def test_files_is_not_found(sample):
+    """Uses FileNotFoundException from Hadoop's FileSystem.open."""
+    assert sample.log.commit_id(99) is None
+
+
+def test_sessions_moved(spark):
+    """Uses Dataset.ofRows and Dataset.logicalPlan."""
+    moved = sessions.moved(spark.range(2), sessions.cloned(spark))
+    assert [row.id for row in moved.collect()] == [0, 1]
