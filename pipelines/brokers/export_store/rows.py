@@ -14,6 +14,7 @@ from commitlake.pipelines.messaging.retry.redrive import REMOVED_PROPERTIES
 from commitlake.pipelines.storage.rocketmq.flags import TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.names import SEND_FORBIDDEN
 from commitlake.pipelines.storage.rocketmq.properties import without
+from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.text import base64_text
@@ -52,9 +53,9 @@ class MessageSelection:
     def condition(self) -> Column:
         """The Spark predicate that selects the log rows to export.
 
-        Excludes the internal scheduling and transaction topics, because `put_messages` would reject their messages.
+        Excludes erased messages and the internal scheduling and transaction topics, which `put_messages` would reject.
         """
-        chosen = ~F.col("topic").isin(*SEND_FORBIDDEN)
+        chosen = ~F.col("topic").isin(*SEND_FORBIDDEN) & has_content()
         if self.topics:
             chosen = chosen & F.col("topic").isin(*self.topics)
         offset, stored = F.col("physical_offset"), F.col("store_timestamp")

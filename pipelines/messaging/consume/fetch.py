@@ -25,6 +25,7 @@ from commitlake.pipelines.storage.log.claims import (
     joined_spans,
     spans_of_offsets,
 )
+from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.progress import followed_rows
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.answer import cut
@@ -128,6 +129,7 @@ def fetch_batch(
         home: A snapshot of the master, which has the newest retries. Needed only if `snapshot` is of a slave.
     """
     entries = _in_ranges(followed_rows(snapshot, CONSUME_QUEUE), ranges)
+    log = snapshot.read_in_tasks(COMMITLOG).where(has_content())
     if selection.has_codes:
         columns = ("physical_offset", "size_bytes", "queue")
         selected = entries.where(selection.of_entry()).select(*columns).toArrow().sort_by("physical_offset")
@@ -138,7 +140,7 @@ def fetch_batch(
         largest_size = pc.max(selected.column("size_bytes")).as_py() or 0
         size_bytes = pc.sum(selected.column("size_bytes")).as_py() or 0
         index = search(offsets, F.col("physical_offset"))
-        within = snapshot.read_in_tasks(COMMITLOG).where(in_spans("physical_offset", spans))
+        within = log.where(in_spans("physical_offset", spans))
         within = within.where(F.col("topic").isin(*{each.queue[0] for each in ranges}))  # skips row groups
         # A join takes 50% longer than this binary search. Tags are parsed only for the rows it finds.
         found = within.where(F.when(index >= 0, selection.of_row()))
@@ -156,10 +158,8 @@ def fetch_batch(
         size_bytes = sum(row["total"] for row in by_segment)
         spans = joined_spans([(row["first"], row["last"]) for row in by_segment])
         largest_size = max((row["largest"] for row in by_segment), default=0)
-        rows = _in_ranges(
-            snapshot.read_in_tasks(COMMITLOG).where(in_spans("physical_offset", spans) & has_queue_entry()),
-            ranges,
-        ).where(selection.of_row())
+        within = log.where(in_spans("physical_offset", spans) & has_queue_entry())
+        rows = _in_ranges(within, ranges).where(selection.of_row())
     if group is None or not (taken := _sent_back(home or snapshot, group, spans)).num_rows:
         return FetchBatch(ranges, rows, largest_size, POSITIONS.empty_table(), size_bytes)
     claim = claim_of(group, F.col("generation"))

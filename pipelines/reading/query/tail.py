@@ -9,6 +9,7 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.reading.query.evaluate import materialize
 from commitlake.pipelines.reading.query.queues import expect_topic
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
+from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_unverified_log_offsets
 from commitlake.pipelines.storage.store.result import PYTHON_ONLY, OperationResult
@@ -56,7 +57,7 @@ def tail(context: JobContext, topic: str, *, count: int = 10, from_offset: int |
     snapshot = context.store.snapshot()
     head = read_unverified_log_offsets(snapshot)
     expect_topic(snapshot, topic, head)
-    log = snapshot.read(COMMITLOG).where((F.col("topic") == topic) & has_queue_entry())
+    log = snapshot.read(COMMITLOG).where((F.col("topic") == topic) & has_queue_entry() & has_content())
     if from_offset is None:
         from_offset = _start_of_newest(log, head, count)
     elif not head.min_offset <= from_offset <= head.next_offset:

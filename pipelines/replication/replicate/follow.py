@@ -34,6 +34,7 @@ from commitlake.pipelines.storage.provisioning.create import make_store, make_ta
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.commit_in_parts import commit_in_parts
 from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.format_upgrade import follow_format
 from commitlake.pipelines.storage.store.holes import holes_of_log, joined
 from commitlake.pipelines.storage.store.log_offsets import has_begun, read_unverified_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
@@ -141,6 +142,7 @@ def follow(context: JobContext, joined: ReplicationLink, from_last_file: bool) -
     """Copy everything in the master's snapshot and acknowledge it. Returns the fields of ReplicateResult."""
     slave = context.store
     master = joined.master.reaching(read_unverified_log_offsets(slave.snapshot()).next_offset)
+    follow_format(slave, master.store)
     truncated_from = _truncate_to_master(context, master, joined.cut_from)
     part_bytes = copy_log.PART_BYTES
     start = start_of(slave.snapshot(), master, from_last_file)

@@ -31,6 +31,7 @@ from commitlake.pipelines.storage.rocketmq.record import (
     body_crc,
     v2_bytes,
 )
+from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_log_offsets
 from commitlake.pipelines.storage.store.plan import PlannedContents, Write
@@ -149,7 +150,7 @@ def plan_copies(
 ) -> CopyPlan:
     """Plan one commit that appends existing messages again, for example to deliver or retry them.
 
-    Messages that are no longer in the log are skipped.
+    Messages that are erased or no longer in the log are skipped.
 
     Args:
         chosen: One row per new message, at most MAX_COPIES_PER_APPEND: the existing message's offset (`source_offset`),
@@ -168,7 +169,8 @@ def plan_copies(
     snapshot.preload(COMMITLOG)
     spark = snapshot.store.spark
     segment_bytes = snapshot.store.settings.segment_bytes
-    log = snapshot.read(COMMITLOG).where(in_spans("physical_offset", spans)).drop(*chosen.column_names)
+    sources = snapshot.read(COMMITLOG).where(in_spans("physical_offset", spans) & has_content())
+    log = sources.drop(*chosen.column_names)
 
     candidates = (
         copy(with_decisions(log, chosen) if left is None else joined(log, left))

@@ -1,10 +1,13 @@
-"""The storage format version, which keeps a release from misreading a store that a later release created."""
+"""The storage format version, which keeps a release from misreading a store that a later release wrote."""
 
 from commitlake.pipelines.errors import StoreError
 
-# Table property of store_settings, set when the store is created.
+# Table property of store_settings.
 FORMAT_PROPERTY = "commitlake.formatVersion"
+# The format of a new store, which version 0.2 also reads and writes.
 FORMAT_VERSION = 3
+# The format of a store that uses a feature that version 0.2 would misread, such as erasure. See format_upgrade.py.
+EXTENDED_FORMAT = 4
 # Formats 1 and 2 recorded no version. They are handled alike.
 UNVERSIONED_FORMAT = 2
 
@@ -17,10 +20,10 @@ def supported_format(uri: str, recorded: str | None) -> int:
     """
     if recorded is None:
         return UNVERSIONED_FORMAT
-    if not recorded.isdecimal() or int(recorded) > FORMAT_VERSION:
+    if not recorded.isdecimal() or int(recorded) > EXTENDED_FORMAT:
         raise StoreError(
             f"the store at {uri} has format version {recorded}, but this release of commitlake supports versions up to "
-            f"{FORMAT_VERSION}. Upgrade commitlake to use this store",
+            f"{EXTENDED_FORMAT}. Upgrade commitlake to use this store",
             code="STORE_FORMAT_UNSUPPORTED",
         )
     return int(recorded)

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, COMPRESSED, TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id_sql
+from commitlake.pipelines.storage.rocketmq.redaction import HAS_CONTENT_SQL
 from commitlake.pipelines.storage.rocketmq.times import timestamp_sql
 from commitlake.pipelines.storage.views.view import View
 from commitlake.schemas import COMMITLOG
@@ -43,7 +44,8 @@ def _log_columns(replaced: Mapping[str, str]) -> str:
 
 MESSAGES = View(
     "messages",
-    "The commit log, decoded: properties as a map, tags, keys, ids, timestamps and the body as text.",
+    "The commit log, decoded: properties as a map, tags, keys, ids, timestamps and the body as text. Erased "
+    "messages are left out.",
     f"""
 SELECT
     {_log_columns({"properties": "properties"})},
@@ -58,6 +60,7 @@ FROM (
     SELECT
     {_log_columns({"properties": properties_sql("log.properties")})}
     FROM {{commitlog}} AS log
+    WHERE {HAS_CONTENT_SQL}
 ) AS decoded
 """,
 )

@@ -10,11 +10,12 @@ import pytest
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.storage.store.format_version import FORMAT_PROPERTY
+from commitlake.pipelines.storage.store.format_upgrade import require_format
+from commitlake.pipelines.storage.store.format_version import EXTENDED_FORMAT, FORMAT_PROPERTY
 from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import STORE_SETTINGS
-from tests.harness import Commitlake
+from tests.harness import START_MS, Commitlake
 from tests.paths import DATA
 
 RELEASED = DATA / "released"
@@ -24,9 +25,27 @@ def test_new_store_has_format_3(store: StoreTables) -> None:
     assert store.format_version == 3
 
 
+@pytest.mark.slow
+def test_raised_format_reaches_slave_and_backup(harness, tmp_path: Path) -> None:
+    master = harness()
+    master.put(START_MS, {"topic": "T"})
+    slave, backup = tmp_path / "slave", tmp_path / "backup"
+
+    def formats_of_copies() -> list[int]:
+        assert master.commitlake("replicate", "--store", slave, "--master", master.store.uri).exit_status == 0
+        master.job("backup", START_MS, "--to", backup)
+        return [StoreTables(master.store.spark, str(path)).format_version for path in (slave, backup)]
+
+    assert formats_of_copies() == [3, 3]
+    assert [require_format(master.store, EXTENDED_FORMAT) for _ in range(2)] == [True, False]
+    master.job("settings", START_MS, "set", "fileReservedTime=1")
+    assert master.store.format_version == 4
+    assert formats_of_copies() == [4, 4]
+
+
 def test_newer_format_is_rejected(store: StoreTables, commitlake: Commitlake) -> None:
     settings = delta_table(store.path(STORE_SETTINGS))
-    store.spark.sql(f"ALTER TABLE {settings} SET TBLPROPERTIES ('{FORMAT_PROPERTY}' = '4')")
+    store.spark.sql(f"ALTER TABLE {settings} SET TBLPROPERTIES ('{FORMAT_PROPERTY}' = '5')")
     files = set(Path(store.uri).rglob("*.json"))
     with pytest.raises(StoreError) as raised:
         store.messages.count()
