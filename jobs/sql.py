@@ -59,6 +59,9 @@ def sql(
     ] = None,
     replica: ReplicaOption = None,
     cluster: ClusterOption = None,
+    decompress: Annotated[
+        bool, typer.Option("--decompress", help="Read the column body decompressed, instead of as stored.")
+    ] = False,
     output: Annotated[
         SqlOutput | None, typer.Option(help="The output format. Default: table, or the extension of --out.")
     ] = None,
@@ -86,7 +89,9 @@ def sql(
         raise BadInput("--escape-formulas applies only to CSV output", code="CONFLICTING_OPTIONS")
     csv = CsvEncoder(file is not None if escape_formulas is None else escape_formulas)
     limit = min(limit or (sys.maxsize if file else DEFAULT_LIMITS[format]), sys.maxsize)
-    rows = operation.sql(run, statement, as_of=as_of, replica=replica, cluster=cluster).rows
+    rows = operation.sql(
+        run, statement, as_of=as_of, replica=replica, cluster=cluster, decompress=decompress
+    ).rows
     with time_limit(run.spark, timeout), sql_errors():
         shown = (
             PrintedRows(*write_rows(rows, file, format, limit, csv))

@@ -45,6 +45,7 @@ def sql(
     as_of: int | str | datetime | None = None,
     replica: str | None = None,
     cluster: ClusterSpec | None = None,
+    decompress: bool = False,
 ) -> SqlResult:
     """Run one read-only SQL statement over the tables and views.
 
@@ -53,6 +54,7 @@ def sql(
         as_of: Read the tables as they were at this time.
         replica: The replica to read: `master`, `auto` or a replica id.
         cluster: Read these stores together. Every table and view gains `broker_name`.
+        decompress: Read `body` decompressed, with the compression bits of `sys_flag` cleared.
 
     Raises:
         BadInput: If the statement is invalid, has side effects or reads anything outside the store.
@@ -63,7 +65,7 @@ def sql(
         stores = {broker: StoreTables(context.spark, store.uri, as_of_ms) for broker, store in stores.items()}
     snapshots = {broker: store.snapshot() for broker, store in stores.items()}
     topic_views = TopicViews(snapshots)
-    session = QuerySession(context.spark, snapshots, topic_views.read_view)
+    session = QuerySession(context.spark, snapshots, topic_views.read_view, decompress)
     bare = _LEADING_COMMENTS.sub("", statement).rstrip("; \t\r\n")
     if show := _SHOW.fullmatch(bare):
         return SqlResult(

@@ -6,11 +6,14 @@ from typing import Any, Protocol, runtime_checkable
 from pyspark.sql import Column, DataFrame, Row
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED, COMPRESSION_BITS, LZ4, ZSTD
 from commitlake.schemas import COMMITLOG, Table
 
 # Arrow's gzip codec also reads zlib, which is RocketMQ's default.
 _CODECS, _DEFAULT_CODEC = {LZ4: "lz4", ZSTD: "zstd"}, "gzip"
+_ZLIB_HEADERS = (b"\x78\x01", b"\x78\x5e", b"\x78\x9c", b"\x78\xda")
+_FRAME_MAGICS = (b"\x04\x22\x4d\x18", b"\x28\xb5\x2f\xfd")
 _CHUNK_BYTES = 64 * 1024
 # A small input batch can expand to gigabytes, so output batches end after this many bytes.
 _BATCH_BYTES = 16 * 1024**2
@@ -91,6 +94,46 @@ def with_payload(messages: DataFrame, max_bytes: int) -> DataFrame:
     """Add each message's uncompressed body as `payload`, and set `body_text` from it."""
     rows = messages.withColumn("payload", decompressed_body(F.col("body"), max_bytes))
     return rows.withColumn("body_text", F.try_validate_utf8(F.col("payload").cast("string")))
+
+
+def with_plain_bodies(messages: DataFrame, max_bytes: int) -> DataFrame:
+    """Replace each compressed `body` with its content, and clear the compression bits of `sys_flag`.
+
+    Keeps the columns, partitions and order of a batch or streaming DataFrame. Reading a body that is corrupt or expands
+    beyond `max_bytes` fails the query.
+
+    Raises:
+        BadInput: If `body` or `sys_flag` is missing.
+    """
+    if missing := [name for name in ("body", "sys_flag") if name not in messages.columns]:
+        raise BadInput(
+            f"the DataFrame has no column {' or '.join(missing)}; decompress needs body and sys_flag. Call it before select",
+            code="INPUT_MISSING_COLUMN",
+        )
+    where = F.col("physical_offset") if "physical_offset" in messages.columns else F.lit("unknown")
+    unreadable = F.format_string(
+        "BODY_UNREADABLE: the compressed body at physical offset %s is corrupt or expands beyond maxUnpackedBytes "
+        f"({max_bytes:,}). Raise that setting, or filter the message out before decompressing",
+        where,
+    )
+    flag = F.col("sys_flag")
+    content = decompressed_body(F.col("body"), max_bytes)
+    rows = messages.withColumns(
+        {
+            "body": F.coalesce(content, F.when(is_compressed(), F.raise_error(unreadable))),
+            "sys_flag": flag.bitwiseAND(~(COMPRESSED | COMPRESSION_BITS)),
+        }
+    )
+    if "body_text" not in rows.columns:
+        return rows
+    return rows.withColumn("body_text", F.try_validate_utf8(F.col("body").cast("string")))
+
+
+def looks_compressed(body: Column) -> Column:
+    """Test whether a binary body starts like the output of one of RocketMQ's codecs: zlib, LZ4 or Zstandard."""
+    # One zlib header is the text `x^`.
+    is_zlib = F.substring(body, 1, 2).isin(*_ZLIB_HEADERS) & ~F.is_valid_utf8(body.cast("string"))
+    return is_zlib | F.substring(body, 1, 4).isin(*_FRAME_MAGICS)
 
 
 def decompressed_body(body: Column, max_bytes: int) -> Column:

@@ -16,6 +16,7 @@ from commitlake.pipelines.storage.views.bodies import (
     only_compressed,
     with_decompressed_text,
     with_payload,
+    with_plain_bodies,
     without_decompression,
 )
 from commitlake.pipelines.storage.views.groups import CONSUMER_PROGRESS
@@ -84,6 +85,13 @@ class ViewReader:
             return messages.sparkSession.sql(MESSAGE_TRACES.text, messages=messages)
         rows = self.frame(name)
         return self.with_payload(name).drop("payload") if "body_text" in rows.columns else rows
+
+    def with_plain_bodies(self, name: str) -> DataFrame:
+        """Return a table or view by name, with `body` decompressed if it has that column."""
+        rows = self.frame(name)
+        if {"body", "sys_flag"} <= set(rows.columns):
+            return with_plain_bodies(rows, self._max_body_bytes)
+        return self.decompressed(name)
 
     def with_payload(self, name: str) -> DataFrame:
         """Return a view of messages with each uncompressed body as bytes in `payload`, and as text in `body_text`."""

@@ -52,6 +52,7 @@ class QuerySession:
     Args:
         tables: A snapshot, or one snapshot per broker name.
         topic_view: Returns the typed topic view with a given lowercase name, or None if there is none.
+        plain_bodies: Whether `body` is decompressed in the log and its views.
     """
 
     def __init__(
@@ -59,13 +60,14 @@ class QuerySession:
         spark: SparkSession,
         tables: TableSource | Mapping[str, TableSource],
         topic_view: Callable[[str], DataFrame | None] = lambda _: None,
+        plain_bodies: bool = False,
     ) -> None:
         self._spark = cloned(spark)
         for setting in ("spark.sql.runSQLOnFiles", "spark.sql.variable.substitute"):
             self._spark.conf.set(setting, "false")
         sources = tables if isinstance(tables, Mapping) else {STANDALONE: tables}
         self._readers = {broker: ViewReader(source) for broker, source in sources.items()}
-        self._topic_view = topic_view
+        self._topic_view, self._plain_bodies = topic_view, plain_bodies
         self._registered: dict[str, bool] = {}  # by name: whether it decompresses
 
     def rows(self, statement: str) -> DataFrame:
@@ -83,6 +85,7 @@ class QuerySession:
     def _relation(self, name: str, decompress: bool) -> DataFrame:
         if name.lower() in RELATIONS:
             read = ViewReader.decompressed if decompress else ViewReader.frame
+            read = ViewReader.with_plain_bodies if self._plain_bodies else read
             return union_by_broker(
                 {broker: read(reader, name.lower()) for broker, reader in self._readers.items()}
             )

@@ -55,6 +55,7 @@ from commitlake.pipelines.storage.metadata.operation import (
 from commitlake.pipelines.storage.provisioning.change_settings import change_settings, show_settings
 from commitlake.pipelines.storage.provisioning.create import create_store
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.storage.views.bodies import with_plain_bodies
 from commitlake.pipelines.storage.views.read import STANDALONE
 
 
@@ -180,6 +181,20 @@ class Store(StoreTables):
             from_offset=from_offset,
             max_files_per_trigger=max_files_per_trigger,
         )
+
+    def decompress(self, messages: DataFrame) -> DataFrame:
+        """Return the messages with `body` as its producer wrote it, and the compression bits of `sys_flag` cleared.
+
+        Other columns are unchanged, so `size_bytes` and `body_crc` still describe the stored record. Reading a body that is
+        corrupt or expands beyond `maxUnpackedBytes` fails the query.
+
+        Args:
+            messages: A batch or streaming DataFrame with `body` and `sys_flag`, such as `store.stream("orders")`.
+
+        Raises:
+            BadInput: If one of those columns is missing.
+        """
+        return with_plain_bodies(messages, self.open(self.spark, self.uri).settings["maxUnpackedBytes"])
 
     def __getattr__(self, name: str) -> DataFrame:
         try:

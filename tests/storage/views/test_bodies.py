@@ -4,11 +4,13 @@ import json
 import zlib
 
 import lz4.frame
+import pyarrow.parquet as pq
 import pytest
 import zstandard
 from pyspark import cloudpickle
 
-from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED, LZ4, ZLIB, ZSTD
+from commitlake import BadInput, Store
+from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED, LZ4, MULTI_TAGS, ZLIB, ZSTD
 from commitlake.pipelines.storage.views import bodies
 from commitlake.pipelines.storage.views.read_only_sql import may_read_body_text
 
@@ -97,3 +99,37 @@ def test_bodies_compressed_by_java_clients(real_broker):
     compressed = real_broker("4.9.7-plain").store.messages.where(bodies.is_compressed())
     lengths = [row[0] for row in compressed.selectExpr("octet_length(body_text)").collect()]
     assert min(lengths) >= 4096
+
+
+def test_compressed_bodies_are_recognized(spark):
+    compressed = [zlib.compress(b"text", level) for level in (1, 5, 6, 9)]
+    compressed += [lz4.frame.compress(b"text"), zstandard.compress(b"text")]
+    others = [b"", b"x^2", b"\x08\x96\x01", b"\xff"]
+    rows = spark.createDataFrame([(body,) for body in compressed + others], "body binary")
+    found = [row[0] for row in rows.select(bodies.looks_compressed(rows.body)).collect()]
+    assert found == [True] * len(compressed) + [False] * len(others)
+
+
+@pytest.mark.slow
+def test_decompress_returns_binary_bodies(commitlake, harness, tmp_path):
+    scenario, content = harness(), b"\xff\x00" * 100
+    scenario.append(
+        *({"sys_flag": COMPRESSED | codec, "body": compress(content)} for codec, compress in CODECS.items()),
+        {"sys_flag": MULTI_TAGS, "body": b"plain"},
+        {"topic": "damaged", "sys_flag": COMPRESSED, "body": b"not compressed"},
+    )
+    store = Store(scenario.store.spark, scenario.store.uri)
+    expected = [(content, 0, None)] * 4 + [(b"plain", MULTI_TAGS, "plain")]
+    plain = store.decompress(store.messages)
+    assert plain.dtypes == store.messages.dtypes
+    rows = plain.where("topic = 'T'").orderBy("physical_offset").select("body", "sys_flag", "body_text")
+    assert rows.collect() == expected
+    with pytest.raises(Exception, match=f"BODY_UNREADABLE.* offset {scenario.rows()[-1].physical_offset} "):
+        plain.select("body").collect()
+    with pytest.raises(BadInput, match="sys_flag"):
+        store.decompress(store.messages.select("body"))
+
+    statement = "SELECT body, sys_flag, body_text FROM messages WHERE topic = 'T' ORDER BY physical_offset"
+    run = commitlake("sql", statement, "--store", store.uri, "--decompress", "--out", tmp_path / "a.parquet")
+    assert run.exit_status == 0, run.stderr
+    assert [tuple(row.values()) for row in pq.read_table(tmp_path / "a.parquet").to_pylist()] == expected
