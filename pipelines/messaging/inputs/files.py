@@ -16,6 +16,7 @@ from commitlake.pipelines.engine.spark_internals.delta_log import TableLog, is_d
 from commitlake.pipelines.engine.spark_internals.files import existing_path, hadoop_path
 from commitlake.pipelines.engine.spark_internals.jvm import innermost_text
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.messaging.inputs.file_names import is_hidden, is_hidden_data, is_unfinished
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.uris import expect_no_secret, literal_path
 
@@ -75,6 +76,7 @@ class InputListing:
         version: The Delta table version; None for plain files.
         is_subset: Whether `files` holds only some of the files that were listed.
         partition_values: Per file URI. Set only if the Delta data files can be read as plain Parquet.
+        skipped: The names of the hidden data files and unfinished transfers that were left out.
     """
 
     path: str
@@ -82,6 +84,7 @@ class InputListing:
     version: int | None = None
     is_subset: bool = False
     partition_values: Mapping[str, PartitionValues] | None = None
+    skipped: tuple[str, ...] = ()
 
     def with_files(self, files: Iterable[InputFile]) -> "InputListing":
         """Restrict the listing to `files`, in the given order. Delta files must belong to `version`."""
@@ -104,7 +107,7 @@ def list_input(
     """List files, directories and globs, or one Delta table (at its latest version by default).
 
     Paths keep their order, and the files under each are sorted by name. A file that matches twice is listed once.
-    Files that a Structured Streaming file sink has not committed are omitted.
+    Hidden files, unfinished transfers and files that a Structured Streaming file sink has not committed are omitted.
 
     Raises:
         BadInput: If a path does not exist, or a Delta table would be read as plain files.
@@ -121,19 +124,47 @@ def list_input(
             f"There is no Delta table at {', '.join(names)}; expected one directory that contains _delta_log.",
             code="INPUT_FORMAT_MISMATCH",
         )
-    files = _distinct_files(spark, names)
+    files, skipped = _distinct_files(spark, names)
     if committed := _committed_by_sink(spark, files):
         # List again, because a file may still have been growing when it was listed, and been committed since.
-        files = [file for file in _distinct_files(spark, names) if not _is_uncommitted(file, committed)]
-    return InputListing(", ".join(names), tuple(files))
+        files, skipped = _distinct_files(spark, names)
+        files = [file for file in files if not _is_uncommitted(file, committed)]
+    return InputListing(", ".join(names), tuple(files), skipped=skipped)
 
 
-def _distinct_files(spark: SparkSession, paths: Sequence[str]) -> list[InputFile]:
+def _distinct_files(spark: SparkSession, paths: Sequence[str]) -> tuple[list[InputFile], tuple[str, ...]]:
+    """Return the files to read, and the names of the skipped ones."""
     files: dict[str, InputFile] = {}
+    skipped: dict[str, str] = {}
     for path in paths:
         for file in files_at(spark, path):
-            files.setdefault(file.path, file)
-    return list(files.values())
+            if _is_skipped(file):
+                skipped[file.path] = file.name
+            else:
+                _expect_readable_name(file)
+                files.setdefault(file.path, file)
+    return list(files.values()), tuple(name for path, name in skipped.items() if path not in files)
+
+
+def _is_skipped(file: InputFile) -> bool:
+    """Return whether a file is hidden or unfinished, unless the user asked for it by name or by a glob such as `*.tmp`."""
+    if file.location.replace(":///", ":/", 1) == file.root.replace(":///", ":/", 1):
+        return False
+    if is_hidden(file.name.rpartition("/")[2]):
+        return True
+    return is_unfinished(file.name) and not (
+        _WILDCARD.search(file.root) and is_unfinished(_WILDCARD.split(file.root, 1)[1])
+    )
+
+
+def _expect_readable_name(file: InputFile) -> None:
+    # Hadoop opens the checksum file .NAME.crc along with a local file, and parses text before a colon as a scheme.
+    if file.uri.startswith("file:") and ":" in file.name.rpartition("/")[2]:
+        raise BadInput(
+            f"Input file {file.name} has a colon in its name, which Hadoop's local file system cannot read. "
+            "Rename the file, or use a link whose name has no colon.",
+            code="INPUT_NAME_UNSUPPORTED",
+        )
 
 
 def _committed_by_sink(spark: SparkSession, files: Sequence[InputFile]) -> dict[str, set[str]]:
@@ -182,8 +213,8 @@ def input_digest(format: str, version: int | None, files: Sequence[InputFile], i
 def files_at(spark: SparkSession, path: str) -> tuple[InputFile, ...]:
     """List the non-empty files at a path or glob, recursively and sorted by name.
 
-    As in Spark, names that start with `_` or `.` are skipped, unless the path itself names such a file. An existing path
-    is never interpreted as a glob.
+    As in Spark, names that start with `_` or `.` are skipped, unless the path itself names such a file or the file seems to
+    hold messages. An existing path is never interpreted as a glob.
     """
     target, system = hadoop_path(spark, path)
     if _WILDCARD.search(path) and not system.exists(target):
@@ -194,20 +225,7 @@ def files_at(spark: SparkSession, path: str) -> tuple[InputFile, ...]:
         if "=" in resolved.getName():
             _expect_no_table(spark, resolved.toString())
         files = list(_walk(spark, system, resolved, resolved, resolved.toString()))
-    for file in files:
-        # Hadoop opens the checksum file .NAME.crc along with a local file, and parses text before a colon as a scheme.
-        if file.uri.startswith("file:") and ":" in file.name.rpartition("/")[2]:
-            raise BadInput(
-                f"Input file {file.name} has a colon in its name, which Hadoop's local file system cannot read. "
-                "Rename the file, or use a link whose name has no colon.",
-                code="INPUT_NAME_UNSUPPORTED",
-            )
     return tuple(sorted(files, key=lambda file: file.name))
-
-
-def is_hidden(name: str) -> bool:
-    """Return whether Spark skips a file or directory name. `._COPYING_` marks an incomplete Hadoop upload."""
-    return name.startswith(("_", ".")) or name.endswith("._COPYING_")
 
 
 def _has_delta_log(spark: SparkSession, path: str) -> bool:
@@ -306,9 +324,13 @@ def _file_of(status: Any, prefix: str, root: str) -> InputFile:
 def _is_visible(name: str, prefix: str) -> bool:
     """Return whether a relative path has no component that Spark skips as hidden, such as `_temporary`.
 
+    A hidden file that seems to hold messages counts as visible, so that a put can report it as skipped.
+
     Raises BadInput if the path is inside `_delta_log`, because a Delta table must not be read as plain files.
     """
-    hidden = next((part for part in name.split("/") if is_hidden(part)), None)
+    *directories, last = name.split("/")
+    parts = directories if is_hidden_data(last) else [*directories, last]
+    hidden = next((part for part in parts if is_hidden(part)), None)
     if hidden == _DELTA_LOG:
         raise _delta_as_files(prefix + name.partition(_DELTA_LOG)[0])
     return hidden is None

@@ -10,7 +10,8 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs.column_names import ColumnSpec, normalized
 from commitlake.pipelines.messaging.inputs.csv_reader import CsvReader, open_csv
 from commitlake.pipelines.messaging.inputs.detection import FileLayout, detect_layout, extension_of
-from commitlake.pipelines.messaging.inputs.files import InputFile, InputListing, is_hidden, uri_hashes
+from commitlake.pipelines.messaging.inputs.file_names import is_hidden
+from commitlake.pipelines.messaging.inputs.files import InputFile, InputListing, uri_hashes
 from commitlake.pipelines.messaging.inputs.json_reader import JsonReader, open_json
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.inputs.scan import FileScan, read_log_offsets

@@ -7,6 +7,7 @@ from functools import partial
 from commitlake.pipelines.engine.spark_internals.files import sizes_and_times
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.messaging.inputs.files import InputFile, InputListing
+from commitlake.pipelines.messaging.produce.file_warnings import describe_files, warn_of_copies
 from commitlake.pipelines.messaging.produce.fingerprints import fingerprints
 from commitlake.pipelines.messaging.produce.journaled_put import JournalChangedError, JournaledPut
 from commitlake.pipelines.messaging.produce.legacy_batches import legacy_file_batches
@@ -16,14 +17,13 @@ from commitlake.pipelines.storage.log.ingestions import (
     Journal,
     JournalBatch,
     JournalInput,
+    earlier_copies,
     input_name,
     plan_abandon,
 )
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.threads import spark_thread_pool
-
-_FILES_NAMED = 5
 
 
 def ingest_files(
@@ -41,7 +41,7 @@ def ingest_files(
     ]
     if changed:
         raise BadInput(
-            f"Files changed after they were put: {_describe([files[name].name for name in changed])}. Nothing was "
+            f"Files changed after they were put: {describe_files([files[name].name for name in changed])}. Nothing was "
             "written. Restore or remove them and deliver new messages in new files. Renaming a changed file puts all of it "
             "again, which duplicates its earlier rows.",
             code="INGESTED_FILE_CHANGED",
@@ -56,7 +56,11 @@ def ingest_files(
     def put_files(chosen: Sequence[InputFile], resumes: JournalBatch | None = None) -> BatchCounts:
         with spark_thread_pool(context.spark) as thread:
             entries = thread.submit(_entries, context, chosen, identity)
-            return puts.put(listing.with_files(chosen), entries.result, resumes=resumes)
+            copies = thread.submit(lambda: earlier_copies(snapshot, entries.result()))
+            counts = puts.put(listing.with_files(chosen), entries.result, resumes=resumes)
+            if counts.appended:
+                warn_of_copies(context, copies.result())
+            return counts
 
     def unknown() -> list[InputFile]:
         return [file for name, file in files.items() if name not in puts.known]
@@ -68,7 +72,7 @@ def ingest_files(
         last_legacy_ms = max((batch.modified_ms or 0 for batch in legacy.values()), default=0)
         if old := [file.name for file in new if file.modified_ms < last_legacy_ms]:
             context.warn(
-                f"Treating as new: {_describe(old)}. These files predate the last put by an earlier release, but match "
+                f"Treating as new: {describe_files(old)}. These files predate the last put by an earlier release, but match "
                 "none of its batches. If it put them along with files that have since changed, they are now duplicated."
             )
         yield put_files(new)
@@ -130,13 +134,8 @@ def _files_to_resume(
     raise StoreError(
         f"Batch {batch.batch_id} is incomplete, with {sum(append.messages for append in batch.appends):,} messages "
         "appended. It cannot resume, because some of its files have changed or are not in this input: "
-        f"{_describe([*modified, *unlisted])}. Repeat the put with the original files. If they are gone, remove the "
+        f"{describe_files([*modified, *unlisted])}. Repeat the put with the original files. If they are gone, remove the "
         "batch's other files from the input (the ingestions table lists them) and put the missing rows under a new "
         "--batch-id.",
         code="BATCH_NOT_RESUMABLE",
     )
-
-
-def _describe(names: Sequence[str]) -> str:
-    more = len(names) - _FILES_NAMED
-    return ", ".join(names[:_FILES_NAMED]) + (f" and {more:,} more" if more > 0 else "")

@@ -7,6 +7,7 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs.files import InputPaths, list_input, path_list
 from commitlake.pipelines.messaging.inputs.stdin import is_stream, spooled
 from commitlake.pipelines.messaging.produce.delta_source import DeltaSource
+from commitlake.pipelines.messaging.produce.file_warnings import warn_of_skipped
 from commitlake.pipelines.messaging.produce.ingest_delta import DeltaOptions, ingest_delta
 from commitlake.pipelines.messaging.produce.ingest_files import ingest_files
 from commitlake.pipelines.messaging.produce.journaled_put import JournalChangedError
@@ -31,6 +32,7 @@ def put_paths(
     expect_no_delta_options(delta)
     with spooled(context, paths) as files:
         listing = list_input(context.spark, files, options.input)
+        warn_of_skipped(context, listing)
         if not listing.files:
             return []
         if listing.version is not None:
@@ -56,6 +58,7 @@ def _ingest(
         snapshot = context.store.snapshot()
         snapshot.version(INGESTIONS)
         listing = list_input(context.spark, paths, options.input)
+        warn_of_skipped(context, listing)
         if listing.version is None:
             expect_no_delta_options(delta)
             batches = ingest_files(context, snapshot, listing, options)

@@ -32,6 +32,8 @@ FILE, DELTA, DATAFRAME = "file", "delta", "dataframe"
 _BATCH, _LEGACY = "batch", "legacy"
 # Beyond this many batch ids, scanning the log's append ids is cheaper than planning one predicate per id.
 _MAX_PREDICATES = 32
+# New files per put that are compared with ingested ones. Each adds a literal to the query.
+_MAX_CHECKSUMS = 1_000
 
 
 class BatchAppend(NamedTuple):
@@ -197,6 +199,24 @@ def name_range(names: Collection[str]) -> tuple[str, str]:
     """
     uris = [name.partition("#")[0] for name in names]
     return min(uris, default=""), max((f"{uri}$" for uri in uris), default="")  # "$" sorts just after "#"
+
+
+def earlier_copies(snapshot: Snapshot, files: Sequence[JournalInput]) -> dict[str, str]:
+    """Map the URIs of new files to the URI of an ingested file with the same size, checksum and `--topic` override."""
+    checksums = sorted({file.fingerprint for file in files if file.fingerprint})
+    if not checksums or snapshot.is_empty(INGESTIONS):
+        return {}
+    is_like = F.col("fingerprint").isin(checksums[:_MAX_CHECKSUMS])
+    ingested = snapshot.read(INGESTIONS).where((F.col("kind") == FILE) & is_like & (F.col("messages") > 0))
+    earlier = {
+        (row["size_bytes"], row["fingerprint"], row["name"].partition("#")[2]): row["name"].partition("#")[0]
+        for row in ingested.select("name", "size_bytes", "fingerprint").toArrow().to_pylist()
+    }
+    found = {
+        file.uri: earlier.get((file.size_bytes, file.fingerprint, file.name.partition("#")[2]))
+        for file in files
+    }
+    return {uri: like for uri, like in found.items() if like and like != uri}
 
 
 def checkpoint_writes(snapshot: Snapshot) -> tuple[Write, ...]:
