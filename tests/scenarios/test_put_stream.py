@@ -24,9 +24,8 @@ def run_stream(spark: SparkSession, uri: str, directory: str) -> None:
     store = commitlake.Store(spark, uri)
     lines = spark.readStream.option("maxFilesPerTrigger", 1).text(f"{directory}/source")
     messages = lines.select(F.lit("T").alias("topic"), F.col("value").alias("body"))
-    writer = messages.writeStream.foreachBatch(
-        lambda rows, epoch: store.put_messages(rows.repartition(2, F.rand()), batch_id=f"lines-{epoch}")
-    )
+    sink = store.sink()
+    writer = messages.writeStream.foreachBatch(lambda rows, epoch: sink(rows.repartition(2, F.rand()), epoch))
     writer.option("checkpointLocation", f"{directory}/checkpoint").trigger(
         availableNow=True
     ).start().awaitTermination()

@@ -10,7 +10,7 @@ from pyspark.sql import DataFrame
 
 from commitlake.pipelines.engine.plugins.loading import load_function, load_hook
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.formatting import duration
+from commitlake.pipelines.formatting import duration, plural
 from commitlake.pipelines.messaging.inputs.files import InputPaths
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.produce.ingest_delta import DeltaOptions
@@ -101,13 +101,13 @@ def put_messages(
     """Validate messages and append them to the commit log.
 
     Paths are ingested incrementally: each file and each Delta commit is put exactly once. A DataFrame is evaluated once
-    and appended in partition order. With a `batch_id` it is put exactly once, which makes this an exactly-once
-    `foreachBatch` sink. Repeating an interrupted put resumes it. Changed parsing or mapping options do not put
+    and appended in partition order. With a `batch_id` it is put exactly once; for a streaming DataFrame,
+    use `sink`. Repeating an interrupted put resumes it. Changed parsing or mapping options do not put
     a path again; a new `batch_id` or a different `topic` does.
 
     Args:
         messages: A Spark DataFrame, the path of a Delta table, or one or more files, directories or globs.
-        batch_id: Idempotency key. A DataFrame is not read if its id is already complete. Paths are put as a whole
+        batch_id: Idempotency key. A DataFrame is skipped if its id is already complete. Paths are put as a whole
             instead of incrementally, and reusing their id for other content is an error.
         on_bad: "reject" writes nothing if any row is invalid. "quarantine" stores such rows in `rejected_messages`.
         check_body: Treat a row as invalid if its body does not fit its topic's schema. Topics without one are not checked.
@@ -241,6 +241,8 @@ def _finish(
         # Trace last, so that a slow or failed trace cannot affect the messages.
         for batch in current:
             trace_batch(context, batch.batch_id, batch.appended, batch.already)
+    if quarantined := sum(batch.rejected for batch in batches if not batch.is_skipped):
+        context.warn(f"Quarantined {plural(quarantined, 'invalid row')} in the table rejected_messages.")
     return PutResult(
         appended=sum(batch.appended for batch in batches),
         already=sum(batch.already for batch in batches),

@@ -1,4 +1,4 @@
-"""Put a DataFrame. It is evaluated once into Parquet files, because a put needs two identical passes over its input."""
+"""Put a DataFrame, which is evaluated once into staged files."""
 
 import hashlib
 import uuid
@@ -7,25 +7,17 @@ from dataclasses import replace
 from functools import partial
 
 from pyspark.sql import DataFrame
-from pyspark.sql import functions as F
-from pyspark.sql.types import ArrayType, DataType, MapType, NullType, StringType, StructField, StructType
 
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path, length_of
 from commitlake.pipelines.engine.spark_internals.jvm import Py4JJavaError
 from commitlake.pipelines.errors import BadInput, StoreError
-from commitlake.pipelines.messaging.inputs.files import InputListing, list_input
+from commitlake.pipelines.messaging.inputs.files import InputListing
 from commitlake.pipelines.messaging.produce.journaled_put import JournalChangedError, JournaledPut
+from commitlake.pipelines.messaging.produce.micro_batches import current_micro_batch, expect_replay
 from commitlake.pipelines.messaging.produce.put_input import BatchCounts, PutOptions, put_input
+from commitlake.pipelines.messaging.produce.staging import stage, staged_files, temporarily_staged
 from commitlake.pipelines.storage.log.ingestions import DATAFRAME, JournalBatch, JournalInput, plan_abandon
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.sql_text import quoted_name
-
-# Staged files are short-lived, so favour speed. These options also override the settings of the DataFrame's session.
-_WRITE_OPTIONS = {
-    "compression": "snappy",
-    "maxRecordsPerFile": "0",
-    "parquet.enable.dictionary#body": "false",
-}
 
 
 def put_dataframe(
@@ -34,8 +26,7 @@ def put_dataframe(
     """Put a DataFrame, exactly once if it has a batch id. An interrupted batch resumes from its staged files."""
     if rows.isStreaming:
         raise BadInput(
-            "A streaming DataFrame cannot be put directly. Use writeStream.foreachBatch(lambda rows, epoch: "
-            'store.put_messages(rows, batch_id=f"my-stream-{epoch}")).',
+            "A streaming DataFrame cannot be put directly. Use writeStream.foreachBatch(store.sink()).",
             code="INVALID_OPTION",
         )
     options = replace(options, input=replace(options.input, format="parquet"))
@@ -51,12 +42,8 @@ def put_dataframe(
 
 def put_unjournaled(context: JobContext, rows: DataFrame, options: PutOptions, batch_id: str) -> BatchCounts:
     """Put a DataFrame through temporary files that are deleted even on failure. A retry must supply the same rows."""
-    directory = f"{context.store.path_of('_staging')}/{uuid.uuid4().hex}"
-    try:
-        _stage(rows, directory, options)
-        return put_input(context, _staged_files(context, directory, options), options, batch_id)
-    finally:
-        context.store.remove(directory)
+    with temporarily_staged(context, rows, options.input) as listing:
+        return put_input(context, listing, options, batch_id)
 
 
 class _DataFrameBatch:
@@ -67,23 +54,26 @@ class _DataFrameBatch:
 
     def __init__(self, context: JobContext, options: PutOptions, batch_id: str) -> None:
         self._context, self._options, self._batch_id = context, options, batch_id
+        self._micro_batch = current_micro_batch(context.spark)
         digest = hashlib.sha256(batch_id.encode()).hexdigest()[:32]
         self.directory = f"{context.store.path_of('_staging')}/batch-{digest}"
 
     def put(self, rows: DataFrame) -> BatchCounts:
         puts = self._read_journal()
         entry = puts.known.get(self._batch_id)
+        if entry is not None and self._micro_batch is not None:
+            expect_replay(puts.journal.snapshot, entry, self._micro_batch, rows)
         batch = None if entry is None else puts.journal.pending(entry)
         if entry is not None and batch is None:
-            self._context.warn(f"Batch {self._batch_id} is already complete, so the DataFrame was not read.")
+            self._context.warn(f"Batch {self._batch_id} is already complete, so the DataFrame was not put.")
             return puts.completed([entry])[0]
-        attempt = uuid.uuid4().hex if entry is None else entry.fingerprint
+        attempt = self._new_attempt() if entry is None else entry.fingerprint
         staged = f"{self.directory}/{attempt}"
         try:
             if entry is not None and batch is not None:
                 return self._resume(puts, entry, batch, staged)
-            _stage(rows, staged, self._options)
-            listing = _staged_files(self._context, staged, self._options)
+            stage(rows, staged, self._options.input)
+            listing = staged_files(self._context, staged, self._options.input)
             new = JournalInput(
                 DATAFRAME, self._batch_id, size_bytes=_size_bytes(listing), fingerprint=attempt
             )
@@ -93,11 +83,15 @@ class _DataFrameBatch:
                 raise JournalChangedError from failure
             raise
 
+    def _new_attempt(self) -> str:
+        """Name a staging directory. The journal records the name, and with it the micro-batch that owns the id."""
+        return uuid.uuid4().hex + ("" if self._micro_batch is None else self._micro_batch.suffix)
+
     def _resume(
         self, puts: JournaledPut, entry: JournalInput, batch: JournalBatch, staged: str
     ) -> BatchCounts:
         if self._exists(staged):
-            listing = _staged_files(self._context, staged, self._options)
+            listing = staged_files(self._context, staged, self._options.input)
             if _size_bytes(listing) == entry.size_bytes:
                 self._context.info(f"resuming batch {batch.batch_id} from its staged rows")
                 return puts.put(listing, resumes=batch)
@@ -133,49 +127,6 @@ class _DataFrameBatch:
     def _read_journal(self) -> JournaledPut:
         snapshot = self._context.store.snapshot()
         return JournaledPut(self._context, self._options, snapshot, DATAFRAME, [self._batch_id])
-
-
-def _stage(rows: DataFrame, directory: str, options: PutOptions) -> None:
-    """Write the DataFrame in its own session, so that the user's query runs with the user's settings."""
-    names = [name.lower() for name in rows.columns]
-    if not names or len(set(names)) < len(names):
-        raise BadInput(
-            f"The DataFrame has the columns {rows.columns}; expected at least one, and no name twice.",
-            code="INVALID_OPTION",
-        )
-    for column in rows.schema:
-        if (storable := _without_void(column.dataType)) != column.dataType:
-            rows = rows.withColumn(column.name, F.col(quoted_name(column.name)).cast(storable))
-    if "batch" in options.input.columns or ("batch" in names and not options.input.row_as_body):
-        rows = rows.coalesce(1)  # a message batch consists of adjacent rows in one file
-    rows.write.options(**_WRITE_OPTIONS).parquet(directory)
-
-
-def _without_void(data_type: DataType) -> DataType:
-    """Replace the type of untyped nulls, which Parquet cannot store, with string."""
-    match data_type:
-        case NullType():
-            return StringType()
-        case ArrayType():
-            return ArrayType(_without_void(data_type.elementType), data_type.containsNull)
-        case MapType():
-            key, value = _without_void(data_type.keyType), _without_void(data_type.valueType)
-            return MapType(key, value, data_type.valueContainsNull)
-        case StructType():
-            return StructType(
-                [StructField(each.name, _without_void(each.dataType), each.nullable) for each in data_type]
-            )
-    return data_type
-
-
-def _staged_files(context: JobContext, directory: str, options: PutOptions) -> InputListing:
-    """List staged files in partition order, with names that make sense in validation errors."""
-    listing = list_input(context.spark, directory, options.input)
-    by_partition = sorted(
-        ((int(file.name.split("-")[1]), file) for file in listing.files), key=lambda pair: pair[0]
-    )
-    files = tuple(replace(file, name=f"partition {partition}") for partition, file in by_partition)
-    return replace(listing, files=files)
 
 
 def _size_bytes(listing: InputListing) -> int:

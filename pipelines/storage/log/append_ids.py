@@ -25,7 +25,7 @@ def expect_batch_id(batch_id: str | None) -> None:
     if batch_id is None:
         return
     if not isinstance(batch_id, str):
-        problem = 'expected a string. In foreachBatch, include a name for the stream, as in f"orders-{epoch}"'
+        problem = "expected a string. In a stream, use foreachBatch(store.sink())"
     elif not _NAME.fullmatch(batch_id):
         problem = "expected 1 to 200 letters, digits and _ . : @ / + -"
     elif batch_id.startswith((IMPORT_PREFIX, TRACE_PREFIX)):

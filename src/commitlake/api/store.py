@@ -1,16 +1,17 @@
 """`commitlake.Store`: a store's tables and views, plus one method per operation."""
 
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from inspect import BoundArguments
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 from pyspark.errors import AnalysisException
 from pyspark.sql import DataFrame, SparkSession
 
 from commitlake.api.method import OperationMethod
 from commitlake.api.run import LibraryRun
+from commitlake.api.sink import StreamSink
 from commitlake.pipelines.brokers.export_store.operation import export_store
 from commitlake.pipelines.brokers.import_store.operation import import_store
 from commitlake.pipelines.maintenance.maintain.operation import maintain
@@ -181,6 +182,23 @@ class Store(StoreTables):
             from_offset=from_offset,
             max_files_per_trigger=max_files_per_trigger,
         )
+
+    def sink(self, *, name: str | None = None, **options: Any) -> Callable[[DataFrame, int], None]:
+        """Return a function for `writeStream.foreachBatch` that puts each micro-batch exactly once.
+
+        Batch ids are derived from Spark's query id, which belongs to the checkpoint. Any number of queries can therefore
+        write to one store, and a query with a new checkpoint puts all of its rows.
+
+        Args:
+            name: Distinguishes several sinks that one query calls. Keep it the same across restarts. Default: `topic`.
+            options: Arguments of `put_messages`, such as `topic`, `on_bad` and `dispatch`.
+
+        Raises:
+            BadInput: If the store does not exist or is opened with `as_of`, or `batch_id` is given.
+        """
+        self.expect_now()
+        self.open(self.spark, self.uri)  # raises STORE_NOT_FOUND
+        return StreamSink(self, self.put_messages, name, options)
 
     def decompress(self, messages: DataFrame) -> DataFrame:
         """Return the messages with `body` as its producer wrote it, and the compression bits of `sys_flag` cleared.

@@ -1,0 +1,77 @@
+"""Write a DataFrame to temporary Parquet files, because a put needs two identical passes over its input."""
+
+import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+from pyspark.sql.types import ArrayType, DataType, MapType, NullType, StringType, StructField, StructType
+
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.messaging.inputs.files import InputListing, list_input
+from commitlake.pipelines.messaging.inputs.options import InputOptions
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.sql_text import quoted_name
+
+# Staged files are short-lived, so favour speed. These options also override the settings of the DataFrame's session.
+_WRITE_OPTIONS = {
+    "compression": "snappy",
+    "maxRecordsPerFile": "0",
+    "parquet.enable.dictionary#body": "false",
+}
+
+
+@contextmanager
+def temporarily_staged(context: JobContext, rows: DataFrame, options: InputOptions) -> Iterator[InputListing]:
+    """Stage a DataFrame in files that are deleted when the block ends, even on failure."""
+    directory = f"{context.store.path_of('_staging')}/{uuid.uuid4().hex}"
+    try:
+        stage(rows, directory, options)
+        yield staged_files(context, directory, options)
+    finally:
+        context.store.remove(directory)
+
+
+def stage(rows: DataFrame, directory: str, options: InputOptions) -> None:
+    """Write the DataFrame in its own session, so that the user's query runs with the user's settings."""
+    names = [name.lower() for name in rows.columns]
+    if not names or len(set(names)) < len(names):
+        raise BadInput(
+            f"The DataFrame has the columns {rows.columns}; expected at least one, and no name twice.",
+            code="INVALID_OPTION",
+        )
+    for column in rows.schema:
+        if (storable := _without_void(column.dataType)) != column.dataType:
+            rows = rows.withColumn(column.name, F.col(quoted_name(column.name)).cast(storable))
+    if "batch" in options.columns or ("batch" in names and not options.row_as_body):
+        rows = rows.coalesce(1)  # a message batch consists of adjacent rows in one file
+    rows.write.options(**_WRITE_OPTIONS).parquet(directory)
+
+
+def _without_void(data_type: DataType) -> DataType:
+    """Replace the type of untyped nulls, which Parquet cannot store, with string."""
+    match data_type:
+        case NullType():
+            return StringType()
+        case ArrayType():
+            return ArrayType(_without_void(data_type.elementType), data_type.containsNull)
+        case MapType():
+            key, value = _without_void(data_type.keyType), _without_void(data_type.valueType)
+            return MapType(key, value, data_type.valueContainsNull)
+        case StructType():
+            return StructType(
+                [StructField(each.name, _without_void(each.dataType), each.nullable) for each in data_type]
+            )
+    return data_type
+
+
+def staged_files(context: JobContext, directory: str, options: InputOptions) -> InputListing:
+    """List staged files in partition order, with names that make sense in validation errors."""
+    listing = list_input(context.spark, directory, options)
+    by_partition = sorted(
+        ((int(file.name.split("-")[1]), file) for file in listing.files), key=lambda pair: pair[0]
+    )
+    files = tuple(replace(file, name=f"partition {partition}") for partition, file in by_partition)
+    return replace(listing, files=files)
