@@ -15,6 +15,7 @@ from commitlake.schemas.holes import HOLES
 from commitlake.schemas.in_flight import IN_FLIGHT
 from commitlake.schemas.ingestions import INGESTIONS
 from commitlake.schemas.job_runs import JOB_RUNS
+from commitlake.schemas.materialized_tables import MATERIALIZED_TABLES
 from commitlake.schemas.message_index import MESSAGE_INDEX
 from commitlake.schemas.parked import PARKED
 from commitlake.schemas.progress import PROGRESS
@@ -57,6 +58,7 @@ TABLES = (
     FAILURES,
     INGESTIONS,
     BODY_SCHEMAS,
+    MATERIALIZED_TABLES,
 )
 TABLES_BY_NAME = {table.name: table for table in TABLES}
 
@@ -77,6 +79,7 @@ __all__ = [
     "INGESTIONS",
     "IN_FLIGHT",
     "JOB_RUNS",
+    "MATERIALIZED_TABLES",
     "MESSAGE_INDEX",
     "PARKED",
     "PROGRESS",

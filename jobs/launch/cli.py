@@ -25,7 +25,7 @@ COMMAND_GROUPS = {
     "Produce": ("send", "put_messages", "end_transactions"),
     "Scheduled jobs": ("run_cycle", "dispatch", "deliver", "check_transactions", "maintain"),
     "Consume": ("consume", "subscribe", "reset_offsets", "send_back", "redrive"),
-    "Query": ("tail", "query", "sql", "register", "shell"),
+    "Query": ("tail", "query", "sql", "materialize", "register", "shell"),
     "Monitor": ("validate", "report", "metrics"),
     "Migrate and replicate": ("import_store", "export_store", "backup", "replicate", "promote"),
     "Deploy": ("submit", "package", "install_dags", "install_jars"),

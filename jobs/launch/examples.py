@@ -19,6 +19,7 @@ EXAMPLES = {
     "export_store": "export_store --store demo/store --to demo/export",
     "query": "query --store demo/store by-key --topic OrderTopic --key order-9001",
     "sql": "sql --store demo/store 'SELECT topic, count(*) FROM messages GROUP BY topic'",
+    "materialize": "materialize --store demo/store --topic OrderTopic --to demo/orders",
     "register": "register --store demo/store --database orders",
     "maintain": "maintain --store demo/store --dry-run",
     "backup": "backup --store demo/store --to demo/backup",

@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from commitlake.pipelines.monitoring.report.operation import ReportResult as ReportResult
     from commitlake.pipelines.reading.filter import FilterSyntaxError as FilterSyntaxError
     from commitlake.pipelines.reading.filter import sql92_condition as sql92_condition
+    from commitlake.pipelines.reading.materialize.operation import MaterializeResult as MaterializeResult
     from commitlake.pipelines.reading.query.catalog import RegisterResult as RegisterResult
     from commitlake.pipelines.reading.query.operation import QueryResult as QueryResult
     from commitlake.pipelines.reading.query.sql import SqlResult as SqlResult
@@ -93,6 +94,7 @@ _MODULE_OF = {
     "QueryResult": "pipelines.reading.query.operation",
     "TailResult": "pipelines.reading.query.tail",
     "MetricsResult": "pipelines.monitoring.metrics.operation",
+    "MaterializeResult": "pipelines.reading.materialize.operation",
     "RegisterResult": "pipelines.reading.query.catalog",
     "MetadataChangeResult": "pipelines.storage.metadata.operation",
     "ListTopicsResult": "pipelines.storage.metadata.operation",

@@ -6,7 +6,7 @@ allowlist, so syntax from a later Spark is rejected until it is reviewed. Relies
 """
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from py4j.java_gateway import JavaObject
@@ -83,9 +83,13 @@ class NotReadOnlyError(Exception):
 
 @dataclass(frozen=True)
 class ReferencedRelations:
-    """The dotted names of the relations that SQL text reads, excluding its own common table expressions."""
+    """The dotted names of the relations that SQL text reads, excluding its own common table expressions.
+
+    `kinds` are the class names of its parsed nodes, such as `Join`.
+    """
 
     relations: frozenset[str]
+    kinds: frozenset[str] = field(default=frozenset(), compare=False)
 
 
 def reads_of_query(spark: SparkSession, statement: str) -> ReferencedRelations:
@@ -110,6 +114,7 @@ def is_too_deep(failure: BaseException) -> bool:
 
 def _reads_of(spark: SparkSession, root: Any) -> ReferencedRelations:
     relations: set[str] = set()
+    kinds: set[str] = set()
     # Iterative, because the JVM's parser accepts nesting beyond Python's recursion limit.
     pending: list[tuple[Any, frozenset[str]]] = [(root, frozenset())]
     while pending:
@@ -120,6 +125,7 @@ def _reads_of(spark: SparkSession, root: Any) -> ReferencedRelations:
             pending += [(inner, cte_names) for inner in _elements(node)]
             continue
         kind = _expect_known(node)
+        kinds.add(kind)
         if kind == "UnresolvedWith":
             pending += _queries_of_with(node, cte_names)
             continue
@@ -134,7 +140,7 @@ def _reads_of(spark: SparkSession, root: Any) -> ReferencedRelations:
         elif kind == "UnresolvedTableValuedFunction":
             _expect_table_function(_texts(node.name()))
         pending += [(inner, cte_names) for inner in _fields(node)]
-    return ReferencedRelations(frozenset(relations))
+    return ReferencedRelations(frozenset(relations), frozenset(kinds))
 
 
 def _expect_known(node: Any) -> str:

@@ -30,6 +30,7 @@ from commitlake.pipelines.messaging.transaction.operation import check_transacti
 from commitlake.pipelines.monitoring.doctor.operation import doctor
 from commitlake.pipelines.monitoring.metrics.operation import metrics
 from commitlake.pipelines.monitoring.report.operation import report
+from commitlake.pipelines.reading.materialize.operation import materialize
 from commitlake.pipelines.reading.query.catalog import register
 from commitlake.pipelines.reading.query.operation import query
 from commitlake.pipelines.reading.query.sql import sql
@@ -127,6 +128,7 @@ class Store(StoreTables):
     query = OperationMethod(query)
     tail = OperationMethod(tail)
     metrics = OperationMethod(metrics)
+    materialize = OperationMethod(materialize)
     register = OperationMethod(register)
     create_topic = OperationMethod(create_topic, job="topics")
     update_topic = OperationMethod(update_topic, job="topics")

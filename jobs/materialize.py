@@ -1,0 +1,109 @@
+"""The `materialize` command."""
+
+from functools import reduce
+from typing import Annotated
+
+import typer
+
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.run import Run
+from commitlake.jobs.launch.ticks import expect_interval, repeat
+from commitlake.pipelines.engine.runtime.profiles import WAREHOUSE
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.reading.materialize import operation
+from commitlake.pipelines.reading.materialize.locations import is_table_name
+
+
+@job
+def materialize(
+    run: Run,
+    topic: Annotated[
+        str | None, typer.Option("--topic", metavar="TOPIC", help="The topic. Required for a new target.")
+    ] = None,
+    to: Annotated[
+        str | None,
+        typer.Option(
+            "--to",
+            metavar="URI_OR_TABLE",
+            help="The target: a path, a URI or DATABASE.TABLE. Default: all registered targets.",
+        ),
+    ] = None,
+    select: Annotated[
+        str | None,
+        typer.Option(
+            metavar="SQL", help="Expressions, or a query of the topic's view, that reshape the rows."
+        ),
+    ] = None,
+    upsert_key: Annotated[
+        str | None, typer.Option(metavar="COLUMNS", help="Keep only the newest row per key. Comma-separated.")
+    ] = None,
+    delete_where: Annotated[
+        str | None, typer.Option(metavar="SQL", help="A row that matches this condition deletes its key.")
+    ] = None,
+    partition_by: Annotated[
+        str | None,
+        typer.Option(
+            metavar="COLUMNS",
+            help="Comma-separated, or none. Default: message_date, or none with --upsert-key.",
+        ),
+    ] = None,
+    rebuild: Annotated[
+        bool, typer.Option("--rebuild", help="Derive the rows of all retained messages again.")
+    ] = False,
+    take_over: Annotated[
+        bool, typer.Option("--take-over", help="Continue a target of another store, as after a failover.")
+    ] = False,
+    unregister: Annotated[
+        bool, typer.Option("--unregister", help="Make the store forget the target. Its files remain.")
+    ] = False,
+    every: Annotated[
+        float | None,
+        typer.Option(metavar="SECONDS", min=0.1, help="Keep running, and refresh at this interval."),
+    ] = None,
+    for_: Annotated[
+        float | None,
+        typer.Option(
+            "--for",
+            metavar="SECONDS",
+            min=0,
+            help="With --every, start no new refresh after this time. Default: run until SIGTERM.",
+        ),
+    ] = None,
+) -> operation.MaterializeResult:
+    """Write a topic to a plain Delta table with typed columns, and keep it up to date."""
+    expect_interval(every, for_)
+    if unregister and every is not None:
+        raise BadInput("--unregister takes only --to", code="CONFLICTING_OPTIONS")
+    if to is not None and is_table_name(to) and not unregister:
+        # The same catalog as for `register`.
+        run.session_settings |= {"spark.sql.catalogImplementation": "hive", WAREHOUSE: "spark-warehouse"}
+    is_first = True
+
+    def step() -> operation.MaterializeResult:
+        nonlocal is_first
+        run.store.read_settings_again()
+        if not is_first:  # one failing target must not stop the refreshes of the others
+            return operation.materialize(run, to=to) if to else operation.refresh_registered(run, topic)
+        is_first = False
+        return operation.materialize(
+            run,
+            topic,
+            to=to,
+            select=select,
+            upsert_key=upsert_key,
+            delete_where=delete_where,
+            partition_by=partition_by,
+            rebuild=rebuild,
+            take_over=take_over,
+            unregister=unregister,
+        )
+
+    if every is None:
+        return step()
+    result = reduce(operation.MaterializeResult.followed_by, repeat(run, every, for_, step))
+    result.expect_no_failure()
+    return result
+
+
+if __name__ == "__main__":
+    main(materialize)

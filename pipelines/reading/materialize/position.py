@@ -1,0 +1,80 @@
+"""How far a target has processed the log, and where its next refresh starts."""
+
+import hashlib
+import json
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from commitlake.pipelines.storage.body_schemas.versions import read_histories
+from commitlake.pipelines.storage.log.one_row import RECORD_IDENTITY, last_row
+from commitlake.pipelines.storage.store.holes import lost_at
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+
+ABSENT = -1
+
+
+@dataclass(frozen=True)
+class Position:
+    """A target's position. It is a physical offset, because those are the same on every replica.
+
+    Attributes:
+        offset: The target covers the messages below this offset.
+        fingerprint: A hash of the last log record before `offset`, which reveals a replaced or restored log.
+        append_seq: The log's transaction version at that refresh. Later truncations have not been applied.
+        body_schema: A hash of the body schema version at that refresh, which reveals a replaced schema.
+    """
+
+    offset: int = 0
+    fingerprint: int = ABSENT
+    append_seq: int = -1
+    body_schema: int = ABSENT
+
+    @property
+    def has_started(self) -> bool:
+        return self.offset > 0
+
+
+def fingerprint_before(snapshot: Snapshot, offset: int) -> int:
+    """Hash the last log record before `offset`. The body's CRC is left out, because erasure changes it."""
+    row = last_row(snapshot, offset) if offset else None
+    if row is None:
+        return ABSENT
+    return _hash([row[name] for name in RECORD_IDENTITY if name != "body_crc"])
+
+
+def schema_hashes(snapshot: Snapshot, topic: str) -> list[int]:
+    """Hash each version of a topic's body schema, oldest first. Returns [ABSENT] if it has none."""
+    return [_hash(version.definition) for version in read_histories(snapshot).get(topic, ())] or [ABSENT]
+
+
+def _hash(values: Sequence[object]) -> int:
+    """Hash to 63 bits, which fit a Delta transaction version."""
+    return int.from_bytes(hashlib.sha256(json.dumps(values).encode()).digest()[:8]) >> 1
+
+
+def truncated_to(position: Position, cuts: Iterable[tuple[int, int]], append_seq: int) -> int | None:
+    """Return the lowest offset below the position at which the log was truncated since the last refresh, if any.
+
+    Args:
+        cuts: The transaction version and physical offset of each recorded truncation.
+        append_seq: The log's transaction version. A truncation with a higher one is still pending.
+    """
+    offsets = (
+        offset
+        for number, offset in cuts
+        if position.append_seq < number <= append_seq and offset < position.offset
+    )
+    return min(offsets, default=None)
+
+
+def continues(snapshot: Snapshot, log: LogOffsets, position: Position) -> bool:
+    """Return whether the log is the one that the target has processed, as far as retention and damage let one tell."""
+    if position.offset > log.next_offset:
+        return False
+    if position.offset <= log.min_offset or position.fingerprint == ABSENT:
+        return True
+    return (
+        fingerprint_before(snapshot, position.offset) == position.fingerprint
+        or lost_at(snapshot, position.offset - 1) is not None
+    )

@@ -1,0 +1,276 @@
+"""Bring one target up to date with the log, in a single commit.
+
+A refresh normally processes the messages after the target's position. After a log truncation, or to rebuild, it first
+rewinds: it drops the rows that it is about to derive again. Rows of expired messages are kept, because they cannot be
+derived again.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import reduce
+
+from pyspark.sql import Column, DataFrame
+from pyspark.sql import functions as F
+from pyspark.sql.types import StructType
+
+from commitlake.pipelines.engine.spark_internals.delta_rewrite import AddAction
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.reading.materialize.columns import OFFSET, VERSION, only_adds_fields
+from commitlake.pipelines.reading.materialize.definition import Definition
+from commitlake.pipelines.reading.materialize.position import (
+    Position,
+    continues,
+    fingerprint_before,
+    schema_hashes,
+    truncated_to,
+)
+from commitlake.pipelines.reading.materialize.rows import earliest_version, target_rows, topic_messages
+from commitlake.pipelines.reading.materialize.target import Target, TargetChange, change_target, row_count
+from commitlake.pipelines.reading.materialize.upsert import (
+    apply_changes,
+    as_changes,
+    key_columns,
+    with_history,
+)
+from commitlake.pipelines.storage.body_schemas.compatibility import type_incompatibilities
+from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_log_offsets
+from commitlake.pipelines.storage.store.replicas import confirm_offset
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.views.read_only_sql import sql_errors
+from commitlake.schemas import CUTS
+
+Options = Mapping[str, str | Sequence[str] | None]
+
+
+@dataclass(frozen=True)
+class RefreshRequest:
+    """What the user asked of one target. `options` are the arguments of `Definition.with_options`."""
+
+    topic: str | None = None
+    options: Options = field(default_factory=dict)
+    rebuild: bool = False
+    take_over: bool = False
+
+
+@dataclass(frozen=True)
+class RefreshCounts:
+    """The outcome of one refresh. `MaterializeResult` documents the counts."""
+
+    next_offset: int
+    written: int = 0
+    deleted: int = 0
+    body_errors: int = 0
+    skipped: int = 0
+    truncated_to: int | None = None
+
+
+def refresh(context: JobContext, uri: str, request: RefreshRequest) -> RefreshCounts:
+    """Refresh an existing target, and report truncations and messages that could not be used."""
+    counts = change_target(context.spark, uri, lambda change: _refresh(context, change, request))
+    if counts.truncated_to is not None:
+        context.warn(
+            f"the log was truncated at byte {counts.truncated_to}, so the rows of later messages were removed from {uri}"
+        )
+    if counts.body_errors:
+        context.warn(
+            f"{plural(counts.body_errors, 'body', 'bodies')} for {uri} could not be decoded; `body_error` has the reason"
+        )
+    if counts.skipped:
+        context.warn(
+            f"skipped {plural(counts.skipped, 'row')} for {uri}: the key is NULL, or the message repeats an expired one"
+        )
+    return counts
+
+
+def requested_definition(target: Target, store_uri: str, request: RefreshRequest) -> Definition:
+    """Return the definition to refresh an existing target with. Raises BadInput if the request does not fit the target."""
+    stored = target.definition
+    if stored is None:
+        raise BadInput(
+            f"there is no materialized table at {target.uri}. Create it again with `commitlake materialize --topic "
+            "TOPIC --to URI` and its options, or remove it from the store with --unregister",
+            code="TARGET_NOT_FOUND",
+        )
+    if request.topic not in (None, stored.topic):
+        raise BadInput(
+            f"{target.uri} holds topic {stored.topic}, not {request.topic}; choose another location",
+            code="TARGET_OF_ANOTHER_TOPIC",
+        )
+    if not request.take_over and not target.belongs_to(store_uri):
+        raise BadInput(
+            f"{target.uri} belongs to the store at {target.owner}. If this store replaces that one, after a failover, "
+            "restore or move, add --take-over; otherwise choose another location or --unregister it",
+            code="TARGET_OF_ANOTHER_STORE",
+        )
+    definition = stored.with_options(**request.options)  # type: ignore[arg-type]
+    changed = definition.changed_options(stored)
+    if changed and target.position.has_started and not request.rebuild:
+        raise BadInput(
+            f"{target.uri} was created with a different {' and '.join(changed)}. Add --rebuild to apply the change, or "
+            "leave out the option to keep the stored value",
+            code="TARGET_DEFINITION_CHANGED",
+        )
+    return definition
+
+
+def _refresh(context: JobContext, change: TargetChange, request: RefreshRequest) -> RefreshCounts:
+    target, position = change.target, change.target.position
+    definition = requested_definition(target, context.store.uri, request)
+    # The log is pinned after the target, so that a deletion from the log and then the target makes this change conflict.
+    snapshot = context.store.snapshot()
+    log = read_log_offsets(snapshot)
+    is_rebuild = request.rebuild or not position.has_started
+    cut = _truncation(snapshot, log, target)
+    if not is_rebuild:
+        _expect_resumable(snapshot, log, target, cut)
+    # Rewinding a key needs its earlier states, which may be anywhere in the log.
+    replays = is_rebuild or (cut is not None and bool(definition.upsert_key))
+    start = log.min_offset if replays else max(log.min_offset, position.offset if cut is None else cut)
+    end = max(start, confirm_offset(snapshot, log.next_offset))
+
+    old_schema = target.rows.schema
+    messages = topic_messages(snapshot, change.spark, definition.topic, start, end)
+    rows, schema = target_rows(snapshot, messages, definition, old_schema)
+    is_redefined = (definition, schema) != (target.definition, old_schema)
+    is_adopted = not target.belongs_to(context.store.uri)
+    if end == position.offset and cut is None and not (request.rebuild or is_redefined or is_adopted):
+        return RefreshCounts(end)
+
+    bounds = {} if cut is None else {OFFSET: cut}
+    if replays:
+        column = VERSION if VERSION in old_schema.names else OFFSET
+        bounds[column] = min(log.min_offset, bounds.get(column, log.min_offset))
+    files, carried = _rewind(change, definition, schema, bounds, is_rebuild)
+    if is_redefined or is_adopted:
+        change.define(definition, context.store.uri, schema)
+    with sql_errors():  # the user's expressions can fail on a message
+        if definition.upsert_key:
+            changes = _changes(snapshot, messages, rows, definition, schema, log.min_offset, start)
+            applied = apply_changes(change, changes, key_columns(rows, definition), files, carried)
+            written, deleted, skipped = applied.written, applied.deleted, applied.skipped
+            body_errors = _count_body_errors(messages)
+        else:
+            if carried is not None:
+                change.add(carried)
+            added = change.add(rows)
+            written, deleted, skipped = row_count(added), 0, 0
+            if added and not definition.select:  # cheaper than decoding the bodies again
+                messages = change.read_added(added, StructType([schema[BODY_ERROR]]))
+            body_errors = _count_body_errors(messages) if added or definition.select else 0
+    body_schema = schema_hashes(snapshot, definition.topic)[-1]
+    change.commit(Position(end, fingerprint_before(snapshot, end), log.append_seq, body_schema))
+    context.wrote = True
+    return RefreshCounts(end, written, deleted, body_errors, skipped, cut)
+
+
+def _truncation(snapshot: Snapshot, log: LogOffsets, target: Target) -> int | None:
+    if not target.belongs_to(snapshot.store.uri):
+        return None  # transaction versions differ between replicas
+    # A truncation is recorded before it is applied, so `cuts` is pinned after the log.
+    cuts = [(row.append_seq, row.physical_offset) for row in snapshot.rows(CUTS)]
+    return truncated_to(target.position, cuts, log.append_seq)
+
+
+def _expect_resumable(snapshot: Snapshot, log: LogOffsets, target: Target, cut: int | None) -> None:
+    """Raise StoreError if continuing from the target's position would lose or duplicate messages."""
+    offset = target.position.offset
+    if operations := target.foreign_changes():
+        raise StoreError(
+            f"another tool has changed the rows of {target.uri} ({operations[-1]}), so they no longer match its position. "
+            "Run with --rebuild",
+            code="TARGET_MODIFIED",
+        )
+    if cut is None and not continues(snapshot, log, target.position):
+        raise StoreError(
+            f"{target.uri} was derived from a log that differs from this one before byte {offset}, as after a restore or "
+            "a failover that lost messages. Run with --rebuild to make it match this log",
+            code="TARGET_DIVERGED",
+        )
+    if target.position.body_schema not in schema_hashes(snapshot, target.topic or ""):
+        raise StoreError(
+            f"topic {target.topic} has had its body schema recorded, replaced or deleted since {target.uri} was derived, "
+            "so old and new rows would differ in meaning. Run with --rebuild",
+            code="TARGET_SCHEMA_CHANGED",
+        )
+    if offset < log.min_offset:
+        raise StoreError(
+            f"{target.uri} ends at byte {offset}, but retention has deleted the log up to byte {log.min_offset}. To "
+            "continue without the messages in between, run with --rebuild",
+            code="TARGET_BEHIND_RETENTION",
+        )
+
+
+def _rewind(
+    change: TargetChange,
+    definition: Definition,
+    schema: StructType,
+    bounds: Mapping[str, int],
+    is_rebuild: bool,
+) -> tuple[list[AddAction], DataFrame | None]:
+    """Remove the rows that are not below `bounds`, and the files that do not fit the new schema or partitioning.
+
+    Returns:
+        The remaining files, unless an append needs no list of them, and the rows of removed files to write again.
+    """
+    target, stored = change.target, change.target.definition
+    assert stored is not None
+    problems = list(type_incompatibilities(target.rows.schema, schema))
+    if problems and not is_rebuild:
+        raise StoreError(
+            f"the columns of topic {definition.topic} no longer fit {target.uri}: {'; '.join(problems)}. Run with --rebuild",
+            code="TARGET_SCHEMA_CHANGED",
+        )
+    fits = only_adds_fields(target.rows.schema, schema) and (
+        definition.partition_columns == stored.partition_columns
+    )
+    if target.version.is_empty or (fits and not bounds and not definition.upsert_key):
+        return [], None
+    files = change.files()
+    surviving = [file for file in files if _is_below(file, "minValues", bounds, if_unknown=True)]
+    if definition.upsert_key != stored.upsert_key:
+        problems.insert(0, "--upsert-key changed")
+    if problems and surviving:
+        raise BadInput(
+            f"{target.uri} has rows of messages that have expired from the log, and they do not fit the new definition: "
+            f"{'; '.join(problems)}. Materialize to another location, or delete this table first",
+            code="TARGET_HAS_EXPIRED_ROWS",
+        )
+    kept = {file for file in surviving if fits and _is_below(file, "maxValues", bounds, if_unknown=False)}
+    change.remove([file for file in files if file not in kept])
+    partial = [file for file in surviving if file not in kept]
+    is_kept = reduce(Column.__and__, (F.col(name) < bound for name, bound in bounds.items()), F.lit(True))
+    carried = change.read(partial).where(is_kept).to(schema) if partial else None
+    return [file for file in files if file in kept], carried
+
+
+def _is_below(file: AddAction, side: str, bounds: Mapping[str, int], if_unknown: bool) -> bool:
+    """Return whether a file's minimum or maximum values are below all `bounds`."""
+    values = file.stats.get(side, {})
+    return all(values[name] < bound if name in values else if_unknown for name, bound in bounds.items())
+
+
+def _changes(
+    snapshot: Snapshot,
+    messages: DataFrame,
+    rows: DataFrame,
+    definition: Definition,
+    schema: StructType,
+    log_start: int,
+    start: int,
+) -> DataFrame:
+    """Return the changes of an upsert: the new `rows`, and the history of any key that a resent message changes."""
+    changes = as_changes(rows, definition, log_start)
+    earliest = earliest_version(messages, log_start) if start > log_start else None
+    if earliest is None or earliest >= start:
+        return changes
+    earlier = topic_messages(snapshot, rows.sparkSession, definition.topic, earliest, start)
+    # Copies of still older messages were weighed against their own history when they arrived.
+    history = as_changes(target_rows(snapshot, earlier, definition, schema)[0], definition, earliest)
+    return with_history(changes, history, key_columns(rows, definition), start)
+
+
+def _count_body_errors(rows: DataFrame) -> int:
+    return int(rows.agg(F.count(BODY_ERROR)).collect()[0][0])

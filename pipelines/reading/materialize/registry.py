@@ -1,0 +1,55 @@
+"""The targets that a store has registered.
+
+Two stores never write one target. The registry is not replicated, a backup or other copy ignores the rows that it
+inherited, and each target names its owner, which a refresh checks in the same transaction as its write.
+"""
+
+from dataclasses import dataclass
+
+from commitlake.pipelines.reading.materialize.target import Target
+from commitlake.pipelines.storage.store.lock import is_same_directory
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.small_tables import write_if_changed
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import MATERIALIZED_TABLES
+
+
+@dataclass(frozen=True)
+class Registration:
+    """A row of `materialized_tables`, which documents the fields."""
+
+    uri: str
+    topic: str
+    table_name: str | None
+    store_uri: str
+
+
+def all_registrations(snapshot: Snapshot) -> dict[str, Registration]:
+    """Return the registry by target URI, including rows inherited from the store that this one is a copy of."""
+    rows = (Registration(**row.asDict()) for row in snapshot.rows(MATERIALIZED_TABLES))
+    return {row.uri: row for row in sorted(rows, key=lambda row: row.uri)}
+
+
+def own_registrations(snapshot: Snapshot) -> list[Registration]:
+    """Return the targets that were registered at the store's present location."""
+    rows = all_registrations(snapshot).values()
+    return [row for row in rows if is_same_directory(row.store_uri, snapshot.store.uri)]
+
+
+def owned_targets(snapshot: Snapshot) -> list[Target]:
+    """Open the registered targets that exist and have not been taken over by another store."""
+    targets = (Target(snapshot.store.spark, row.uri) for row in own_registrations(snapshot))
+    return [target for target in targets if target.belongs_to(snapshot.store.uri)]
+
+
+def plan_register(snapshot: Snapshot, registration: Registration) -> Plan:
+    """Plan to add or update a target's row. The plan is empty if the row is already there."""
+    known = all_registrations(snapshot)
+    changed = {**known, registration.uri: registration}
+    return Plan(write_if_changed(snapshot, MATERIALIZED_TABLES, known, changed))
+
+
+def plan_unregister(snapshot: Snapshot, uri: str) -> Plan:
+    known = all_registrations(snapshot)
+    kept = {name: row for name, row in known.items() if name != uri}
+    return Plan(write_if_changed(snapshot, MATERIALIZED_TABLES, known, kept))

@@ -1,0 +1,154 @@
+"""Keep the newest row per key, by rewriting the data files that hold changed keys.
+
+The changes to a key are ordered by `message_version`, which for a retried or redriven message is the offset of its
+original. A deleted key leaves no row to compare such a message with, so the log since its original is read again instead.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import reduce
+
+from pyspark import StorageLevel
+from pyspark.sql import Column, DataFrame, Window
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.engine.spark_internals.delta_rewrite import AddAction
+from commitlake.pipelines.reading.materialize.columns import OFFSET, VERSION
+from commitlake.pipelines.reading.materialize.definition import Definition
+from commitlake.pipelines.reading.materialize.rows import named_columns
+from commitlake.pipelines.reading.materialize.target import FILE, TargetChange, files_named, with_file_names
+from commitlake.pipelines.storage.store.sql_text import quoted_name
+from commitlake.pipelines.storage.views.read_only_sql import expect_predicate, sql_errors
+
+IS_DELETION, IS_SKIPPED = "_commitlake_is_deletion", "_commitlake_is_skipped"
+_SEQUENCE, _RANK, _STORED = "_commitlake_sequence", "_commitlake_rank", "_commitlake_stored"
+# Most changed keys to broadcast, which avoids a shuffle of the target.
+MAX_BROADCAST_KEYS = 500_000
+
+
+@dataclass(frozen=True)
+class UpsertCounts:
+    """Keys inserted or updated, keys deleted, and rows that could not be applied."""
+
+    written: int
+    deleted: int
+    skipped: int
+
+
+def key_columns(rows: DataFrame, definition: Definition) -> list[str]:
+    return named_columns(rows.schema, "--upsert-key", definition.upsert_key)
+
+
+def as_changes(rows: DataFrame, definition: Definition, log_start: int) -> DataFrame:
+    """Mark each row as a deletion or not, and as skipped if its key is NULL or its original has expired.
+
+    Without the log since the original, nothing shows whether the key was deleted meanwhile.
+
+    Raises:
+        BadInput: If the key or `delete_where` is invalid.
+    """
+    has_no_key = reduce(Column.__or__, (_column(name).isNull() for name in key_columns(rows, definition)))
+    is_deletion = F.lit(False)
+    if definition.delete_where:
+        expect_predicate(rows.sparkSession, "--delete-where", definition.delete_where)
+        with sql_errors():
+            rows.where(definition.delete_where)  # rejects a condition that is not boolean
+        is_deletion = F.coalesce(F.expr(definition.delete_where), is_deletion)
+    with sql_errors():
+        return rows.withColumns(
+            {
+                IS_DELETION: is_deletion,
+                IS_SKIPPED: has_no_key | (F.col(VERSION) < log_start),
+                _SEQUENCE: F.monotonically_increasing_id(),  # the order of the rows of one message
+            }
+        )
+
+
+def newest_changes(changes: DataFrame, keys: Sequence[str]) -> DataFrame:
+    """Reduce the result of `as_changes` to the newest row per key, plus all skipped rows."""
+    per_key = Window.partitionBy(*map(_column, keys), F.when(F.col(IS_SKIPPED), F.col(_SEQUENCE))).orderBy(
+        F.desc(VERSION), OFFSET, F.desc(_SEQUENCE)
+    )
+    ranked = changes.withColumn(_RANK, F.row_number().over(per_key))
+    return ranked.where(F.col(_RANK) == 1).drop(_RANK, _SEQUENCE)
+
+
+def with_history(changes: DataFrame, history: DataFrame, keys: Sequence[str], start: int) -> DataFrame:
+    """Add the rows of `history` whose keys are changed by messages that were first sent before the offset `start`."""
+    late = changes.where(F.col(VERSION) < start).select(*map(_column, keys))
+    return changes.unionByName(history.where(~F.col(IS_SKIPPED)).join(late, list(keys), "left_semi"))
+
+
+def apply_changes(
+    change: TargetChange,
+    changes: DataFrame,
+    keys: Sequence[str],
+    files: Sequence[AddAction],
+    carried: DataFrame | None,
+) -> UpsertCounts:
+    """Add to `change` the files that result from applying the output of `as_changes`.
+
+    Args:
+        files: Data files of the target. Those with a changed key are replaced.
+        carried: Further rows of the target, whose files are already being removed.
+    """
+    columns = [name for name in changes.columns if name not in (IS_DELETION, IS_SKIPPED, _SEQUENCE)]
+    newest = newest_changes(changes, keys).persist(StorageLevel.DISK_ONLY)
+    cached = [newest]
+    try:
+        total, skipped = newest.agg(F.count("*"), F.count_if(IS_SKIPPED)).collect()[0]
+        is_small = total <= MAX_BROADCAST_KEYS
+        effective = newest.where(~F.col(IS_SKIPPED))
+        touched: list[AddAction] = []
+        if total > skipped and (files or carried is not None):
+            stored = _stored_versions(change, files, carried, keys, _keys_of(effective, keys, is_small))
+            cached.append(stored.persist(StorageLevel.DISK_ONLY))
+            effective = effective.join(F.broadcast(stored) if is_small else stored, list(keys), "left").where(
+                F.col(_STORED).isNull() | (_order() > F.col(_STORED))
+            )
+            touched = files_named(files, effective)
+            is_removal = F.col(IS_DELETION) & F.col(_STORED).isNotNull()
+        else:
+            is_removal = F.lit(False)
+        written, deleted = effective.agg(F.count_if(~F.col(IS_DELETION)), F.count_if(is_removal)).collect()[0]
+        if written or touched or carried is not None:
+            rows = effective.where(~F.col(IS_DELETION)).select(*map(_column, columns))
+            for old in (change.read(touched) if touched else None, carried):
+                if old is not None:
+                    unchanged = old.join(_keys_of(effective, keys, is_small), list(keys), "left_anti")
+                    rows = rows.unionByName(unchanged, allowMissingColumns=True)
+            change.add(rows)
+            change.remove(touched)
+        return UpsertCounts(written, deleted, skipped)
+    finally:
+        for frame in cached:
+            frame.unpersist()
+
+
+def _stored_versions(
+    change: TargetChange,
+    files: Sequence[AddAction],
+    carried: DataFrame | None,
+    keys: Sequence[str],
+    changed_keys: DataFrame,
+) -> DataFrame:
+    """Return the order and the data file of the target's row for each changed key."""
+    sources = [with_file_names(change.read(files))] if files else []
+    if carried is not None:
+        sources.append(carried.withColumn(FILE, F.lit(None).cast("string")))
+    narrow = (rows.select(*map(_column, keys), _order().alias(_STORED), FILE) for rows in sources)
+    return reduce(DataFrame.unionByName, narrow).join(changed_keys, list(keys), "left_semi")
+
+
+def _keys_of(rows: DataFrame, keys: Sequence[str], is_small: bool) -> DataFrame:
+    only_keys = rows.select(*map(_column, keys))
+    return F.broadcast(only_keys) if is_small else only_keys
+
+
+def _order() -> Column:
+    """The sort key of a change. An original ranks above its own copies, so that those change nothing."""
+    return F.struct(F.col(VERSION).alias("version"), (-F.col(OFFSET)).alias("earliness"))
+
+
+def _column(name: str) -> Column:
+    return F.col(quoted_name(name))
