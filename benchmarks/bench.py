@@ -46,6 +46,7 @@ SIZES: Mapping[str, str] = {
     "lookups": "--messages 1000000",
     "search": "--messages 1000000",
     "topic_queries": "--messages 5000000",
+    "materialize": "--messages 2000000",
     "import_store": "--megabytes 463 --rounds 3 --warm-ups 3",
     "export_store": "--megabytes 463 --rounds 3 --warm-ups 3",
     "replicate": "--messages 2000000 --rounds 3",

@@ -5,6 +5,7 @@ from typing import Annotated
 
 import typer
 
+from commitlake.jobs.launch.command_line import EXIT_FAILED
 from commitlake.jobs.launch.input_options import INPUT_PATHS, message_input_options
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.put_options import (
@@ -50,6 +51,9 @@ def run_cycle(
         bool, typer.Option("--until-quiet", help="Repeat the round until it appends nothing.")
     ] = False,
     force_clock: ForceClock = False,
+    materialize: Annotated[
+        bool, typer.Option("--materialize", help="Finally refresh the registered materialized tables.")
+    ] = False,
     every: Annotated[
         float | None,
         typer.Option(metavar="SECONDS", min=0.1, help="Keep running, and start a cycle at this interval."),
@@ -94,9 +98,10 @@ def run_cycle(
         input_options=input_options,
         until_quiet=until_quiet,
         force_clock=force_clock,
+        materialize=materialize,
     )
     if every is None:
-        return cycle()
+        return _with_exit_status(run, cycle())
     if any(is_stream(path) for paths in (input_, ends, outcomes) for path in paths or ()):
         raise BadInput(
             "--every reads its inputs repeatedly, so they cannot be stdin or pipes.", code="INVALID_OPTION"
@@ -112,7 +117,14 @@ def run_cycle(
         repeat(run, every, for_, tick)
     if cycles.error is not None:
         raise StoreError(f"The last cycle skipped an invalid input. {cycles.error}", code=cycles.error.code)
-    return cycles.total
+    return _with_exit_status(run, cycles.total)
+
+
+def _with_exit_status(run: Run, result: operation.CycleResult) -> operation.CycleResult:
+    """Fail if a materialized table could not be refreshed, but keep the counts of the other steps."""
+    if result.materialize is not None and result.materialize.errors:
+        run.end_with(EXIT_FAILED, f"a materialized table was not refreshed: {result.materialize.errors[0]}")
+    return result
 
 
 if __name__ == "__main__":

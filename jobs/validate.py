@@ -11,14 +11,14 @@ from commitlake.jobs.launch.output import Output
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.maintenance.validate import operation
 from commitlake.pipelines.maintenance.validate.operation import FailedTo, FailOn
-from commitlake.pipelines.maintenance.validate.suites import SUITES
+from commitlake.pipelines.maintenance.validate.suites import ALL_SUITES
 
 
 @job
 def validate(
     run: Run,
     suite: Annotated[
-        list[str] | None, typer.Option(help=f"Run only this suite (repeatable): {', '.join(SUITES)}.")
+        list[str] | None, typer.Option(help=f"Run only this suite (repeatable): {', '.join(ALL_SUITES)}.")
     ] = None,
     fail_on: Annotated[
         FailOn, typer.Option(help="Lowest severity of a violation that causes exit status 3.")

@@ -97,7 +97,7 @@ def _is_within(limit: int, job: str, store_uri: str, options: Mapping[str, Any])
         return False
     store, *inputs = (Path(place) for place in places if place is not None)
     sizes = [_bytes_in(path) for path in inputs]
-    if job in INCREMENTAL_JOBS and not options.get("rebuild"):
+    if job in INCREMENTAL_JOBS and not options.get("rebuild") and not options.get("materialize"):
         dispatched = _last_commit_time(store / "progress" / "_delta_log")
         sizes += [_bytes_in(store / "parked"), _bytes_in(store / "commitlog", newer_than=dispatched)]
     elif job not in LOOKUP_JOBS:

@@ -113,6 +113,7 @@ def test_all_dags_load_without_spark(found: dict[str, Any]) -> None:
         "replicate": ("* * * * *", []),
         "tick": ("*/10 * * * *", []),
         "maintain": ("0 * * * *", []),
+        "materialize": ("*/5 * * * *", []),
         "mirror": ("* * * * *", []),
         "quality": ("0 5 * * *", []),
         "my_group": ("AssetOrTimeSchedule", ["commitlake-queues"]),

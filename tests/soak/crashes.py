@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 from unittest.mock import patch
 
+from commitlake.pipelines.reading.materialize.target import TargetChange
 from commitlake.pipelines.storage.store import commit
 from tests.soak.journal import Journal
 from tests.soak.schedule import JOB_COMMITS, Step
@@ -54,12 +55,16 @@ def crashing(journal: Journal, step: Step) -> Iterator[None]:
 
 @contextmanager
 def _around_commits(callback: Callable[[], None]) -> Iterator[None]:
-    write = commit._write
+    def observed(write: Callable[..., None]) -> Callable[..., None]:
+        def observed_write(*arguments: Any) -> None:
+            callback()
+            write(*arguments)
+            callback()
 
-    def observed_write(*arguments: Any) -> None:
-        callback()
-        write(*arguments)
-        callback()
+        return observed_write
 
-    with patch.object(commit, "_write", observed_write):
+    with (
+        patch.object(commit, "_write", observed(commit._write)),
+        patch.object(TargetChange, "commit", observed(TargetChange.commit)),
+    ):
         yield

@@ -7,6 +7,7 @@ from functools import partial
 from commitlake.pipelines.engine.spark_internals.delta_log import is_delta_table
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.maintenance.maintain.compact_log import compact_log
+from commitlake.pipelines.maintenance.maintain.targets import maintain_targets
 from commitlake.pipelines.maintenance.maintain.upkeep import checkpoint, compact_table, small_files, vacuum
 from commitlake.pipelines.maintenance.retention.expire import expire, would_expire
 from commitlake.pipelines.maintenance.retention.losses import GroupLosses
@@ -52,7 +53,7 @@ def maintain(
     forget_replica: str | None = None,
     scheduled: bool = False,
 ) -> MaintainResult:
-    """Apply retention, compact and sort files, vacuum and write Delta checkpoints.
+    """Apply retention, compact and sort files, vacuum and write Delta checkpoints, also for materialized tables.
 
     Retention re-appends pending messages, then deletes whole segments, oldest first. It does not wait for lagging
     consumer groups, but warns about their losses. Safe to run concurrently with other jobs; an interrupted run resumes.
@@ -95,6 +96,8 @@ def maintain(
             if not dry_run:
                 checkpoint(store, table)
             advance(1)
+    target_files, target_bytes = maintain_targets(context, dry_run)
+    compacted, freed = compacted + target_files, freed + target_bytes
     # A run that changes anything adds a file to job_runs. That file alone must not give the next run work to do.
     if JOB_RUNS in tables and (compacted or freed or expired.segments or small_files(store, JOB_RUNS) > 2):
         compacted += compact_table(store, JOB_RUNS, dry_run)

@@ -8,6 +8,7 @@ from functools import reduce
 from pyspark.sql import Column, DataFrame, Row
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.reading.materialize.status import target_statuses
 from commitlake.pipelines.storage.log.claims import claims_taken
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.rocketmq.times import LAST_MS
@@ -64,8 +65,8 @@ def is_delete_hour(settings: Settings, now_ms: int) -> bool:
 def expiring(snapshot: Snapshot, now_ms: int, retention_hours: int) -> ExpiryCandidates:
     """Select the segments that are at least `retention_hours` old, stopping at the first that must be retained.
 
-    A segment is retained if it is the active one, is not fully dispatched or replicated, or holds a message whose topic
-    has a longer retention (`topicReservedTime`).
+    A segment is retained if it is the active one, is not fully dispatched, replicated or materialized, or holds a message
+    whose topic has a longer retention (`topicReservedTime`).
     """
     *older, last = segments_of(snapshot) or [SegmentSummary(0, 0, 0)]
     followed = min(last_derived_append(snapshot, table) for table in DERIVED)
@@ -73,6 +74,7 @@ def expiring(snapshot: Snapshot, now_ms: int, retention_hours: int) -> ExpiryCan
     old = [each for each in older if each.stored_ms <= now_ms - retention_hours * HOUR_MS]
     needed = _first_kept_for_a_topic(snapshot, now_ms, old) if old else None
     unknown = _first_unreplicated_claim(snapshot, acked, old) if old and acked is not None else None
+    target = min(target_statuses(snapshot) if old else (), key=lambda each: each.next_offset, default=None)
     chosen: list[SegmentSummary] = []
     for segment, following in zip(older, [*older, last][1:], strict=True):
         if segment.stored_ms > now_ms - retention_hours * HOUR_MS:
@@ -84,6 +86,12 @@ def expiring(snapshot: Snapshot, now_ms: int, retention_hours: int) -> ExpiryCan
             kept_by = (
                 f"a slave has replicated only up to byte {acked} (see the replicas table); if it is decommissioned, "
                 "unregister it with --forget-replica ID"
+            )
+        elif target is not None and following.start > target.next_offset:
+            state = target.problem or f"it ends at byte {target.next_offset}"
+            kept_by = (
+                f"the materialized table {target.uri} needs it: {state}. Run `commitlake materialize`, with "
+                "`--to URI --unregister` if the table is no longer wanted"
             )
         elif unknown is not None and unknown.source_offset < following.start:
             kept_by = (

@@ -31,9 +31,10 @@ from commitlake.pipelines.maintenance.validate.expectations import Finding, Vali
 from commitlake.pipelines.maintenance.validate.invariant import InvariantCheck, at_least
 from commitlake.pipelines.maintenance.validate.repair import repair_broken
 from commitlake.pipelines.maintenance.validate.scope import Scope, scopes_of
-from commitlake.pipelines.maintenance.validate.suites import SUITES, chosen_suites
+from commitlake.pipelines.maintenance.validate.suites import ALL_SUITES, TARGETS, chosen_suites
 from commitlake.pipelines.maintenance.validate.validation import plan_record, validate_suites
 from commitlake.pipelines.messaging.retry.operation import send_requests
+from commitlake.pipelines.reading.materialize.registry import own_registrations
 from commitlake.pipelines.reading.query.queues import expect_topic
 from commitlake.pipelines.storage.dispatch.operation import dispatch
 from commitlake.pipelines.storage.provisioning.create import make_tables
@@ -115,7 +116,8 @@ def validate(
     Violations are returned rather than raised: check the result's `failure`.
 
     Args:
-        suite: Suites to run: `log`, `queues`, `index`, `parked`, `lineage`, `caches`, `offsets` or `settings`. Default: all.
+        suite: Suites to run: `log`, `queues`, `index`, `parked`, `lineage`, `caches`, `offsets`, `settings` or
+            `targets`. Default: all, the last only if the store has materialized tables.
         fail_on: Lowest severity that fails the validation: `critical`, `warning` or `info`.
         since_append_seq: Check segments written after this append. Default: after the last validated append.
         full: Check the whole log, including segments validated earlier.
@@ -162,7 +164,7 @@ def validate(
         result = _validate_content(context, expectations, topic or "", after, failed_to, group or "")
     else:
         names = chosen_suites([suite] if isinstance(suite, str) else suite)
-        result = _validate_store(context, names, after, repair, cut_damaged, dry_run)
+        result = _validate_store(context, names, not suite, after, repair, cut_damaged, dry_run)
     return replace(result, failure=result.failure or _failure_summary(result.findings, FailOn(fail_on)))
 
 
@@ -174,6 +176,7 @@ def _expect_choice(option: str, value: str | None, choices: type[StrEnum]) -> No
 def _validate_store(
     context: JobContext,
     names: Sequence[str],
+    includes_targets: bool,
     after: int | None,
     repair: bool,
     cut_damaged: bool,
@@ -192,7 +195,9 @@ def _validate_store(
     if dry_run:
         return ValidateResult(0, 0, damaged_files=0)
     make_tables(context.store)  # a store of an earlier format lacks some
-    suites = {name: [invariant.description for invariant in SUITES[name].invariants] for name in names}
+    if includes_targets and own_registrations(context.store.snapshot()):
+        names = [*names, TARGETS]
+    suites = {name: [invariant.description for invariant in ALL_SUITES[name].invariants] for name in names}
     scopes, validator = scopes_of(context.store.snapshot(), suites, after), Validator()
     findings = _run_suites(context, validator, scopes, context.run_id)
     broken_before = {finding.invariant for finding in findings if finding.broken}
@@ -229,7 +234,7 @@ def _check_files(context: JobContext, repair: bool, cut: bool) -> tuple[list[Dam
 def _run_suites(
     context: JobContext, validator: Validator, scopes: Mapping[str, Scope], run_id: str
 ) -> list[Finding]:
-    checks = sum(len(SUITES[name].checks) for name in scopes)
+    checks = sum(len(ALL_SUITES[name].checks) for name in scopes)
     with context.progress("validating", checks, "checks") as advance:
         findings = validate_suites(validator, context.store.snapshot(), scopes, advance)
     context.commit(

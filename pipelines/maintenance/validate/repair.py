@@ -51,7 +51,7 @@ def repair_broken(context: JobContext, findings: Sequence[Finding], dispatch: Ca
     fixable = broken & ({AS_OF, ENDS, BEGINS, AHEAD, PLANNED, APPEND_ONLY} | DERIVED_INVARIANTS)
     if broken - fixable:
         context.info(
-            "some violations are in the log, consumer offsets or settings, which --repair does not modify"
+            "some violations are in the log, consumer offsets, settings or targets, which --repair does not modify"
         )
     return bool(fixable) or has_cut
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.maintenance.validate import appends, caches, lineage, records, state
+from commitlake.pipelines.maintenance.validate import appends, caches, lineage, records, state, targets
 from commitlake.pipelines.maintenance.validate.derived import derived_checks, derived_invariants
 from commitlake.pipelines.maintenance.validate.invariant import Invariant, InvariantCheck
 from commitlake.pipelines.maintenance.validate.scope import Scope
@@ -75,12 +75,23 @@ SUITES: Mapping[str, Suite] = {
     ),
 }
 
+# Run by default only if the store has materialized tables.
+TARGETS = "targets"
+ALL_SUITES: Mapping[str, Suite] = {
+    **SUITES,
+    TARGETS: Suite(
+        "materialized tables match the log",
+        (lambda snapshot, scope, _: targets.target_rows_match(snapshot),),
+        (targets.COMPARABLE, targets.MATCHES),
+    ),
+}
+
 
 def chosen_suites(names: Iterable[str]) -> list[str]:
-    """Return the requested suite names, by default all. Raises BadInput for an unknown name."""
-    requested = list(names)
-    unknown = [name for name in requested if name not in SUITES]
+    """Return the requested suite names, by default those of every store. Raises BadInput for an unknown name."""
+    requested = list(names) or list(SUITES)
+    unknown = [name for name in requested if name not in ALL_SUITES]
     if unknown:
-        listed = "; ".join(f"{name}: {suite.about}" for name, suite in SUITES.items())
+        listed = "; ".join(f"{name}: {suite.about}" for name, suite in ALL_SUITES.items())
         raise BadInput(f"--suite is {unknown[0]!r}; expected one of {listed}", code="INVALID_OPTION")
-    return [name for name in SUITES if name in requested or not requested]
+    return [name for name in ALL_SUITES if name in requested]

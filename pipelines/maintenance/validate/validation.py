@@ -9,7 +9,7 @@ from commitlake.pipelines.maintenance.validate.derived import DERIVED_TABLES
 from commitlake.pipelines.maintenance.validate.expectations import Finding, Validator
 from commitlake.pipelines.maintenance.validate.scope import Scope
 from commitlake.pipelines.maintenance.validate.state import usable_settings
-from commitlake.pipelines.maintenance.validate.suites import SUITES
+from commitlake.pipelines.maintenance.validate.suites import ALL_SUITES
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import (
@@ -41,7 +41,7 @@ def validate_suites(
 
     def found() -> Iterator[Finding]:
         for name, scope in scopes.items():
-            for make_check in SUITES[name].checks:
+            for make_check in ALL_SUITES[name].checks:
                 yield from validator.findings(make_check(snapshot, scope, settings))
                 advance(1)
 

@@ -25,6 +25,7 @@ from commitlake.pipelines.messaging.transaction.state_source import (
     Checkers,
     state_source,
 )
+from commitlake.pipelines.reading.materialize.operation import MaterializeResult, refresh_registered
 from commitlake.pipelines.storage.dispatch.operation import DispatchResult, dispatch
 from commitlake.pipelines.storage.log.append_ids import expect_batch_id
 from commitlake.pipelines.storage.store.context import JobContext
@@ -49,6 +50,7 @@ class CycleResult(OperationResult):
         deliver: Result of delivering due messages.
         end_transactions: Result of the end requests; None without `ends`.
         check_transactions: Result of the checks; None without `checker` or `outcomes`.
+        materialize: Result of refreshing the materialized tables; None without `materialize`.
         rounds: Number of rounds.
         ticks: Number of cycles that `run_cycle --every` ran; otherwise None.
     """
@@ -58,6 +60,7 @@ class CycleResult(OperationResult):
     deliver: DeliverResult
     end_transactions: EndTransactionsResult | None = field(default=None, metadata=OMIT_IF_NONE)
     check_transactions: CheckTransactionsResult | None = field(default=None, metadata=OMIT_IF_NONE)
+    materialize: MaterializeResult | None = field(default=None, metadata=OMIT_IF_NONE)
     rounds: int
     ticks: int | None = field(default=None, metadata=OMIT_IF_NONE)
 
@@ -81,6 +84,7 @@ def run_cycle(
     check_timeout_seconds: float = CHECK_TIMEOUT_SECONDS,
     until_quiet: bool = False,
     force_clock: bool = False,
+    materialize: bool = False,
 ) -> CycleResult:
     """Put new messages, then run a round: dispatch, deliver, end and check transactions, and dispatch again.
 
@@ -97,6 +101,7 @@ def run_cycle(
         check_timeout_seconds: See `check_transactions`.
         until_quiet: Repeat the round until it appends nothing, at most 100 times.
         force_clock: See `put_messages`.
+        materialize: Finally refresh the registered materialized tables. One that fails is logged and counted.
 
     Raises:
         BadInput: If an argument or input is invalid, or the store is a slave.
@@ -139,7 +144,7 @@ def run_cycle(
         while until_quiet and result.rounds < MAX_ROUNDS and (latest := _last_append(context)) != last_append:
             last_append = latest
             result = result.followed_by(_run_round(context, transaction_steps(), last_append))
-    return replace(result, put_messages=put)
+    return replace(result, put_messages=put, materialize=refresh_registered(context) if materialize else None)
 
 
 def _run_round(
@@ -175,6 +180,8 @@ def _combined(earlier: Any, later: Any, name: str = "") -> Any:
         return earlier
     if name == "rejected":  # each put also counts the rows of its input that earlier puts quarantined
         return max(earlier, later)
+    if isinstance(earlier, MaterializeResult):
+        return earlier.followed_by(later)
     if isinstance(earlier, OperationResult):
         values = {key: _combined(value, getattr(later, key), key) for key, value in vars(earlier).items()}
         return replace(earlier, **values)

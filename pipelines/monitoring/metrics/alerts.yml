@@ -65,6 +65,16 @@ groups:
             The last recorded run of {{ $labels.job_name }} on {{ $labels.broker_name }} failed.
             Query job_runs for its error code.
 
+      - alert: CommitlakeTargetLag
+        expr: commitlake_target_lag_seconds > 3600
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            The materialized table {{ $labels.target }} is over an hour behind, and retention waits for it.
+            Run commitlake materialize.
+
       - alert: CommitlakeMetricsStale
         expr: time() - commitlake_metrics_timestamp_seconds > 900
         for: 5m

@@ -18,6 +18,11 @@ GAUGES: Mapping[str, tuple[str, tuple[str, ...]]] = {
     "open_transactions": ("Half messages that are not committed, rolled back or discarded.", ()),
     "oldest_open_transaction_age_seconds": ("Age of the oldest open transaction, or 0.", ()),
     "dead_letters": ("Dead letters that have not been redriven.", ("group",)),
+    "target_lag_messages": ("Messages that a materialized table has yet to process.", ("target", "topic")),
+    "target_lag_seconds": (
+        "Age of the oldest message that a materialized table lacks, or 0.",
+        ("target", "topic"),
+    ),
     "job_last_success_timestamp_seconds": (
         "End of the last recorded successful run. Runs that write nothing are not recorded.",
         ("job_name",),
@@ -67,5 +72,8 @@ def _samples(store: StoreReadings) -> Iterator[tuple]:
     yield "metrics_timestamp_seconds", store.read_ms / 1000
     yield from (("consumer_lag_messages", *row) for row in store.consumer_lag)
     yield from (("dead_letters", *row) for row in store.dead_letters)
+    for uri, topic, waiting in store.targets:
+        yield "target_lag_messages", uri, topic, waiting.messages
+        yield "target_lag_seconds", uri, topic, age_seconds(waiting)
     for job, status, ended in store.jobs:
         yield f"job_last_{'success' if status == 'ok' else 'failure'}_timestamp_seconds", job, ended

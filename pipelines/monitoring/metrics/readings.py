@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pyspark.sql import Row
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.reading.materialize.status import backlog, target_statuses
 from commitlake.pipelines.reading.query.queues import coverage_if_behind
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
@@ -36,6 +37,7 @@ class StoreReadings:
         consumer_lag: Rows of (group, topic, number of unconsumed messages).
         dead_letters: Rows of (group, number of dead letters that have not been redriven).
         jobs: Rows of (job, status, end time of the latest such run in epoch seconds).
+        targets: Rows of (URI, topic, the messages that this materialized table has yet to process).
     """
 
     read_ms: int
@@ -46,6 +48,7 @@ class StoreReadings:
     consumer_lag: Sequence[tuple]
     dead_letters: Sequence[tuple]
     jobs: Sequence[tuple]
+    targets: Sequence[tuple[str, str, Backlog]] = ()
 
 
 def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
@@ -70,6 +73,9 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
         consumer_lag=aggregate("consumer_progress", ("group", "topic"), "sum(CAST(lag AS DOUBLE))"),
         dead_letters=aggregate("dead_letters", ("group",), "count_if(NOT redriven)"),
         jobs=aggregate("job_runs", ("job", "status"), "max(started_ms / 1000 + seconds)"),
+        targets=[
+            (each.uri, each.topic, Backlog(*backlog(snapshot, each))) for each in target_statuses(snapshot)
+        ],
     )
 
 

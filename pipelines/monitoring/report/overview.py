@@ -4,9 +4,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from commitlake.pipelines.engine.spark_internals.delta_log import is_delta_table
-from commitlake.pipelines.monitoring.report import failures, log, readers, replicas, upkeep, waiting
+from commitlake.pipelines.monitoring.report import failures, log, readers, replicas, targets, upkeep, waiting
 from commitlake.pipelines.monitoring.report.parts import Section
 from commitlake.pipelines.monitoring.report.queries import ReportRows, run_queries
+from commitlake.pipelines.reading.materialize.status import target_statuses
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import EPOCHS, REPLICAS, TABLES
 
@@ -52,6 +53,8 @@ def overview(snapshot: Snapshot, now_ms: int, pause: Callable[[], object] | None
         queries += [upkeep.NEWEST_VALIDATION, upkeep.VALIDATION_HISTORY]
     if not (snapshot.is_empty(REPLICAS) and snapshot.is_empty(EPOCHS)):
         queries += [replicas.REPLICAS, replicas.EPOCHS]
+    if statuses := target_statuses(snapshot):
+        queries.append(targets.lag_query(statuses))
     found |= run_queries(snapshot, queries, pause)
     return Overview(snapshot.store.uri, now_ms, sections(found, now_ms))
 
@@ -70,6 +73,8 @@ def sections(found: Mapping[str, ReportRows], now_ms: int) -> list[Section]:
     ordered.append(upkeep.retention(found, now_ms))
     if upkeep.NEWEST_VALIDATION.name in found:
         ordered.append(upkeep.quality(found, now_ms))
+    if targets.NAME in found:
+        ordered.append(targets.targets(found, now_ms))
     if replicas.REPLICAS.name in found:
         ordered.append(replicas.replicas(found, now_ms))
     return [*ordered, upkeep.job_runs(found, now_ms), upkeep.settings(found, now_ms)]

@@ -123,9 +123,9 @@ def _refresh(context: JobContext, change: TargetChange, request: RefreshRequest)
     snapshot = context.store.snapshot()
     log = read_log_offsets(snapshot)
     is_rebuild = request.rebuild or not position.has_started
-    cut = _truncation(snapshot, log, target)
+    cut = pending_cut(snapshot, log, target)
     if not is_rebuild:
-        _expect_resumable(snapshot, log, target, cut)
+        expect_resumable(snapshot, log, target, cut)
     # Rewinding a key needs its earlier states, which may be anywhere in the log.
     replays = is_rebuild or (cut is not None and bool(definition.upsert_key))
     start = log.min_offset if replays else max(log.min_offset, position.offset if cut is None else cut)
@@ -166,7 +166,8 @@ def _refresh(context: JobContext, change: TargetChange, request: RefreshRequest)
     return RefreshCounts(end, written, deleted, body_errors, skipped, cut)
 
 
-def _truncation(snapshot: Snapshot, log: LogOffsets, target: Target) -> int | None:
+def pending_cut(snapshot: Snapshot, log: LogOffsets, target: Target) -> int | None:
+    """Return the offset of a log truncation that the target has not followed yet, if there is one."""
     if not target.belongs_to(snapshot.store.uri):
         return None  # transaction versions differ between replicas
     # A truncation is recorded before it is applied, so `cuts` is pinned after the log.
@@ -174,7 +175,7 @@ def _truncation(snapshot: Snapshot, log: LogOffsets, target: Target) -> int | No
     return truncated_to(target.position, cuts, log.append_seq)
 
 
-def _expect_resumable(snapshot: Snapshot, log: LogOffsets, target: Target, cut: int | None) -> None:
+def expect_resumable(snapshot: Snapshot, log: LogOffsets, target: Target, cut: int | None) -> None:
     """Raise StoreError if continuing from the target's position would lose or duplicate messages."""
     offset = target.position.offset
     if operations := target.foreign_changes():

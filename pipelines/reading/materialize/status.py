@@ -2,9 +2,12 @@
 
 from dataclasses import dataclass
 
+from pyspark.sql import functions as F
+
 from commitlake.pipelines.reading.materialize.position import truncated_to
 from commitlake.pipelines.reading.materialize.registry import Registration, own_registrations
 from commitlake.pipelines.reading.materialize.target import Target
+from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG, CUTS
 
@@ -29,6 +32,14 @@ def target_statuses(snapshot: Snapshot) -> list[TargetStatus]:
     """Return the status of each registered target, except those that another store has taken over. Never raises for one."""
     found = (_status(snapshot, registration) for registration in own_registrations(snapshot))
     return [status for status in found if status is not None]
+
+
+def backlog(snapshot: Snapshot, status: TargetStatus) -> tuple[int, int | None]:
+    """Return the number of messages that a target has yet to process, and their earliest store time."""
+    is_waiting = (F.col("topic") == status.topic) & (F.col("physical_offset") >= status.next_offset)
+    waiting = snapshot.read(COMMITLOG).where(is_waiting & has_queue_entry())
+    messages, earliest_ms = waiting.agg(F.count("*"), F.min("store_timestamp")).collect()[0]
+    return messages, earliest_ms
 
 
 def _status(snapshot: Snapshot, registration: Registration) -> TargetStatus | None:

@@ -20,7 +20,8 @@ HEALTHY = StoreReadings(
     [("deliver", "failed", 1), ("deliver", "ok", 2)],
 )  # fmt: skip
 FAILING = StoreReadings(
-    -NOW_MS, 9, OLD, OLD, OLD, [("g", 'T"\n', 20_000)], [("g", 1)], [("deliver", "failed", 2), ("deliver", "ok", 1)]
+    -NOW_MS, 9, OLD, OLD, OLD, [("g", 'T"\n', 20_000)], [("g", 1)], [("deliver", "failed", 2), ("deliver", "ok", 1)],
+    [("/lake/orders", "T", Backlog(3, -NOW_MS - 7_200_000))],
 )  # fmt: skip
 
 

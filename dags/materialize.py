@@ -1,0 +1,28 @@
+"""
+**materialize** refreshes the store's materialized tables every five minutes. To create one, trigger it with `topic` and
+`to`, and any other option in `more`.
+
+**Late or missed?** The tables lag, and retention keeps the messages that they still need. The next run catches up.
+
+**Failed?** It is safe to retry, even concurrently, because each message is applied exactly once. The other tables have been
+refreshed. If the error asks for a rebuild, trigger it with `to` set to that table and `more` set to `--rebuild`.
+"""
+
+from airflow.sdk import DAG
+
+from commitlake_jobs import EVERY_DAG, SHARED_PARAMS, Job, text
+
+with DAG(
+    dag_id="materialize",
+    description="Refresh the typed Delta tables of topics",
+    schedule="*/5 * * * *",
+    doc_md=__doc__,
+    params={
+        **SHARED_PARAMS,
+        "topic": text("The topic. Default: all that have a target."),
+        "to": text("Path, URI or DATABASE.TABLE of one target. Default: all registered targets."),
+    },
+    **EVERY_DAG,
+):
+    # These ignore the Variable, whose `topic` is meant for the consumer.
+    Job(job="materialize", options={"--topic": "{{ params.topic }}", "--to": "{{ params.to }}"})

@@ -1,0 +1,47 @@
+"""Invariants of the store's materialized tables. They are always checked against the whole retained log."""
+
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.engine.spark_internals.sessions import moved
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.maintenance.validate.invariant import Invariant, InvariantCheck, check, violation
+from commitlake.pipelines.reading.materialize.columns import OFFSET
+from commitlake.pipelines.reading.materialize.comparison import row_counts
+from commitlake.pipelines.reading.materialize.status import target_statuses
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+
+COMPARABLE = Invariant("comparable", "each materialized table exists and continues this log", "warning")
+MATCHES = Invariant("matches", "materialized tables have the rows of each message once", "warning")
+
+
+def target_rows_match(snapshot: Snapshot) -> InvariantCheck:
+    """Check that each target has exactly the rows that its messages yield. Column values are not compared."""
+    spark = snapshot.store.spark
+    schema = f"{OFFSET} long, expected long, found long, uri string, problem string"
+    problems, compared = [], []
+    for status in target_statuses(snapshot):
+        if status.problem is not None:
+            problems.append((0, 0, 0, status.uri, f"{status.uri}: {status.problem}"))
+            continue
+        try:
+            compared.append(
+                moved(row_counts(snapshot.store, status.uri), spark).withColumn("uri", F.lit(status.uri))
+            )
+        except StoreError as failure:
+            problems.append((0, 0, 0, status.uri, str(failure)))
+    rows = spark.createDataFrame(problems, schema)
+    for counts in compared:
+        rows = rows.unionByName(counts, allowMissingColumns=True)
+    mismatch = F.format_string(
+        "%s has %d rows of the message at byte %d; expected %d. Run `commitlake materialize --rebuild` for it",
+        "uri",
+        "found",
+        OFFSET,
+        "expected",
+    )
+    return check(
+        "targets",
+        rows,
+        F.col(OFFSET),
+        {COMPARABLE: F.col("problem"), MATCHES: violation(F.col("found") == F.col("expected"), mismatch)},
+    )
