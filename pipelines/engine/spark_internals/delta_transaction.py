@@ -52,8 +52,6 @@ class TableTransaction(RewriteTransaction):
         The commit conflicts with a concurrent one that set any of these application ids, removed one of the same files or
         changed the metadata.
         """
-        if self.base.exists:
-            self.base.load_state()
         now_ms, some = time.time_ns() // 1_000_000, self._java.scala.Some
         for app_id in versions:
             self._transaction.txnVersion(app_id)  # adds the id to the transaction's read set

@@ -5,6 +5,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.reading.materialize.columns import OFFSET, VERSION
+from commitlake.pipelines.reading.materialize.position import for_topic
 from commitlake.pipelines.reading.materialize.refresh import (
     RefreshRequest,
     expect_resumable,
@@ -38,7 +39,7 @@ def row_counts(store: OpenStore, uri: str) -> DataFrame:
     target = Target(spark, uri)
     definition = requested_definition(target, store.uri, RefreshRequest())
     snapshot = Snapshot(store)  # pinned after the target, which must not be ahead of it
-    log = read_unverified_log_offsets(snapshot)
+    log = for_topic(snapshot, read_unverified_log_offsets(snapshot), definition.topic)
     if (cut := pending_cut(snapshot, log, target)) is not None:
         raise StoreError(
             f"{uri} has rows of messages that a truncation at byte {cut} removed. Run `commitlake materialize`",

@@ -3,6 +3,7 @@
 import os
 import re
 from dataclasses import dataclass
+from urllib.parse import unquote
 
 from pyspark.sql import SparkSession
 
@@ -12,6 +13,7 @@ from commitlake.pipelines.reading.materialize.registry import all_registrations
 from commitlake.pipelines.reading.materialize.target import Target
 from commitlake.pipelines.storage.store.commit_safety import PROBE_FILE
 from commitlake.pipelines.storage.store.lock import LOCK_FILE, is_inside, is_same_directory
+from commitlake.pipelines.storage.store.s3 import enable_s3
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import absolute
 from commitlake.pipelines.uris import local_path
@@ -67,11 +69,18 @@ def _table_location(spark: SparkSession, name: str) -> str:
             code="DATABASE_NOT_FOUND",
         )
     if not spark.catalog.tableExists(_quoted(name)):
-        return f"{spark.catalog.getDatabase(f'`{database}`').locationUri}/{table}"
+        return f"{_as_path(spark, spark.catalog.getDatabase(f'`{database}`').locationUri)}/{table}"
     details = {row[0]: row[1] for row in spark.sql(f"DESCRIBE EXTENDED {_quoted(name)}").collect()}
     if details.get("Provider", "").lower() != "delta":
         raise _foreign(name)
-    return str(spark.sql(f"DESCRIBE DETAIL {_quoted(name)}").collect()[0].location)
+    return _as_path(spark, spark.sql(f"DESCRIBE DETAIL {_quoted(name)}").collect()[0].location)
+
+
+def _as_path(spark: SparkSession, location: str) -> str:
+    """Return the directory at a catalog location. Some catalogs percent-encode it, and others do not."""
+    enable_s3(spark, location)
+    path, files = hadoop_path(spark, location)
+    return location if files.exists(path) else unquote(location)
 
 
 def add_to_catalog(spark: SparkSession, location: Location) -> None:

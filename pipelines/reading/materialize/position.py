@@ -3,13 +3,17 @@
 import hashlib
 import json
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+
+from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.body_schemas.versions import read_histories
 from commitlake.pipelines.storage.log.one_row import RECORD_IDENTITY, last_row
+from commitlake.pipelines.storage.rocketmq.redaction import EXPIRED_MARK, is_expired_early
 from commitlake.pipelines.storage.store.holes import lost_at
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG
 
 ABSENT = -1
 
@@ -33,6 +37,21 @@ class Position:
     @property
     def has_started(self) -> bool:
         return self.offset > 0
+
+
+def for_topic(snapshot: Snapshot, log: LogOffsets, topic: str) -> LogOffsets:
+    """Raise the log start offset above the topic's messages that have expired before their segment."""
+    greatest = snapshot.greatest_by_statistics(COMMITLOG, "sys_flag")
+    if greatest is not None and greatest < EXPIRED_MARK:
+        return log
+
+    def last_expired() -> int | None:
+        expired = snapshot.read(COMMITLOG).where(is_expired_early() & (F.col("topic") == topic))
+        offset: int | None = expired.agg(F.max("physical_offset")).collect()[0][0]
+        return offset
+
+    last = snapshot.cached(f"last expired of {topic}", (COMMITLOG,), last_expired)
+    return log if last is None else replace(log, min_offset=max(log.min_offset, last + 1))
 
 
 def fingerprint_before(snapshot: Snapshot, offset: int) -> int:

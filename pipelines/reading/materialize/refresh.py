@@ -22,6 +22,7 @@ from commitlake.pipelines.reading.materialize.position import (
     Position,
     continues,
     fingerprint_before,
+    for_topic,
     schema_hashes,
     truncated_to,
 )
@@ -121,7 +122,7 @@ def _refresh(context: JobContext, change: TargetChange, request: RefreshRequest)
     definition = requested_definition(target, context.store.uri, request)
     # The log is pinned after the target, so that a deletion from the log and then the target makes this change conflict.
     snapshot = context.store.snapshot()
-    log = read_log_offsets(snapshot)
+    log = for_topic(snapshot, read_log_offsets(snapshot), definition.topic)
     is_rebuild = request.rebuild or not position.has_started
     cut = pending_cut(snapshot, log, target)
     if not is_rebuild:
@@ -130,21 +131,25 @@ def _refresh(context: JobContext, change: TargetChange, request: RefreshRequest)
     replays = is_rebuild or (cut is not None and bool(definition.upsert_key))
     start = log.min_offset if replays else max(log.min_offset, position.offset if cut is None else cut)
     end = max(start, confirm_offset(snapshot, log.next_offset))
+    body_schema = schema_hashes(snapshot, definition.topic)[-1]
+    is_adopted = not target.belongs_to(context.store.uri)
+    is_unchanged = (end, body_schema, definition) == (
+        position.offset,
+        position.body_schema,
+        target.definition,
+    )
+    if is_unchanged and cut is None and not (request.rebuild or is_adopted):
+        return RefreshCounts(end)
 
     old_schema = target.rows.schema
     messages = topic_messages(snapshot, change.spark, definition.topic, start, end)
     rows, schema = target_rows(snapshot, messages, definition, old_schema)
-    is_redefined = (definition, schema) != (target.definition, old_schema)
-    is_adopted = not target.belongs_to(context.store.uri)
-    if end == position.offset and cut is None and not (request.rebuild or is_redefined or is_adopted):
-        return RefreshCounts(end)
-
     bounds = {} if cut is None else {OFFSET: cut}
     if replays:
         column = VERSION if VERSION in old_schema.names else OFFSET
         bounds[column] = min(log.min_offset, bounds.get(column, log.min_offset))
     files, carried = _rewind(change, definition, schema, bounds, is_rebuild)
-    if is_redefined or is_adopted:
+    if is_adopted or (definition, schema) != (target.definition, old_schema):
         change.define(definition, context.store.uri, schema)
     with sql_errors():  # the user's expressions can fail on a message
         if definition.upsert_key:
@@ -160,7 +165,6 @@ def _refresh(context: JobContext, change: TargetChange, request: RefreshRequest)
             if added and not definition.select:  # cheaper than decoding the bodies again
                 messages = change.read_added(added, StructType([schema[BODY_ERROR]]))
             body_errors = _count_body_errors(messages) if added or definition.select else 0
-    body_schema = schema_hashes(snapshot, definition.topic)[-1]
     change.commit(Position(end, fingerprint_before(snapshot, end), log.append_seq, body_schema))
     context.wrote = True
     return RefreshCounts(end, written, deleted, body_errors, skipped, cut)

@@ -19,7 +19,7 @@ from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.sql_text import quoted_name
 from commitlake.pipelines.storage.views.read import ViewReader
-from commitlake.pipelines.storage.views.read_only_sql import QuerySession, expect_query
+from commitlake.pipelines.storage.views.read_only_sql import QuerySession, expect_query, sql_errors
 
 _SESSION_SETTINGS = {
     # Every run must evaluate the user's SQL alike, whichever job it is part of.
@@ -161,10 +161,11 @@ def _selected(messages: DataFrame, view: str, select: str, hidden: Sequence[str]
         )
     keyword = _SELECT_KEYWORD.match(query)
     assert keyword is not None
-    queries = QuerySession(spark, {}, lambda _: messages)
-    queries.rows(query)  # reports mistakes in terms of the user's own text
+    # This reports mistakes in terms of the user's own text, and leaves the view in the session of its result.
+    session = QuerySession(spark, {}, lambda _: messages).rows(query).sparkSession
     try:
-        return moved(queries.rows(f"SELECT {', '.join(hidden)}, {query[keyword.end() :]}"), spark)
+        with sql_errors():
+            return moved(session.sql(f"SELECT {', '.join(hidden)}, {query[keyword.end() :]}"), spark)
     except BadInput as failure:
         raise BadInput(
             "each row of --select must come from one message, so it cannot aggregate, and a subquery in FROM must "

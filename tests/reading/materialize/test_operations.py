@@ -36,7 +36,7 @@ def violations(orders):
 
 
 def test_retention_waits_and_rebuild_keeps_expired_rows(harness):
-    orders = Scenario(harness(mappedFileSizeCommitLog="1024"), "id INT, status STRING")
+    orders = Scenario(harness(mappedFileSizeCommitLog="1024", clockAheadMaxSec="0"), "id INT, status STRING")
     orders.put(*rows((0, "old")))
     current = with_upsert_target(orders)
     orders.put(*rows(*((key, "old") for key in range(1, 12))))

@@ -14,6 +14,7 @@ from commitlake.pipelines.engine.spark_internals import (
     lost_rows,
 )
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
+from commitlake.pipelines.engine.spark_internals.delta_transaction import TableTransaction, foreign_operations
 from tests.engine.spark_internals.private_apis.conftest import SampleTable
 
 pytestmark = pytest.mark.quick
@@ -267,3 +268,18 @@ def test_conflicts_is_conflict(spark):
     ):
         java.org.apache.spark.util.Utils.classForName(name, True, False)
     assert not conflicts.is_conflict(ValueError("another failure"))
+
+
+def test_delta_transaction_foreign_operations(spark, tmp_path):
+    """Uses OptimisticTransaction.updateMetadata, txnVersion and commit, and DeltaOperations.StreamingUpdate."""
+    table, rows = SampleTable(spark, str(tmp_path / "table")), spark.range(2)
+    transaction = TableTransaction(spark, table.log)
+    transaction.set_metadata(rows.schema, (), {"name": "value"})
+    transaction.commit_change((), transaction.write(rows), {"own": 5, "position": 9}, "a token")
+    assert (table.snapshot.transaction_version("position"), table.snapshot.table_property("name")) == (
+        9,
+        "value",
+    )
+    assert foreign_operations(table.snapshot, "own", "position") == []
+    table.write()
+    assert foreign_operations(table.snapshot, "own", "position") == ["WRITE"]
