@@ -49,6 +49,7 @@ class OperationMethod(Generic[Arguments, Result]):
                 if isinstance(value, os.PathLike):
                     call.arguments[name] = os.fspath(value)
             run = target._prepare(job or operation.__name__, call)
+            run.parameters = [parameter.name for parameter in public]
             if now_ms is not None:
                 run.fix_clock("now_ms", now_ms)
 

@@ -2,7 +2,7 @@
 
 import logging
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 from pyspark.sql import DataFrame, SparkSession
 
+from commitlake.api.argument_names import with_argument_names
 from commitlake.pipelines.engine.spark_internals.sessions import cloned, make_active, moved
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.monitoring.execution.failures import as_store_error
@@ -31,6 +32,8 @@ class LibraryRun(BaseRun):
     """The API's `JobContext`: it works in a clone of the `caller` session and reports to the `commitlake` logger."""
 
     caller: SparkSession = field(kw_only=True)
+    # The called method's parameters, by which messages name the options of the command.
+    parameters: Collection[str] = field(default=(), kw_only=True)
 
     @cached_property
     def spark(self) -> SparkSession:
@@ -40,10 +43,10 @@ class LibraryRun(BaseRun):
         return session
 
     def info(self, text: str) -> None:
-        log.info(text)
+        log.info(with_argument_names(text, self.parameters))
 
     def warn(self, text: str) -> None:
-        log.warning(text)
+        log.warning(with_argument_names(text, self.parameters))
 
     def progress(
         self, what: str, total: int | None, unit: str = "rows"
@@ -64,6 +67,7 @@ class LibraryRun(BaseRun):
                 result = operation(self)
             except Exception as failure:
                 error = as_store_error(self, failure)
+                error.args = (with_argument_names(str(error), self.parameters),)
                 if self.wrote or (self.store_uri and not isinstance(error, BadInput)):
                     record("failed", {"error_code": error.code})
                 if error is failure:
