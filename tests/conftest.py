@@ -1,4 +1,4 @@
-"""One Spark session for the suite, stores made from templates, and jobs run as a user would type them."""
+"""Shared fixtures: one Spark session, stores copied from templates, and in-process CLI runs."""
 
 import fcntl
 import hashlib
@@ -122,7 +122,7 @@ MadeOnce = Callable[[str, Callable[[Path], object]], Path]
 
 @pytest.fixture(scope="session")
 def made_once(tmp_path_factory: pytest.TempPathFactory) -> MadeOnce:
-    """`made_once(name, make)`: a directory that `make` has filled, once for all processes of a run; to be read or copied."""
+    """`made_once(name, make)` returns a directory that `make` fills once per run, across processes. Do not modify it."""
     own = tmp_path_factory.getbasetemp()
     # Processes side by side have a folder each, in one that they share.
     shared = (own.parent if "PYTEST_XDIST_WORKER" in os.environ else own) / "made-once"
@@ -144,7 +144,7 @@ def made_once(tmp_path_factory: pytest.TempPathFactory) -> MadeOnce:
 
 @pytest.fixture(scope="session")
 def store_template(spark: SparkSession, made_once: MadeOnce) -> Callable[..., Path]:
-    """The directory of an empty store with these settings; twenty tables take seconds, so they are made once."""
+    """Return the directory of an empty store with these settings. Creating one takes seconds, so it is cached."""
 
     def make(directory: Path, **settings: str) -> None:
         if settings:
@@ -198,7 +198,7 @@ def golden_broker(made_once: MadeOnce) -> Callable[[str], Path]:
 
 @pytest.fixture(scope="session")
 def golden(spark: SparkSession, made_once: MadeOnce) -> "Callable[[str], StoreTables]":
-    """A real broker's messages as a store, followed by its queues and its index; only read."""
+    """Return a read-only, dispatched store with a real broker's messages."""
     from tests.reading.query.golden import golden_store
 
     def store(name: str) -> StoreTables:
@@ -215,7 +215,7 @@ def golden_a(golden: Callable[[str], StoreTables]) -> StoreTables:
 
 @pytest.fixture(params=["on the driver", pytest.param("on executors", marks=pytest.mark.slow)])
 def short_or_long(request: pytest.FixtureRequest) -> Iterator[None]:
-    """However short an input or a broker's log is, it is read as where it is short, or as where it is long."""
+    """Run a test twice: reading its input or broker log on the driver, and on the executors."""
     if request.param == "on the driver":
         yield
         return
@@ -230,7 +230,7 @@ def short_or_long(request: pytest.FixtureRequest) -> Iterator[None]:
 def imported_broker(
     spark: SparkSession, golden_broker: Callable[[str], Path], made_once: MadeOnce
 ) -> "Callable[[str], tuple[Path, JobRun]]":
-    """What `import_store` makes of store a or b, with its broker.conf and on the engine users run; only read, or copied."""
+    """Return the read-only import of store a or b, made with its broker.conf and the production engine settings."""
     from tests.brokers.broker_files.conftest import GOLDEN_CONF
 
     def make(name: str, directory: Path) -> None:
@@ -255,7 +255,7 @@ def imported_broker(
 def dispatched_broker(
     spark: SparkSession, imported_broker: "Callable[[str], tuple[Path, JobRun]]", made_once: MadeOnce
 ) -> "Callable[[str], StoreTables]":
-    """Store a or b, imported and dispatched on the engine users run; only read."""
+    """Return store a or b, imported and dispatched with the production engine settings. Read-only."""
 
     def make(name: str, directory: Path) -> None:
         shutil.copytree(imported_broker(name)[0], directory / "store")
@@ -272,7 +272,7 @@ def dispatched_broker(
 
 @dataclass
 class JobRun:
-    """What a user sees of a job: exit status, result line, the lines before it, and stderr."""
+    """The outcome of a command: exit status, result line, earlier stdout lines and stderr."""
 
     exit_status: int
     result: dict[str, Any]
@@ -308,7 +308,7 @@ def run_job(arguments: list[str]) -> JobRun:
 
 @pytest.fixture
 def commitlake(spark: SparkSession) -> Callable[..., JobRun]:
-    """`commitlake("dispatch", "--store", …)` as a user types it."""
+    """Run a command in process, as in `commitlake("dispatch", "--store", uri)`."""
     return lambda *arguments: run_job([str(argument) for argument in arguments])
 
 
@@ -319,7 +319,7 @@ def harness(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> Callable[..., Any]:
-    """`harness(messageDelayLevel="1s 5s")`: a fresh store with these settings whose clock is set by hand."""
+    """`harness(messageDelayLevel="1s 5s")` returns a StoreHarness over a new store with these settings."""
     from tests.harness import StoreHarness
 
     # The record of each run is a commit of its own, which only warns where it fails, and no part of a life.

@@ -1,4 +1,4 @@
-"""The life of messages in a test: a store whose clock is set by hand, put to, delivered from, looked at."""
+"""A test harness that runs commands on one store with a manual clock."""
 
 import shutil
 from collections.abc import Callable
@@ -34,7 +34,7 @@ def lineage(row: Any) -> tuple[int | None, str | None, str | None]:
 
 
 class StoreHarness:
-    """A store whose clock is set by hand."""
+    """Runs commands on a store at given times, and inspects its log."""
 
     def __init__(self, commitlake: Commitlake, store: StoreTables, directory: Path) -> None:
         self.commitlake = commitlake
@@ -48,11 +48,11 @@ class StoreHarness:
         return run
 
     def run(self, name: str, now: int, *arguments: Any) -> JobRun:
-        """As `job`, whatever its exit status."""
+        """Like `job`, but accept any exit status."""
         return self.commitlake(name, "--store", self.store.uri, "--now", now, "--quiet", *arguments)
 
     def put_text(self, name: str, text: str, *arguments: Any, format: str = "jsonl") -> JobRun:
-        """Put a file of this text, whatever comes of it."""
+        """Put a file with this text, and accept any exit status."""
         path = self.directory / name
         path.write_bytes(text.encode())
         return self.run("put_messages", START_MS, "--input", path, "--format", format, *arguments)
@@ -75,7 +75,7 @@ class StoreHarness:
         return self.job("deliver", now).result
 
     def append(self, *rows: dict[str, Any]) -> list[Any]:
-        """Rows right into the log, as some earlier life left them: topic, properties, and what else is said."""
+        """Append rows directly to the log. Columns that a row omits get the values of a plain message."""
         at = self.store.snapshot()
         head = read_log_offsets(at)
         offset, taken = head.next_offset, dict(head.next_queue_offsets)
@@ -107,12 +107,12 @@ class StoreHarness:
         return self.rows()[-len(rows) :]
 
     def write_floors(self, **floors: int) -> None:
-        """What was appended as `import:…` is a broker's, which had come so far."""
+        """Record import watermarks, so that appends named `import:…` count as a broker's."""
         rows = self.store.spark.createDataFrame(list(floors.items()), FLOORS.columns)
         commit(self.store, lambda at: Plan((at.append(FLOORS, rows),)))
 
     def copied(self, name: str) -> "StoreHarness":
-        """A copy of the store as it is now, with a life of its own."""
+        """Return a harness over a copy of the store."""
         directory = self.directory / name
         shutil.copytree(self.store.uri, directory / "store")
         return StoreHarness(
@@ -126,7 +126,7 @@ class StoreHarness:
         return [row for row in self.rows() if read_properties(row.properties).get("UNIQ_KEY") == key]
 
     def assert_log_invariants(self) -> None:
-        """What must hold of any log: offsets without gaps, sizes that add up, each claim once, nothing early."""
+        """Check that offsets have no gaps, sizes add up, claims are unique and nothing was delivered early."""
         rows, segment_bytes = self.rows(), int(self.store.settings["mappedFileSizeCommitLog"])
         offset, queues = 0, dict[tuple[str, int], int]()
         for row in rows:

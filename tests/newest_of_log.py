@@ -1,4 +1,4 @@
-"""What Delta's log says of a table's last commit, to be compared with the same commit made in another way."""
+"""Read a table's last Delta commit, to compare two ways of making it."""
 
 import json
 from pathlib import Path

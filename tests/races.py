@@ -1,4 +1,4 @@
-"""Races made to happen: writers that save at the same moment."""
+"""Force races and kills at chosen steps of a job."""
 
 import threading
 from collections.abc import Callable, Iterator
@@ -14,7 +14,7 @@ SECONDS = 60  # after which someone is not going to come
 
 
 def meet_before_saving(monkeypatch: pytest.MonkeyPatch, writers: int, table: str = "") -> None:
-    """The first so many writes (of a table) wait for each other: planned and checked, but not saved yet."""
+    """Make the first writes to a table wait for each other, after their conflict check and before saving."""
     barrier = threading.Barrier(writers)
     expect_no_conflict = module.expect_no_conflict
     expected = iter(range(writers))
@@ -29,7 +29,7 @@ def meet_before_saving(monkeypatch: pytest.MonkeyPatch, writers: int, table: str
 
 
 def killed_before_writing(monkeypatch: pytest.MonkeyPatch, table: str) -> None:
-    """Whoever comes to write this table ends there, until the patch is undone."""
+    """Kill any job that is about to write this table, until the patch is undone."""
     expect_no_conflict = module.expect_no_conflict
 
     def checked(store: Any, write: Any) -> Any:
@@ -43,7 +43,7 @@ def killed_before_writing(monkeypatch: pytest.MonkeyPatch, table: str) -> None:
 
 @contextmanager
 def killed_at(monkeypatch: pytest.MonkeyPatch, module: ModuleType, step: str) -> Iterator[None]:
-    """A context in which a job that comes to a step of a module ends there with exit status 9; one must."""
+    """Exit with status 9 when a job reaches this step of a module. Fails if no job does."""
     killed = []
 
     def kill(*_: Any, **__: Any) -> NoReturn:
@@ -57,7 +57,7 @@ def killed_at(monkeypatch: pytest.MonkeyPatch, module: ModuleType, step: str) ->
 
 
 def in_threads(*work: Callable[[], Any]) -> list[Any]:
-    """Run all at once; their results, or the first failure."""
+    """Run the functions concurrently. Returns their results, or raises the first failure."""
     results: list[Any] = [None] * len(work)
 
     def keep(number: int) -> None:

@@ -1,4 +1,4 @@
-"""The benchmarks at a small size: what `make bench` starts runs to its end and prints its figures."""
+"""Each benchmark runs at a small size and prints its figures."""
 
 import json
 import re
@@ -60,7 +60,7 @@ def test_each_benchmark_has_a_small_size() -> None:
 def test_run_becomes_a_line_of_the_history_and_a_page(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each run starts the benchmark as a process, so the cheapest one runs: RocketMQ's own store, twice."""
+    """`bench.py` starts each benchmark as a process, so use the cheapest one: RocketMQ's own store."""
     if not rocketmq.JARS.exists():
         pytest.skip("there is no RocketMQ; scripts/test_jars.sh")
     monkeypatch.setattr(bench, "HISTORY", tmp_path / "history.jsonl")
@@ -97,7 +97,7 @@ def test_truncated_history_is_rejected_before_measuring(
 def test_benchmark_prints_its_figures(
     spark: SparkSession, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], name: str
 ) -> None:
-    """In the suite's session, which each finds: a session of their own would take longer than they do."""
+    """Run in the suite's session, because starting Spark would take longer than the benchmark."""
     script = FOLDER / f"{name}.py"
     monkeypatch.setattr(sys, "argv", [str(script), *(SMALL | ALONE)[name].split()])
     monkeypatch.syspath_prepend(str(FOLDER))  # as for any script

@@ -1,4 +1,4 @@
-"""What the documents say is what is there."""
+"""The documentation matches the code."""
 
 import doctest
 import importlib

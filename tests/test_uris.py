@@ -1,4 +1,4 @@
-"""URIs with a password or a key are refused, and shown without it."""
+"""URIs that contain a password or key are rejected and redacted."""
 
 import pytest
 

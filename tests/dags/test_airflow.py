@@ -1,4 +1,4 @@
-"""The DAGs in a real Airflow, with a real spark-submit: what they are made of, what their runs do, how they fail."""
+"""The DAGs in a real Airflow with a real spark-submit: structure, runs and failures."""
 
 import json
 import os
@@ -32,7 +32,7 @@ class Airflow:
     env: dict[str, str]
 
     def ask(self, *words: str) -> tuple[Any, str]:
-        """What in_airflow.py answers, and all that Airflow and its tasks have said meanwhile."""
+        """Return the answer of in_airflow.py, and the output of Airflow and its tasks."""
         receiving, sending = os.pipe()
         script = PROJECT / "tests" / "dags" / "in_airflow.py"
         command = ["bash", "-c", f'exec "$@" 3>&{sending}', "airflow", AIRFLOW, script, *words]
@@ -93,7 +93,7 @@ def airflow(tmp_path_factory: pytest.TempPathFactory) -> Airflow:
 
 @pytest.fixture(scope="module")
 def found(airflow: Airflow, tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
-    """What Airflow finds in dags/, with the example in use."""
+    """Return the DAGs that Airflow loads from dags/, with the example enabled."""
     folder = tmp_path_factory.mktemp("with-example") / "dags"
     shutil.copytree(PROJECT / "dags", folder, ignore=shutil.ignore_patterns("__pycache__"))
     (folder / "my_group.py.example").rename(folder / "my_group.py")

@@ -1,4 +1,4 @@
-"""`make airflow-demo`: Airflow's own three parts, and the DAGs on a broker's store until every run has ended."""
+"""`make airflow-demo` starts Airflow and runs the DAGs on a sample store to completion."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""What the DAG files say of the jobs is so. Read as text: nothing of Airflow is needed."""
+"""The DAG files use existing jobs and options. They are read as text, without Airflow."""
 
 import ast
 import runpy

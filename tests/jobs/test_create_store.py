@@ -1,4 +1,4 @@
-"""`commitlake create_store` as a user types it."""
+"""`commitlake create_store`."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""jobs/ has one file a command, and what starts them is in jobs/launch/ and knows none of them."""
+"""jobs/ has one file per command, and jobs/launch imports none of them."""
 
 import ast
 import re

@@ -1,4 +1,4 @@
-"""`commitlake query`: what a user types and sees."""
+"""`commitlake query`."""
 
 import base64
 import json

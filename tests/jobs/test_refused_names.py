@@ -1,4 +1,4 @@
-"""Names and settings that would damage a table, or that no clock can follow."""
+"""Names and settings that would damage a table or overflow the clock are rejected."""
 
 from collections.abc import Callable
 from pathlib import Path

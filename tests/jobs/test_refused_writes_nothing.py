@@ -1,4 +1,4 @@
-"""Exit status 2 writes nothing: every refusal of every job, on one store, which stays as it is."""
+"""A command that exits with status 2 writes nothing. Every case runs on the same store."""
 
 import shutil
 from collections.abc import Callable
@@ -60,7 +60,7 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def refusing(
     spark: Any, store_template: Callable[..., Path], directory: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> StoreTables:
-    """A parked row at byte 0, topics and groups that may not be written to or read."""
+    """A store with a parked row at offset 0, and topics and groups without read or write permission."""
     uri = str(tmp_path_factory.mktemp("refusing") / "store")
     shutil.copytree(store_template(), uri)
     parked = write_jsonl(directory / "parked-row.jsonl", [{"topic": "T", "body": "b", "delay_level": 18}])
@@ -203,7 +203,7 @@ def state_of(store: StoreTables) -> dict[str, Any]:
 
 @pytest.fixture(scope="module")
 def untouched(refusing: StoreTables) -> dict[str, Any]:
-    """What the store is like before all of the refusals, and so before each."""
+    """The state of the store before any rejected command."""
     return state_of(refusing)
 
 

@@ -1,4 +1,4 @@
-"""`commitlake register`: tables and views in a catalog that others read."""
+"""`commitlake register` adds tables and views to a catalog."""
 
 import os
 import subprocess

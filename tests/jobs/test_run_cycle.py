@@ -1,4 +1,4 @@
-"""`commitlake run_cycle`: rounds by a clock that goes on, and what it refuses before it writes."""
+"""`commitlake run_cycle`: rounds with an advancing clock, and validation before the first write."""
 
 import os
 import signal

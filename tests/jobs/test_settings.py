@@ -1,4 +1,4 @@
-"""`commitlake settings`: shown, changed, and what cannot be changed."""
+"""`commitlake settings`: showing and changing settings, and immutable ones."""
 
 import json
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""`commitlake sql`: one query that reads."""
+"""`commitlake sql` runs one read-only query."""
 
 import base64
 import json

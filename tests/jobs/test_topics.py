@@ -1,4 +1,4 @@
-"""`commitlake topics` as a user types it."""
+"""`commitlake topics`."""
 
 import json
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""What is told of sends and of consumption: hooks, and trace messages (docs/rocketmq/consume-filter-ha.md 1.6)."""
+"""Hooks and trace messages for sends and consumption (docs/rocketmq/consume-filter-ha.md 1.6)."""
 
 import base64
 import json

@@ -70,7 +70,7 @@ class GroupModel:
         self.sent += 1
 
     def deliver(self, now: int) -> None:
-        """Bring back what is due by `now`; a message stored by a faster clock is due by the log's last store time."""
+        """Deliver the messages due by `now`. One stored by a faster clock is due by the log's last store time."""
         log_time = self.stored_ms
 
         def is_due(entry: tuple[int, int, int, int, int]) -> bool:

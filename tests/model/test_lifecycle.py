@@ -1,4 +1,4 @@
-"""The plain model of messages' second life against the vectors of docs/rocketmq/delay-retry-transaction.md 9."""
+"""The life cycle model matches the vectors of docs/rocketmq/delay-retry-transaction.md 9."""
 
 import pytest
 

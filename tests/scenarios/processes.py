@@ -1,4 +1,4 @@
-"""Fresh processes for the scenes: started as a user starts them, killed as an operator or a kernel kills them."""
+"""Start commands as separate processes, and kill them at chosen moments."""
 
 import os
 import signal
@@ -20,7 +20,7 @@ _orphans: list[int] = []
 
 
 class Moment(Enum):
-    """When a run is killed, seen from one commit of it."""
+    """When a run is killed, relative to one of its commits."""
 
     BEFORE = "before"  # planned; nothing is written
     DURING = "during"  # data files are there; the commit that names them is not
@@ -59,7 +59,7 @@ def start(*arguments: object, before: str = "") -> "subprocess.Popen[str]":
 
 
 def wait_for(process: "subprocess.Popen[str]", happens: Path, count: int, seconds: float = 180) -> None:
-    """Return once `count` files match, or the process has ended, or so many seconds later."""
+    """Wait until `count` files match, the process exits or the time is up."""
     deadline = time.monotonic() + seconds
     while _matching(happens) < count:
         if process.poll() is not None or time.monotonic() > deadline:
@@ -118,7 +118,7 @@ def kill_once(process: "subprocess.Popen[str]", condition: Callable[[], bool], w
 
 
 def end(process: "subprocess.Popen[str]") -> tuple[int, str]:
-    """Wait for a process; its exit status and what it said."""
+    """Wait for a process, and return its exit status and output."""
     out, err = process.communicate(timeout=300)
     return process.returncode, out + err
 
@@ -129,7 +129,7 @@ def _matching(pattern: Path) -> int:
 
 
 def _wait_until(process: "subprocess.Popen[str]", happens: Callable[[], bool], seconds: float = 180) -> None:
-    """Return when it happens; a process that ends before, or takes longer, fails the test and is gone."""
+    """Wait for a condition. Kills the process and fails the test if it exits first or takes too long."""
     deadline = time.monotonic() + seconds
     while not happens():
         assert process.poll() is None, f"ended before it could be killed: {end(process)}"
@@ -150,7 +150,7 @@ def _kill(process: "subprocess.Popen[str]", with_jvm: bool) -> None:
 
 
 def _wait_for_orphans() -> None:
-    """Return when JVMs that have outlived their Python are gone, which takes them a second or two."""
+    """Wait for JVMs that have outlived their Python process, which takes a second or two."""
     deadline = time.monotonic() + 30
     while _orphans and time.monotonic() < deadline:
         try:
@@ -161,7 +161,7 @@ def _wait_for_orphans() -> None:
 
 
 def _has_stopped(process: "subprocess.Popen[str]") -> bool:
-    """Whether the process has stopped itself; what is noticed here stays to be noticed by others."""
+    """Return whether the process has stopped itself, without consuming the notification."""
     kinds = os.WSTOPPED | os.WNOHANG | os.WNOWAIT
     return os.waitid(os.P_PID, process.pid, kinds) is not None
 

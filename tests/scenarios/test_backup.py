@@ -1,4 +1,4 @@
-"""Backups beside processes that put, dispatch and read: the copy keeps every promise, and goes on."""
+"""A backup taken during concurrent puts, dispatches and consumers is a valid, usable store."""
 
 import os
 import signal

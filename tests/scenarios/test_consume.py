@@ -1,4 +1,4 @@
-"""Groups that are killed, raced and reset while they read: nothing is skipped, each failure is sent back once."""
+"""Killed, racing and reset consumers skip nothing, and retry each failure once."""
 
 import os
 import subprocess
@@ -32,7 +32,7 @@ def at_once(message):
 
 
 class Group:
-    """A group whose listener notes in files what it was handed, and waits while there is a file `hold`."""
+    """A group whose listener records its calls in files, and blocks while the file `hold` exists."""
 
     def __init__(self, store: StoreHarness, directory: Path) -> None:
         self.store, self.directory = store, directory
@@ -73,17 +73,17 @@ class Group:
         assert self.places()
 
     def offsets(self) -> list[int | None]:
-        """Where the group goes on in each of the three queues."""
+        """Return the group's offset in each of the three queues."""
         rows = self.store.store.consumer_offsets.where("topic = 'T'").collect()
         offsets = {row.queue_id: row.next_offset for row in rows}
         return [offsets.get(queue) for queue in range(3)]
 
     def places(self) -> set[str]:
-        """Which messages have been handed over, by anyone."""
+        """Return the messages that any run has delivered."""
         return {file.name.rpartition("-")[0] for file in self.directory.glob("handed-*")}
 
     def expect_all_settled(self) -> None:
-        """Every message was handed over; each failure is on its way back once; progress is at the end."""
+        """Check that every message was delivered, each failure was retried once, and the offsets are at the end."""
         assert len(self.places()) == MESSAGES
         sources = [row.source_offset for row in self.store.rows() if row.purpose == "retry"]
         assert len(sources) == len(set(sources)) == MESSAGES // 3

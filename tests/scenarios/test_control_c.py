@@ -1,4 +1,4 @@
-"""Ctrl-C while Spark's JVM commits: Python is interrupted, the JVM goes on, and the lock is kept until it has ended."""
+"""After Ctrl-C during a commit, the JVM finishes the commit and holds the lock until then."""
 
 import fcntl
 import os
@@ -39,7 +39,7 @@ module.expect_no_conflict = slow
 
 
 class SlowPut:
-    """A put in a process of its own whose only commit takes some seconds in the JVM, and what others see of it."""
+    """A put in its own process, whose only commit takes several seconds in the JVM."""
 
     def __init__(self, store: StoreHarness, directory: Path, seconds: int) -> None:
         self.store = store
@@ -66,7 +66,7 @@ class SlowPut:
         return self.store.store.delta(COMMITLOG).update().version
 
     def versions_while_another_holds_the_lock(self) -> set[int]:
-        """Those of the log at the beginning and at the end of three seconds in which nobody else may commit."""
+        """Hold the lock for three seconds, and return the log's version at the start and the end."""
 
         def look() -> set[int]:
             first = self.version()

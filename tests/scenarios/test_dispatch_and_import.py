@@ -1,4 +1,4 @@
-"""Dispatches and imports that are killed: run again, nothing is lost and nothing is there twice."""
+"""Killed dispatches and imports resume without losses or duplicates."""
 
 from collections.abc import Callable
 from pathlib import Path

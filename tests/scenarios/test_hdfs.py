@@ -1,4 +1,4 @@
-"""Several drivers on a real HDFS, where no lock keeps them apart: put-if-absent does."""
+"""Several drivers on a real HDFS, which has atomic file creation instead of our lock."""
 
 import json
 import os
@@ -42,7 +42,7 @@ module.find_commit = find_and_die
 
 @pytest.fixture(scope="module")
 def hdfs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The address of a name node with one data node, both in a process that ends with the tests."""
+    """Start a name node with one data node in a child process, and yield its address."""
     folder = tmp_path_factory.mktemp("hdfs")
     details = folder / "details.json"
     spark_jars = Path(pyspark.__file__).parent / "jars"

@@ -1,4 +1,4 @@
-"""Ends of transactions, a whole round and a repair, killed in real processes: run again, every promise holds."""
+"""Killed transaction ends, cycles and repairs resume and keep every invariant."""
 
 from collections import Counter
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Puts that are killed, that race, that meet maintenance: every message in the log once, offsets without gap."""
+"""Puts that are killed or race with other jobs store each message once, without offset gaps."""
 
 import signal
 from collections import Counter
@@ -27,7 +27,7 @@ def write_input(directory: Path, name: str, files: int, rows: int) -> Path:
 
 
 def expect_log(store: StoreTables, bodies: list[str]) -> None:
-    """Every body once; records lie one behind the other, and queues have no gap."""
+    """Check that each body occurs once, and that physical and queue offsets have no gaps."""
     rows = store.commitlog.orderBy("physical_offset").collect()
     assert Counter(bytes(row.body).decode() for row in rows) == Counter(dict.fromkeys(bodies, 1))
     offset = 0

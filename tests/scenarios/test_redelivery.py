@@ -1,4 +1,4 @@
-"""Delivering, sending back, redriving and checking, killed and raced: run until quiet, every promise holds."""
+"""Killed and racing deliveries, retries, redrives and checks keep every invariant."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Slaves and promotions killed in real processes: run again, the logs are one, and nothing is there twice."""
+"""Killed replication and promotion resume with identical logs and no duplicates."""
 
 from collections.abc import Callable
 from pathlib import Path

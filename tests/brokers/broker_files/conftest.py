@@ -1,4 +1,4 @@
-"""Brokers' directories: the two a real broker wrote, and small ones made byte by byte."""
+"""Settings of the two golden broker stores."""
 
 GOLDEN_CONF = """
 mappedFileSizeConsumeQueue=6000

@@ -1,4 +1,4 @@
-"""A broker's config files, as it writes them and as they are found after a crash."""
+"""Parsing a broker's config files, intact and after a crash."""
 
 import re
 from pathlib import Path

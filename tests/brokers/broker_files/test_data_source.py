@@ -1,4 +1,4 @@
-"""A broker's directory read where it lies: spark.read.format("rocketmq_store")."""
+"""Reading a broker directory in place with spark.read.format("rocketmq_store")."""
 
 from collections.abc import Callable
 from pathlib import Path

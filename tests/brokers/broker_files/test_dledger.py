@@ -1,4 +1,4 @@
-"""Logs of brokers with DLedger: records in entries, up to the last that the group has agreed on."""
+"""DLedger logs: records inside entries, up to the committed index."""
 
 import os
 import socket
@@ -42,7 +42,7 @@ def small_log(count: int, from_number: int = 0) -> list[Record]:
 
 
 class Member:
-    """A member of a DLedger group: its files as bytes, to be damaged before they are written."""
+    """The files of a DLedger member as bytes, so that a test can damage them before writing."""
 
     def __init__(self, root: Path, records: Sequence[Record], from_offset: int = 0) -> None:
         self.root = root
@@ -77,7 +77,7 @@ def end_of(record: Record) -> int:
 
 
 def offsets(log: BrokerLog, from_offset: int | None = None) -> list[int]:
-    """Offsets of the records an import takes (from an offset on), which the pieces say themselves."""
+    """Return the offsets of the records that an import reads, optionally from a start offset."""
     following = log.next_rows(log.start_offset if from_offset is None else from_offset, 2**62)
     found = []
     for piece in following.pieces:
@@ -123,7 +123,7 @@ def offsets_or_none(log: BrokerLog) -> list[int]:
 
 
 def test_log_ends_at_the_last_valid_entry(spark: SparkSession, member: Member):
-    """A size, a position or an index that is not the next one's; the file before the end of recovery is the first."""
+    """The entry has a wrong size, position or index."""
     at = member.position(16)
     for where, content in (
         (at + 4, struct.pack(">i", 47)),
@@ -152,7 +152,7 @@ def test_entry_without_a_valid_record_is_skipped_during_recovery(spark: SparkSes
 
 
 def test_import_can_start_at_an_entry_without_a_record(spark: SparkSession, member: Member):
-    """Each border between two entries is where an import may have ended; the entry after it is damaged, or is not."""
+    """An import may have ended at any entry boundary, before a damaged or an intact entry."""
     for numbers in ((1, 16, 17), (19,)):
         member.files = encode_entry_files(member.records, SEGMENT_BYTES)
         for number in numbers:
@@ -189,7 +189,7 @@ def test_damaged_header_before_the_recovery_point_is_skipped(spark: SparkSession
 
 
 def test_plain_records_may_precede_dledger_entries(spark: SparkSession, tmp_path: Path):
-    """A broker that was given DLedger later: it closes its last file and begins another."""
+    """A broker that enabled DLedger later closes its last plain segment and starts a new file."""
     plain = place(small_log(5), SEGMENT_BYTES)
     write_commitlog(tmp_path / "broker", plain, SEGMENT_BYTES)
     member = Member(tmp_path / "broker", small_log(4, 5), from_offset=2 * SEGMENT_BYTES)

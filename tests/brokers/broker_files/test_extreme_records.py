@@ -1,4 +1,4 @@
-"""Records that say anything their fields can hold: they are imported, and every reader answers."""
+"""Records with extreme field values are imported, and every reader handles them."""
 
 import json
 import struct

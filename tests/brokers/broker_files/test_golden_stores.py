@@ -1,4 +1,4 @@
-"""Two stores a real broker wrote, imported: every record, entry, bound and config is what that broker says it is."""
+"""Two imported stores of a real broker match that broker's records, queue entries, bounds and config."""
 
 import base64
 import gzip

@@ -1,4 +1,4 @@
-"""Inner batches: one record that takes an offset of its queue for each message it holds, whoever counts."""
+"""An inner batch is one record that takes one queue offset per message."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -56,7 +56,7 @@ def test_log_offsets_import_and_model_agree_on_batch_sizes(
 
 @pytest.mark.slow
 def test_copied_inner_batch_takes_one_offset_per_message(harness: Callable[..., StoreHarness]):
-    """Delivered, redriven, sent back and delivered again, each before a message that follows it in its queue."""
+    """Each copy (delivered, redriven, retried) is followed by another message in its queue."""
     store = harness(messageDelayLevel="1s 5s 10s")
     batch = {"sys_flag": BATCH, "body": b"batch", "body_crc": 2014008020}
     waits = raw(UNIQ_KEY="a", INNER_NUM=3, INNER_BASE=0, DELAY=1, REAL_TOPIC="T", REAL_QID=0)
@@ -90,7 +90,7 @@ def test_copied_inner_batch_takes_one_offset_per_message(harness: Callable[..., 
 @pytest.mark.slow
 @pytest.mark.parametrize("sys_flag", [0, BATCH])
 def test_copy_keeps_a_negative_queue_id(harness: Callable[..., StoreHarness], sys_flag: int):
-    """An imported row may name any queue as its own."""
+    """An imported row can have any queue id."""
     store = harness()
     waits = raw(DELAY=1, REAL_TOPIC="T", REAL_QID=-7, INNER_NUM=2)
     store.append(*[{"topic": SCHEDULE, "sys_flag": sys_flag, "properties": waits, "due_ms": START_MS}] * 2)

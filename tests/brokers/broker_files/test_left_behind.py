@@ -1,4 +1,4 @@
-"""What an import leaves behind is said, and only where there is something."""
+"""An import warns about broker data that it does not read, and only if there is any."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What an import cannot take over as the broker has it is said, and only where there is something."""
+"""An import warns about state that it cannot reproduce exactly, and only if there is any."""
 
 import json
 import struct
@@ -46,7 +46,7 @@ def again(records: Sequence[Record], count: int) -> list[Record]:
 def test_recreated_topic_is_reported(
     imported: Import, store: StoreTables, broker: Path, before: int, after: int
 ) -> None:
-    """Whether what came before is more than what came after it, or less."""
+    """The deleted topic may have had more or fewer messages than the recreated one."""
     records = again(small_log(before), after)
     write_commitlog(broker, records, SEGMENT_BYTES)
     new = [(one.physical_offset, one.size_bytes, 0) for one in records[before:]]
@@ -88,7 +88,7 @@ def test_messages_held_by_pop_consumers_are_reported(
 def test_light_queues_are_reported_and_not_exported(
     imported: Import, commitlake: Callable[..., JobRun], store: StoreTables, broker: Path
 ) -> None:
-    """Fillers in their place would tell a broker that all of their messages have expired."""
+    """Filler entries would tell a broker that all their messages have expired."""
     records = small_log(2)
     write_broker(broker, records)
     write_queue(broker, "%LMQ%a", 0, [(records[0].physical_offset, records[0].size_bytes, 0)])
@@ -112,7 +112,7 @@ def test_light_queues_are_reported_and_not_exported(
 def test_batch_queue_continues_at_the_broker_end_offset(
     imported: Import, store: StoreTables, broker: Path, has_expired: bool
 ) -> None:
-    """Units of 46 bytes; the log may have no message of the queue any more."""
+    """Batch queue entries have 46 bytes, and the log may no longer hold any message of the queue."""
     records = small_log(4)
     write_broker(broker, records)
     offset = -100 if has_expired else records[3].physical_offset

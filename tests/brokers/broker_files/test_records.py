@@ -1,4 +1,4 @@
-"""Records in a segment's bytes: where they start, whether they are whole, what their fields say."""
+"""Scanning a segment: record boundaries, integrity checks and decoded fields."""
 
 import io
 import random
@@ -145,7 +145,7 @@ def test_zeros_end_the_log():
 
 
 def broken_second(content: bytes) -> tuple[bytes, int]:
-    """A sound record, `content`, and a sound record; and where the second one lies."""
+    """Return an intact record, `content` and another intact record, and the offset of `content`."""
     first = Record(body=b"1")
     at = first.size_bytes
     third = Record(body=b"3", physical_offset=at + len(content))
@@ -190,7 +190,7 @@ def test_damage_ends_the_scan_or_is_skipped(content: bytes, reason: str):
 
 @pytest.mark.parametrize("piece_bytes", [256, 1024, SEGMENT_BYTES])
 def test_records_between_damaged_ranges_are_found(piece_bytes: int):
-    """Random records and damage, against what was written; what damage says is no record is none."""
+    """Random records and damage, compared with what was written."""
     chance = random.Random(piece_bytes)
     content, expected, damage = b"", [], []
     while len(content) < SEGMENT_BYTES - 400:
@@ -331,6 +331,6 @@ def test_due_times_without_queue_files():
 
 
 def test_truncated_character_is_replaced_per_byte() -> None:
-    """An export sees that the text is not the record's own by its length."""
+    """An export detects the replaced characters by the changed length."""
     cut = b"ab" + "\U0001f600".encode()[:3]
     assert text(pa.array([cut, b"sound"])).to_pylist() == ["ab" + 3 * "\ufffd", "sound"]

@@ -1,4 +1,4 @@
-"""Where a log ends: unclean tails, where recovery starts, and directories a broker would not start with."""
+"""Recovering the log end: unclean tails, the recovery point, and directories that a broker would reject."""
 
 import struct
 from collections.abc import Sequence
@@ -31,7 +31,7 @@ def small_log(count: int = 20) -> list[Record]:
 
 
 class Broker:
-    """A broker's directory in the making: segment files as bytes, to be damaged before they are written."""
+    """A broker directory as bytes, so that a test can damage segments before writing."""
 
     def __init__(self, root: Path, records: Sequence[Record]) -> None:
         self.root = root
@@ -75,7 +75,7 @@ def ends(log: BrokerLog) -> tuple[int, int | None]:
 
 
 def records_of(log: BrokerLog) -> list[int]:
-    """Offsets of the records an import takes."""
+    """Return the offsets of the records that an import reads."""
     pieces = log.next_rows(log.start_offset, 2**62).pieces
     found = []
     for piece in pieces:
@@ -146,7 +146,7 @@ def test_partly_written_tail_is_truncated(spark: SparkSession, broker: Broker):
 
 
 def test_truncation_reports_the_lost_segments(spark: SparkSession, broker: Broker):
-    """Recovery starts at the fourth segment, damage in it cuts off what the fifth holds."""
+    """Recovery starts at the fourth segment, so damage there truncates the fifth."""
     thirteenth = broker.records[13]
     broker.damage(thirteenth.physical_offset + 100)
     log = broker.with_queue().aborted(checkpoint_ms=STORED + 12_000 + 3_000).log(spark)
@@ -174,7 +174,7 @@ def test_clean_shutdown_recovers_from_the_queue_end(spark: SparkSession, broker:
 
 
 def test_crash_recovers_from_the_checkpoint(spark: SparkSession, broker: Broker):
-    """The segments start at seconds 0, 4, 8, 12 and 16; the checkpoint counts 3 seconds before what it says."""
+    """The segments start at seconds 0, 4, 8, 12 and 16. Recovery subtracts 3 seconds from the checkpoint."""
     for checkpoint_ms, first in ((0, 0), (10_999, 1), (11_000, 2), (15_000, 3), (18_999, 3), (60_000, 4)):
         log = broker.aborted(STORED + checkpoint_ms if checkpoint_ms else 0).log(spark)
         assert log.recovered_from == first, checkpoint_ms
@@ -195,7 +195,7 @@ def test_without_queues_the_whole_log_is_recovered(spark: SparkSession, broker: 
 
 
 def test_damaged_queue_entry_limits_the_recovery_point(spark: SparkSession, broker: Broker):
-    """Entries after it are not used: recovery starts before it, and the log has the records they were of."""
+    """Later entries are ignored, so recovery starts earlier and still finds their records."""
     entries = [(record.physical_offset, record.size_bytes, 0) for record in broker.records]
     entries[10] = (entries[10][0], 0, 0)
     write_queue(broker.root, "orders", 0, entries)

@@ -1,4 +1,4 @@
-"""An export is made again: after more appends, a cut, an interruption, or a broker that has gone on with it."""
+"""Repeated exports: after appends, truncation or interruption, or after a broker has used the export."""
 
 import json
 import shutil
@@ -150,7 +150,7 @@ def test_export_extended_by_a_broker_is_rejected(
 def test_export_with_offsets_advanced_by_a_broker_is_rejected(
     commitlake: Callable[..., JobRun], store: StoreTables, tmp_path: Path
 ) -> None:
-    """Reading appends nothing; a broker writes the file again also where nobody has read."""
+    """Consuming appends nothing, and a broker rewrites the offsets file even if no offset changed."""
     at, to = ("--store", store.uri), ("--to", tmp_path / "export")
     commitlake(
         "put_messages", *at, "--input", write_jsonl(tmp_path / "m.jsonl", [{"topic": "T", "body": "a"}])
@@ -253,7 +253,7 @@ def test_interrupted_export_opened_by_a_broker_is_rejected(
     monkeypatch: pytest.MonkeyPatch,
     is_first: bool,
 ) -> None:
-    """A broker of 5.x has its process id in `abort`, which goes when it ends in order; one of 4.x has a checkpoint."""
+    """A 5.x broker writes its process id to `abort` and deletes it on shutdown. A 4.x broker writes a checkpoint."""
     export = tmp_path / "export"
     arguments = ("export_store", "--store", store.uri, "--to", export)
     for body in ("first", "second"):

@@ -1,4 +1,4 @@
-"""`commitlake export_store`: what a real broker wrote, imported and exported, is that broker's bytes again."""
+"""`commitlake export_store` reproduces the bytes of an imported broker."""
 
 import fcntl
 import json
@@ -43,7 +43,7 @@ def broker_and_export(
 
 
 def files_of(directory: Path) -> dict[str, bytes]:
-    """Files with something in them; a broker makes the next file before it needs it."""
+    """Return the non-empty files. A broker preallocates its next file."""
     contents = {
         str(file.relative_to(directory)): file.read_bytes() for file in directory.rglob("*") if file.is_file()
     }
@@ -353,7 +353,7 @@ def test_interrupted_row_export_replaces_only_its_own_files(
 
 @pytest.mark.parametrize(("length", "is_refused"), [(32_767, False), (32_768, True)])
 def test_unreadable_properties_are_rejected(length: int, is_refused: bool) -> None:
-    """A message that came back to its group has more of them: a broker would cut its log at such a record."""
+    """A retry has more properties than its original, and a broker would truncate its log at such a record."""
     host = "1.2.3.4:5"
     numbers = dict.fromkeys(record_bytes.COLUMNS, 0) | {"size_bytes": 91 + 1 + length, "physical_offset": 7}
     row = numbers | {
@@ -398,7 +398,7 @@ def segment_file(directory: Path, rows: list[dict[str, object]], log_end: int) -
 def test_compacted_file_is_exported_in_offset_order(
     order: list[int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """OPTIMIZE puts the largest file first: batches ascend, and what comes between them follows later in the file."""
+    """OPTIMIZE puts the largest file first, so offsets ascend within batches but not across them."""
     rows = [log_row(number) for number in range(12)]
     size = int(str(rows[0]["size_bytes"]))
     (tmp_path / "sorted").mkdir()
@@ -413,7 +413,7 @@ def test_compacted_file_is_exported_in_offset_order(
 def test_segment_without_a_record_is_a_gap(
     commitlake: Callable[..., JobRun], new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
-    """An import steps over one that is damage from end to end, and a broker's log has each of its segments."""
+    """An import skips a fully damaged segment, but a broker needs every segment."""
     broker, at = write_broker(tmp_path / "broker", small_log(40)), ("--store", tmp_path / "store")
     (broker / "commitlog" / f"{SEGMENT_BYTES:020d}").write_bytes(bytes(SEGMENT_BYTES))
     assert commitlake("import_store", *at, "--from", broker).exit_status == 0

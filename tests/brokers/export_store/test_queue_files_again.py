@@ -1,4 +1,4 @@
-"""Queue files of an export that is made again: what they hold is taken from themselves, if it is there and of this log."""
+"""A repeated export reuses its queue files if they exist and belong to the same log."""
 
 import shutil
 from collections.abc import Callable, Sequence
@@ -33,7 +33,7 @@ def put(commitlake: Callable[..., JobRun], tmp_path: Path) -> PUT:
 
 @pytest.fixture
 def written(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
-    """Whether files went on from what they had, for each time that queue files are written."""
+    """Record, for each write of queue files, whether it extended the existing ones."""
     went_on: list[bool] = []
 
     make = queues.QueueFileWriter
@@ -104,7 +104,7 @@ def test_restored_and_diverged_store_cannot_extend_an_export(
     monkeypatch: pytest.MonkeyPatch,
     is_killed: bool,
 ) -> None:
-    """A run that is killed has written queue entries of rows that the store then lacks."""
+    """A killed run has written queue entries for rows that the restored store lacks."""
     export, earlier = tmp_path / "export", str(tmp_path / "earlier")
     put(store.uri, "first")
     if is_killed:

@@ -1,4 +1,4 @@
-"""A store comes back from its export: what waits, when it is due, what groups have read, whatever else goes on."""
+"""Restoring a store from its export keeps pending messages, due times and group offsets."""
 
 import json
 import shutil
@@ -23,7 +23,7 @@ QUEUE = {"topic": "T", "queue_id": 0}
 
 
 def restored(harness: StoreHarness, directory: Path, now: int) -> StoreHarness:
-    """The store that an export as of `now` becomes, by the commands of docs/operations.md."""
+    """Export the store as of `now` and import it again, with the documented commands."""
     harness.job("export_store", now, "--to", directory / "export")
     back = StoreTables(harness.store.spark, str(directory / "back"))
     run = harness.commitlake(
@@ -85,7 +85,7 @@ def test_restore_keeps_settings_and_tag_subscriptions(
 def test_immediately_due_import_stays_due_after_restore(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    """Its time is further away than its level waits; only a broker's times are compared with the level."""
+    """Its due time is later than its level allows. Only imported due times are compared with the level."""
     one = harness(messageDelayLevel="10s")
     far = {
         "topic": SCHEDULE,
@@ -106,7 +106,7 @@ def test_immediately_due_import_stays_due_after_restore(
 def test_rolled_timer_is_delivered_once_after_restore(
     harness: Callable[..., StoreHarness], tmp_path: Path, was_imported: bool
 ) -> None:
-    """Its source is still in the export after a maintain that was killed, and in a store that imports a second time."""
+    """The source of the rolled copy is still exported after a killed `maintain`, and after a second import."""
     one = harness(**SETTINGS)
     timed = {**QUEUE, "body": "timed", "deliver_at_ms": START_MS + HOUR, "unique_key": "U"}
     one.put(START_MS, timed, {**timed, "born_timestamp": START_MS - 1}, *messages(20))
@@ -127,7 +127,7 @@ def test_rolled_timer_is_delivered_once_after_restore(
 def test_group_offsets_never_exceed_the_exported_log(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A group that fails on a message meanwhile goes on after it: its retry is not in the export."""
+    """A group that fails on a message during the export advances past it, but its retry is not exported."""
     listeners = Listeners(tmp_path, monkeypatch)
     one = harness()
     one.put(START_MS, {**QUEUE, "body": "later"})
@@ -140,7 +140,7 @@ def test_group_offsets_never_exceed_the_exported_log(
 
 
 def test_unfinished_import_is_not_exported(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
-    """Its broker has delivered what waits in the log, and the log has no copy of that yet."""
+    """The broker has delivered a pending message whose copy is not imported yet."""
     one = harness()
     (row,) = one.append(
         {
@@ -162,7 +162,7 @@ def test_unfinished_import_is_not_exported(harness: Callable[..., StoreHarness],
 def test_export_explains_how_to_recover_from_a_stuck_import(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    """As an earlier version left it: a put came before the rest of the import."""
+    """An earlier version allowed a put before the import had finished."""
     one = harness()
     one.append({"topic": "T", "append_id": "import:0-1"})
     one.put(START_MS, {**QUEUE, "body": "put here"})
@@ -252,7 +252,7 @@ def test_export_without_new_messages_repairs_its_index(
 def test_queue_offset_beyond_the_last_file_name_is_rejected(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    """A damaged record may say any queue offset; a file is named after the byte it starts at."""
+    """A damaged record can hold any queue offset, but a file is named after its first byte."""
     one = harness()
     one.put(START_MS, QUEUE)
     export = Export(one.store, str(tmp_path / "export"), START_MS)

@@ -1,4 +1,4 @@
-"""RocketMQ's own store classes open an export of a golden store, and answer as the broker did that wrote it."""
+"""RocketMQ's own store classes open an export and give the same answers as the original broker."""
 
 import gzip
 import json
@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.slow, needs_rocketmq]
 
 
 def asked(export: Path, segment_bytes: int, questions: Iterable[tuple[Any, ...]]) -> list[str]:
-    """What RocketMQ answers about a store directory; it runs on a copy, which its recovery may write to."""
+    """Return RocketMQ's answers about a store directory. It runs on a copy, because recovery may write."""
     lines = "".join("\t".join(map(str, question)) + "\n" for question in questions)
     program = Path(__file__).parent / "OpenExport.java"
     options = [str(export), str(segment_bytes), "6000", "200", "1000"]
@@ -98,7 +98,7 @@ def test_broker_answers_match_the_original(
 def test_queue_whose_messages_have_expired_takes_new_ones(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    """Its files have no entry; what their last unit says must not pass for the end of all that is in the queue."""
+    """The queue files have no entry, and their last filler must not be read as the end of the queue."""
     settings = {"mappedFileSizeCommitLog": "4096", "mappedFileSizeConsumeQueue": "6000"}
     one = old_store(
         harness, *[{"topic": "OLD", "queue_id": 0} for _ in range(5)], *messages(40), **settings,

@@ -1,4 +1,4 @@
-"""Imports that follow a broker: again, further on, cut short, into the wrong store."""
+"""Repeated, incremental and interrupted imports, and imports into the wrong store."""
 
 import json
 import shutil
@@ -118,7 +118,7 @@ def test_log_start_survives_expiry_between_import_appends(store: StoreTables, br
         return read_log_offsets(store.snapshot())
 
     def begin_later(at: Snapshot) -> Plan:
-        """As an expiry does: a commit of the bounds alone."""
+        """Advance the log start as retention does, by committing only the bounds."""
         found = read_log_offsets(at)
         starts = dict.fromkeys(found.min_queue_offsets, 2)
         return Plan((bounds_write(at, replace(found, min_offset=SEGMENT_BYTES, min_queue_offsets=starts)),))
@@ -137,7 +137,7 @@ def test_log_start_survives_expiry_between_import_appends(store: StoreTables, br
 def test_unfinished_import_blocks_other_appends(
     appends: int, commitlake: Commitlake, store: StoreTables, broker: Path, tmp_path: Path
 ) -> None:
-    """Groups stand where the broker's stood: they would pass over what is appended below."""
+    """Groups have the broker's offsets, so they would skip messages appended below them."""
     log = BrokerLog.read(store.spark, BrokerDirectory(str(broker)), {}, piece_bytes=300)
     source = BrokerStore(log, BrokerConfig.read(log.directory))
     commit(store, lambda at: plan_broker_state(at, source))
@@ -159,7 +159,7 @@ def test_unfinished_import_blocks_other_appends(
 def test_import_resumes_after_local_retention(
     commitlake: Commitlake, store: StoreTables, broker: Path
 ) -> None:
-    """Expiry takes a number of the log without adding rows."""
+    """Expiry takes a transaction version of the log without adding rows."""
     at, source = ("--store", store.uri), ("--from", broker)
     assert commitlake("import_store", *at, *source).exit_status == 0
     assert commitlake("dispatch", *at).exit_status == 0
@@ -176,7 +176,7 @@ def test_import_resumes_after_local_retention(
 def test_lost_bounds_are_rebuilt_unless_messages_expired(
     commitlake: Commitlake, store: StoreTables, broker: Path
 ) -> None:
-    """The log alone cannot say where the queues of expired messages ended."""
+    """The log alone does not show where the queues of expired messages ended."""
 
     def repaired(uri: str) -> JobRun:
         for file in Path(uri, "queue_bounds").glob("*.parquet"):

@@ -1,4 +1,4 @@
-"""The settings files: every line has its reason, and Spark knows every name, also of lines to be uncommented."""
+"""Every profile setting has a comment and is known to Spark, including commented-out ones."""
 
 import re
 from pathlib import Path

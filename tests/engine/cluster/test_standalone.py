@@ -1,4 +1,4 @@
-"""The main jobs on a real standalone cluster: a master and two workers with a bare Python and what `make package` made."""
+"""The main jobs on a standalone cluster: a master and two workers with a bare Python and the bundle."""
 
 import json
 import os
@@ -90,7 +90,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @contextmanager
 def started(log: Path, env: dict[str, str], part: str, *arguments: object) -> Iterator[Path]:
-    """A part of Spark's own cluster, running; its log."""
+    """Start a Spark master or worker, and yield its log."""
     spark_class = Path(pyspark.__file__).parent / "bin" / "spark-class"
     command = [spark_class, f"org.apache.spark.deploy.{part}", *map(str, arguments)]
     with log.open("w") as output:
@@ -103,7 +103,7 @@ def started(log: Path, env: dict[str, str], part: str, *arguments: object) -> It
 
 
 def said(log: Path, pattern: str, times: int = 1) -> list[str]:
-    """What a log says, once it has said it so many times."""
+    """Wait until a log contains a text the given number of times, and return the log."""
     deadline = time.monotonic() + PATIENCE_SECONDS
     while len(found := re.findall(pattern, log.read_text())) < times:
         assert time.monotonic() < deadline, log.read_text()
@@ -170,7 +170,7 @@ def test_cycle_and_a_group_on_two_workers(
         write_jsonl(messages / f"{number}.jsonl", rows)
 
     def noted(kind: str) -> list[str]:
-        """What the user's code has noted on the executors."""
+        """Return what the user code recorded on the executors."""
         notes = [note for folder in cluster.folders for note in folder.glob(f"app-*/*/{kind}")]
         return sorted(body for note in notes for body in note.read_text().split())
 

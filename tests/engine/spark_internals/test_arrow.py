@@ -1,4 +1,4 @@
-"""Rows on their way to Python: batches stay small, whether Spark weighs rows or not."""
+"""Arrow batches sent to Python stay small, whether or not Spark measures row sizes."""
 
 from collections.abc import Iterable, Iterator
 

@@ -1,4 +1,4 @@
-"""Functions of the JVM that Python's API does not offer, where no other test asks them."""
+"""Catalyst functions that PySpark does not expose."""
 
 import numpy as np
 import pytest

@@ -1,4 +1,4 @@
-"""What Spark, Delta and py4j do not document is used in one folder only."""
+"""Private APIs of Spark, Delta and py4j are used only in spark_internals."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""Workers that begin and end at once: what a task sends first is acknowledged, what they have imported is set aside."""
+"""The worker daemon enables quick TCP acknowledgements and freezes its imports for the garbage collector."""
 
 import socket
 import sys

@@ -1,4 +1,4 @@
-"""The command line: it answers at once, shows an example of every job, and completes names and options."""
+"""The command line starts quickly, shows an example for every job, and completes names and options."""
 
 import json
 import os
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.quick
 
 
 def in_a_process(code: str, **environment: str) -> subprocess.CompletedProcess:
-    """Run as the program `commitlake`, whose name completion goes by."""
+    """Run as the program `commitlake`, because completion depends on that name."""
     return subprocess.run(
         [sys.executable, "-c", f"import sys; sys.argv[0] = 'commitlake'; {code}"],
         capture_output=True,
@@ -143,7 +143,7 @@ def test_progress_bar_rate():
 
 
 class Tracker:
-    """Spark's, with one stage that has ended meanwhile and two at work."""
+    """A fake of Spark's status tracker, with one finished stage and two running ones."""
 
     def getActiveStageIds(self) -> list[int]:
         return [4, 5, 6]

@@ -1,4 +1,4 @@
-"""What a person reads of a failure: a sentence, never a bare number or the name of a class."""
+"""A failure is reported as a sentence, never as a bare number or class name."""
 
 import json
 import os
@@ -64,7 +64,7 @@ def test_java_error_omits_the_class_name(spark: SparkSession) -> None:
 def test_ctrl_c_during_session_start_is_an_interruption(
     harness: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """py4j, interrupted, raises an error of its own."""
+    """An interrupted py4j call raises its own error."""
     one = harness()
 
     def interrupted(*_: Any, **__: Any) -> None:
@@ -80,7 +80,7 @@ def test_ctrl_c_during_session_start_is_an_interruption(
 
 
 def test_one_ctrl_c_is_counted_once(harness: Any) -> None:
-    """Where the session is there already, as in the shell: after a second one a run is not recorded."""
+    """In a running session, as in the shell, a second Ctrl-C would skip recording the run."""
     run = Run("dispatch", harness().store.uri)
     assert run.spark is not None
     with pytest.raises(KeyboardInterrupt):

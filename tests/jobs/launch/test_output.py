@@ -1,4 +1,4 @@
-"""Rows as a table: texts are cut until it fits a terminal, numbers and times never."""
+"""Tables shorten text columns to fit the terminal, but never numbers or times."""
 
 import io
 import os

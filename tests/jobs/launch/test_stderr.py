@@ -1,4 +1,4 @@
-"""What is printed for a person, where nobody reads on."""
+"""Output to a closed stderr."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""Tables for a person hold names and values of messages: no control character of theirs reaches the terminal."""
+"""Control characters in names and values never reach the terminal."""
 
 import pytest
 

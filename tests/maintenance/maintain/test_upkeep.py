@@ -1,4 +1,4 @@
-"""Vacuum: what no version of the last seven days needs goes, everything else stays."""
+"""Vacuum deletes only files that no version of the last seven days needs."""
 
 import os
 import re
@@ -37,7 +37,7 @@ def aged(store: StoreTables, days: float, *files: Path) -> None:
 
 
 def remove_days_ago(log: Path, days: float, name: str) -> None:
-    """Make it so that a data file was removed some days ago."""
+    """Backdate the removal of a data file."""
     for commit_file in log.glob("*.json"):
         lines = commit_file.read_text().splitlines(keepends=True)
         deleted = f'"deletionTimestamp":{int((time.time() - days * DAY) * 1_000)}'
@@ -51,7 +51,7 @@ def remove_days_ago(log: Path, days: float, name: str) -> None:
 
 @pytest.fixture
 def old(store: StoreTables, tmp_path: Path) -> StoreTables:
-    """Ten days old: progress was written three times; the first version's file went nine days ago, the second's five."""
+    """A ten-day-old store with three versions of `progress`, whose first two files were removed nine and five days ago."""
     append(store, {})
     for append_seq in range(3):
         commit(store, lambda at, seq=append_seq: Plan((progress_write(at, {"deliver": seq}),)))
@@ -131,7 +131,7 @@ def test_checkpoint_is_written_after_many_commits(store: StoreTables) -> None:
 
 
 def test_inconsistent_log_gets_no_checkpoint(store: StoreTables) -> None:
-    """Delta asks for the active session to say it. A thread that has run no query has none."""
+    """Delta needs an active session to report the error, and a thread that has run no query has none."""
     table = store.delta(PROGRESS)
     while table.update().version < MIN_COMMITS_PER_CHECKPOINT:
         commit(store, lambda at: Plan((progress_write(at, {"deliver": at.version(PROGRESS)}),)))

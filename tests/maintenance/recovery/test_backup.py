@@ -1,4 +1,4 @@
-"""Backups: a copy made while others write is a store that keeps every promise, and goes on."""
+"""A backup taken during writes is a valid, usable store."""
 
 import json
 import shutil
@@ -165,7 +165,7 @@ def test_backup_from_a_checkpoint_keeps_progress_valid(store: StoreTables, tmp_p
 
 @pytest.mark.slow
 def test_existing_files_are_not_copied_again(filled: StoreHarness, tmp_path: Path) -> None:
-    """docs/operations.md: the data files of a large store go ahead, without the logs."""
+    """The documented shortcut for large stores: copy the data files first, without the Delta logs."""
     to = tmp_path / "backup"
     shutil.copytree(filled.store.uri, to, ignore=shutil.ignore_patterns("_delta_log"))
     done = filled.job("backup", START_MS, "--to", to).result

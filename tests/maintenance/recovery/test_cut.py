@@ -1,4 +1,4 @@
-"""Cuts: what an append that is not as planned holds, and nothing else, is kept and taken off the log."""
+"""Truncation quarantines and removes exactly the rows of a mismatched append."""
 
 from collections.abc import Callable
 from unittest import mock
@@ -59,7 +59,7 @@ def test_truncation_recovers_from_a_killed_rebuild(harness: Callable[..., StoreH
 
 
 def append(store: StoreTables, *offsets: int, planned: PlannedContents) -> None:
-    """An append of these rows, whose writer was killed before it compared them with its plan."""
+    """Append rows as a writer that was killed before it verified them against its plan."""
 
     def plan(at: Snapshot) -> Plan:
         number = at.transaction_version(COMMITLOG) + 1

@@ -1,4 +1,4 @@
-"""What is known of lost rows of the log that nobody has followed: no more than their file's statistics say."""
+"""Lost, undispatched rows are known only from their file's statistics."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -48,7 +48,7 @@ def test_topic_name_longer_than_the_statistics_prefix_is_kept(store: StoreTables
 def test_clock_recorded_during_file_removal_is_ignored(
     store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A deliver that is ending may have made copies that are lost: they must be made again."""
+    """A finishing `deliver` may have written copies that are now lost, and they must be written again."""
     append(store, {"queue_offset": 0})
     lost_append(store, {"queue_offset": 1})
     (damaged,) = damaged_tables(store)

@@ -1,4 +1,4 @@
-"""Segments expire: they leave whole and in order, what is owed stays, and nothing that was counted goes back."""
+"""Retention deletes whole segments in order, keeps pending messages and never moves an end offset back."""
 
 from collections.abc import Callable
 from functools import partial
@@ -52,7 +52,7 @@ def messages(count: int, **more: Any) -> list[dict[str, Any]]:
 
 
 def old_store(harness: Callable[..., StoreHarness], *rows: dict[str, Any], **settings: str) -> StoreHarness:
-    """Some hundred hours old, but for a last message; dispatched."""
+    """A dispatched store whose messages are hundreds of hours old, except for the last."""
     one = harness(**(SETTINGS | settings))
     one.put(START_MS, *rows)
     one.put(FOUR - HOUR, {"topic": "T", "queue_id": 0, "body": "young"})
@@ -151,7 +151,7 @@ def test_corrected_input_is_detected_after_expiry(
 def test_bounds_restored_to_before_expiry_are_rejected(
     harness: Callable[..., StoreHarness],
 ) -> None:
-    """What has expired since is in neither: its offsets would be given again, and groups would pass over new messages."""
+    """Otherwise the offsets of expired messages would be reused, and groups would skip new messages."""
     one = harness(**SETTINGS)
     one.put(START_MS, *[{"topic": "A", "queue_id": 0} for _ in range(5)])
     empty = one.store.snapshot().version(QUEUE_BOUNDS)
@@ -219,7 +219,7 @@ def test_readers_below_the_log_start_move_to_it(harness: Callable[..., StoreHarn
 def test_immediately_due_import_stays_due_after_rolling(
     harness: Callable[..., StoreHarness],
 ) -> None:
-    """Its time is further away than its level waits, which is so of imported rows alone: its copy is none."""
+    """Its due time is later than its level allows. That rule applies to imported rows, and the copy is not imported."""
     one = harness(**SETTINGS, messageDelayLevel="1s 5s 10s")
     far = raw(UNIQ_KEY="far", DELAY=3, REAL_TOPIC="T", REAL_QID=0)
     due = FOUR + 100 * HOUR
@@ -401,7 +401,7 @@ def test_segment_expiry_rules(
 
 @pytest.mark.slow
 def test_segment_is_kept_for_a_reporting_slave(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
-    """And not for one that joined and never did: its first run may have failed for good."""
+    """A slave that joined but never reported does not hold segments, because its first run may have failed for good."""
     one = old_store(harness, *messages(30))
     uri = str(tmp_path / "slave")
     first = partial(plan_first_ack, replica_id="1", uri=uri, now_ms=START_MS, has_log=False)
@@ -513,7 +513,7 @@ def test_expiry_survives_an_append_before_each_commit(harness: Callable[..., Sto
 def test_put_planned_before_expiry_keeps_the_new_log_start(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each of its appends writes the bounds, from a head that was read when counting began."""
+    """Each append of the put writes bounds from the log offsets that it read before counting."""
     one = old_store(harness, *messages(20))
     source = tmp_path / "files"
     source.mkdir()

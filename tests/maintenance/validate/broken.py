@@ -1,4 +1,4 @@
-"""A store in which every promise is broken once, by rows written past the one place that writes."""
+"""A store that violates every invariant once, through writes that bypass the commit module."""
 
 import zlib
 from contextlib import suppress
@@ -31,7 +31,7 @@ LATER = START_MS + 3_600_000
 
 @dataclass
 class Records:
-    """Rows for the log, one behind the other; what is said of a row is wrong with it."""
+    """Builds consecutive log rows. Each given column value makes its row invalid."""
 
     head: LogOffsets
     rows: list[dict[str, Any]] = field(default_factory=list)
@@ -41,7 +41,7 @@ class Records:
         self.taken = dict(self.head.next_queue_offsets)
 
     def add(self, skipped: int = 0, **wrong: Any) -> int:
-        """A row of a queue of its own that is right but for `wrong`; where it lies."""
+        """Add a row in its own queue that is valid except for `wrong`, and return its offset."""
         topic = wrong.get("topic", f"bad{len(self.rows)}")
         body, properties = b"body", wrong.get("properties", raw(UNIQ_KEY=f"bad{len(self.rows)}"))
         size = record_size(Message(topic, body, properties, sys_flag=wrong.get("sys_flag", 0)))
@@ -64,18 +64,18 @@ class Records:
         return int(row["physical_offset"])
 
     def make_room(self, size_bytes: int) -> None:
-        """Fill the segment up unless so much is left of it."""
+        """Fill the segment unless this many bytes are left."""
         while SEGMENT_BYTES - self.offset % SEGMENT_BYTES < size_bytes:
             self.add()
 
     def copy(self, source: int, **said: Any) -> int:
-        """A copy of the row at `source` that settles it, but for what is said."""
+        """Add a copy that claims the row at `source`, with the given overrides."""
         lineage = {"source_offset": source, "origin_offset": source, "purpose": "deliver", "claim": "settle"}
         return self.add(**{**lineage, **said})
 
 
 def break_log(store: StoreTables) -> dict[str, int]:
-    """Append rows that break the log's promises: promise -> where the row lies that breaks it."""
+    """Append rows that violate the log's invariants. Returns the offset of the violating row per invariant."""
     records = Records(read_log_offsets(store.snapshot()))
     at: dict[str, int] = {}
     records.make_room(2_000)
@@ -127,7 +127,7 @@ def _next_segment(records: Records) -> int:
 
 
 def break_derived(store: StoreTables) -> None:
-    """Of every derived table the first row is gone, another is there twice, and one is of no record."""
+    """In every derived table, delete the first row, duplicate another, and add one without a log record."""
     for table in DERIVED:
         rows = store.read(table).orderBy("physical_offset", *table.key).collect()
         columns = table.names
@@ -138,7 +138,7 @@ def break_derived(store: StoreTables) -> None:
 
 
 def break_state(store: StoreTables) -> None:
-    """The log's end, bounds, progress, offsets, settings and keys that are not what they should be."""
+    """Corrupt the log end, bounds, progress, offsets, settings and keys."""
     commit(store, lambda at: Plan((bounds_write(at, read_log_offsets(at)),)))
     add_short_append(store)
     set_append_only(store, False)

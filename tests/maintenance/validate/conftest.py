@@ -1,4 +1,4 @@
-"""A sound store, made once, and copies of it to be broken."""
+"""A valid store, built once, and copies for tests to break."""
 
 import shutil
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Damage as a disk or a person does it: files of a store that nobody has opened yet are removed or cut short."""
+"""Ways to damage an unopened store by deleting or truncating files."""
 
 import json
 import shutil

@@ -1,4 +1,4 @@
-"""What a team expects of its messages."""
+"""Sample user expectations for message content."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""A team's own expectations: messages that fail them are named, and go where they shall go, once."""
+"""User expectations: failing messages are reported, and routed to their destination once."""
 
 from typing import Any
 

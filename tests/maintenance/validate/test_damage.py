@@ -1,4 +1,4 @@
-"""A store whose files are missing or damaged: validate says which, repairs what the rest tells, and gives up the least."""
+"""`validate` reports missing and damaged files, repairs what it can derive, and discards as little as possible."""
 
 import json
 import shutil
@@ -58,7 +58,7 @@ def validate(store: Path, *arguments: str, exit_status: int = 0) -> dict[str, An
 
 
 def complaints(store: Path, *arguments: str) -> list[str]:
-    """What validate says of files; nothing else is checked then."""
+    """Return the file violations that `validate` reports. It checks nothing else if there are any."""
     (said,) = validate(store, *arguments, exit_status=3).values()
     return list(said)
 
@@ -67,7 +67,7 @@ def complaints(store: Path, *arguments: str) -> list[str]:
 def whole(
     spark: SparkSession, store_template: Callable[..., Path], tmp_path_factory: pytest.TempPathFactory
 ) -> Path:
-    """Four appends of eight messages in two queues, followed and read by a group; the third append's file is its own."""
+    """Four dispatched and consumed appends of eight messages in two queues. The third append has its own file."""
     directory = tmp_path_factory.mktemp("whole")
     store = directory / "store"
     shutil.copytree(store_template(mappedFileSizeCommitLog=str(SEGMENT_BYTES)), store)
@@ -114,7 +114,7 @@ def without_checkpoint(damage: Damage) -> Damage:
 
 
 def mostly_nightly(cases: dict[str, tuple[Damage, str]]) -> list[Any]:
-    """Parameters of a test: the first case runs with every change, the second with the slow tests, the others at night."""
+    """Parametrize a test: the first case is a default test, the second is slow and the others are nightly."""
     marks = [(), (pytest.mark.slow,), *[(pytest.mark.nightly,)] * (len(cases) - 2)]
     return [
         pytest.param(*case, id=name, marks=marks)
@@ -344,7 +344,7 @@ def test_jobs_name_the_unreadable_file_and_write_nothing(
 def test_bounds_never_roll_back_past_expired_messages(
     spark: SparkSession, damaged: Callable[..., Path]
 ) -> None:
-    """Offsets of their queues would be given again."""
+    """Their queue offsets would otherwise be reused."""
 
     def expire_and_lose(store: Path) -> None:
         assert job(store, "maintain", "--retention-hours", 0, "--force").result["segments_expired"]
@@ -436,7 +436,7 @@ def test_lost_file_is_removed_and_the_rest_is_readable(
 def test_lost_undispatched_append_keeps_its_offsets_unused(
     spark: SparkSession, whole: Path, damaged: Callable[..., Path], tmp_path: Path
 ) -> None:
-    """Only its plan and its file's statistics know of it: that is enough for no offset to be given twice."""
+    """Its plan and file statistics are enough to avoid reusing an offset."""
 
     def undispatched(store: Path) -> None:
         rows = [

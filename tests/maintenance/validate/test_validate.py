@@ -1,4 +1,4 @@
-"""Validate: a sound store keeps every invariant; a broken one is found, told in a sentence, and mended where it can be."""
+"""`validate` passes a valid store, and reports and, if possible, repairs each violation."""
 
 import json
 import re
@@ -39,7 +39,7 @@ from tests.maintenance.validate.broken import break_derived, break_log, break_st
 def validate(
     store: StoreTables, *arguments: Any, exit_status: int = 0
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """(the result line, what is said of each invariant)."""
+    """Return the result line and the outcome of each invariant."""
     given = ["validate", "--store", store.uri, "--now", START_MS, "--quiet", "--output", "json", *arguments]
     run = run_job([str(argument) for argument in given])
     assert run.exit_status == exit_status, run.stderr

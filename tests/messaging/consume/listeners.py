@@ -1,4 +1,4 @@
-"""Listeners of the tests: each notes what it was handed in a file, since it runs in a worker's process."""
+"""Test listeners. Each records its calls in a file, because it runs in a worker process."""
 
 import json
 from collections.abc import Callable
@@ -95,7 +95,7 @@ class Hook:
 
 
 class Listeners:
-    """The module `listeners_of_a_test`, and what its listeners were handed."""
+    """The module `listeners_of_a_test`, and the messages that its listeners received."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self._notes = directory / "handed.jsonl"
@@ -107,7 +107,7 @@ class Listeners:
         return f"listeners_of_a_test:{listener}"
 
     def handed(self) -> list[Any]:
-        """What was handed over since the last look, in no order: [topic, queue, offset, body, reconsume times]."""
+        """Return the messages received since the last call, unordered, as [topic, queue, offset, body, reconsume times]."""
         if not self._notes.exists():
             return []
         found = [json.loads(line) for line in self._notes.read_text().splitlines()]

@@ -1,4 +1,4 @@
-"""Listeners, a selector and a checker that do what nobody expects."""
+"""Listeners, a selector and a checker that misbehave."""
 
 import sys
 

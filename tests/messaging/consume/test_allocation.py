@@ -1,4 +1,4 @@
-"""Which client reads which queue: docs/rocketmq/consume-filter-ha.md 2.4, and what RocketMQ's own clients said."""
+"""Queue allocation matches docs/rocketmq/consume-filter-ha.md 2.4 and RocketMQ's own clients."""
 
 import gzip
 import json

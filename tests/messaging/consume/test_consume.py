@@ -1,4 +1,4 @@
-"""Groups that read: what is handed over, what comes back, how far the group has come."""
+"""Consumer groups: delivery, retries and offsets."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -48,7 +48,7 @@ def offset_of(row: Row) -> dict[str, int]:
 
 
 def offsets(store: StoreHarness, group: str = "g") -> dict[tuple[str, int], int]:
-    """How far the group has come in the queues of T."""
+    """Return the group's offsets in the queues of T."""
     rows = store.store.consumer_offsets.where(f"`group` = '{group}' AND topic = 'T'").collect()
     return {(row.topic, row.queue_id): row.next_offset for row in rows}
 
@@ -110,7 +110,7 @@ def test_stored_offsets_override_a_timestamp_start(
 def test_failures_of_a_timestamp_start_are_retried(
     harness: Callable[..., StoreHarness], listeners: Listeners, memory: tuple[str, ...]
 ) -> None:
-    """The retry topic is made for it, after the group has begun: only what was there before is left out."""
+    """The retry topic is created after the group has started, and only earlier messages are skipped."""
     store = harness()
     fill(store, "before", now=START_MS - 1_000)
     fill(store, "later")
@@ -190,7 +190,7 @@ def test_group_started_from_last_reads_an_added_queue_fully(
 def test_no_batch_starts_after_max_seconds(
     harness: Callable[..., StoreHarness], listeners: Listeners, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By a clock on which each page takes ten seconds."""
+    """On this clock, each batch takes ten seconds."""
     store = harness()
     store.put(START_MS, *[{"topic": "T", "queue_id": 0, "body": str(n)} for n in range(5)])
     store.job("dispatch", START_MS)

@@ -1,4 +1,4 @@
-"""What a real group with a SQL92 filter was handed by a real broker."""
+"""A group with a SQL92 filter receives the same messages as it did from a real broker."""
 
 import shutil
 from collections.abc import Callable

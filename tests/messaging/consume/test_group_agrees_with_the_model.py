@@ -31,7 +31,7 @@ Happening = tuple[Callable[[], object], Callable[[], object]]
 
 
 class History:
-    """A store and its model, to which the same things happen."""
+    """A store and its model, which receive the same operations."""
 
     def __init__(self, store: StoreHarness, listeners: Listeners, seed: int) -> None:
         self.store, self.listeners, self.chance = store, listeners, random.Random(seed)
@@ -54,7 +54,7 @@ class History:
             act()
 
     def clock(self) -> int:
-        """Some job's clock: behind the others, or a little ahead."""
+        """Return a job's clock, which may lag behind the others or be slightly ahead."""
         return self.now + self.chance.choice([0, 0, 0, 1_500, -400, -15_000])
 
     # Each of these decides what happens, and says how it happens to the store and to the model.
@@ -159,7 +159,7 @@ class History:
 
 @contextmanager
 def overtaken(meanwhile: Callable[[str], None]) -> Iterator[set[str]]:
-    """Readers that others are before: `meanwhile` is called before the first of each of the MOMENTS of a run."""
+    """Interleave other work with a consumer: call `meanwhile` before the first of each of the MOMENTS of a run."""
     seen = set[str]()
 
     def after_others(moment: str) -> Any:

@@ -162,7 +162,7 @@ def test_killed_writer_leaves_the_old_or_new_offsets(file: Path) -> None:
     seen = 0
 
     def look() -> int:
-        """Where the writer is: all queues at one place, never behind what was seen before."""
+        """Check that the file has one offset for all queues, and that it never moves back."""
         places = set(read_offsets(file).values()) or {0}
         assert len(places) == 1
         assert min(places) >= seen

@@ -1,4 +1,4 @@
-"""Offsets of a group: when what a run has reached counts, and what a reset lets go."""
+"""Group offsets: when a run's commit applies, and what a reset clears."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Recorded offsets that are not of their queue, and retries in queues that their topic does not have."""
+"""Offsets outside their queue's range, and retries in queues that their topic lacks."""
 
 import json
 from collections.abc import Callable
@@ -29,7 +29,7 @@ def listeners(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Listeners:
 
 
 def record(store: StoreHarness, offset: int, group: str = "g") -> None:
-    """As an import records a broker's offset."""
+    """Record an offset as an import does."""
     commit(store.store, lambda at: plan_advance_offsets(at, {(group, "T", 0): offset}, START_MS))
 
 
@@ -137,7 +137,7 @@ def test_retries_are_read_from_every_queue_that_has_some(
 
 
 def ids_of_commits(store: StoreTables, table: Table) -> list[str]:
-    """Under which ids the commits of a table are numbered, in their order."""
+    """Return the transaction application ids of a table's commits, in order."""
     commits = sorted(Path(store.path(table), "_delta_log").glob("*.json"))
     actions = [json.loads(line) for path in commits for line in path.read_text().splitlines()]
     return [action["txn"]["appId"] for action in actions if "txn" in action]
@@ -168,7 +168,7 @@ def test_import_and_consumer_replan_after_an_offset_conflict(
         writer.option("txnVersion", 0).save(store.path(CONSUMER_OFFSETS))
 
     def beside(plan: Callable[[Snapshot], Plan], rival: Callable[[Snapshot], Plan]) -> int:
-        """Commit a plan that another writer comes before."""
+        """Commit a plan after another writer has overtaken it."""
         rivals = iter([rival])
 
         def planned_late(at: Snapshot) -> Plan:

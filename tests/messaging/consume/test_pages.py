@@ -1,4 +1,4 @@
-"""Pages: how much of which queue a run reads at once, and where a page is cut."""
+"""Fetch batches: how much of each queue a run reads at once."""
 
 import numpy as np
 import pyarrow as pa

@@ -1,4 +1,4 @@
-"""What brokerPermission and permissions of topics forbid; single refusals are in tests/jobs."""
+"""Operations forbidden by brokerPermission and by topic permissions."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -18,7 +18,7 @@ def listeners(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Listeners:
 
 
 def with_messages(store: StoreHarness, *bodies: str) -> StoreHarness:
-    """Messages of T, appended beside the front door, which permissions may have closed."""
+    """Append messages of T directly, because permissions may forbid a put."""
     store.job("topics", START_MS, "create", "T", "--queues", 1)
     store.append(*[{"body": body.encode(), "properties": raw(UNIQ_KEY=body)} for body in bodies])
     store.job("dispatch", START_MS)

@@ -1,4 +1,4 @@
-"""Queues that a run reads alone: who holds them, until when, and what becomes of a run that has lost them."""
+"""Queue locks: ownership, expiry, and runs that have lost their locks."""
 
 import json
 import os
@@ -53,7 +53,7 @@ MINE = QueueLock("me", None, START_MS + LOCK_MS)
 def lock(
     store: StoreTables, queues: list[Queue], mine: QueueLock, now_ms: int = START_MS
 ) -> tuple[list[Queue], list[Queue]]:
-    """Which queues are locked, and which are left to others."""
+    """Return the queues that were locked, and those held by others."""
     plan: Callable[[Snapshot], Plan] = lambda at: plan_lock(  # noqa: E731
         at, "g", queues, mine, lambda each: is_held(store, each, now_ms)
     )
@@ -202,7 +202,7 @@ def fast(message):
 
 
 class Two:
-    """A group with a run whose listener waits while there is a file `hold`, and others beside it."""
+    """A group with one run whose listener blocks while the file `hold` exists, and other concurrent runs."""
 
     def __init__(self, store: StoreHarness, directory: Path) -> None:
         self.store, self.directory = store, directory
@@ -220,7 +220,7 @@ class Two:
         return run.result, run.stderr
 
     def begin(self, orderly: bool) -> threading.Thread:
-        """The slow run, in a thread, up to its first message."""
+        """Start the slow run in a thread, and wait for its first message."""
         (self.directory / "hold").touch()
         run = Run("consume", self.store.store.uri, START_MS, quiet=True)
 

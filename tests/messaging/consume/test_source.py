@@ -1,4 +1,4 @@
-"""Which copy of a store a group reads from: RocketMQ's suggestion of a slave, and what is named."""
+"""Choosing the replica that a group reads from."""
 
 import sys
 from collections.abc import Callable
@@ -135,7 +135,7 @@ def test_unusable_replica_is_rejected(
 
 @pytest.mark.slow
 def test_promoted_slave_is_rejected_as_a_replica(pair: tuple[StoreHarness, StoreHarness]) -> None:
-    """Its log goes its own way: what the old master has at an offset is another message there."""
+    """Its log has diverged, so the same offset holds another message."""
     master, slave = pair
     slave.job("promote", START_MS)
     assert consumer_stores(master.store, "auto", "g", None).source.uri == master.store.uri
@@ -149,7 +149,7 @@ def test_promoted_slave_is_rejected_as_a_replica(pair: tuple[StoreHarness, Store
 def test_old_master_is_rejected_until_it_rejoins(
     pair: tuple[StoreHarness, StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What it alone had lies at the offsets of the new master's messages."""
+    """Its unreplicated messages have the same offsets as the new master's."""
     old, new = pair
     stale = slave_of(old, tmp_path / "stale", "--replica-id", "2")
     old.put(START_MS, {"topic": "T", "body": "old", "queue_id": 0})

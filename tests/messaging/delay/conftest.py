@@ -10,7 +10,7 @@ from commitlake.pipelines.messaging.delay import deliver
 
 @pytest.fixture(params=["few", "many"])
 def few_or_many(request: pytest.FixtureRequest) -> Iterator[None]:
-    """However few rows are due, their claims are looked up as where few are, or as where many are."""
+    """Run a test with both claim lookups: the one for few due rows and the one for many."""
     with patch.object(
         deliver,
         "SEPARATE_CLAIM_LOOKUP_ROWS",

@@ -1,4 +1,4 @@
-"""Parking at put and bringing back when due; vectors of docs/rocketmq/delay-retry-transaction.md 9 by number."""
+"""Parking and delivering messages. Vectors are numbered as in docs/rocketmq/delay-retry-transaction.md 9."""
 
 import shutil
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""What a real broker made of its rows is what the same functions make of them here, field by field."""
+"""Our copies of a real broker's rows match the broker's own, field by field."""
 
 import json
 import shutil
@@ -37,7 +37,7 @@ def imported(
 
 
 class Rows:
-    """The rows of an imported log, by what ties a copy to its source."""
+    """The rows of an imported log, indexed by the fields that link a copy to its source."""
 
     def __init__(self, store: StoreTables) -> None:
         self.all = store.commitlog.orderBy("physical_offset").collect()

@@ -53,7 +53,7 @@ def told(store: StoreModel) -> list[tuple]:
 
 
 class History:
-    """A store and its model, to which the same things happen."""
+    """A store and its model, which receive the same operations."""
 
     def __init__(self, store: StoreHarness, seed: int) -> None:
         self.store, self.model, self.chance = store, StoreModel(Log(6000)), random.Random(seed)
@@ -66,7 +66,7 @@ class History:
         self.told.append(f"{len(self.told)}. {what}")
 
     def clock(self) -> int:
-        """Some job's clock: behind the others, or a little ahead."""
+        """Return a job's clock, which may lag behind the others or be slightly ahead."""
         return self.now + self.chance.choice([0, 0, 0, 0, 1_500, -400, -15_000])
 
     def step(self) -> None:
@@ -174,13 +174,13 @@ class History:
 
 
 def few_an_append(module: str, plan: str, limit: int | None) -> AbstractContextManager[Any]:
-    """A job that plans `limit` rows an append."""
+    """Make a job plan at most `limit` rows per append."""
     planner = getattr(importlib.import_module(module), plan)
     return nullcontext() if limit is None else patch(f"{module}.{plan}", partial(planner, limit=limit))
 
 
 def overtaken(job: str, meanwhile: Callable[[int], None]) -> AbstractContextManager[Any]:
-    """A job that others are before: `meanwhile` is called with the number of each of its commits."""
+    """Interleave other work with a job: call `meanwhile` with the number of each of its commits."""
     commit, begun = Run.commit, list[None]()
 
     def overtaken_commit(run: Run, planner: Any) -> Any:

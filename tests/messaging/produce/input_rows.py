@@ -1,4 +1,4 @@
-"""Rows of an input, made by hand, as a put accepts them: what a test does not say is as a plain message has it."""
+"""Build accepted input rows. Columns that a test omits get the values of a plain message."""
 
 from typing import Any
 

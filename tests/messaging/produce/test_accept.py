@@ -1,4 +1,4 @@
-"""Rows of an input as messages to be stored: their properties, their size, how their queue is chosen."""
+"""Converting input rows to messages: properties, size and queue selection."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""An input that is arranged: rows in order of arrival, in files that begin at the same rows each time."""
+"""Sorting an input by arrival into staged files with repeatable boundaries."""
 
 import random
 from collections.abc import Callable
@@ -24,7 +24,7 @@ SMALL_FILES = (
 
 
 def out_of_order(directory: Path) -> tuple[Path, list[str]]:
-    """Three files of messages whose arrivals go to and fro, many of them the same; and their bodies in order."""
+    """Write three files with unordered, often equal arrivals. Also returns the bodies in arrival order."""
     chance = random.Random(7)
     arrivals = [chance.choice([5, chance.randrange(20)]) for _ in range(ROWS)]
     rows = [{"topic": "T", "body": f"{n}", "arrival": arrival} for n, arrival in enumerate(arrivals)]
@@ -47,7 +47,7 @@ def in_small_files(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class CutShort(Exception):
-    """What a test's put dies of."""
+    """Interrupts a test's put."""
 
 
 def dies_after(monkeypatch: pytest.MonkeyPatch, appends: int) -> None:
@@ -123,7 +123,7 @@ def test_staged_files_have_similar_row_counts() -> None:
 def test_sorting_keeps_batches_whole(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Every batch takes one turn over the queues, also where the input is large enough for several files."""
+    """Every batch advances round robin once, even if the input is staged in several files."""
     in_small_files(monkeypatch)
     rows = [{"topic": "T", "body": f"{n}", "batch": f"b{n // 60}", "arrival": -(n // 60)} for n in range(360)]
     source = write_jsonl(tmp_path / "input.jsonl", rows)

@@ -1,4 +1,4 @@
-"""What is written is what was counted: inputs, topics and settings that change between the two passes of a put."""
+"""Inputs, topics and settings that change between the counting and writing passes of a put."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -17,7 +17,7 @@ Commitlake = Callable[..., JobRun]
 
 
 def between_the_passes(monkeypatch: pytest.MonkeyPatch, change: Callable[[], object]) -> None:
-    """Have `change` done once, when all is counted and the first append is about to be planned."""
+    """Call `change` once, after counting and before the first append is planned."""
     plan, changes = put.Put.plan, [change]
 
     def changed(self: put.Put, *arguments: object, **named: object) -> object:
@@ -49,7 +49,7 @@ def test_file_that_grows_between_the_passes_is_not_put(
 def test_file_that_grows_while_it_is_written_is_not_put(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The look at the files comes before the growth: the row beyond the count fails the pass itself."""
+    """The file grows after the status check, so the extra row fails the writing pass."""
     source = write_jsonl(tmp_path / "input.jsonl", [{"topic": "orders", "body": str(n)} for n in range(5)])
     monkeypatch.setattr(MessageInput, "expect_unchanged", lambda *_: None)
     between_the_passes(monkeypatch, lambda: append_line(source))
@@ -87,7 +87,7 @@ def test_queue_count_change_between_passes_triggers_a_recount(
     monkeypatch: pytest.MonkeyPatch,
     is_there: bool,
 ) -> None:
-    """Sharding keys choose by the remainder: counted by one number and placed by another, offsets would be given twice."""
+    """Sharding keys depend on the queue count, so counting and writing with different counts would reuse offsets."""
 
     def topics(*arguments: object) -> None:
         run = commitlake("topics", "--store", store.uri, *arguments)
@@ -118,7 +118,7 @@ def test_queue_count_change_between_passes_triggers_a_recount(
 def test_file_shrinking_during_the_write_blocks_the_log(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch, is_gone: bool
 ) -> None:
-    """The look at the files comes before: shorter, the pass itself fails; without the row, the commit is not as planned."""
+    """The file shrinks after the status check. The pass fails, or the commit differs from its plan."""
     store = harness()
     rows = [{"topic": "orders", "queue_id": 0, "body": f"{n} {'x' * 50}"} for n in range(5)]
     source = store.input(*rows)
@@ -206,7 +206,7 @@ def test_late_cancellation_in_a_resumed_put_is_never_delivered(
 def test_queue_change_between_appends_keeps_each_message_once(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What is counted again is compared with what the id has put so far: it is the same input."""
+    """The recounted input is compared with what the batch id has put so far, and is the same."""
     store = harness()
     directory = tmp_path / "files"
     directory.mkdir()

@@ -1,4 +1,4 @@
-"""Why a row of an input cannot be put: each rule by one row, in the words its user reads."""
+"""Each rule for invalid input rows, with its error message."""
 
 from pathlib import Path
 from typing import Any
@@ -83,7 +83,7 @@ GOOD = {
 
 @pytest.fixture(scope="module")
 def reasons(spark: SparkSession, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str | None]:
-    """What is said of each row, all read from one file of lines."""
+    """Return the violation of each row, read from one JSON Lines file."""
     rows = {name: row for name, (row, _) in REFUSED.items()} | GOOD
     path = write_jsonl(Path(tmp_path_factory.mktemp("rows")) / "a.jsonl", list(rows.values()))
     source = open_input(spark, list_input(spark, path))

@@ -1,4 +1,4 @@
-"""What a put makes of messages that wait; vectors of docs/rocketmq/delay-retry-transaction.md 9 by number."""
+"""How a put parks messages. Vectors are numbered as in docs/rocketmq/delay-retry-transaction.md 9."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""What the values of an input may be: whole numbers, moments, text. Nothing is cut, guessed or changed on its way."""
+"""Input numbers, times and text are never truncated, guessed or changed."""
 
 import datetime as dt
 import json
@@ -26,7 +26,7 @@ def put(commitlake: Commitlake, store: StoreTables, source: Path, *more: object)
 
 
 def quarantined(commitlake: Commitlake, store: StoreTables, source: Path, *more: object) -> dict[str, str]:
-    """What is kept aside: body -> reason, by the raw row."""
+    """Return the reason for each quarantined row, by body."""
     run = put(commitlake, store, source, "--on-bad", "quarantine", *more)
     assert run.exit_status == 0, run.stderr
     return {row.raw: row.reason for row in store.rejected_messages.collect()}
@@ -46,7 +46,7 @@ def body(row: Any) -> str:
 def test_timestamp_column_keeps_its_instant(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
-    """deliver_at_ms as TIMESTAMP was read as seconds: years early, so at once."""
+    """Reading a TIMESTAMP as seconds would deliver the message at once."""
     first, second = LATER, LATER - dt.timedelta(microseconds=1)
     table = store.spark.createDataFrame(
         [("T", "second", LATER, LATER, first), ("T", "first", LATER, LATER, second)],
@@ -157,7 +157,7 @@ def test_out_of_range_times_are_rejected(commitlake: Commitlake, store: StoreTab
 def test_partition_directories_become_columns(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
-    """Parquet written with partitionBy lost these columns without a word."""
+    """Parquet written with partitionBy has these columns only in its directory names."""
     written = store.spark.createDataFrame(
         [("T", "a", 3, "007"), ("T", "b", None, "a b:c"), ("T", "c", 4, None)],
         "topic string, body string, delay_level int, tags string",
@@ -215,7 +215,7 @@ def test_unknown_fields_of_bad_lines_hide_no_valid_column(
 def test_delta_input_accepts_any_path_and_partitioning(
     commitlake: Commitlake, store: StoreTables, tmp_path: Path
 ) -> None:
-    """A space or a colon in its path or in a partition's value was an error that was a number."""
+    """The path and the partition values may contain spaces and colons."""
     table = tmp_path / "sp ace:ü %41" / "t"
     values = ["a b", "c:d", "ü%20"]
     frame = store.spark.createDataFrame(

@@ -1,4 +1,4 @@
-"""Inputs that would lose rows, or that no put can take: refused in a sentence."""
+"""Inputs that would lose rows, or that cannot be put, get a clear error."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -57,7 +57,7 @@ def test_unclosed_quote_does_not_swallow_rows(harness: Callable[..., StoreHarnes
 
 @pytest.mark.slow
 def test_file_name_with_a_colon_is_rejected(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
-    """Hadoop cannot read it on this machine; a colon in a directory's name is as good as any other character."""
+    """Hadoop cannot read such a local file. A colon in a directory name is fine."""
     one, source = harness(), tmp_path / "at 10:00" / "part:1"
     source.mkdir(parents=True)
     write_jsonl(source / "a.jsonl", [{"topic": "T", "body": "a"}])
@@ -141,6 +141,6 @@ def test_invalid_parquet_is_rejected(harness: Callable[..., StoreHarness]) -> No
     ],
 )
 def test_only_plain_text_has_a_row_estimate(format: str, name: str, size_bytes: int, is_short: bool) -> None:
-    """Their slim rows come to the driver."""
+    """Their projected rows are collected on the driver."""
     file = InputFile(name, name, name, size_bytes, 0)
     assert MessageInput("in", format, (file,), frozenset(), {}).is_short == is_short

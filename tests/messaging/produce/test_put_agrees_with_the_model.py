@@ -1,4 +1,4 @@
-"""Random batches through Spark and through plain loops: the same rows at the same offsets."""
+"""Random batches get the same rows and offsets from Spark as from the plain model."""
 
 import random
 from collections.abc import Callable
@@ -133,7 +133,7 @@ def test_random_batches_match_the_model(
 def test_files_are_put_in_name_order(
     commitlake: Callable[..., JobRun], new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
-    """Spark reads the largest file first; messages lie in the order of names, and rows within a file in theirs."""
+    """Spark reads the largest file first, but messages are ordered by file name and then by row."""
     store = new_store(mappedFileSizeCommitLog="4096")
     make_topics(commitlake, store)
     directory = tmp_path / "input"

@@ -1,4 +1,4 @@
-"""The clock of a put: far ahead of the log it is refused, because the log's time never goes back."""
+"""A put rejects a clock far ahead of the log, because store times never decrease."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""What a user of put_messages types and sees."""
+"""`commitlake put_messages`."""
 
 import base64
 import json
@@ -377,7 +377,7 @@ def test_custom_selector_chooses_the_queue(
 def test_random_selector_is_repeatable(
     commitlake: Commitlake, new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:
-    """A queue or a sharding key of the row's own decides before it."""
+    """A row's own queue or sharding key takes precedence."""
     free = [{"topic": "T", "body": f"{n}"} for n in range(80)]
     decided = [{"topic": "T", "body": "named", "queue_id": 3}] * 8 + [
         {"topic": "T", "body": "sharded", "sharding_key": "k"}

@@ -1,4 +1,4 @@
-"""Redrive: dead letters and other rows back to a topic, once under an id."""
+"""Redrive re-appends dead letters and other messages once per id."""
 
 from collections.abc import Callable
 

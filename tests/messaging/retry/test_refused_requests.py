@@ -1,4 +1,4 @@
-"""Requests that would bring back what no group has consumed, or bring it where nobody reads."""
+"""Send-back and redrive requests for unconsumed messages or unreadable targets are rejected."""
 
 from collections.abc import Callable
 

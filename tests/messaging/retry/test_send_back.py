@@ -1,4 +1,4 @@
-"""Sending back and giving up; vectors of docs/rocketmq/delay-retry-transaction.md 9 by number."""
+"""Retries and dead letters. Vectors are numbered as in docs/rocketmq/delay-retry-transaction.md 9."""
 
 from collections.abc import Callable
 
@@ -217,7 +217,7 @@ def test_retries_fit_a_topic_with_fewer_queues_than_the_group(harness: Callable[
 def test_retry_query_plan_stays_small(
     harness: Callable[..., StoreHarness], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """As one expression their properties were a plan of half a million characters, which Spark took ten seconds to read."""
+    """As one expression, the properties give a plan of half a million characters, which Spark analyzes for ten seconds."""
     store = harness().store
     decided = {"claim": F.lit("c"), "purpose": F.lit(RETRY), "order": F.lit(0), "level": F.lit(3)}
     sent_back_copies(

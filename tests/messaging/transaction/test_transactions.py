@@ -1,4 +1,4 @@
-"""Half messages and their ends; vectors of docs/rocketmq/delay-retry-transaction.md 9 by number."""
+"""Half messages and their outcomes. Vectors are numbered as in docs/rocketmq/delay-retry-transaction.md 9."""
 
 import shutil
 from collections.abc import Callable
@@ -51,7 +51,7 @@ def answers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def asked(harness: Callable[..., StoreHarness], answers: None) -> StoreHarness:
-    """Two halves: the one born at 0 s was asked about at 33 s, the other is born at 30 s."""
+    """Two half messages: one born at 0 s and checked at 33 s, and one born at 30 s."""
     store = harness()
     store.put(START_MS, half("u0", born_timestamp=START_MS))
     store.put(START_MS + 30_000, half("u30", born_timestamp=START_MS + 30_000))
@@ -111,7 +111,7 @@ def test_check_killed_before_its_progress_commit_runs_once(
 def test_oversized_half_message_blocks_no_other_check(
     harness: Callable[..., StoreHarness], answers: None
 ) -> None:
-    """As an import may bring it: a check adds a property to it, a rollback or a commit takes some away."""
+    """An import can bring such a message. A check adds a property, and a commit or rollback removes some."""
     store = harness(mappedFileSizeCommitLog=4096)
     properties = raw(UNIQ_KEY="a", REAL_TOPIC="T", REAL_QID=0, TRAN_MSG="true", PGROUP="g")
     body = b"x" * (4096 - 8 - 91 - len(HALF) - len(properties))

@@ -1,4 +1,4 @@
-"""The doctor: each thing that can be wrong is found, named, and comes with what to do."""
+"""`doctor` finds each problem and gives a remedy."""
 
 import hashlib
 import json

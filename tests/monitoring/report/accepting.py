@@ -1,4 +1,4 @@
-"""Listeners: one is content with everything, the other with nothing."""
+"""One listener that accepts every message, and one that rejects every message."""
 
 from typing import Any
 

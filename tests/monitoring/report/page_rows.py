@@ -1,4 +1,4 @@
-"""Answers to all the page's queries, made by hand: what the page makes of rows can be looked at without a store."""
+"""Sample results for all report queries, so that the page can be tested without a store."""
 
 from typing import Any
 
@@ -108,7 +108,7 @@ FULL: dict[str, list[dict[str, Any]]] = {
 
 
 def found(rows: dict[str, list[dict[str, Any]]]) -> dict[str, ReportRows]:
-    """The rows as answers; a query without rows has found none."""
+    """Wrap the rows as query results. A query without given rows is empty."""
     asked = [
         log.LOG, log.HEAD, log.UNDISPATCHED, log.GROUPS, readers.TOPICS, readers.LAG, *waiting.queries(NOW),
         failures.DEAD_LETTERS, failures.RETRIES, failures.REASONS, failures.REJECTED,

@@ -1,4 +1,4 @@
-"""The page about a store, from rows made by hand: what it tells, and that nothing in the rows can break out of it."""
+"""The report's content and escaping, rendered from sample rows."""
 
 import json
 import re
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.quick
 
 
 class Read(HTMLParser):
-    """What a browser would see: every tag with its attributes, the text of every script, the text a person reads."""
+    """The parsed page: its tags with their attributes, its scripts and its visible text."""
 
     def __init__(self, page: str) -> None:
         super().__init__()

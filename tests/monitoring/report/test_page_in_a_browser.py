@@ -1,4 +1,4 @@
-"""The page in a real browser: it works without a network, in both colours, and on a phone."""
+"""The report in a real browser: offline, in both themes and at phone width."""
 
 import os
 import signal

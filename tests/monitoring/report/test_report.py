@@ -1,4 +1,4 @@
-"""`commitlake report` over a small store: what the page says is what the store's tables say."""
+"""`commitlake report` agrees with the tables of a small store."""
 
 import json
 import shutil
@@ -29,7 +29,7 @@ NOW = START_MS + HOUR
 
 @pytest.fixture(scope="module")
 def told_store(spark, store_template, tmp_path_factory) -> StoreTables:
-    """A store with a bit of everything; only read."""
+    """A read-only store that uses every feature of the report."""
     directory = tmp_path_factory.mktemp("told")
     shutil.copytree(store_template(), directory / "store")
     store = StoreTables(spark, str(directory / "store"))

@@ -1,4 +1,4 @@
-"""Class filters: where they come from, and what they say of rows of the log (docs/rocketmq/consume-filter-ha.md 4.6)."""
+"""Loading and evaluating class filters (docs/rocketmq/consume-filter-ha.md 4.6)."""
 
 from collections.abc import Callable
 from dataclasses import replace

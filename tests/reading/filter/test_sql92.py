@@ -1,4 +1,4 @@
-"""SQL92 filters over rows: RocketMQ's own answers, Java's own numbers (docs/rocketmq/consume-filter-ha.md 4.3, 4.4)."""
+"""SQL92 filters match RocketMQ's results and Java's arithmetic (docs/rocketmq/consume-filter-ha.md 4.3, 4.4)."""
 
 import gzip
 import json
@@ -25,7 +25,7 @@ Case = tuple[str, dict[str, str] | None]  # an expression, and the properties of
 
 
 def answers(spark: SparkSession, cases: Sequence[Case]) -> list[bool | None]:
-    """What each expression says of its message; few jobs, each with many expressions as columns."""
+    """Evaluate each expression on its message, with many expressions per Spark job."""
     expressions = sorted({expression for expression, _ in cases})
     found: dict[int, bool | None] = {}
     for start in range(0, len(expressions), EXPRESSIONS_OF_A_JOB):
@@ -63,7 +63,7 @@ VECTORS = vectors()
 
 @pytest.fixture(scope="module")
 def answer_of(spark: SparkSession) -> dict[str, bool | None]:
-    """Of each vector that is not refused, by its number; in one job."""
+    """Evaluate every valid vector in one job, and return the results by number."""
     asked = [
         (number, expression, properties)
         for number, expression, properties, result in VECTORS

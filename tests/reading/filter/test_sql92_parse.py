@@ -1,4 +1,4 @@
-"""What is refused as a SQL92 filter, and in which words; what is read, and how."""
+"""Parsing SQL92 filters, and their syntax errors."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""A real broker's answers (tests/data), and its messages as a store of ours."""
+"""A real broker's recorded answers, and a store with its messages."""
 
 import base64
 import gzip
@@ -44,7 +44,7 @@ def log_row(message: dict[str, Any], segment_bytes: int, append_seq: int = 0) ->
 
 
 def golden_store(spark: SparkSession, name: str, directory: Path) -> StoreTables:
-    """The broker's messages in one append, followed by the queues and the index."""
+    """Create a dispatched store with the broker's messages in one append."""
     config = cases(name, "store")[0]["config"]
     store = make_store(
         StoreTables(spark, str(directory)), {setting: str(value) for setting, value in config.items()}

@@ -1,4 +1,4 @@
-"""Messages by id, key and place; all copies of a message."""
+"""Lookups by id, key and offset, and tracing a message's copies."""
 
 import shutil
 from collections.abc import Callable

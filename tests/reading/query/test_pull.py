@@ -1,4 +1,4 @@
-"""Pages of a queue with a broker's status."""
+"""Pulls return the same messages and statuses as a broker."""
 
 from collections import defaultdict
 from collections.abc import Callable

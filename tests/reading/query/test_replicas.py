@@ -1,4 +1,4 @@
-"""Which copy answers questions, and which would be elected master."""
+"""Choosing the replica to read from, and the one to elect as master."""
 
 import json
 import shutil
@@ -84,7 +84,7 @@ def test_slave_with_the_longest_log_is_elected_once_the_master_is_gone(
 def test_replicas_report_their_own_roles(
     trio: tuple[StoreHarness, StoreHarness, StoreHarness],
 ) -> None:
-    """What a slave's rows say of them is as of its last run."""
+    """A slave's replica rows are as old as its last run."""
     old, new, stale = trio
     replicate(stale.store.uri, old.store.uri)
     new.job("promote", START_MS, "--old-master", old.store.uri)
@@ -110,7 +110,7 @@ def test_damaged_replica_is_skipped(trio: tuple[StoreHarness, StoreHarness, Stor
 def test_diverged_replica_is_not_read(
     trio: tuple[StoreHarness, StoreHarness, StoreHarness],
 ) -> None:
-    """The master is put back as it was earlier, and then goes on."""
+    """The master is restored to an earlier state and then appended to."""
     master, fast, _ = trio
     earlier = master.copied("earlier")
     master.put(START_MS, {"topic": "T", "body": "lost"})

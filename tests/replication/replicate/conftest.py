@@ -1,4 +1,4 @@
-"""Stores that follow each other. Making them takes ten times as long as most of what is tested with them."""
+"""Prebuilt masters and slaves. Building them takes ten times as long as most tests that use them."""
 
 import shutil
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""A group reads while the log is cut: nothing of what was cut off is recorded, as other messages come to its offsets."""
+"""A group that consumes during a truncation commits no truncated offset, because new messages reuse those offsets."""
 
 import shutil
 import sys
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 
 
 def do_while_it_reads(monkeypatch: pytest.MonkeyPatch, do: Callable[[], object]) -> None:
-    """Have this done once, after the next page was handed over and before anything is recorded of it."""
+    """Call this once, after the next batch is delivered and before its offsets are committed."""
     call = ListenerDelivery.deliver
 
     def then_do(*arguments: Any) -> Any:

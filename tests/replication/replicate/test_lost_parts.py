@@ -1,4 +1,4 @@
-"""Copies of a log that have given up a part of it, or were to be cut: nothing is skipped, and nothing comes twice."""
+"""Replicas with holes or unfinished truncations neither skip nor repeat messages."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -37,7 +37,7 @@ def message(body: str, topic: str = "T", queue_id: int = 0) -> dict[str, Any]:
 
 
 def give_up(harness: StoreHarness, body: str) -> None:
-    """Lose the file with a message, and go on without it."""
+    """Delete the file that holds a message, and remove it from the log with `validate`."""
     rows = harness.store.commitlog.where(F.col("body") == F.lit(body.encode()))
     (file,) = rows.select("_metadata.file_path").collect()
     Path(file.file_path.removeprefix("file:")).unlink()
@@ -51,7 +51,7 @@ def went_another_way(
     new: dict[str, Any],
     lost: tuple[str, ...] = ("lost",),
 ) -> StoreHarness:
-    """A slave of a store that goes on with messages of its own, and loses some, until the slave is promoted."""
+    """Create a master that appends and loses unreplicated messages before its slave is promoted."""
     slave = slave_of(old, directory)
     for each in own:
         old.put(START_MS, each)
@@ -100,7 +100,7 @@ def test_lost_tail_truncation_resumes_after_a_kill_at_each_step(
 def fence_before(
     monkeypatch: pytest.MonkeyPatch, step: str, old: StoreHarness, new: StoreHarness
 ) -> list[str]:
-    """Have another run's fence take the number of a cut before a step of it."""
+    """Make another run's fence take the truncation's transaction version before the given step."""
     planned, fenced = getattr(truncate, step), list[str]()
 
     def after_a_fence(at: Any, *more: Any) -> Plan:
@@ -252,7 +252,7 @@ def test_slave_ending_inside_a_master_record_is_rejected(
 
 
 def expiring_pair(harness: Callable[..., StoreHarness], tmp_path: Path) -> tuple[StoreHarness, StoreHarness]:
-    """A master whose first segment holds a message that waits, and its slave, which has all."""
+    """A master whose first segment holds a pending message, and its up-to-date slave."""
     master = harness(mappedFileSizeCommitLog="1024")
     waits = {**message("waits"), "deliver_at_ms": START_MS + 100 * HOUR_MS}
     master.put(START_MS, waits, *(message(f"both{number}") for number in range(8)))
@@ -305,7 +305,7 @@ def test_expired_message_pending_at_the_new_master_blocks_truncation(
 def test_damaged_last_append_is_truncated_before_removing_a_lost_file(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And the queues that have lost nothing go on where they did."""
+    """Queues without losses keep their end offsets."""
     one = harness()
     one.put(START_MS, message("a"), message("u", "U"))
     one.put(START_MS, message("lost"), message("v0", "V"), message("v1", "V"))

@@ -1,4 +1,4 @@
-"""A slave becomes the master, and the old master its slave: nobody's rows are mixed, and none are lost."""
+"""Promotion and rejoining neither mix nor lose rows."""
 
 import shutil
 import sys
@@ -429,7 +429,7 @@ def test_reading_from_a_half_promoted_store_reports_the_promotion(
 def test_restored_and_diverged_old_master_is_not_fenced(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    """Its log is another by then. Put back alone, it is shorter and can follow."""
+    """Its log has diverged. If it is only restored, it is a prefix and can follow."""
     old = harness()
     old.put(START_MS, {"topic": "T", "body": "both"})
     earlier = old.copied("earlier")
@@ -488,7 +488,7 @@ def test_old_master_named_late_is_not_reported_as_fenced(
 def test_unrelated_store_with_the_same_epoch_is_not_truncated(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    """What they would be compared by has expired there."""
+    """The rows that would be compared have expired there."""
     message = {"topic": "T", "queue_id": 0, "body": "b" * 300}
     old, unrelated = (harness(mappedFileSizeCommitLog="1024") for _ in range(2))
     for _ in range(2):

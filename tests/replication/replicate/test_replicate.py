@@ -1,4 +1,4 @@
-"""A slave follows its master: the same rows at the same offsets, whatever happens in between."""
+"""A slave has its master's rows at the same offsets, through interruptions and damage."""
 
 import dataclasses
 import shutil
@@ -205,7 +205,7 @@ def test_invalid_rows_are_not_copied(
 
 
 def lose_an_append(master: StoreHarness, append_seq: int) -> None:
-    """As `validate --cut-damaged` leaves a log that has lost an append."""
+    """Leave the log as `validate --cut-damaged` does after it has lost an append."""
     spark, condition = master.store.spark, f"append_seq = {append_seq}"
     lost = [row for row in master.rows() if row.append_seq == append_seq]
     first, end = lost[0], lost[-1].physical_offset + lost[-1].size_bytes
@@ -223,7 +223,7 @@ def lose_an_append(master: StoreHarness, append_seq: int) -> None:
 def test_master_losses_are_not_skipped(
     harness: Callable[..., StoreHarness], tmp_path: Path, append_id: str
 ) -> None:
-    """Also of what an import brought, which may have gaps of its own."""
+    """This includes imported ranges, which can have gaps of their own."""
     master = harness()
     master.append({"append_id": append_id})
     lacking = slave_of(master, tmp_path / "lacking")

@@ -1,4 +1,4 @@
-"""A put that waits for slaves, and consumers that see only what all copies in sync have."""
+"""Puts that wait for slaves, and consumers that read only up to the confirm offset."""
 
 import shutil
 import sys
@@ -156,7 +156,7 @@ def test_consumers_read_up_to_the_confirm_offset(
 def test_slave_shows_nothing_before_its_first_run_has_ended(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It does not know yet what its master's consumers may read."""
+    """It does not know its master's confirm offset yet."""
     master = harness(allAckInSyncStateSet="true")
     put(master)
     one = slave_of(master, tmp_path / "one", "--replica-id", "1")
@@ -228,7 +228,7 @@ def test_acknowledgement_of_a_restored_log_does_not_cover_new_messages(
 def test_promoted_slave_is_not_its_own_slave(
     harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A run of replicate that is still to write the set of its master comes too late."""
+    """A `replicate` run from before the promotion tries to record the old master's replica set."""
     master = harness(allAckInSyncStateSet="true")
     put(master)
     uri, write = str(tmp_path / "slave"), committing._write

@@ -1,4 +1,4 @@
-"""A slave's log is cut to its master's while others work on it: dispatch, another run, a run that is killed."""
+"""Truncating a slave's log during dispatch, concurrent runs and kills."""
 
 import sys
 from collections.abc import Callable
@@ -91,7 +91,7 @@ def test_truncated_orderly_message_passes_on_no_attempts(split: Split) -> None:
 
 
 def fenced_before_the_cut(split: Split, monkeypatch: pytest.MonkeyPatch, is_killed: bool) -> list[str]:
-    """Have another run's fence, which was planned before, take the number of the cut."""
+    """Make another run's earlier fence take the truncation's transaction version."""
     new = split[1]
     commit_log_deletion, fenced = truncate.commit_log_deletion, list[str]()
 
@@ -130,7 +130,7 @@ def test_run_killed_after_a_fence_conflict_resumes(split: Split, monkeypatch: py
 def test_run_killed_while_copying_an_epoch_resumes(
     split: Split, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """The rows it has copied are the master's: they are not taken for those of a master that was deposed."""
+    """The copied rows belong to the current master, and are not mistaken for a deposed master's."""
     _, new = split
     for name, more in (("first", ()), ("last file", ("--from-last-file",))):
         slave = tmp_path / name
@@ -225,7 +225,7 @@ def test_truncated_delivery_is_repeated_after_failback(split: Split) -> None:
 
 
 def test_restored_master_truncates_no_slave(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
-    """Its log had a cut long ago: that says nothing about what it has lost since."""
+    """An old truncation does not explain the rows that the master has lost since."""
     master = harness()
     master.put(START_MS, {"topic": "T", "body": "one"})
     master.put(START_MS, {"topic": "T", "body": "two"})
@@ -259,7 +259,7 @@ def test_rows_copied_by_a_concurrent_run_are_not_truncated(split: Split) -> None
 
 
 def test_truncation_recorded_by_another_run_uses_its_offset(split: Split) -> None:
-    """Its bounds have gone back already. A run that finds another point cuts there too: no message comes over another."""
+    """Its bounds have already moved back, so a run that finds another offset truncates there too."""
     old, new = split
     ends = [row.physical_offset + row.size_bytes for row in old.rows()]
     recorded, further = ends[2], ends[1]
@@ -326,7 +326,7 @@ def test_unfinished_truncation_error_names_the_remedy(split: Split, monkeypatch:
 
 
 def test_future_dated_truncation_does_not_hide_a_current_one(split: Split) -> None:
-    """The log was put back below the cut of append 9 that an earlier life recorded."""
+    """The log was restored to before the truncation that was recorded for append 9."""
     old, new = split
     cut = old.store.spark.createDataFrame([(9, 0)], CUTS.columns)
     commit(old.store, lambda at: Plan((at.replace(CUTS, cut),)))
@@ -388,7 +388,7 @@ def test_concurrently_recorded_truncation_is_finished_first(
 
 @pytest.mark.parametrize("number", [1, 2])
 def test_future_dated_truncation_spares_a_restored_log(split: Split, number: int) -> None:
-    """The log has grown again, to the cut's number or to just before it, by messages that nobody has cut off."""
+    """The log has grown again to about the truncation's transaction version, with messages that were never truncated."""
     store = split[0].store
     offset = split[0].rows()[2 * number - 2].physical_offset
     rows = store.commitlog.where((F.col("physical_offset") >= offset) & (F.col("append_seq") < number))
@@ -404,7 +404,7 @@ def test_future_dated_truncation_spares_a_restored_log(split: Split, number: int
 
 
 def failed_back(split: Split) -> Split:
-    """The old master follows the new one, is promoted again, and takes messages in five segments; its log has a cut."""
+    """An old master that rejoined, was promoted again and appended five segments. Its log has one truncation."""
     old, new = split
     replicate(old.store.uri, new.store.uri)
     old.job("promote", START_MS, "--old-master", new.store.uri)

@@ -1,4 +1,4 @@
-"""Rows of the log, made by hand: what a test does not say is as a plain message has it."""
+"""Build log rows. Columns that a test omits get the values of a plain message."""
 
 from typing import Any
 
@@ -37,7 +37,7 @@ def properties(**pairs: str) -> str:
 
 
 def log_rows(spark: SparkSession, *given: dict[str, Any]) -> DataFrame:
-    """Rows in the order given, one after the other in the log and, unless said, in queue 0 of `orders`."""
+    """Return consecutive log rows in the given order, by default in queue 0 of `orders`."""
     rows = [
         {
             **dict.fromkeys(COMMITLOG.names),
@@ -54,7 +54,7 @@ def log_rows(spark: SparkSession, *given: dict[str, Any]) -> DataFrame:
 
 
 def append(store: StoreTables, *given: dict[str, Any]) -> None:
-    """One append to a store's log, behind those before it."""
+    """Append the rows to a store's log."""
     before = store.commitlog.count()
     placed = [
         {"physical_offset": 100 * place, "queue_offset": place, **row}

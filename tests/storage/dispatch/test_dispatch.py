@@ -1,4 +1,4 @@
-"""Following the log: each entry once, whatever runs beside, ends early, or runs again."""
+"""Dispatch writes each entry once, through concurrent, interrupted and repeated runs."""
 
 import json
 import threading

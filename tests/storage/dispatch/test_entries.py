@@ -1,4 +1,4 @@
-"""What a log row becomes in each derived table."""
+"""The rows that each derived table gets for a log row."""
 
 import pytest
 from pyspark.sql import SparkSession

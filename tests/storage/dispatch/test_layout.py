@@ -1,4 +1,4 @@
-"""How rows of derived tables lie in files."""
+"""The file layout of derived tables."""
 
 from functools import partial
 from pathlib import Path
@@ -110,7 +110,7 @@ def test_unshuffled_rows_are_sorted_within_each_task(
 def test_delta_encoded_files_keep_every_row(
     store: StoreTables, monkeypatch: pytest.MonkeyPatch, unmoved: int
 ) -> None:
-    """As many are made again, dispatched and merged; what else reads Delta tables reads them too."""
+    """Covers a rebuild, a dispatch and a merge. Other Delta readers can read the files too."""
     monkeypatch.setattr(layout, "SINGLE_TASK_ROWS", 4)
     monkeypatch.setattr(layout, "MAX_UNSHUFFLED_ROWS", unmoved)
     store = StoreTables.open(

@@ -1,4 +1,4 @@
-"""Files stay few: runs are merged as they come, and by maintain."""
+"""Dispatch and `maintain` merge sorted runs, so that files stay few."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""Ids of appends: whose rows they are, and which names a batch may have."""
+"""Append ids, and valid batch ids."""
 
 import pytest
 from pyspark.sql import SparkSession

@@ -1,4 +1,4 @@
-"""Units: what is put as one, and why a batch cannot be (docs/rocketmq/store.md 1.14, consume-filter-ha.md 1.3)."""
+"""Grouping messages into atomic units, and invalid batches (docs/rocketmq/store.md 1.14, consume-filter-ha.md 1.3)."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Claims: what has been taken of which row, and where in the log it is looked for."""
+"""Claims on log rows, and the offset ranges in which they are looked up."""
 
 from itertools import pairwise
 from random import Random

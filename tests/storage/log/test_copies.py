@@ -1,4 +1,4 @@
-"""Copies of rows of the log: what they keep, how long they are, where they go, and that each is made once."""
+"""Copies of log rows: their fields, size, offsets and uniqueness."""
 
 from collections.abc import Callable
 from typing import Any

@@ -1,4 +1,4 @@
-"""What counting finds in each split of an input: its rows, their queues and turns, their sizes, their order of arrival."""
+"""Counting an input split: rows, queues, round-robin positions, sizes and arrival order."""
 
 import pickle
 from collections import Counter
@@ -32,7 +32,7 @@ ROW = {"file_hash": 1, "block_start": 0, "topic": "few", "size_bytes": 100}
 
 
 def batch(*rows: dict[str, Any]) -> pa.RecordBatch:
-    """One batch of slim rows, with the columns that some row has."""
+    """Return one Arrow batch of projected rows, with the columns that any row has."""
     given = [ROW | row for row in rows]
     names = [name for name in COLUMNS if any(name in row for row in given)]
     return pa.RecordBatch.from_pylist(

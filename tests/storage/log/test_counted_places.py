@@ -1,4 +1,4 @@
-"""Count and place: random slim rows through numpy on the driver and Catalyst in the pass, against a plain loop."""
+"""Offsets assigned by counting on the driver and numbering in Spark match a plain loop, for random rows."""
 
 import pickle
 import random
@@ -88,7 +88,7 @@ class Model:
         self.begin_append()
 
     def begin_append(self) -> None:
-        """Turns begin where the offsets of the topic's queues, added up, say."""
+        """Round robin starts at the sum of the topic's queue offsets."""
         self.turns = Counter[str]()
         for (topic, _), offset in self.queues.items():
             self.turns[topic] += offset

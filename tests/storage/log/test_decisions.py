@@ -1,4 +1,4 @@
-"""Decisions about rows of the log: looked up, or joined, they are the same."""
+"""Per-row decisions give the same result by lookup and by join."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""A stored message: its values come from a batch when it is asked, and it can be changed and sent elsewhere."""
+"""`Message` reads its values lazily from a batch, and can be modified and pickled."""
 
 import pickle
 from dataclasses import fields, replace

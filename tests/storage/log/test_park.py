@@ -1,4 +1,4 @@
-"""Rows that wait, as the table of parked rows has them."""
+"""The rows of the `parked` table."""
 
 from pyspark.sql import SparkSession
 

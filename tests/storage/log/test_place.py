@@ -1,4 +1,4 @@
-"""Where the log rolls to the next segment (docs/rocketmq/store.md 1.5), and the places rows take in their queues."""
+"""Segment rolling (docs/rocketmq/store.md 1.5) and queue offset assignment."""
 
 from collections.abc import Callable
 from typing import Any

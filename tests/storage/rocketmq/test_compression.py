@@ -1,4 +1,4 @@
-"""Compressed bodies are unpacked up to a limit (docs/rocketmq/consume-filter-ha.md 1.6)."""
+"""Decompression has a size limit (docs/rocketmq/consume-filter-ha.md 1.6)."""
 
 import tracemalloc
 import zlib

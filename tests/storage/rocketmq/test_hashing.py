@@ -1,4 +1,4 @@
-"""Java's String.hashCode, against what RocketMQ's own Java said."""
+"""Java's String.hashCode matches recorded results from RocketMQ."""
 
 import gzip
 import json

@@ -1,4 +1,4 @@
-"""Names of topics and groups: which ones there can be, and which are the store's own."""
+"""Valid and reserved names of topics and groups."""
 
 import pytest
 

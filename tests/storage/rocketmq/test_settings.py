@@ -1,4 +1,4 @@
-"""Settings: what is taken, what it becomes, and what a person reads when it is refused."""
+"""Parsing settings, and their error messages."""
 
 import pytest
 

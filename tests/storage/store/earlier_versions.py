@@ -11,7 +11,7 @@ from commitlake.schemas import PROGRESS, STORE_SETTINGS, TABLES
 
 
 def forget_tables(store: StoreTables, generation: int) -> None:
-    """Have no table of this generation or a later one, nor a record that there were any."""
+    """Delete the tables of this and later generations, and the record of them."""
     for table in TABLES:
         if table.generation >= generation:
             shutil.rmtree(store.path(table))

@@ -1,4 +1,4 @@
-"""What a store keeps in memory: an answer for as long as its tables stay as they were, for this store alone."""
+"""The store's cache keeps a value until one of its tables changes."""
 
 import threading
 

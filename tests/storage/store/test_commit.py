@@ -1,4 +1,4 @@
-"""The commit protocol: who comes first wins, who comes second plans again, nobody writes twice."""
+"""The commit protocol: the first writer wins, the second plans again, and nothing is written twice."""
 
 import threading
 from collections.abc import Callable
@@ -38,7 +38,7 @@ def replaced_offset(store: StoreTables, group: str, next_offset: int = 1) -> Cal
 
 
 def next_cut(store: StoreTables) -> Callable[[Snapshot], Plan]:
-    """A plan whose row depends on what is there: only planning again keeps it right."""
+    """A plan that depends on the table's rows, so that it is correct after a conflict only if planned again."""
     return lambda at: Plan((at.append(CUTS, cut(store, at.read(CUTS).count())),))
 
 
@@ -88,7 +88,7 @@ def test_exhausted_retries_raise_a_conflict(store: StoreTables) -> None:
 def test_delta_rejects_a_taken_version_without_our_lock(
     store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As on an object store: no lock, and the look at the head just before the write saw nothing."""
+    """As on an object store: there is no lock, and the conflict check before the write passed."""
     stale = store.snapshot()
     stale.transaction_version(CUTS)
     commit(store, next_cut(store))
@@ -205,7 +205,7 @@ def test_empty_versioned_append_is_a_fence(store: StoreTables) -> None:
 
 @pytest.mark.parametrize("name", CONFLICTS[1:])
 def test_delta_conflicts_are_recognized_bare_and_wrapped(spark: SparkSession, name: str) -> None:
-    """The first of the eight is abstract in Java: what the others are made of."""
+    """The first of the eight is the abstract base class of the others."""
     import delta.exceptions  # noqa: F401  (registers the Python classes)
 
     java = spark._jvm
@@ -265,7 +265,7 @@ def test_simultaneous_writers_all_commit_without_a_lock(
 def test_own_commit_is_found_after_later_commits(
     store: StoreTables, monkeypatch: pytest.MonkeyPatch, fails: bool
 ) -> None:
-    """Between a write and the proof that it is ours another writer commits: ours is no longer the newest version."""
+    """Another writer commits between our write and its confirmation, so ours is not the latest version."""
     find, found = module.find_commit, 0
 
     def find_late(*arguments: Any) -> Any:
@@ -284,7 +284,7 @@ def test_own_commit_is_found_after_later_commits(
 
 
 def save_and_fail_once(save: Callable[..., None]) -> Callable[..., None]:
-    """The rows are committed, and then the answer is lost on its way."""
+    """Commit the rows, then fail as if the reply was lost."""
     calls = 0
 
     def lossy(*arguments: Any) -> None:

@@ -1,4 +1,4 @@
-"""Plan, commit, add up, until nothing is left: what the loop hands to its planner, and what it gives back."""
+"""`commit_in_parts` passes each cursor to the planner and sums the results."""
 
 from collections.abc import Callable
 from typing import Any
@@ -13,7 +13,7 @@ pytestmark = pytest.mark.quick
 
 
 def committing(planner: Callable[[Any], Plan]) -> CommitResult:
-    """Writes nothing; plans twice, as after a lost race."""
+    """A fake commit that writes nothing and plans twice, as after a conflict."""
     planner(None)
     return CommitResult(planner(None))
 

@@ -19,7 +19,7 @@ INTS = (-(2**31), -1, 0, 2**31 - 1)
 
 
 def expect_answers(one: StoreHarness, now: int) -> None:
-    """Every view can be read, and the jobs that read the log end as they do over any other."""
+    """Check that every view can be read, and that the jobs that read the log succeed."""
     one.job("dispatch", now)
     for name in VIEWS:
         getattr(one.store, name).collect()

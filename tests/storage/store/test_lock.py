@@ -1,4 +1,4 @@
-"""The lock of a local store: one writer at a time, whatever the directory is called, to the end of what the JVM does."""
+"""The lock of a local store admits one writer under any alias, until the JVM has finished its write."""
 
 import logging
 import os
@@ -58,7 +58,7 @@ def test_store_location_is_canonical(store: StoreTables, monkeypatch: pytest.Mon
 
 
 def is_free(store: StoreTables, within: float = SECONDS) -> bool:
-    """Whether another thread gets the lock, within some seconds."""
+    """Return whether another thread gets the lock within a few seconds."""
     got = threading.Event()
     threading.Thread(target=lambda: under_lock(store.spark, store.uri, got.set), daemon=True).start()
     return got.wait(within)
@@ -121,7 +121,7 @@ def control_c(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
 
 
 def after(event: threading.Event, *steps: Callable[[], object]) -> None:
-    """Take steps in a thread beside this one, a moment apart, once something has happened."""
+    """After an event, run the steps in a background thread with short pauses."""
 
     def walk() -> None:
         event.wait(SECONDS)

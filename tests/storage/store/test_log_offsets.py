@@ -1,4 +1,4 @@
-"""The head of the log: bounds, and the appends since."""
+"""Log offsets come from the queue bounds plus later appends."""
 
 import re
 import shutil
@@ -59,7 +59,7 @@ def test_offsets_from_bounds_and_appends_agree(
 
 @pytest.mark.slow
 def test_bounds_ahead_of_the_log_block_appends(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
-    """A copy in the order of names: its log is older than its bounds, from which offsets would be given twice."""
+    """A store copied in name order has a log older than its bounds, which would reuse offsets."""
     first = harness()
     first.put(START_MS, {"topic": "T", "queue_id": 0, "body": "kept"})
     shutil.copytree(first.store.path(COMMITLOG), tmp_path / "older")

@@ -1,4 +1,4 @@
-"""Commits that a log store knows of but whose files are missing, as DynamoDB's leaves them when a writer ends early."""
+"""Commits that a log store knows but whose files are missing, as after an interrupted DynamoDB writer."""
 
 from pathlib import Path
 
@@ -47,7 +47,7 @@ def test_log_store_of_the_scheme_takes_precedence(spark) -> None:
 
 @pytest.fixture
 def early_end(store: StoreTables, monkeypatch: pytest.MonkeyPatch) -> StoreTables:
-    """A store whose last commit to `cuts` is not in the directory; who has the log store list the log puts it there."""
+    """A store whose last commit file of `cuts` appears only when the log store lists the log."""
     at = store.snapshot()
     at.transaction_version(CUTS)  # this session knows the version before
     known = store.delta(CUTS)

@@ -1,4 +1,4 @@
-"""What a commit holds is compared with its plan; where it differs nothing follows, until the append is cut off."""
+"""A commit is verified against its plan, and a mismatch blocks appends until it is truncated."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -32,7 +32,7 @@ def has_every_row_twice(rows: DataFrame) -> DataFrame:
 def written(
     monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, change: Callable[[DataFrame], DataFrame]
 ) -> None:
-    """What `owner.name` returns to be written is changed on its way, once."""
+    """Alter the rows that `owner.name` returns for writing, once."""
     real = getattr(owner, name)
 
     def changed(*arguments: Any, **named: Any) -> DataFrame:

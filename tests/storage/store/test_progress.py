@@ -1,4 +1,4 @@
-"""Progress proves itself: what it says of tables that were deleted, made again or copied at another time does not count."""
+"""Progress is ignored for tables that were deleted, recreated or copied at another time."""
 
 import shutil
 from collections.abc import Callable
@@ -66,7 +66,7 @@ def delete(store: StoreTables, *tables: Table) -> None:
 
 
 def copied(store: StoreTables, directory: Path, between: Callable[[], None], last_before: str) -> StoreTables:
-    """A copy made table by table in the order of their names; `between` happens after one of them."""
+    """Copy a store table by table in name order, and call `between` after one of them."""
     directory.mkdir()
     for table in sorted(TABLES, key=lambda table: table.name):
         shutil.copytree(store.path(table), directory / table.name)

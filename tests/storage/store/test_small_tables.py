@@ -1,4 +1,4 @@
-"""Small tables: replaced as a whole, in one file, where they change, and not written where they do not."""
+"""Small tables are replaced whole in one file, and only if their rows change."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Small tables are read where their files lie: the same rows as Delta gives, of the version that is pinned."""
+"""Reading small tables directly from their files gives the same rows as Delta, at the pinned version."""
 
 import io
 import shutil
@@ -134,7 +134,7 @@ def test_missing_checksum_files_fall_back_to_delta(
 
 @contextmanager
 def expect_jobs(spark: SparkSession, expected: int) -> Iterator[None]:
-    """Raises AssertionError where the block takes another number of Spark jobs."""
+    """Assert the number of Spark jobs that the block runs."""
     group = str(uuid4())
     spark.sparkContext.setJobGroup(group, group)
     try:
@@ -219,7 +219,7 @@ def plan_of(rows: DataFrame) -> str:
 def test_glob_characters_in_a_path_do_not_duplicate_rows(
     harness: Callable[..., StoreHarness], tmp_path: Path
 ) -> None:
-    """Its copy beside it has files of the same names, which the pattern would match too."""
+    """A sibling copy has files with the same names, which a glob would also match."""
     one = harness()
     one.put(START_MS, {"topic": "T", "body": "b", "delay_level": 3}, {"topic": "T", "body": "b"})
     one.job("dispatch", START_MS)

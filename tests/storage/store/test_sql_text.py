@@ -1,4 +1,4 @@
-"""Names in SQL text: whatever is in one, it stays one name."""
+"""Names are quoted in SQL text, whatever characters they contain."""
 
 import pytest
 from pyspark.sql import functions as F
@@ -32,7 +32,7 @@ def test_text_literal_is_independent_of_escape_settings(spark, is_escaped):
 
 @pytest.mark.slow
 def test_replace_predicate_matches_only_named_values(store: StoreTables):
-    """One name a commit, as consumers record their offsets; a name that ends its text would take the others' rows along."""
+    """Each commit replaces one name, as for consumer offsets. A badly quoted name would delete other rows."""
     spark = store.spark
     names = [name for name in NAMES if name and "\0" not in name]
 

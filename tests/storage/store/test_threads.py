@@ -1,4 +1,4 @@
-"""Threads that use Spark beside the one that waits for them."""
+"""The thread pool that shares a SparkSession and cancels its jobs on failure."""
 
 import os
 import signal

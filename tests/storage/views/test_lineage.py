@@ -1,4 +1,4 @@
-"""The view message_lineage of rows that a broker wrote: what its copies have in common tells what they are copies of."""
+"""The `message_lineage` view links a broker's copies through their properties."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""Views: each once as SQL, over whatever gives the tables' rows."""
+"""The SQL views over a store's tables."""
 
 import pytest
 
