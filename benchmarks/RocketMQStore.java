@@ -1,3 +1,4 @@
+import java.lang.reflect.Field;
 import java.net.InetSocketAddress;
 import java.nio.ByteBuffer;
 import java.util.ArrayList;
@@ -14,6 +15,7 @@ import org.apache.rocketmq.store.DefaultMessageStore;
 import org.apache.rocketmq.store.DispatchRequest;
 import org.apache.rocketmq.store.SelectMappedBufferResult;
 import org.apache.rocketmq.store.config.MessageStoreConfig;
+import org.apache.rocketmq.store.ha.DefaultHAService;
 import org.apache.rocketmq.store.stats.BrokerStatsManager;
 
 /**
@@ -43,7 +45,6 @@ public class RocketMQStore {
         MessageStoreConfig config = new MessageStoreConfig();
         config.setStorePathRootDir(root);
         config.setStorePathCommitLog(root + "/commitlog");
-        config.setHaListenPort(0);
         config.setTimerWheelEnable(false);
         DefaultMessageStore store = new DefaultMessageStore(
             config, new BrokerStatsManager("c", false), (topic, queue, offset, tags, time, bits, properties) -> { },
@@ -54,6 +55,7 @@ public class RocketMQStore {
         // The store follows its log while messages are put, as a broker does. What it does with each is timed apart.
         List<CommitLogDispatcher> dispatchers = new ArrayList<>(store.getDispatcherList());
         store.getDispatcherList().clear();
+        disableReplication(store);
         store.start();
 
         long began = System.nanoTime();
@@ -83,6 +85,16 @@ public class RocketMQStore {
             }
         }
         figure("query by key", KEYS_ASKED, began);
+    }
+
+    /** The replication service has no bind address setting and would listen on all interfaces. */
+    private static void disableReplication(DefaultMessageStore store) throws Exception {
+        Field service = DefaultMessageStore.class.getDeclaredField("haService");
+        service.setAccessible(true);
+        service.set(store, new DefaultHAService() {
+            @Override public void start() {}
+            @Override public void shutdown() {}
+        });
     }
 
     private static void put(DefaultMessageStore store, int count) {

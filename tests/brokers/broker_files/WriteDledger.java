@@ -1,18 +1,22 @@
+import java.lang.reflect.Field;
 import java.net.InetSocketAddress;
 import java.nio.charset.StandardCharsets;
 import java.util.concurrent.ConcurrentHashMap;
 
+import io.openmessaging.storage.dledger.DLedgerServer;
 import org.apache.rocketmq.common.BrokerConfig;
 import org.apache.rocketmq.common.message.MessageAccessor;
 import org.apache.rocketmq.common.message.MessageConst;
 import org.apache.rocketmq.common.message.MessageDecoder;
 import org.apache.rocketmq.common.message.MessageExt;
 import org.apache.rocketmq.common.message.MessageExtBrokerInner;
+import org.apache.rocketmq.remoting.netty.NettyServerConfig;
 import org.apache.rocketmq.store.AppendMessageResult;
 import org.apache.rocketmq.store.DefaultMessageStore;
 import org.apache.rocketmq.store.PutMessageResult;
 import org.apache.rocketmq.store.config.MessageStoreConfig;
 import org.apache.rocketmq.store.dledger.DLedgerCommitLog;
+import org.apache.rocketmq.store.ha.DefaultHAService;
 import org.apache.rocketmq.store.stats.BrokerStatsManager;
 
 /**
@@ -52,20 +56,24 @@ public class WriteDledger {
         config.setMappedFileSizeConsumeQueue(6000);
         config.setMaxHashSlotNum(200);
         config.setMaxIndexNum(1000);
-        config.setHaListenPort(0);
         config.setTimerWheelEnable(false);
         config.setDiskMaxUsedSpaceRatio(99);
         if (withDledger) {
             config.setEnableDLegerCommitLog(true);
             config.setdLegerGroup("broker-a");
             config.setdLegerSelfId("n0");
-            config.setdLegerPeers("n0-localhost:" + arguments[2]);
+            config.setdLegerPeers("n0-127.0.0.1:" + arguments[2]);
         }
         DefaultMessageStore store = new DefaultMessageStore(
             config, new BrokerStatsManager("c", false), (topic, queue, offset, tags, time, bits, properties) -> { },
             new BrokerConfig(), new ConcurrentHashMap<>());
         if (!store.load()) {
             throw new IllegalStateException("the store does not load");
+        }
+        if (withDledger) {
+            bindToLoopback(((DLedgerCommitLog) store.getCommitLog()).getdLedgerServer());
+        } else {
+            disableReplication(store);
         }
         store.start();
         while (withDledger && !((DLedgerCommitLog) store.getCommitLog()).getdLedgerServer().getMemberState().isLeader()) {
@@ -91,6 +99,27 @@ public class WriteDledger {
         }
         System.out.println("LAST\t" + last + "\t" + store.getMaxPhyOffset());
         store.shutdown();
+    }
+
+    /** DLedger takes only the port from its peer address, and RocketMQ passes it no network settings. */
+    private static void bindToLoopback(DLedgerServer server) throws Exception {
+        Object found = server;
+        for (String name : new String[] {"dLedgerRpcService", "remotingServer", "nettyServerConfig"}) {
+            Field field = found.getClass().getDeclaredField(name);
+            field.setAccessible(true);
+            found = field.get(found);
+        }
+        ((NettyServerConfig) found).setBindAddress("127.0.0.1");
+    }
+
+    /** The replication service has no bind address setting and would listen on all interfaces. */
+    private static void disableReplication(DefaultMessageStore store) throws Exception {
+        Field service = DefaultMessageStore.class.getDeclaredField("haService");
+        service.setAccessible(true);
+        service.set(store, new DefaultHAService() {
+            @Override public void start() {}
+            @Override public void shutdown() {}
+        });
     }
 
     private static AppendMessageResult append(DefaultMessageStore store, int number) throws Exception {

@@ -287,7 +287,7 @@ def test_real_dledger_log_imports_completely(
     spark: SparkSession, commitlake: Commitlake, tmp_path: Path, plain: int
 ):
     with socket.socket() as free:
-        free.bind(("localhost", 0))
+        free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
     broker, store, copy = tmp_path / "broker", tmp_path / "store", tmp_path / "copy"
     program = Path(__file__).parent / "WriteDledger.java"

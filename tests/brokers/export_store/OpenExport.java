@@ -1,5 +1,6 @@
 import java.io.BufferedReader;
 import java.io.InputStreamReader;
+import java.lang.reflect.Field;
 import java.net.InetSocketAddress;
 import java.nio.charset.StandardCharsets;
 import java.util.ArrayList;
@@ -17,6 +18,7 @@ import org.apache.rocketmq.store.PutMessageResult;
 import org.apache.rocketmq.store.QueryMessageResult;
 import org.apache.rocketmq.store.SelectMappedBufferResult;
 import org.apache.rocketmq.store.config.MessageStoreConfig;
+import org.apache.rocketmq.store.ha.DefaultHAService;
 import org.apache.rocketmq.store.stats.BrokerStatsManager;
 
 /**
@@ -46,7 +48,6 @@ public class OpenExport {
         config.setMappedFileSizeConsumeQueue(Integer.parseInt(arguments[2]));
         config.setMaxHashSlotNum(Integer.parseInt(arguments[3]));
         config.setMaxIndexNum(Integer.parseInt(arguments[4]));
-        config.setHaListenPort(0);
         config.setTimerWheelEnable(false);
         DefaultMessageStore store = new DefaultMessageStore(
             config, new BrokerStatsManager("c", false), (topic, queue, offset, tags, time, bits, properties) -> { },
@@ -54,11 +55,22 @@ public class OpenExport {
         if (!store.load()) {
             throw new IllegalStateException("the store does not load");
         }
+        disableReplication(store);
         store.start();
         BufferedReader lines = new BufferedReader(new InputStreamReader(System.in, StandardCharsets.UTF_8));
         for (String line = lines.readLine(); line != null; line = lines.readLine()) {
             System.out.println("ANSWER\t" + answer(store, line.split("\t", -1)));
         }
+    }
+
+    /** The replication service has no bind address setting and would listen on all interfaces. */
+    private static void disableReplication(DefaultMessageStore store) throws Exception {
+        Field service = DefaultMessageStore.class.getDeclaredField("haService");
+        service.setAccessible(true);
+        service.set(store, new DefaultHAService() {
+            @Override public void start() {}
+            @Override public void shutdown() {}
+        });
     }
 
     private static String answer(DefaultMessageStore store, String[] words) throws Exception {
