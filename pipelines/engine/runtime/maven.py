@@ -7,12 +7,17 @@ import base64
 import hashlib
 import logging
 import os
+import time
 import uuid
 from collections.abc import Iterable
 from dataclasses import dataclass
+from datetime import UTC, datetime
+from email.utils import parsedate_to_datetime
 from http.client import HTTPException
 from pathlib import Path
-from urllib.request import ProxyHandler, Request, build_opener
+from urllib.error import HTTPError
+from urllib.parse import urlsplit
+from urllib.request import BaseHandler, ProxyHandler, Request, build_opener
 from xml.etree import ElementTree
 
 from commitlake.pipelines.engine.runtime.maven_settings import (
@@ -26,6 +31,10 @@ log = logging.getLogger("commitlake")
 
 CACHE_VARIABLE = "COMMITLAKE_JARS"
 TIMEOUT_SECONDS = 60
+# Rate limits and temporary failures of a repository or its gateway.
+RETRIED_STATUSES = (429, 502, 503, 504)
+ATTEMPTS = 5
+MAX_WAIT_SECONDS = 60
 
 
 @dataclass(frozen=True)
@@ -131,14 +140,55 @@ def _download(artifact: Artifact, settings: MavenSettings) -> bytes:
 
 
 def _get(settings: MavenSettings, path: str) -> bytes:
-    request = Request(f"{settings.url}/{path}", headers={"User-Agent": "commitlake"})
-    if settings.login:
-        # Repositories redirect to object stores, which must not receive the credentials.
-        token = base64.b64encode(settings.login.encode()).decode()
-        request.add_unredirected_header("Authorization", f"Basic {token}")
     proxies = dict.fromkeys(("http", "https"), settings.proxy) if settings.proxy else None
-    with build_opener(ProxyHandler(proxies)).open(request, timeout=TIMEOUT_SECONDS) as response:
-        return bytes(response.read())
+    opener, attempt = build_opener(ProxyHandler(proxies), _RepositoryLogin(settings)), 1
+    while True:
+        request = Request(f"{settings.url}/{path}", headers={"User-Agent": "commitlake"})
+        try:
+            with opener.open(request, timeout=TIMEOUT_SECONDS) as response:
+                return bytes(response.read())
+        except HTTPError as failure:
+            failure.close()
+            if failure.code not in RETRIED_STATUSES or attempt == ATTEMPTS:
+                raise
+            seconds = retry_wait_seconds(failure.headers.get("Retry-After"), attempt, datetime.now(UTC))
+            log.warning("%s answered HTTP %d; retrying in %.0f s", settings.url, failure.code, seconds)
+        time.sleep(seconds)
+        attempt += 1
+
+
+def retry_wait_seconds(retry_after: str | None, attempt: int, now: datetime) -> float:
+    """Return the wait that a Retry-After header asks for, as seconds or a date, or else an exponential backoff."""
+    text = (retry_after or "").strip()
+    try:
+        seconds = int(text) if text.isdecimal() else (parsedate_to_datetime(text) - now).total_seconds()
+    except (TypeError, ValueError):
+        seconds = 2 ** (attempt - 1)
+    return min(max(seconds, 0), MAX_WAIT_SECONDS)
+
+
+def is_same_server(repository: str, url: str) -> bool:
+    """Return whether a URL has the repository's scheme, host and port, or is its upgrade to HTTPS on the default port."""
+    origin, target = (
+        (parts.scheme, parts.hostname, parts.port or {"http": 80, "https": 443}.get(parts.scheme))
+        for parts in map(urlsplit, (repository, url))
+    )
+    return origin == target or (origin, target) == (("http", origin[1], 80), ("https", origin[1], 443))
+
+
+class _RepositoryLogin(BaseHandler):
+    """Authenticates requests to the repository, including redirected ones, but not those to an object store behind it."""
+
+    def __init__(self, settings: MavenSettings) -> None:
+        self._settings = settings
+
+    def http_request(self, request: Request) -> Request:
+        if self._settings.login and is_same_server(self._settings.url, request.full_url):
+            token = base64.b64encode(self._settings.login.encode()).decode()
+            request.add_unredirected_header("Authorization", f"Basic {token}")
+        return request
+
+    https_request = http_request
 
 
 def _verify(artifact: Artifact, source: str, actual: str, expected: str) -> None:

@@ -1,4 +1,4 @@
-"""Read the mirror, credentials, proxy and offline flag from Maven's settings.xml."""
+"""Read the repository, credentials, proxy and offline flag from Maven's settings.xml."""
 
 import os
 import re
@@ -22,7 +22,7 @@ class MavenSettings:
     """Where to look for artifacts.
 
     Attributes:
-        url: Maven Central or its mirror, without credentials.
+        url: Maven Central, or the mirror or profile's repository that replaces it, without credentials.
         local_repository: Maven's own cache, which is searched first.
         offline: Whether downloads are disabled.
         login: `user:password` for HTTP basic authentication.
@@ -40,9 +40,9 @@ def read_maven_settings() -> MavenSettings:
     """Merge ~/.m2/settings.xml with the global settings. COMMITLAKE_MAVEN_REPOSITORY overrides the mirror."""
     settings = _merged_files()
     url, login = os.environ.get(REPOSITORY_VARIABLE), None
-    if not url and (mirror := _central_mirror(settings)) is not None:
-        url = _text(mirror, "url")
-        login = _server_login(settings, _text(mirror, "id"))
+    if not url and (source := _central_replacement(settings)) is not None:
+        url = _text(source, "url")
+        login = _server_login(settings, _text(source, "id"))
     parts = urlsplit(url or central_url())
     user_info, _, host = parts.netloc.rpartition("@")
     return MavenSettings(
@@ -50,7 +50,7 @@ def read_maven_settings() -> MavenSettings:
         local_repository=Path(_text(settings, "localRepository") or Path.home() / ".m2" / "repository"),
         offline=_text(settings, "offline") == "true",
         login=unquote(user_info) or login,
-        proxy=_proxy(settings, parts.hostname or ""),
+        proxy=_proxy(settings, parts.scheme, parts.hostname or ""),
     )
 
 
@@ -96,13 +96,30 @@ def _merged_files() -> Element:
     return merged
 
 
-def _central_mirror(settings: Element) -> Element | None:
-    """Select the mirror of Maven Central as Maven does: one whose `mirrorOf` is `central`, else the first that matches."""
+def _central_replacement(settings: Element) -> Element | None:
+    """Select the source of `central` as Maven does: its own mirror, the first matching one, or a profile's repository."""
+    redefined = _redefined_central(settings)
+    url = urlsplit("" if redefined is None else _text(redefined, "url"))
+    is_local = url.scheme == "file" or url.hostname in ("localhost", "127.0.0.1")
+    matching = {"central", "*"} if is_local else {"central", "*", "external:*"}
     mirrors = settings.findall("{*}mirrors/{*}mirror")
     for mirror in sorted(mirrors, key=lambda mirror: _text(mirror, "mirrorOf") != "central"):
         patterns = {pattern.strip() for pattern in _text(mirror, "mirrorOf").split(",")}
-        if patterns & {"central", "*", "external:*"} and "!central" not in patterns:
+        if patterns & matching and "!central" not in patterns:
             return mirror
+    return redefined
+
+
+def _redefined_central(settings: Element) -> Element | None:
+    """Find the repository `central` in a profile that is listed as active or is active by default. A file's last wins."""
+    active = {(name.text or "").strip() for name in settings.iterfind("{*}activeProfiles/{*}activeProfile")}
+    for profiles in settings.iterfind("{*}profiles"):
+        for profile in reversed(profiles):
+            is_default = _text(profile, "activation/{*}activeByDefault") == "true"
+            if is_default or _text(profile, "id") in active:
+                for repository in profile.iterfind("{*}repositories/{*}repository"):
+                    if _text(repository, "id") == "central" and _text(repository, "url"):
+                        return repository
     return None
 
 
@@ -113,8 +130,15 @@ def _server_login(settings: Element, server_id: str) -> str | None:
     return None
 
 
-def _proxy(settings: Element, host: str) -> str | None:
-    for proxy in settings.iterfind("{*}proxies/{*}proxy"):
+def _proxy(settings: Element, scheme: str, host: str) -> str | None:
+    """Select a proxy as Maven does. Its `protocol` is that of the repositories it serves; HTTPS falls back to `http`."""
+    proxies = settings.findall("{*}proxies/{*}proxy")
+    for proxy in (
+        proxy
+        for protocol in (scheme, "http")
+        for proxy in proxies
+        if (_text(proxy, "protocol").lower() or "http") == protocol
+    ):
         is_bypassed = any(
             fnmatch(host, pattern.strip()) for pattern in _text(proxy, "nonProxyHosts").split("|")
         )

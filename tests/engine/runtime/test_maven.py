@@ -4,6 +4,7 @@ import hashlib
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
@@ -14,7 +15,14 @@ from commitlake.pipelines.engine.runtime.delta_jars import (
     delta_jars,
     installed_delta_artifact,
 )
-from commitlake.pipelines.engine.runtime.maven import Artifact, fetch_jars, jar_cache
+from commitlake.pipelines.engine.runtime.maven import (
+    ATTEMPTS,
+    Artifact,
+    fetch_jars,
+    is_same_server,
+    jar_cache,
+    retry_wait_seconds,
+)
 from commitlake.pipelines.engine.runtime.maven_settings import central_url, read_maven_settings
 from commitlake.pipelines.errors import StoreError
 from tests.conftest import run_job
@@ -27,6 +35,8 @@ class Repository:
     url: str = ""
     files: dict[str, bytes] = field(default_factory=dict)
     logins: list[str | None] = field(default_factory=list)
+    # Status and headers of the next replies, which precede the ordinary ones.
+    replies: list[tuple[int, dict[str, str]]] = field(default_factory=list)
 
     def publish(self, artifact: Artifact, content: bytes) -> None:
         self.files[f"/{artifact.repository_path}"] = content
@@ -55,7 +65,11 @@ def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Repo
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             repository.logins.append(self.headers["Authorization"])
-            self.send_response(200 if self.path in repository.files else 404)
+            ordinary = (200 if self.path in repository.files else 404, {})
+            status, headers = repository.replies.pop(0) if repository.replies else ordinary
+            self.send_response(status)
+            for name, value in headers.items():
+                self.send_header(name, value)
             self.end_headers()
             self.wfile.write(repository.files.get(self.path, b""))
 
@@ -180,3 +194,89 @@ def test_default_repository_comes_from_spark(monkeypatch):
     monkeypatch.setenv("PATH", "")
     assert central_url().startswith("https://")
     assert central_url().endswith("/maven2")
+
+
+def test_busy_repository_is_retried(repository):
+    repository.replies = [(429, {"Retry-After": "0"}), (503, {"Retry-After": "0"})]
+    assert fetch_jars([JAR])[0].read_bytes() == b"classes"
+
+
+@pytest.mark.parametrize(("status", "requests"), [(503, ATTEMPTS), (401, 1)])
+def test_retries_are_limited(repository, status, requests):
+    repository.replies = [(status, {"Retry-After": "0"})] * (ATTEMPTS + 1)
+    assert (failure_of(JAR).code, len(repository.logins)) == ("JAR_DOWNLOAD_FAILED", requests)
+
+
+@pytest.mark.parametrize(
+    ("header", "seconds"),
+    [("7", 7), ("9999", 60), ("Thu, 01 Jan 2026 00:00:30 GMT", 30), (None, 4), ("soon", 4)],
+)
+def test_retry_wait(header, seconds):
+    assert retry_wait_seconds(header, 3, datetime(2026, 1, 1, tzinfo=UTC)) == seconds
+
+
+@pytest.mark.parametrize(("host", "login"), [("127.0.0.1", "Basic YTpi"), ("localhost", None)])
+def test_redirect_keeps_credentials_on_the_same_host(repository, monkeypatch, host, login):
+    monkeypatch.setenv("no_proxy", "127.0.0.1,localhost")
+    monkeypatch.setenv("COMMITLAKE_MAVEN_REPOSITORY", repository.url.replace("//", "//a:b@"))
+    target = f"{repository.url.replace('127.0.0.1', host)}/{JAR.repository_path}"
+    repository.replies = [(302, {"Location": target})]
+    assert fetch_jars([JAR])[0].read_bytes() == b"classes"
+    assert repository.logins[:2] == ["Basic YTpi", login]
+
+
+@pytest.mark.parametrize(
+    ("origin", "target", "is_same"),
+    [
+        ("https://r.example/maven", "https://R.example:443/blobs/1", True),
+        ("http://r.example", "https://r.example/a", True),
+        ("https://r.example", "http://r.example/a", False),
+        ("https://r.example", "https://r.example:9000/a", False),
+    ],
+)
+def test_same_server(origin, target, is_same):
+    assert is_same_server(origin, target) is is_same
+
+
+@pytest.mark.parametrize(
+    ("scheme", "protocols", "port"),
+    [
+        ("https", ["http", "https"], 2),
+        ("http", ["https", "http"], 2),
+        ("https", [""], 1),
+        ("http", ["https", "socks5"], None),
+    ],
+)
+def test_proxy_is_chosen_by_protocol(scheme, protocols, port):
+    proxies = "".join(
+        f"<proxy><protocol>{protocol}</protocol><host>127.0.0.1</host><port>{number}</port></proxy>"
+        for number, protocol in enumerate(protocols, 1)
+    )
+    write_settings(f"{mirror(f'{scheme}://r.example')}<proxies>{proxies}</proxies>")
+    assert read_maven_settings().proxy == (port and f"http://127.0.0.1:{port}")
+
+
+def central_profile(url, activation=""):
+    repositories = f"<repositories><repository><id>central</id><url>{url}</url></repository></repositories>"
+    return f"<profiles><profile><id>p</id>{activation}{repositories}</profile></profiles>"
+
+
+def test_active_profile_redefines_central(repository):
+    server = (
+        "<servers><server><id>central</id><username>a</username><password>b</password></server></servers>"
+    )
+    write_settings(central_profile(repository.url))
+    assert read_maven_settings().url == central_url()
+    write_settings(
+        f"{central_profile(repository.url)}{server}<activeProfiles><activeProfile>p</activeProfile></activeProfiles>"
+    )
+    assert read_maven_settings().url == repository.url
+    fetch_jars([JAR])
+    assert set(repository.logins) == {"Basic YTpi"}
+
+
+@pytest.mark.parametrize(("pattern", "url"), [("*", "https://m.example"), ("other", "https://p.example")])
+def test_mirror_overrides_a_profile(pattern, url):
+    by_default = "<activation><activeByDefault>true</activeByDefault></activation>"
+    write_settings(central_profile("https://p.example", by_default) + mirror("https://m.example", pattern))
+    assert read_maven_settings().url == url
