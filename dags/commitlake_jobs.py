@@ -7,11 +7,12 @@ from its params, falling back to the Airflow Variable `commitlake`, a JSON objec
 """
 
 import json
+import os
 import re
 import shlex
 import subprocess
-from collections.abc import Iterable
-from contextlib import chdir
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import chdir, contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -156,7 +157,9 @@ class Job(SparkSubmitOperator):
             result_file = Path(directory, "result.json")
             self._prepare_submission(installation, [*self.arguments(), "--result-path", str(result_file)])
             try:
-                super().execute(context)
+                # On a Kubernetes connection, the provider passes env_vars only to a driver pod, which client mode lacks.
+                with environment(self.env_vars or {}):
+                    super().execute(context)
             except AirflowException as failure:
                 # A failed job also writes a result line, with its counts or error code.
                 if result_file.exists():
@@ -198,6 +201,21 @@ class Job(SparkSubmitOperator):
             asset, counts = ASSET_TRIGGERS[alias.name]
             if any(step.get(count) for step in steps for count in counts):
                 context["outlet_events"][alias].add(asset, extra=target)
+
+
+@contextmanager
+def environment(variables: Mapping[str, Any]) -> Iterator[None]:
+    """Set environment variables for the processes that this task starts."""
+    before = {name: os.environ.get(name) for name in variables}
+    os.environ.update({name: str(value) for name, value in variables.items()})
+    try:
+        yield
+    finally:
+        for name, value in before.items():
+            if value is None:
+                os.environ.pop(name, None)
+            else:
+                os.environ[name] = value
 
 
 # The only event keys that are passed to a job. Users can create events, so other keys must not become arguments.

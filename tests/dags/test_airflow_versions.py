@@ -33,3 +33,46 @@ def test_installed_dags_load(environment: str, tmp_path: Path) -> None:
         "replicate", "tick", "transactions",
     ]  # fmt: skip
     assert found["maintain"] == {"scheduled": ["--store", "s", "--scheduled"], "manual": ["--store", "s"]}
+
+
+# Reports its environment as the job's result, and connects to nothing.
+SPARK_SUBMIT = """#!/bin/sh
+for last; do :; done
+echo "{\\"greeting\\": \\"$GREETING\\"}" > "$last"
+echo done
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("environment", ["oldest", "venv"])
+def test_env_vars_reach_a_kubernetes_client_driver(environment, tmp_path):
+    python = PROJECT / ".airflow" / environment / "bin" / "python"
+    if not python.exists():
+        pytest.skip("Airflow is not set up; make prepare-slow")
+    for file, text in {
+        "jobs/dispatch.py": "",
+        "spark-conf/local.conf": "",
+        "bin/spark-submit": SPARK_SUBMIT,
+    }.items():
+        (tmp_path / file).parent.mkdir()
+        (tmp_path / file).write_text(text)
+    (tmp_path / "bin" / "spark-submit").chmod(0o755)
+    run = subprocess.run(
+        [python, "-I", Path(__file__).with_name("submit_on_kubernetes.py"), PROJECT / "dags"],
+        env={
+            "PATH": f"{tmp_path / 'bin'}:{os.environ['PATH']}",
+            "AIRFLOW_HOME": str(tmp_path),
+            "COMMITLAKE_HOME": str(tmp_path),
+            "AIRFLOW_CONN_KUBERNETES": json.dumps(
+                {"conn_type": "spark", "host": "k8s://https://127.0.0.1:1"}
+            ),
+        },
+        capture_output=True,
+        text=True,
+        timeout=300,
+    )
+    assert run.returncode == 0, run.stdout + run.stderr
+    assert json.loads(run.stdout.splitlines()[-1]) == {
+        "result": {"greeting": "hello"},
+        "left_in_worker": None,
+    }
