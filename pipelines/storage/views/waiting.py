@@ -2,6 +2,8 @@
 
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, OP_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
+from commitlake.pipelines.storage.rocketmq.setting_parsers import UNIT_MS
+from commitlake.pipelines.storage.rocketmq.settings import DEFAULT_DELAY_LEVELS
 from commitlake.pipelines.storage.rocketmq.times import timestamp_sql
 from commitlake.pipelines.storage.views.view import View
 
@@ -45,19 +47,35 @@ def is_returned_sql(real_topic: str, unique_key: str, physical_offset: str, due_
     )
 
 
+_DELAY_LEVELS = f"""coalesce(
+        (SELECT max(value) FROM {{store_settings}} AS setting WHERE name = 'messageDelayLevel'), '{DEFAULT_DELAY_LEVELS}')"""
+_UNIT_MS = f"CASE right(delay, 1) {' '.join(f'WHEN {unit!r} THEN {ms}L' for unit, ms in UNIT_MS.items())} END"
+# A level list's `due_ms` ends its current level, and TIMING-LIST has the later ones. Like `deliver`, this caps a level at
+# the highest configured one and ignores an invalid list.
+_LATER_LEVELS_MS = f"""aggregate(
+        transform(
+            filter(split(properties['TIMING-LIST'], ','), word -> trim(word) <> ''),
+            word -> IF(try_cast(word AS INT) > 0,
+                       get(delay_levels, least(try_cast(word AS INT), size(delay_levels)) - 1), NULL)),
+        0L, (total, delay) -> total + try_cast(left(delay, length(delay) - 1) AS BIGINT) * {_UNIT_MS})"""
+_FINAL_DUE_MS = (
+    f"try_add(due_ms, IF(parked.topic = '{SCHEDULE_TOPIC}', coalesce({_LATER_LEVELS_MS}, 0L), 0L))"
+)
+
 # An imported message is no longer pending if the broker had processed its offset, it reappeared in its topic once due, or
 # the timer appended it again. A cancellation applies within its time slot (by bare key before RocketMQ 5.3.2) and is never
 # delivered itself. A delayed message addressed to the half topic is dropped when due.
 SCHEDULED_MESSAGES = View(
     "scheduled_messages",
-    "Delayed and timed messages that have not been delivered or cancelled.",
+    "Delayed and timed messages that have not been delivered or cancelled. due_time is when a message is due in its topic; "
+    "due_ms is earlier if it has further delay levels to wait through.",
     f"""
 SELECT
     IF(parked.topic = '{SCHEDULE_TOPIC}', 'schedule', 'timer') AS kind,
-    {timestamp_sql("due_ms")} AS due_time,
+    {timestamp_sql(_FINAL_DUE_MS)} AS due_time,
     {_REAL_QUEUE.strip()}
-    parked.*
-FROM {{messages}} AS parked
+    parked.* EXCEPT (delay_levels)
+FROM (SELECT message.*, split(trim({_DELAY_LEVELS}), ' ') AS delay_levels FROM {{messages}} AS message) AS parked
 LEFT ANTI JOIN (SELECT source_offset FROM {{commitlog}} AS log WHERE claim = 'settle') AS settled
     ON settled.source_offset = parked.physical_offset
 LEFT ANTI JOIN (
