@@ -14,7 +14,7 @@ def subscribe(
     run: Run,
     group: Annotated[str, typer.Option(help="The consumer group.")],
     topic: Annotated[str, typer.Option(help="The topic.")],
-    filter_type: Annotated[str, typer.Option(help="TAG, SQL92 or CLASS.")] = "TAG",
+    filter_type: Annotated[str | None, typer.Option(help="TAG, SQL92 or CLASS. Default: TAG.")] = None,
     filter_: Annotated[
         str,
         typer.Option("--filter", help="Tags joined by ||, a SQL92 expression, or MODULE:NAME of a class."),

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.consume.class_filtering import find_class_filter
+from commitlake.pipelines.messaging.consume.filter_checks import expect_tags
 from commitlake.pipelines.messaging.consume.options import SubscriptionOptions
 from commitlake.pipelines.messaging.consume.subscriptions import (
     CLASS,
@@ -70,6 +71,8 @@ def join(
             expression = "*" if options.filter is None else options.filter
             new = Subscription(group, options.topic, (options.filter_type or TAG).upper(), expression, now_ms)
             expect_subscription(new, snapshot.store.settings)
+            if not options.filter_type:
+                expect_tags(snapshot, new)
             subscriptions = [new]
     elif not subscriptions:
         raise BadInput(

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
+from pyspark import TaskContext
 
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.messaging.consume.call_threads import CallThreads
@@ -79,7 +80,9 @@ class ListenerTask:
         """
         result: BatchOutcome | StoreError
         try:
-            result = self.run(batches)
+            task = TaskContext.get()
+            is_repeated = task is not None and task.attemptNumber() > 0
+            result = replace(self.run(batches), repeated_tasks=int(is_repeated))
         except StoreError as failure:
             result = failure
             deque(batches, maxlen=0)

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 
+from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume import offset_files
 from commitlake.pipelines.messaging.consume.offsets import (
     BlockingMessages,
@@ -139,10 +140,17 @@ class OffsetTracker:
         )
         if not queues:
             return
-        advances = []
+        advances, skipped = [], 0
         for queue, bounds in read_queues(snapshot, queues).items():
             offset = max(start_offset(snapshot, start, selection, bounds, committed), bounds.min_offset)
             advances.append(OffsetAdvance(queue, offset, was=offset, is_exclusive=True))
+            skipped += offset - bounds.min_offset
+        if skipped and start.is_default:
+            self._context.warn(
+                f"Group {self._group} starts at the end of {selection.subscription.topic} and skips "
+                f"{plural(skipped, 'existing message')}, because its consume_from_min_enable is false. "
+                "`commitlake reset_offsets` rewinds it."
+            )
         self.commit(advances)
 
     def _commit_unless_truncated(self, planner: Callable[[Snapshot], Plan]) -> CommitResult:

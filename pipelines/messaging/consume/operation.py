@@ -10,6 +10,7 @@ from typing import Any
 from commitlake.pipelines.engine.plugins.loading import UserFunction
 from commitlake.pipelines.messaging.consume.assignment import assign_queues, retry_topics_of
 from commitlake.pipelines.messaging.consume.delivery import ListenerDelivery
+from commitlake.pipelines.messaging.consume.filter_checks import filter_warnings
 from commitlake.pipelines.messaging.consume.held_queues import HeldQueues
 from commitlake.pipelines.messaging.consume.joining import GroupMembership, join
 from commitlake.pipelines.messaging.consume.offset_tracker import OffsetTracker
@@ -36,7 +37,7 @@ from commitlake.pipelines.messaging.consume.source import consumer_stores
 from commitlake.pipelines.messaging.consume.subscriptions import Selection
 from commitlake.pipelines.messaging.produce.put_traces import expect_trace_topic
 from commitlake.pipelines.messaging.retry.send_back import SENT_BACK_COUNTS
-from commitlake.pipelines.reading.query.queues import awaiting_dispatch, dispatch_hint
+from commitlake.pipelines.reading.query.queues import awaiting_dispatch, deliver_hint, dispatch_hint
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.names import TRACE_TOPIC
 from commitlake.pipelines.storage.store.context import JobContext, resolve_time
@@ -118,7 +119,7 @@ def consume(
             returns the columns `physical_offset` and `status`, and optionally `delay_level` and `error`.
         topic: The topic. Default: every topic that the group subscribes to.
         filter: Tags joined by `||`, a SQL92 expression, or "MODULE:NAME" of a class. It replaces the stored subscription.
-        filter_type: "TAG" (default), "SQL92" or "CLASS".
+        filter_type: "TAG" (default), "SQL92" or "CLASS". Required if `filter` looks like SQL92.
         from_: Where to start a queue without an offset: "first", "last" or "timestamp". Default: "first" if the group's
             configuration allows it.
         timestamp: The earliest store time for `from_="timestamp"`.
@@ -214,11 +215,14 @@ def _selections(context: JobContext, membership: GroupMembership) -> Iterator[Se
     for subscription in membership.subscriptions:
         topic = subscription.topic
         if topic not in read_topics(snapshot):
-            context.info(
+            context.warn(
                 f"Skipping topic {topic}, which has no configuration: it was deleted, or imported without topics.json. "
                 f"Run `commitlake topics create {topic}` to make its queues readable."
             )
-        yield Selection(subscription, retry_topics_of(snapshot, subscription.group, topic))
+        selection = Selection(subscription, retry_topics_of(snapshot, subscription.group, topic))
+        for warning in filter_warnings(snapshot, subscription):
+            context.warn(warning)
+        yield selection
 
 
 def _read(
@@ -245,6 +249,10 @@ def _read(
     errors = dict(counts.errors.most_common(ERRORS_LISTED))
     for error, messages in errors.items():
         context.info(f"{messages:,} failed: {error}")
+    for warning in counts.warnings():
+        context.warn(warning)
+    if retries := counts.sent_back["sent_back"]:
+        context.info(deliver_hint(retries, context.store.uri))
     if undispatched:
         context.info(dispatch_hint(undispatched, context.store.uri))
     return ConsumeResult(

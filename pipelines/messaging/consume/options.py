@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from os import PathLike
 from pathlib import Path
@@ -88,11 +88,16 @@ class ClientOptions:
 
 @dataclass(frozen=True)
 class StartOptions:
-    """Where to start a queue that has no committed offset, or every queue if `ignores_offsets`."""
+    """Where to start a queue that has no committed offset, or every queue if `ignores_offsets`.
+
+    Attributes:
+        is_default: Whether `from_` comes from the group's configuration instead of the caller.
+    """
 
     from_: From
     timestamp_ms: int | None = None
     ignores_offsets: bool = False
+    is_default: bool = field(default=False, compare=False)
 
     @classmethod
     def for_group(
@@ -113,7 +118,8 @@ class StartOptions:
                 f"`topics update-group {group.group} --from-min-enable`.",
                 code="CONSUME_FROM_FIRST_DISABLED",
             )
-        return cls(start, timestamp_ms, parse_choice("--read-from", read_from, ReadFrom) == ReadFrom.memory)
+        ignores_offsets = parse_choice("--read-from", read_from, ReadFrom) == ReadFrom.memory
+        return cls(start, timestamp_ms, ignores_offsets, is_default=from_ is None)
 
 
 @dataclass(frozen=True)

@@ -1,13 +1,14 @@
 """The results of delivering a fetch batch, and the totals of a run."""
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.fetch import POSITIONS, FetchBatch, QueueRange
 from commitlake.pipelines.messaging.consume.offsets import Queue
 
@@ -38,6 +39,7 @@ class BatchOutcome:
         pending: Queue index and offset of some undelivered messages, always including the first of each queue.
         size_bytes: Total record size of the delivered messages.
         task_seconds: The time each task spent calling the listener.
+        repeated_tasks: The number of tasks that Spark had started before.
     """
 
     delivered: pa.Table
@@ -45,6 +47,7 @@ class BatchOutcome:
     pending: pa.Table
     size_bytes: int
     task_seconds: Sequence[float]
+    repeated_tasks: int = 0
 
     @classmethod
     def combine(cls, outcomes: Sequence["BatchOutcome"]) -> "BatchOutcome":
@@ -55,6 +58,7 @@ class BatchOutcome:
             pa.concat_tables([POSITIONS.empty_table(), *(each.pending for each in outcomes)]),
             sum(each.size_bytes for each in outcomes),
             [seconds for each in outcomes for seconds in each.task_seconds],
+            sum(each.repeated_tasks for each in outcomes),
         )
 
     def suspended(self, ranges: Sequence[QueueRange]) -> dict[Queue, list[int]]:
@@ -94,6 +98,9 @@ class ConsumeCounts:
     Attributes:
         delivered: Messages passed to the listener, including those that failed.
         filter_errors: Messages on which a class filter raised.
+        not_retried: Failed messages that a broadcasting client has moved past.
+        timed_out: Messages whose call exceeded the consume timeout.
+        repeated_tasks: Listener tasks that Spark ran more than once.
         sent_back: The number of failed messages that were retried, dead-lettered or dropped.
         errors: Exceptions and timeouts, by text.
     """
@@ -103,6 +110,9 @@ class ConsumeCounts:
     failed: int = 0
     filtered: int = 0
     filter_errors: int = 0
+    not_retried: int = 0
+    timed_out: int = 0
+    repeated_tasks: int = 0
     sent_back: Counter[str] = field(default_factory=Counter)
     errors: Counter[str] = field(default_factory=Counter)
 
@@ -111,9 +121,29 @@ class ConsumeCounts:
         self.delivered += outcome.delivered.num_rows
         self.size_bytes += outcome.size_bytes
         self.failed += outcome.failed.num_rows
+        self.timed_out += outcome.failed.filter(pc.field("return_type") == "TIME_OUT").num_rows
+        self.repeated_tasks += outcome.repeated_tasks
         self.filtered += sum(next_offsets[each.queue] - each.from_offset for each in batch.ranges)
         for matched in (outcome.delivered, batch.already):
             self.filtered -= matched.num_rows - uncommitted(matched, batch.ranges, next_offsets).num_rows
         raised = outcome.failed.filter(pc.field("return_type").isin(["EXCEPTION", "TIME_OUT"]))
         for error in raised.column("error").value_counts().to_pylist():
             self.errors[error["values"][:LISTED_ERROR_CHARS]] += error["counts"]
+
+    def warnings(self) -> Iterator[str]:
+        """Describe the messages that the run has skipped or may have delivered twice."""
+        if self.not_retried:
+            yield (
+                f"Skipped {plural(self.not_retried, 'failed message')}, because broadcasting has no retries. "
+                "`commitlake reset_offsets` rewinds the group to them."
+            )
+        if self.timed_out:
+            yield (
+                f"The listener timed out on {plural(self.timed_out, 'message')}. Such a call counts as failed but may "
+                "still complete, so a retry can repeat its effects. Raise --consume-timeout if the listener is just slow."
+            )
+        if self.repeated_tasks:
+            yield (
+                f"Spark retried {plural(self.repeated_tasks, 'listener task')}, so some messages may have been delivered "
+                "twice. Deduplicate external effects by unique_key."
+            )

@@ -170,6 +170,8 @@ class QueueReader:
             run.counts.sent_back.update(
                 send_back_failures(run.context, group, failed, batch.ranges, run.delivery.hook)
             )
+        else:
+            run.counts.not_retried += failed.num_rows
         self._commit(batch.ranges, outcome, next_offsets)
 
     def _filtered(self, batch: FetchBatch) -> FetchBatch:
@@ -223,6 +225,7 @@ class QueueReader:
         for queue in sorted(queues):
             del self._starts[queue]
             self._ahead.pop(queue, None)
-            self._run.context.info(
-                f"Queue {queue[1]} of {queue[0]} was reset or its lock expired, so this run no longer commits its offset."
+            self._run.context.warn(
+                f"Queue {queue[1]} of {queue[0]} was reset or its lock expired, so this run no longer commits its offset. "
+                "The messages of its last batch may be delivered again."
             )

@@ -1,11 +1,12 @@
 """The reset_offsets operation: move a consumer group to a time, an offset, the end, or another group's position."""
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.assignment import queues_of
 from commitlake.pipelines.messaging.consume.offset_files import read_broker_offsets, write_broker_offsets
 from commitlake.pipelines.messaging.consume.offsets import Queue, clients_of, plan_reset, read_offsets
@@ -82,7 +83,10 @@ def reset_offsets(
         bounds = read_queues(snapshot, _queues(snapshot, topic, queue_id))
         targets = {queue: _target(snapshot, each, timestamp_ms, to_offset) for queue, each in bounds.items()}
     if offsets_file is None:
-        _report(context, targets, _committed(snapshot, group, {name for name, _ in targets}))
+        committed = _committed(snapshot, group, {name for name, _ in targets})
+        _report(context, targets, committed)
+        if not skip_accumulation:
+            _warn_of_skipped(context, targets, committed.values(), dry_run)
         if not dry_run:
             context.commit(lambda snapshot: plan_reset(snapshot, group, targets, context.now_ms))
     else:
@@ -93,7 +97,9 @@ def reset_offsets(
                 "never consumed, choose its start position with `consume --from` instead.",
                 code="OFFSETS_NOT_FOUND",
             )
-        _report(context, targets, {queue: [str(offset)] for queue, offset in before.items()})
+        _report(context, targets, {"": before})
+        if not skip_accumulation:
+            _warn_of_skipped(context, targets, [before], dry_run)
         if not dry_run:
             write_broker_offsets(path, broker, targets)
     return ResetOffsetsResult(len(targets))
@@ -142,21 +148,38 @@ def _cloned(snapshot: Snapshot, source: str, topic: str | None, queue_id: int | 
     return offsets
 
 
-def _committed(snapshot: Snapshot, group: str, topics: set[str]) -> dict[Queue, list[str]]:
-    """Format each queue's committed offsets for the reset report, as `12` or, when broadcasting, `12 (client c1)`."""
-    described: dict[Queue, list[str]] = {}
-    for client in sorted({client for topic in topics for client in clients_of(snapshot, group, topic)}):
-        for queue, offset in read_offsets(snapshot, group, client).items():
-            described.setdefault(queue, []).append(
-                f"{offset.next_offset}{f' (client {client})' if client else ''}"
-            )
-    return described
+def _committed(snapshot: Snapshot, group: str, topics: set[str]) -> dict[str, dict[Queue, int]]:
+    """Read the group's offsets by client id, which is empty in clustering mode."""
+    clients = sorted({client for topic in topics for client in clients_of(snapshot, group, topic)})
+    return {
+        client: {queue: offset.next_offset for queue, offset in read_offsets(snapshot, group, client).items()}
+        for client in clients
+    }
 
 
-def _report(context: JobContext, targets: Mapping[Queue, int], before: Mapping[Queue, list[str]]) -> None:
+def _report(
+    context: JobContext, targets: Mapping[Queue, int], before: Mapping[str, Mapping[Queue, int]]
+) -> None:
     for queue in sorted(targets)[:QUEUES_LISTED]:
-        context.info(
-            f"{queue[0]} queue {queue[1]}: {', '.join(before.get(queue, ['none']))} -> {targets[queue]}"
+        described = ", ".join(
+            f"{offsets[queue]}{f' (client {client})' if client else ''}"
+            for client, offsets in before.items()
+            if queue in offsets
         )
+        context.info(f"{queue[0]} queue {queue[1]}: {described or 'none'} -> {targets[queue]}")
     if len(targets) > QUEUES_LISTED:
         context.info(f"… and {len(targets) - QUEUES_LISTED:,} more queues")
+
+
+def _warn_of_skipped(
+    context: JobContext, targets: Mapping[Queue, int], clients: Iterable[Mapping[Queue, int]], dry_run: bool
+) -> None:
+    """Warn if the reset moves a client forward, as a replay from a time does for a group that lags further behind."""
+    skipped = [
+        sum(max(target - offsets.get(queue, target), 0) for queue, target in targets.items())
+        for offsets in clients
+    ]
+    if most := max(skipped, default=0):
+        context.warn(
+            f"The reset {'would move' if dry_run else 'moves'} the group forward, past {plural(most, 'unread message')}."
+        )

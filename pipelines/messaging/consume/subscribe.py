@@ -5,6 +5,7 @@ from pathlib import Path
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.consume.class_filtering import find_class_filter, plan_upload
+from commitlake.pipelines.messaging.consume.filter_checks import expect_tags, filter_warnings
 from commitlake.pipelines.messaging.consume.subscriptions import (
     CLASS,
     TAG,
@@ -37,7 +38,7 @@ def subscribe(
     group: str,
     topic: str,
     filter: str = "*",
-    filter_type: str = TAG,
+    filter_type: str | None = None,
     filter_class: str | None = None,
 ) -> SubscribeResult:
     """Create or replace a consumer group's subscription to a topic. Idempotent.
@@ -46,7 +47,7 @@ def subscribe(
         group: The consumer group. Created on first use.
         topic: The topic.
         filter: Tags joined by `||`, a SQL92 expression, or "MODULE:NAME" of a class.
-        filter_type: "TAG", "SQL92" or "CLASS".
+        filter_type: "TAG" (default), "SQL92" or "CLASS". Required if `filter` looks like SQL92.
         filter_class: "FILE:CLASS" of a class filter to upload to the store and use instead of `filter`. Requires the
             setting filterSupportUpload.
 
@@ -61,8 +62,12 @@ def subscribe(
         expect_uploads(context.store.settings)
         uploaded = _read_class(topic, group, filter_class)
         filter_type, filter = CLASS, uploaded.class_name
-    subscription = Subscription(group, topic, filter_type.upper(), filter, context.now_ms)
+    subscription = Subscription(group, topic, (filter_type or TAG).upper(), filter, context.now_ms)
     expect_subscription(subscription, context.store.settings)
+    if not filter_type:
+        expect_tags(snapshot, subscription)
+    for warning in filter_warnings(snapshot, subscription):
+        context.warn(warning)
     group_config(snapshot, group)  # validates the group before the first write
     if uploaded is not None:
         context.commit(lambda snapshot: plan_upload(snapshot, uploaded))

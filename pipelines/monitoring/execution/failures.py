@@ -47,6 +47,11 @@ KNOWN_CAUSES = (
         "Spark stopped during the job, usually because its JVM received SIGTERM. Signal only the commitlake process",
     ),
     (
+        "S3_REQUEST_REJECTED",
+        r"AWSBadRequestException",
+        "S3 rejected the request. Check the region, the session token, and the bucket's encryption settings and KMS key",
+    ),
+    (
         "ACCESS_DENIED",
         r"AccessDeniedException|AccessControlException|Permission denied",
         "Access was denied. Check the credentials and file permissions",

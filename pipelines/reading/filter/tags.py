@@ -3,6 +3,7 @@
 As in RocketMQ, filtering has two steps: compare the tag hashes in the consume queue, then compare the tags themselves.
 """
 
+import re
 from dataclasses import dataclass
 
 from pyspark.sql import Column
@@ -16,6 +17,14 @@ SEPARATOR = "||"
 # The characters that Java's trim() removes. Python's strip() would also remove Unicode spaces.
 BLANKS = "".join(map(chr, range(0x21)))
 INT_BITS = 0xFFFFFFFF
+# A property followed by a predicate. Looser than the grammar, so that it also recognizes invalid SQL92 such as `a == 1`.
+_SQL92_PREDICATE = re.compile(
+    r"""[\w)] ( \s* [<>!=]{1,2} \s* (['"]|-?\d|(true|false)\b)
+              | \s+ [<>!=]{1,2} \s+ \w
+              | \s+ IS \s+ (NOT\s+)? NULL \b
+              | \s+ (NOT\s+)? (IN \s* \( | BETWEEN \s+ -?\d | (CONTAINS|STARTSWITH|ENDSWITH|LIKE) \s+ ') )""",
+    re.IGNORECASE | re.VERBOSE,
+)
 
 
 @dataclass(frozen=True)
@@ -42,6 +51,27 @@ class TagFilter:
                 f"expected tags with {SEPARATOR} between them, or {ALL} for all messages; found only {expression}"
             )
         return cls(frozenset(part.strip(BLANKS) for part in parts) - {""})
+
+    @property
+    def resembling_sql92(self) -> list[str]:
+        """The tags that read as SQL92 conditions.
+
+        >>> TagFilter.parse("paid || amount > 99").resembling_sql92
+        ['amount > 99']
+        """
+        return sorted(filter(_SQL92_PREDICATE.search, self.tags))
+
+    @property
+    def likely_mistakes(self) -> dict[str, str]:
+        """Advice for each tag that was probably meant as SQL92, as a list of tags or as a pattern."""
+        lists = {tag: f"Separate tags with {SEPARATOR}" for tag in self.tags if re.search("[,;|]", tag)}
+        patterns = {
+            tag: f"{ALL} is a wildcard only if it is the whole filter" for tag in self.tags if ALL in tag
+        }
+        conditions = dict.fromkeys(
+            self.resembling_sql92, "For a condition on properties, use the filter type SQL92"
+        )
+        return dict(sorted((lists | patterns | conditions).items()))
 
     @property
     def codes(self) -> frozenset[int]:

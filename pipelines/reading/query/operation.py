@@ -14,7 +14,12 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.reading.query.cluster import ClusterSpec
 from commitlake.pipelines.reading.query.evaluate import materialize
 from commitlake.pipelines.reading.query.kinds import BoundaryOption, QueryKind, QueryRequest
-from commitlake.pipelines.reading.query.queues import awaiting_dispatch, dispatch_hint
+from commitlake.pipelines.reading.query.queues import (
+    awaiting_dispatch,
+    deliver_hint,
+    dispatch_hint,
+    scheduled_since_dispatch,
+)
 from commitlake.pipelines.reading.query.sources import resolve_as_of, stores_to_read
 from commitlake.pipelines.storage.store.context import JobContext, resolve_time
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, PYTHON_ONLY, OperationResult
@@ -35,6 +40,7 @@ class QueryResult(OperationResult):
         found: The number of rows.
         complete: False if the limit truncated the rows, or a queue was read while dispatch is behind.
         awaiting_dispatch: The number of stored messages that the answer omits because they are not in their queues yet.
+            It excludes delayed messages, retries and half messages that await their due time or transaction.
         offset: For a `by-time` query, the queue offset of the first message at or after the requested time, or of the
             last one at or before it, depending on `boundary`.
         pull_status: For a `pull` query, the status that a RocketMQ broker would return, such as OFFSET_TOO_SMALL.
@@ -140,8 +146,6 @@ def query(
     )
     answers = _answers(stores, request)
     rows, found, is_truncated = _merge(stores, answers, request)
-    if not found and kind == QueryKind.by_key and " " in (key or ""):
-        context.info(f"message keys are split at spaces when indexed; search for one word of {key!r}")
     behind = [stores[broker] for broker, answer in answers.items() if not answer.complete]
     details: dict[str, Any] = {broker: answer.result for broker, answer in answers.items() if answer.result}
     return QueryResult(
@@ -199,9 +203,12 @@ def _in_cluster_order(rows: DataFrame, request: QueryRequest) -> DataFrame:
 def _report_undispatched(context: JobContext, store: StoreTables, request: QueryRequest) -> int:
     if request.as_broker or request.as_of is not None:  # dispatching would not change these answers
         return 0
-    count = awaiting_dispatch(store.snapshot(), None if request.topic is None else [request.topic])
+    snapshot = store.snapshot()
+    count = awaiting_dispatch(snapshot, None if request.topic is None else [request.topic])
     if count:
         context.info(dispatch_hint(count, store.uri))
+    if request.topic is None and (scheduled := scheduled_since_dispatch(snapshot)):
+        context.info(deliver_hint(scheduled, store.uri))
     return count
 
 

@@ -11,7 +11,10 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
+from commitlake.pipelines.storage.log.claims import SETTLE
+from commitlake.pipelines.storage.log.park import is_parking_topic, parked_messages
 from commitlake.pipelines.storage.metadata.topics import read_topics
+from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_unverified_log_offsets
 from commitlake.pipelines.storage.store.progress import expect_intact, followed_rows, last_derived_append
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -97,12 +100,37 @@ def is_up_to_date(snapshot: Snapshot) -> bool:
 
 
 def awaiting_dispatch(snapshot: Snapshot, topics: Collection[str] | None = None) -> int:
-    """Count the messages of these topics (default: all) that are in the log but not yet visible to consumers."""
+    """Count the messages of these topics that are in the log but not yet visible to consumers.
+
+    The default is all topics except those that park scheduled and half messages, which dispatch does not release.
+    """
     followed = coverage_if_behind(snapshot, CONSUME_QUEUE)
     if followed is None:
         return 0
     pending = snapshot.read_after(COMMITLOG, followed).where(has_queue_entry())
-    return (pending if topics is None else pending.where(F.col("topic").isin(*topics))).count()
+    topic = F.col("topic")
+    return pending.where(~is_parking_topic(topic) if topics is None else topic.isin(*topics)).count()
+
+
+def scheduled_since_dispatch(snapshot: Snapshot) -> int:
+    """Count the delayed messages and retries that this store parked since the last dispatch and has not delivered."""
+    followed = coverage_if_behind(snapshot, CONSUME_QUEUE)
+    if followed is None:
+        return 0
+    appended = snapshot.read_after(COMMITLOG, followed)
+    scheduled = parked_messages(appended.where(~F.col("append_id").startswith(IMPORT_PREFIX))).where(
+        (F.col("kind") != "half") & F.col("cancels").isNull()
+    )
+    settled = appended.where(F.col("claim") == SETTLE).select(F.col("source_offset").alias("physical_offset"))
+    return scheduled.join(settled, "physical_offset", "left_anti").count()
+
+
+def deliver_hint(messages: int, store_uri: str) -> str:
+    """Build the notice that some messages are parked until they are due and the `deliver` job runs."""
+    return (
+        f"{plural(messages, 'delayed message or retry awaits', 'delayed messages or retries await')} delivery; "
+        f"once due, run `commitlake deliver --store {shlex.quote(store_uri)}`"
+    )
 
 
 def dispatch_hint(messages: int, store_uri: str) -> str:

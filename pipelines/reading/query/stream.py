@@ -107,7 +107,10 @@ def _fail_on_deleted(messages: DataFrame, store: StoreTables) -> DataFrame:
 
 def _filter_condition(expression: str | None, filter_type: str) -> Column:
     if filter_type.upper() == "TAG":
-        return TagFilter.parse(expression).matches_tags(F.col("tags"))
+        tags = TagFilter.parse(expression)
+        for tag, advice in tags.likely_mistakes.items():
+            log.warning("the stream's filter selects messages with the tag %r. %s.", tag, advice)
+        return tags.matches_tags(F.col("tags"))
     if filter_type.upper() != "SQL92":
         raise BadInput(
             f"filter_type is {filter_type!r}; a stream accepts TAG or SQL92", code="INVALID_OPTION"

@@ -79,3 +79,35 @@ def test_conditions_for_all_tags_and_no_tags(spark: SparkSession, expression: st
     rows = spark.createDataFrame([("TagA", java_hash_of("TagA")), (None, 0)], "tags string, tags_code long")
     matched = rows.select(asked.matches_code(F.col("tags_code")), asked.matches_tags(F.col("tags")))
     assert [tuple(row) for row in matched.collect()] == [(matches, matches)] * 2
+
+
+@pytest.mark.parametrize(
+    "expression",
+    [
+        "amount > 99",
+        "amount>=99.5",
+        "region='eu' AND paid = TRUE",
+        "a == 1",
+        "a <> b",
+        "TAGS is not null",
+        "region NOT IN ('eu', 'us')",
+        "amount between -1 and 9",
+        "name STARTSWITH 'a'",
+        "paid || amount < 5",
+    ],
+)
+def test_sql92_is_recognized(expression):
+    assert TagFilter.parse(expression).resembling_sql92
+
+
+@pytest.mark.parametrize(
+    "expression", ["*", "paid || order shipped", "env=prod", "a->b", "List<String>", "sign in"]
+)
+def test_ordinary_tags_are_not_suspected(expression):
+    assert TagFilter.parse(expression).likely_mistakes == {}
+
+
+@pytest.mark.parametrize("tag", ["TagA,TagB", "TagA|TagB", "order*"])
+def test_lists_and_patterns_are_suspected(tag):
+    parsed = TagFilter.parse(tag)
+    assert (list(parsed.likely_mistakes), parsed.resembling_sql92) == ([tag], [])

@@ -1,0 +1,41 @@
+"""Detect tag filters that were meant as something else. They match nothing, so a group would commit past every message."""
+
+from collections.abc import Iterator
+
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.messaging.consume.subscriptions import TAG, Subscription
+from commitlake.pipelines.reading.filter.tags import TagFilter
+from commitlake.pipelines.storage.rocketmq.properties import property_value
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import COMMITLOG
+
+
+def expect_tags(snapshot: Snapshot, subscription: Subscription) -> None:
+    """Raise BadInput if a filter that was given without a type reads as SQL92, unless the topic has such a tag."""
+    for tag in TagFilter.parse(subscription.expression).resembling_sql92:
+        if not _has_tag(snapshot, subscription.topic, tag):
+            raise BadInput(
+                f"the filter {subscription.expression!r} looks like SQL92, but the default filter type is TAG and no "
+                f"message of {subscription.topic} has the tag {tag!r}. Add --filter-type SQL92, or --filter-type TAG if "
+                "it is a tag",
+                code="FILTER_TYPE_REQUIRED",
+            )
+
+
+def filter_warnings(snapshot: Snapshot, subscription: Subscription) -> Iterator[str]:
+    """Describe each tag of a subscription that is probably a mistake and that no message of the topic has."""
+    if subscription.expression_type != TAG:
+        return
+    for tag, advice in TagFilter.parse(subscription.expression).likely_mistakes.items():
+        if not _has_tag(snapshot, subscription.topic, tag):
+            yield (
+                f"Group {subscription.group} subscribes to the tag {tag!r}, which no message of {subscription.topic} has. "
+                f"{advice}. `commitlake reset_offsets` rewinds the group to messages that it has skipped."
+            )
+
+
+def _has_tag(snapshot: Snapshot, topic: str, tag: str) -> bool:
+    has_tag = property_value(F.col("properties"), "TAGS") == tag
+    return not snapshot.read(COMMITLOG).where((F.col("topic") == topic) & has_tag).isEmpty()
