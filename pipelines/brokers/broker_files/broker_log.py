@@ -8,6 +8,7 @@ from itertools import pairwise
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.brokers.broker_files.chain import CorruptRange, RecordChain, RecordChecks
+from commitlake.pipelines.brokers.broker_files.confirmed import confirmed_end, is_controller_mode
 from commitlake.pipelines.brokers.broker_files.deleted_topics import find_deleted_topics
 from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
 from commitlake.pipelines.brokers.broker_files.queue_bounds import QueueBounds, queue_names, read_queue_bounds
@@ -92,12 +93,15 @@ class BrokerLog:
         *,
         deleted: Mapping[str, int] | None = None,
         may_be_live: bool = False,
+        mirrored_to: int | None = None,
     ) -> "BrokerLog":
         """Open the log and find its end by verifying its last segments.
 
         Args:
             deleted: The deleted topics that earlier imports found.
             may_be_live: Treat the `abort` marker as the sign of a running broker rather than a crashed one.
+            mirrored_to: The log end offset of a mirror that will keep following. Later records are left out if a failover
+                could still truncate them.
 
         Raises:
             BadInput: If a broker would not start on this directory.
@@ -130,6 +134,19 @@ class BrokerLog:
         log.end = (
             live_log_end(surveys, queues_end) if may_be_live and directory.exists(ABORT) else log_end(surveys)
         )
+        if (
+            mirrored_to is not None
+            and segments[-1].committed_index is None
+            and is_controller_mode(directory, conf)
+        ):
+            boundaries = [border for survey in surveys for border in survey.borders]
+            confirmed = max(
+                confirmed_end(directory, segments, boundaries, log.end.offset, queues_end), mirrored_to
+            )
+            if confirmed < log.end.offset:
+                log.end = LogEnd(
+                    confirmed, left_out="the broker's replicas have not confirmed it (controller mode)"
+                )
         if queues_end > log.end.offset:
             log.queues = read_queue_bounds(spark, directory, names, start, log.end.offset)
         # The last survey must not count a record that the broker is still writing.
@@ -324,10 +341,15 @@ class BrokerLog:
         ahead = self.segments[first : self.recovered_from][:count]
         tasks = [
             SurveyTask(
-                one, max(one.start_offset, from_offset), one.end_offset, RecordChecks(), True, PIECE_BYTES
+                one,
+                max(one.start_offset, from_offset),
+                min(one.end_offset, self.end.offset),
+                RecordChecks(),
+                True,
+                PIECE_BYTES,
             )
             for one in ahead
-            if one.start_offset not in self.surveys
+            if one.start_offset not in self.surveys and one.start_offset < self.end.offset
         ]
         self._survey(tasks)
 

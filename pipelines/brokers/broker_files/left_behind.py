@@ -23,6 +23,7 @@ UNSUPPORTED_FILES = {
     "topicQueueMapping.json": "It maps static topics across brokers; each queue has only this broker's messages.",
     "messageRequestMode.json": "It selects POP mode for groups; here every group reads by queue offset.",
     "consumerOrderInfo.json": "It lists unacknowledged orderly POP messages, which may be consumed again.",
+    "tieredStoreMetadata.json": "It lists files in tiered storage; messages that have left the local log are missing.",
 }
 # Keys that a broker writes even to an otherwise empty file.
 METADATA_KEYS = ("dataVersion", "orderedConsumptionLevel")
@@ -34,8 +35,10 @@ ROCKSDB = {
     "subscriptionGroups": GROUPS,
     "consumerOffsets": "consumerOffset.json",
 }
-# The single database that replaces all three with configManagerVersion=v2.
-ROCKSDB_OF_ALL = "rdb"
+# The single databases that replace all three, with the setting that selects each.
+ROCKSDB_OF_ALL = {"rdb": "configManagerVersion=v2", "metadata": "useSingleRocksDBForAllConfigs"}
+# The second is used with useSeparateStorePathForRocksdbCQ.
+QUEUE_ROCKSDB = (CONSUME_QUEUE, "consumequeue_rocksdb")
 # Replaces the revive topic with popConsumerKVServiceEnable=true.
 POP_ROCKSDB = "kvStore"
 # Every RocksDB database has a file of this name.
@@ -59,11 +62,12 @@ def left_behind(directory: BrokerDirectory, conf: Mapping[str, str]) -> Iterator
             f"The log directory {path} does not exist, so its files are assumed to be in {COMMITLOG}. If they are not, "
             "copy them there and import into an empty store."
         )
-    if directory.exists(f"{CONSUME_QUEUE}/{_CURRENT}") and not names_of_kind(directory, CONSUME_QUEUE):
-        yield (
-            f"{CONSUME_QUEUE} is a RocksDB database (storeType) and is not imported. Queues are rebuilt from the log, so a "
-            "queue whose messages have all expired restarts at offset 0."
-        )
+    for name in QUEUE_ROCKSDB:
+        if directory.exists(f"{name}/{_CURRENT}") and not names_of_kind(directory, CONSUME_QUEUE):
+            yield (
+                f"{name} is a RocksDB database (storeType) and is not imported. Queues are rebuilt from the log, so a "
+                "queue whose messages have all expired restarts at offset 0."
+            )
     if directory.exists(f"{POP_ROCKSDB}/{_CURRENT}"):
         yield (
             f"{POP_ROCKSDB} is a RocksDB database of POP state (popConsumerKVServiceEnable) and is not imported. "
@@ -80,12 +84,13 @@ def left_behind(directory: BrokerDirectory, conf: Mapping[str, str]) -> Iterator
             f"{COMPACTION} is not imported. It holds the newest message of each key of {', '.join(compacted)} "
             "(cleanup.policy=COMPACTION), including messages that have expired from the log."
         )
-    if directory.exists(f"{CONFIG}/{ROCKSDB_OF_ALL}/{_CURRENT}"):
-        yield (
-            f"{CONFIG}/{ROCKSDB_OF_ALL} is a RocksDB database of topics, groups and offsets (configManagerVersion=v2) and "
-            f"is not imported. {_fallback(directory, *ROCKSDB.values())} Convert it to {', '.join(ROCKSDB.values())}, then "
-            "import into an empty store."
-        )
+    for name, setting in ROCKSDB_OF_ALL.items():
+        if directory.exists(f"{CONFIG}/{name}/{_CURRENT}"):
+            yield (
+                f"{CONFIG}/{name} is a RocksDB database of topics, groups and offsets ({setting}) and is not imported. "
+                f"{_fallback(directory, *ROCKSDB.values())} Convert it to {', '.join(ROCKSDB.values())}, then import into "
+                "an empty store."
+            )
     for name, file in ROCKSDB.items():
         if directory.exists(f"{CONFIG}/{name}/{_CURRENT}"):
             yield (

@@ -5,11 +5,13 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from commitlake.pipelines.brokers.broker_files.broker_config import BrokerConfig
 from commitlake.pipelines.brokers.broker_files.broker_log import BrokerLog
 from commitlake.pipelines.brokers.broker_files.deleted_topics import is_deletable
+from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
 from commitlake.pipelines.brokers.broker_files.export_note import NOTE
 from commitlake.pipelines.brokers.broker_files.import_log import BrokerStore
 from commitlake.pipelines.brokers.broker_files.recovery import ABORT
 from commitlake.pipelines.storage.rocketmq.names import (
     LIGHT_PREFIX,
+    RESERVED_GROUP_PREFIX,
     REVIVE_GROUP,
     REVIVE_PREFIX,
     is_system_topic,
@@ -19,6 +21,8 @@ from commitlake.pipelines.storage.rocketmq.settings import Settings
 
 # The maximum number of warnings of each kind. Further ones are only counted.
 LISTED = 20
+# Holds the half messages of a broker with transRocksDBEnable, which records in RocksDB which of them are open.
+ROCKSDB_HALF_TOPIC = "RMQ_SYS_ROCKSDB_TRANS_HALF_TOPIC"
 
 
 def skipped_config(config: BrokerConfig, invalid_names: Sequence[str]) -> Iterator[str]:
@@ -27,6 +31,17 @@ def skipped_config(config: BrokerConfig, invalid_names: Sequence[str]) -> Iterat
         config.refused_subscriptions(), "it is not imported, so record it with `commitlake subscribe`"
     )
     yield from _violations(invalid_names, "its config and consumer offsets are not imported")
+
+
+def unclean_stop(directory: BrokerDirectory, config: BrokerConfig) -> Iterator[str]:
+    """Yield a warning if the broker may have had consumer progress in memory that its files lack."""
+    has_groups = any(not group.startswith(RESERVED_GROUP_PREFIX) for group, _, _ in config.consumer_offsets)
+    if has_groups and directory.exists(ABORT):
+        yield (
+            "The broker is still running or did not shut down cleanly, so its files lack its latest consumer progress. "
+            "Groups may consume some messages again, and unacknowledged POP messages may be skipped or repeated. Import "
+            "again after a clean shutdown, or use --follow."
+        )
 
 
 def topics_deleted(deleted: Mapping[str, int], gone: Collection[str]) -> Iterator[str]:
@@ -45,6 +60,11 @@ def log_warnings(broker: BrokerStore, settings: Settings, invalid_names: Sequenc
     """
     yield from _capped_offsets(broker)
     yield from _pop_checkpoints(broker)
+    if any(topic == ROCKSDB_HALF_TOPIC and end for (topic, _), end in broker.log.queue_ends().items()):
+        yield (
+            f"The broker tracks the transactions in {ROCKSDB_HALF_TOPIC} in RocksDB (transRocksDBEnable), which is not "
+            "imported. Open ones are never checked or committed here, so let producers end them before the cutover."
+        )
     yield from _queue_warnings(broker)
     yield from corruption_warnings(broker.log)
     topics = {topic for topic, _ in broker.log.queue_ends() if not is_system_topic(topic, settings)}
@@ -76,6 +96,8 @@ def corruption_warnings(log: BrokerLog) -> Iterator[str]:
 
 
 def _capped_offsets(broker: BrokerStore) -> Iterator[str]:
+    if broker.log.end.left_out is not None:
+        return  # a later import adds those messages and advances the offsets
     committed = broker.config.consumer_offsets
     ahead = [
         (*queue, committed[queue], end)

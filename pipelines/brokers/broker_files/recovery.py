@@ -47,16 +47,21 @@ class RecoveryRules:
 
 @dataclass(frozen=True)
 class FlushCheckpoint:
-    """The message timestamps up to which a broker had flushed its log, queues and index; 0 without a checkpoint."""
+    """The message timestamps up to which a broker had flushed its log, queues and index; 0 without a checkpoint.
+
+    Attributes:
+        confirm_offset: In controller mode, the physical offset up to which all in-sync replicas have the log.
+    """
 
     log_ms: int = 0
     queues_ms: int = 0
     index_ms: int = 0
+    confirm_offset: int = 0
 
     @classmethod
     def read(cls, directory: BrokerDirectory) -> "FlushCheckpoint":
         content = directory.read(CHECKPOINT) or b""
-        return cls(*struct.unpack_from(">qqq", content.ljust(24, b"\0")))
+        return cls(*struct.unpack_from(">qqq8xq", content.ljust(40, b"\0")))
 
     @property
     def durable_ms(self) -> int:

@@ -12,8 +12,8 @@ from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.role import settings_now
 
 
-def cut_over(context: JobContext) -> int:
-    """Import the broker's last records, make the mirror writable, and return its log end offset.
+def cut_over(context: JobContext) -> tuple[int, int]:
+    """Import the broker's last records and make the mirror writable. Return its log end offset and the records imported.
 
     An unusable broker directory is only a warning, because losing the broker is one reason to cut over.
 
@@ -22,11 +22,12 @@ def cut_over(context: JobContext) -> int:
     """
     final = BrokerImport(context, settings_now(context.store.snapshot())[MIRROR_OF])
     try:
-        final.run()
+        final.run(is_final=True)
         if final.directory.exists(ABORT):
             context.warn(
                 f"The broker at {final.directory.uri} is still running or did not shut down cleanly. Stop it: this store "
-                "will miss its new messages, and both would deliver the pending scheduled ones."
+                "will miss its new messages, and both would deliver the pending scheduled ones. Groups may "
+                "repeat what they consumed after its last flush."
             )
     except BadInput as failure:
         context.warn(f"The final import failed, so messages since the last import are missing: {failure}")
@@ -36,4 +37,4 @@ def cut_over(context: JobContext) -> int:
     dispatch(context)
     context.commit(plan_partition_offsets)
     context.commit(lambda snapshot: plan_mirror_of(snapshot, PROMOTED))
-    return log_end
+    return log_end, final.imported

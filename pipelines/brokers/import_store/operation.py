@@ -35,6 +35,7 @@ from commitlake.pipelines.storage.rocketmq.broker_conf import usable_settings
 from commitlake.pipelines.storage.rocketmq.settings import RECOVERY_SETTINGS, Settings
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.floors import deleted_topics
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, OperationResult
 from commitlake.pipelines.storage.store.role import SLAVE, expect_master, is_mirror, without_role
 from commitlake.pipelines.storage.store.store import StoreTables
@@ -87,7 +88,11 @@ def import_store(
 
 
 class BrokerImport:
-    """An import that can run repeatedly, as with `--every`. It does not log a warning that its previous run logged."""
+    """An import that can run repeatedly, as with `--every`. It does not log a warning that its previous run logged.
+
+    Attributes:
+        imported: The records appended by all runs, including one that failed partway.
+    """
 
     def __init__(
         self,
@@ -109,21 +114,31 @@ class BrokerImport:
         self._notices: set[str] = set()
         self._previous_notices: set[str] = set()
         self._needs_dispatch = follow
+        self.imported = 0
 
-    def run(self) -> ImportStoreResult:
-        """Import everything that the broker has written so far."""
+    def run(self, *, is_final: bool = False) -> ImportStoreResult:
+        """Import everything that the broker has written so far.
+
+        Args:
+            is_final: The mirror is about to be promoted, so it also takes records that replicas have not confirmed.
+        """
         self._previous_notices, self._notices = self._notices, set()
         context, store = self._context, self._existing_store()
         conf = self._read_conf(store)
         settings = Settings.of(settings_of(self.directory, conf))
         # Read the config first, so that a running broker's offsets are never ahead of the imported rows.
         config = BrokerConfig.read(self.directory)
+        is_following = self._follow or (store is not None and is_mirror(store.snapshot()))
+        mirrored_to = None
+        if is_following and not is_final:
+            mirrored_to = read_log_offsets(store.snapshot()).next_offset if store else 0
         log = BrokerLog.read(
             context.spark,
             self.directory,
             conf,
             deleted=deleted_topics(store.snapshot()) if store else {},
-            may_be_live=self._follow or (store is not None and is_mirror(store.snapshot())),
+            may_be_live=is_following,
+            mirrored_to=mirrored_to,
         )
         self._report_log(log)
         config.expect_queue_counts_allowed(store.settings if store else settings)
@@ -140,6 +155,8 @@ class BrokerImport:
         self._warn(losses.skipped_config(config, invalid_names))
         self._report_ignored(valid)
         self._warn(left_behind(self.directory, conf))
+        if not is_following:
+            self._warn(losses.unclean_stop(self.directory, valid))
         messages, segments = self._import(broker)
         self._warn(losses.log_warnings(broker, context.store.settings, invalid_names))
         if self._needs_dispatch:
@@ -204,17 +221,17 @@ class BrokerImport:
     def _import(self, broker: BrokerStore) -> tuple[int, int]:
         """Import all remaining records. Return their count and the number of segment files that contained them."""
         context, log = self._context, broker.log
-        messages, segments, imported_to = 0, set[int](), None
+        before, segments, imported_to = self.imported, set[int](), None
         with context.progress("importing", log.end.offset - log.start_offset, "bytes") as advance:
             while imported_to is None or imported_to < log.end.offset:
                 if self._apply_deletions(broker) or imported_to is None:
                     self._import_state(broker)
                 appended = import_next(context.commit, broker, APPEND_BYTES)
-                messages += appended.counts.get("commitlog", 0)
+                self.imported += appended.counts.get("commitlog", 0)
                 segments |= appended.result["segments"]
                 advance(appended.result["to_offset"] - (imported_to or log.start_offset))
                 imported_to = appended.result["to_offset"]
-        return messages, len(segments)
+        return self.imported - before, len(segments)
 
     def _apply_deletions(self, broker: BrokerStore) -> bool:
         """Check the next batch of records for topics that the broker deleted, and return whether any were newly recorded."""

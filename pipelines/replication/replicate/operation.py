@@ -1,6 +1,6 @@
 """The replicate and promote operations."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from commitlake.pipelines.brokers.import_store.cutover import cut_over
 from commitlake.pipelines.errors import BadInput
@@ -13,7 +13,7 @@ from commitlake.pipelines.replication.replicate.follow import (
 from commitlake.pipelines.replication.replicate.promote import promote_slave
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.epochs import read_epochs
-from commitlake.pipelines.storage.store.result import OperationResult
+from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, OperationResult
 from commitlake.pipelines.storage.store.role import is_mirror
 from commitlake.pipelines.storage.store.store import StoreTables
 
@@ -40,10 +40,12 @@ class PromoteResult(OperationResult):
     Attributes:
         epoch: The new master's epoch.
         max_offset: Log end offset at the time of the promotion, in bytes.
+        messages: For a mirror, the records that its final import appended.
     """
 
     epoch: int
     max_offset: int
+    messages: int | None = field(default=None, metadata=OMIT_IF_NONE)
 
 
 def replicate(
@@ -90,7 +92,7 @@ def promote(context: JobContext, *, epoch: int | None = None, old_master: str | 
             raise BadInput(
                 "--epoch and --old-master do not apply to a mirror of a broker", code="CONFLICTING_OPTIONS"
             )
-        return PromoteResult(max(read_epochs(context.store.snapshot())).epoch, cut_over(context))
+        return PromoteResult(max(read_epochs(context.store.snapshot())).epoch, *cut_over(context))
     if epoch is not None and epoch < 1:
         raise BadInput(f"--epoch is {epoch}; expected 1 or more", code="INVALID_EPOCH")
     started = promote_slave(

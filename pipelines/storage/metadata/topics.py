@@ -45,8 +45,10 @@ FILTER_TYPES = ("SINGLE_TAG", MULTI_TAG)
 ATTRIBUTE_VALUES = {
     "queue.type": ("SimpleCQ", "BatchCQ"),
     "cleanup.policy": ("DELETE", "COMPACTION"),
-    "message.type": ("UNSPECIFIED", "NORMAL", "FIFO", "DELAY", "TRANSACTION", "MIXED"),
+    "message.type": ("UNSPECIFIED", "NORMAL", "FIFO", "DELAY", "TRANSACTION", "PRIORITY", "LITE", "MIXED"),
 }
+# The maximum of each numeric attribute. The minimum, -1, means unset. Lite topics expire after at most 30 days, in minutes.
+ATTRIBUTE_LIMITS = {"reserve.time": LONG_MAX, "lite.topic.expiration": 30 * 24 * 60}
 FIXED_ATTRIBUTES = ("queue.type", "cleanup.policy")
 IMPLICIT_ATTRIBUTES = {"queue.type": "SimpleCQ", "cleanup.policy": "DELETE"}
 
@@ -214,8 +216,8 @@ def altered_attributes(old: Mapping[str, str] | None, changes: Iterable[str]) ->
 
 
 def _check_attribute(name: str, value: str | None) -> None:
-    if name not in ATTRIBUTE_VALUES and name != "reserve.time":
-        known = ", ".join([*ATTRIBUTE_VALUES, "reserve.time"])
+    if name not in ATTRIBUTE_VALUES and name not in ATTRIBUTE_LIMITS:
+        known = ", ".join([*ATTRIBUTE_VALUES, *ATTRIBUTE_LIMITS])
         raise BadInput(
             f'attribute "{name}" is unknown; expected one of {known}', code="INVALID_TOPIC_ATTRIBUTE"
         )
@@ -226,9 +228,11 @@ def _check_attribute(name: str, value: str | None) -> None:
             f'attribute {name} is "{value}"; expected one of {", ".join(ATTRIBUTE_VALUES[name])}',
             code="INVALID_TOPIC_ATTRIBUTE",
         )
-    if name == "reserve.time" and not (re.fullmatch(r"-?[0-9]+", value) and -1 <= int(value) <= LONG_MAX):
+    most = ATTRIBUTE_LIMITS.get(name)
+    if most is not None and not (re.fullmatch(r"-?[0-9]+", value) and -1 <= int(value) <= most):
+        bounds = "-1 or more" if most == LONG_MAX else f"from -1 to {most}"
         raise BadInput(
-            f'attribute {name} is "{value}"; expected an integer, -1 or more', code="INVALID_TOPIC_ATTRIBUTE"
+            f'attribute {name} is "{value}"; expected an integer, {bounds}', code="INVALID_TOPIC_ATTRIBUTE"
         )
 
 

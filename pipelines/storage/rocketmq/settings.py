@@ -217,15 +217,24 @@ SETTINGS: Mapping[str, Setting] = {
 
 # Settings that control a broker's log recovery. Only an import reads them, to recover the log as that broker would.
 RECOVERY_SETTINGS = (
-    "checkCRCOnRecover", "dLegerSelfId", "enableDLegerCommitLog", "forceVerifyPropCRC", "messageIndexEnable",
-    "messageIndexSafe", "readOnlyCommitLogStorePaths", "storePathCommitLog", "storePathDLedgerCommitLog", "storePathRootDir",
+    "checkCRCOnRecover", "dLegerSelfId", "enableControllerMode", "enableDLegerCommitLog", "forceVerifyPropCRC",
+    "messageIndexEnable", "messageIndexSafe", "readOnlyCommitLogStorePaths", "storePathCommitLog",
+    "storePathDLedgerCommitLog", "storePathRootDir",
 )  # fmt: skip
 # Settings that select a storage engine other than the default files, which an export contains.
 STORAGE_ENGINE_SETTINGS = (
+    "combineCQUseRocksdbForLmq",
     "enableControllerMode",
+    "indexFileReadEnable",
+    "indexFileWriteEnable",
+    "indexRocksDBEnable",
     "messageStorePlugIn",
     "rocksdbCQDoubleWriteEnable",
     "storeType",
+    "timerRocksDBEnable",
+    "transRocksDBEnable",
+    "useSeparateStorePathForRocksdbCQ",
+    "useSingleRocksDBForAllConfigs",
 )
 KNOWN_NAMES = frozenset(ROCKETMQ_NAMES) | SETTINGS.keys()
 

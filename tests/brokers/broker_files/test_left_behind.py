@@ -75,3 +75,20 @@ def test_interrupted_export_is_reported(tmp_path: Path) -> None:
 @pytest.mark.quick
 def test_plain_directory_has_no_warnings(tmp_path: Path) -> None:
     assert list(left_behind(BrokerDirectory(str(tmp_path)), {})) == []
+
+
+@pytest.mark.parametrize("path", ["config/metadata", "consumequeue_rocksdb"])
+def test_databases_of_release_5_5_are_reported(tmp_path, path):
+    (tmp_path / path).mkdir(parents=True)
+    (tmp_path / path / "CURRENT").write_text("MANIFEST-000004\n")
+    (warning,) = left_behind(BrokerDirectory(str(tmp_path)), {})
+    assert warning.startswith(f"{path} is a RocksDB database")
+
+
+def test_tiered_storage_is_reported_once_it_has_files(tmp_path):
+    (tmp_path / "config").mkdir()
+    file, directory = tmp_path / "config" / "tieredStoreMetadata.json", BrokerDirectory(str(tmp_path))
+    file.write_text('{"topicMetadataTable": {}, "topicSerialNumber": 0}')
+    assert list(left_behind(directory, {})) == []
+    file.write_text('{"topicMetadataTable": {"T": {"topic": "T"}}}')
+    assert "tiered storage" in "".join(left_behind(directory, {}))

@@ -3,6 +3,7 @@
 import json
 import struct
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -129,3 +130,9 @@ def test_batch_queue_continues_at_the_broker_end_offset(
     head = read_log_offsets(store.snapshot())
     assert head.next_of("batches", 0) == 500
     assert head.min_queue_offsets["batches", 0] == (500 if has_expired else 490)
+
+
+def test_transactions_in_rocksdb_are_reported(imported, broker):
+    half = replace(small_log(1)[0], topic="RMQ_SYS_ROCKSDB_TRANS_HALF_TOPIC")
+    write_commitlog(broker, place([half], SEGMENT_BYTES), SEGMENT_BYTES)
+    assert "transRocksDBEnable" in imported().stderr

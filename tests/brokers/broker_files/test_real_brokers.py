@@ -47,7 +47,7 @@ def consumed(store: StoreTables, group: str, topic: str, *arguments: object) -> 
     [
         ("conf-host-name.conf", 0, "127.0.0.1:20911"),
         ("conf-old-spelling.conf", 0, "127.0.0.1:10911"),
-        ("conf-unknown-names.conf", 6, "127.0.0.1:10911"),
+        ("conf-unknown-names.conf", 5, "127.0.0.1:10911"),
     ],
 )
 def test_common_conf_lines_are_accepted(

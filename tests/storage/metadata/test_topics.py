@@ -117,7 +117,7 @@ def test_attributes_are_added_changed_and_removed():
     [
         ({}, "reserve.time=1", 'attribute "reserve.time=1" is malformed; expected +name=value or -name'),
         ({}, "+colour=red", 'attribute "colour" is unknown; expected one of queue.type, cleanup.policy, '
-         "message.type, reserve.time"),
+         "message.type, reserve.time, lite.topic.expiration"),
         ({}, "+cleanup.policy=x", 'attribute cleanup.policy is "x"; expected one of DELETE, COMPACTION'),
         ({}, "+reserve.time=-2", 'attribute reserve.time is "-2"; expected an integer, -1 or more'),
         ({}, "-message.type", "attribute message.type is not set, so it cannot be removed"),
@@ -262,3 +262,11 @@ def test_topic_has_a_bounded_number_of_queues(new_store):
     commit(store, lambda at: plan_create_group(at, SubscriptionGroupConfig("g", retry_queue_nums=20)))
     with pytest.raises(BadInput, match="the retry topic of group g has 21 queues"):
         commit(store, lambda at: plan_update_group(at, "g", {"retry_queue_nums": 21}))
+
+
+def test_attributes_of_release_5_5():
+    assert altered_attributes(None, ["+message.type=PRIORITY"]) == {"message.type": "PRIORITY"}
+    lite = altered_attributes(None, ["+message.type=LITE,+lite.topic.expiration=43200"])
+    assert lite == {"message.type": "LITE", "lite.topic.expiration": "43200"}
+    with pytest.raises(BadInput, match="43200"):
+        altered_attributes(None, ["+lite.topic.expiration=43201"])

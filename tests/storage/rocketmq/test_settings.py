@@ -210,3 +210,8 @@ def test_explicit_default_is_not_a_change():
         "fileReservedTime is 72, requested 48",
         "flushDiskType is SYNC_FLUSH, requested none",
     ]
+
+
+def test_settings_of_release_5_5_are_known():
+    names = ["enableLiteEventMode", "priorityOrderAsc", "timerRocksDBEnable", "useSingleRocksDBForAllConfigs"]
+    assert Settings.of(dict.fromkeys(names, "true")).without_effect == names
