@@ -6,6 +6,7 @@ from functools import wraps
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.brokers.broker_files.data_source import register_data_source
+from commitlake.pipelines.brokers.remoting.data_source import RocketmqSource
 from commitlake.pipelines.engine.runtime import session
 
 
@@ -13,4 +14,5 @@ from commitlake.pipelines.engine.runtime import session
 def spark_session(app_name: str = "commitlake", settings: Mapping[str, str] | None = None) -> SparkSession:
     spark = session.spark_session(app_name, settings)
     register_data_source(spark)
+    spark.dataSource.register(RocketmqSource)
     return spark

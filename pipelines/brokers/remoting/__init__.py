@@ -1,0 +1,1 @@
+"""A client of RocketMQ's remoting protocol, and the `rocketmq` data source."""

@@ -1,0 +1,69 @@
+"""Failures of requests to a RocketMQ cluster."""
+
+import time
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
+
+from tenacity import Retrying, retry_if_exception, wait_exponential
+
+from commitlake.pipelines.errors import StoreError
+
+T = TypeVar("T")
+
+# How long a run waits for a broker that stopped answering, for example during a restart.
+PATIENCE_SECONDS = 30.0
+# The most distinct causes that one error message lists.
+CAUSES_LISTED = 3
+
+
+class RemotingError(StoreError):
+    """A request failed, or its reply was invalid."""
+
+    @property
+    def is_transient(self) -> bool:
+        """Whether the same request may succeed soon."""
+        return self.code in ("ROCKETMQ_UNREACHABLE", "ROCKETMQ_BUSY")
+
+
+class PartialFailureError(StoreError):
+    """`archive` or `publish` could not finish some queues. The others were processed, and all progress is committed.
+
+    Attributes:
+        result: The counts of the work that was done.
+    """
+
+    def __init__(self, *args: object, code: str | None = None, result: Any = None) -> None:
+        super().__init__(*args, code=code)
+        self.result = result
+
+
+def raise_if_partial(summary: str, failures: Mapping[Any, RemotingError], result: object) -> None:
+    """Raise PartialFailureError if any queue has failed. It has the code of the first failure."""
+    if not failures:
+        return
+    ordered = [failures[queue] for queue in sorted(failures)]
+    # Each kind of failure is listed before any is repeated.
+    examples = {failure.code: failure for failure in reversed(ordered)}
+    causes = list(dict.fromkeys(map(str, [ordered[0], *examples.values(), *ordered])))
+    more = [f"{len(causes) - CAUSES_LISTED:,} more"] if len(causes) > CAUSES_LISTED else []
+    lines = "\n  ".join([f"{summary}:", *causes[:CAUSES_LISTED], *more])
+    raise PartialFailureError(lines, code=ordered[0].code, result=result)
+
+
+def invalid_reply(found: str) -> RemotingError:
+    """Build the error for data that does not follow the protocol."""
+    return RemotingError(
+        f"{found}; expected RocketMQ's remoting protocol. Check the port, and whether it needs TLS",
+        code="ROCKETMQ_INVALID_REPLY",
+    )
+
+
+def patiently(request: Callable[[], T]) -> T:
+    """Call `request`, repeating it after transient failures for PATIENCE_SECONDS."""
+    deadline = time.monotonic() + PATIENCE_SECONDS
+    return Retrying(
+        retry=retry_if_exception(lambda failure: isinstance(failure, RemotingError) and failure.is_transient),
+        stop=lambda _: time.monotonic() >= deadline,
+        wait=wait_exponential(multiplier=0.05, max=2),
+        reraise=True,
+    )(request)

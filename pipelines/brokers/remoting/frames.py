@@ -1,0 +1,106 @@
+"""Encode and decode the frames of the remoting protocol.
+
+A frame is a 4-byte length of the rest, one byte of header type, a 3-byte header length, the header and the body.
+"""
+
+import json
+import struct
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from commitlake.pipelines.brokers.remoting.errors import RemotingError, invalid_reply
+
+PREFIX_BYTES = 8
+# Four times RocketMQ's own default limit, which operators raise together with maxMessageSize.
+MAX_FRAME_BYTES = 64 * 1024**2
+# The protocol version of RocketMQ 5.3.3. To clients before 4.9.4, name servers send routes that are not valid JSON.
+VERSION = 479
+
+_JSON, _BINARY = 0, 1
+_REPLY_FLAG = 1
+_TWO_INTS = struct.Struct(">II")
+# Code, language, version, opaque, flag and remark length.
+_BINARY_START = struct.Struct(">hBhiiI")
+_ENCODER = json.JSONEncoder(separators=(",", ":"))
+# The type, flags and stream of the SETTINGS frame with which an HTTP/2 server starts.
+_HTTP2_SETTINGS = b"\x04\0\0\0\0"
+
+
+class Frame(NamedTuple):
+    """A request or reply. A reply repeats the `opaque` number of its request."""
+
+    code: int
+    opaque: int
+    is_reply: bool
+    remark: str
+    fields: Mapping[str, str]
+    body: bytes
+
+
+def encode_request(code: int, opaque: int, fields: Mapping[str, str], body: bytes = b"") -> bytes:
+    """Serialize a request with a JSON header."""
+    header = _ENCODER.encode(
+        {
+            "code": code,
+            "language": "PYTHON",
+            "version": VERSION,
+            "opaque": opaque,
+            "flag": 0,
+            "extFields": fields,
+        }
+    ).encode()
+    return b"".join((_TWO_INTS.pack(4 + len(header) + len(body), len(header)), header, body))
+
+
+def frame_lengths(prefix: bytes) -> tuple[int, int]:
+    """Return the lengths of a frame's header and body from its first PREFIX_BYTES, before anything is allocated."""
+    if prefix[3:] == _HTTP2_SETTINGS:
+        raise RemotingError(
+            "the port speaks gRPC; expected the remoting protocol. Use a name server (port 9876 by default) or the "
+            "proxy's remoting port (8080)",
+            code="ROCKETMQ_GRPC_PORT",
+        )
+    length, typed_length = _TWO_INTS.unpack(prefix)
+    header_bytes = typed_length & 0xFFFFFF
+    if prefix[4] not in (_JSON, _BINARY) or not 0 < header_bytes <= length - 4:
+        raise invalid_reply(f"the reply starts with {prefix!r}")
+    if length > MAX_FRAME_BYTES:
+        raise invalid_reply(f"the reply has {length:,} bytes, above the limit of {MAX_FRAME_BYTES:,}")
+    return header_bytes, length - 4 - header_bytes
+
+
+def decode_frame(prefix: bytes, header: bytes, body: bytes) -> Frame:
+    """Parse a frame that was split by `frame_lengths`."""
+    try:
+        return (_json_frame if prefix[4] == _JSON else _binary_frame)(header, body)
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError, struct.error):
+        raise invalid_reply("the reply has a malformed header") from None
+
+
+def _json_frame(header: bytes, body: bytes) -> Frame:
+    parsed = json.loads(header.decode())
+    code, opaque, remark = parsed["code"], parsed["opaque"], parsed.get("remark") or ""
+    fields = parsed.get("extFields") or {}
+    if not (type(code) is type(opaque) is int and type(remark) is str and type(fields) is dict):
+        raise TypeError
+    return Frame(code, opaque, bool(parsed["flag"] & _REPLY_FLAG), remark, fields, body)
+
+
+def _binary_frame(header: bytes, body: bytes) -> Frame:
+    """Parse the header of a server that is configured with rocketmq.serialize.type=ROCKETMQ."""
+    code, _, _, opaque, flag, remark_bytes = _BINARY_START.unpack_from(header)
+    cursor = _BINARY_START.size
+
+    def take(count: int) -> bytes:
+        nonlocal cursor
+        cursor += count
+        if cursor > len(header):
+            raise ValueError
+        return header[cursor - count : cursor]
+
+    remark, fields = take(remark_bytes).decode(), {}
+    end = int.from_bytes(take(4)) + cursor
+    while cursor < end:
+        name = take(int.from_bytes(take(2))).decode()
+        fields[name] = take(int.from_bytes(take(4))).decode()
+    return Frame(code, opaque, bool(flag & _REPLY_FLAG), remark, fields, body)

@@ -1,0 +1,110 @@
+"""Parse a name server's answers: the route of a topic, and the list of topics."""
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from commitlake.pipelines.brokers.remoting.errors import RemotingError, invalid_reply
+
+MASTER_ID = 0
+# More queues than any broker allows per topic. It bounds the memory that a corrupt route can take.
+MAX_QUEUES = 65_536
+_WRITE = 2
+_MALFORMED = (ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError)
+
+
+class RemoteQueue(NamedTuple):
+    """A queue of a cluster. `topic` has no namespace prefix."""
+
+    topic: str
+    broker_name: str
+    queue_id: int
+
+    def __str__(self) -> str:
+        return f"queue {self.queue_id} of {self.topic} on {self.broker_name}"
+
+
+@dataclass(frozen=True)
+class BrokerRoute:
+    """A topic's queues on one broker.
+
+    Attributes:
+        address: The master's address, or a slave's if no master is registered.
+    """
+
+    address: str
+    is_master: bool
+    cluster: str
+    read_queues: int
+    write_queues: int
+
+
+@dataclass(frozen=True)
+class Route:
+    """The brokers that hold a topic, by name."""
+
+    topic: str
+    brokers: Mapping[str, BrokerRoute]
+
+    @property
+    def read_queues(self) -> list[RemoteQueue]:
+        """Every queue that consumers know, even if it is not readable at present."""
+        return [
+            RemoteQueue(self.topic, name, queue_id)
+            for name, broker in sorted(self.brokers.items())
+            for queue_id in range(broker.read_queues)
+        ]
+
+    @property
+    def write_queues(self) -> list[RemoteQueue]:
+        """The queues that accept messages, alternating between brokers."""
+        queues = [
+            RemoteQueue(self.topic, name, queue_id)
+            for name, broker in self.brokers.items()
+            for queue_id in range(broker.write_queues)
+        ]
+        return sorted(queues, key=lambda queue: (queue.queue_id, queue.broker_name))
+
+
+def parse_route(topic: str, body: bytes) -> Route:
+    """Parse the body of a route reply."""
+    try:
+        route = json.loads(body)
+        is_static = bool(route.get("topicQueueMappingByBroker"))
+        registered = {each["brokerName"]: each for each in route["brokerDatas"] if each["brokerAddrs"]}
+        brokers = {
+            _text(queues["brokerName"]): _broker_route(registered[queues["brokerName"]], queues)
+            for queues in route["queueDatas"]
+            if queues["brokerName"] in registered
+        }
+    except _MALFORMED:
+        raise invalid_reply(f"the route of {topic} is malformed") from None
+    if is_static:
+        raise RemotingError(
+            f"{topic} is a static topic, whose logical queues are not supported. Use an ordinary topic",
+            code="ROCKETMQ_UNSUPPORTED",
+        )
+    return Route(topic, brokers)
+
+
+def parse_topics(body: bytes) -> list[str]:
+    """Parse the body of a topic list reply."""
+    try:
+        return sorted(map(_text, json.loads(body)["topicList"]))
+    except _MALFORMED:
+        raise invalid_reply("the list of topics is malformed") from None
+
+
+def _broker_route(broker: dict, queues: dict) -> BrokerRoute:
+    broker_id, address = min((int(key), _text(value)) for key, value in broker["brokerAddrs"].items())
+    read, write, permission = (int(queues[name]) for name in ("readQueueNums", "writeQueueNums", "perm"))
+    if max(read, write) > MAX_QUEUES:
+        raise ValueError
+    is_master = broker_id == MASTER_ID
+    write = write if is_master and permission & _WRITE else 0
+    return BrokerRoute(address, is_master, str(broker.get("cluster")), read, write)
+
+
+def _text(value: str) -> str:
+    return value.encode().decode()  # fails for other types, and for lone surrogates
