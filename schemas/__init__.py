@@ -1,5 +1,6 @@
 """Table definitions, one module per table."""
 
+from commitlake.schemas.archive_positions import ARCHIVE_POSITIONS
 from commitlake.schemas.body_schemas import BODY_SCHEMAS
 from commitlake.schemas.claims import CLAIMS
 from commitlake.schemas.commitlog import COMMITLOG
@@ -19,6 +20,7 @@ from commitlake.schemas.materialized_tables import MATERIALIZED_TABLES
 from commitlake.schemas.message_index import MESSAGE_INDEX
 from commitlake.schemas.parked import PARKED
 from commitlake.schemas.progress import PROGRESS
+from commitlake.schemas.publish_positions import PUBLISH_POSITIONS
 from commitlake.schemas.queue_bounds import QUEUE_BOUNDS
 from commitlake.schemas.queue_locks import QUEUE_LOCKS
 from commitlake.schemas.rejected_messages import REJECTED_MESSAGES
@@ -57,12 +59,15 @@ TABLES = (
     VALIDATIONS,
     FAILURES,
     INGESTIONS,
+    ARCHIVE_POSITIONS,
+    PUBLISH_POSITIONS,
     BODY_SCHEMAS,
     MATERIALIZED_TABLES,
 )
 TABLES_BY_NAME = {table.name: table for table in TABLES}
 
 __all__ = [
+    "ARCHIVE_POSITIONS",
     "BODY_SCHEMAS",
     "CLAIMS",
     "COMMITLOG",
@@ -83,6 +88,7 @@ __all__ = [
     "MESSAGE_INDEX",
     "PARKED",
     "PROGRESS",
+    "PUBLISH_POSITIONS",
     "QUEUE_BOUNDS",
     "QUEUE_LOCKS",
     "REJECTED_MESSAGES",

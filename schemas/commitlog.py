@@ -24,7 +24,7 @@ COMMITLOG = Table(
         ("body", "binary", "stored bytes, compressed if sys_flag says so; may be empty, never null"),
         ("properties", "string", "as stored: name 0x01 value 0x02, repeated"),
         ("append_seq", "long", "transaction version of the append, from 0; never reused"),
-        ("append_id", "string", "BATCH_ID:from-to (half-open input rows) for a put; otherwise the id of the job run"),
+        ("append_id", "string", "BATCH_ID:from-to (input rows) for a put, an archived message's origin, or a run id"),
         ("due_ms", "long", "due time of a delayed, timed or half message, epoch milliseconds; otherwise null"),
         ("source_offset", "long", "physical offset of the message this one was derived from"),
         ("origin_offset", "long", "physical offset of the original message in the lineage"),

@@ -27,6 +27,7 @@ COMMAND_GROUPS = {
     "Consume": ("consume", "subscribe", "reset_offsets", "send_back", "redrive"),
     "Query": ("tail", "query", "sql", "materialize", "register", "shell"),
     "Monitor": ("validate", "report", "metrics"),
+    "Live cluster": ("archive", "publish"),
     "Migrate and replicate": ("import_store", "export_store", "backup", "replicate", "promote"),
     "Deploy": ("submit", "package", "install_dags", "install_jars"),
 }

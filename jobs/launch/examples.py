@@ -16,6 +16,8 @@ EXAMPLES = {
     "check_transactions": "check_transactions --store demo/store --checker my_module:check",
     "run_cycle": "run_cycle --store demo/store --input messages.jsonl",
     "import_store": "import_store --store demo/store --from demo/broker/store",
+    "archive": "archive --store demo/store --namesrv localhost:9876 --topic OrderTopic",
+    "publish": "publish --store demo/store --namesrv localhost:9876 --where \"tags = 'paid'\" --dry-run",
     "export_store": "export_store --store demo/store --to demo/export",
     "query": "query --store demo/store by-key --topic OrderTopic --key order-9001",
     "sql": "sql --store demo/store 'SELECT topic, count(*) FROM messages GROUP BY topic'",

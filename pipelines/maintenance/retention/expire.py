@@ -24,6 +24,7 @@ from commitlake.pipelines.maintenance.retention.policy import HOUR_MS, ExpiryCan
 from commitlake.pipelines.storage.dispatch.entries import consume_queue_entries
 from commitlake.pipelines.storage.dispatch.layout import arranged
 from commitlake.pipelines.storage.dispatch.runs import file_groups, joined_runs
+from commitlake.pipelines.storage.log.archive_positions import archive_checkpoint_writes
 from commitlake.pipelines.storage.log.copies import MAX_COPIES_PER_APPEND
 from commitlake.pipelines.storage.log.ingestions import checkpoint_writes
 from commitlake.pipelines.storage.store.commit_in_parts import commit_in_parts
@@ -165,9 +166,8 @@ def plan_expiry(snapshot: Snapshot, now_ms: int, retention_hours: int, run_id: s
         head, min_offset=found.log_start, min_queue_offsets=_queue_starts(snapshot, head, found.log_start)
     )
     # Unlike the cache update after an append, this write must be retried after a conflict.
-    return Plan(
-        (*checkpoint_writes(snapshot), replace(bounds_write(snapshot, later), may_lose=False)), result
-    )
+    checkpoints = (*checkpoint_writes(snapshot), *archive_checkpoint_writes(snapshot))
+    return Plan((*checkpoints, replace(bounds_write(snapshot, later), may_lose=False)), result)
 
 
 def _expiring(snapshot: Snapshot, now_ms: int, retention_hours: int) -> ExpiryCandidates:

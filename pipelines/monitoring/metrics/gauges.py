@@ -23,6 +23,7 @@ GAUGES: Mapping[str, tuple[str, tuple[str, ...]]] = {
         "Age of the oldest message that a materialized table lacks, or 0.",
         ("target", "topic"),
     ),
+    "archive_lag_messages": ("Messages of a cluster that awaited archiving at its last run.", ("topic",)),
     "job_last_success_timestamp_seconds": (
         "End of the last recorded successful run. Runs that write nothing are not recorded.",
         ("job_name",),
@@ -75,5 +76,6 @@ def _samples(store: StoreReadings) -> Iterator[tuple]:
     for uri, topic, waiting in store.targets:
         yield "target_lag_messages", uri, topic, waiting.messages
         yield "target_lag_seconds", uri, topic, age_seconds(waiting)
+    yield from (("archive_lag_messages", *row) for row in store.archive_lag)
     for job, status, ended in store.jobs:
         yield f"job_last_{'success' if status == 'ok' else 'failure'}_timestamp_seconds", job, ended

@@ -3,6 +3,7 @@
 Readings hold times rather than ages, so they stay valid, and cached, until a table changes.
 """
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -12,6 +13,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.reading.materialize.status import backlog, target_statuses
 from commitlake.pipelines.reading.query.queues import coverage_if_behind
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
+from commitlake.pipelines.storage.log.archive_positions import read_archive_positions
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import VIEWS, ViewReader
@@ -38,6 +40,7 @@ class StoreReadings:
         dead_letters: Rows of (group, number of dead letters that have not been redriven).
         jobs: Rows of (job, status, end time of the latest such run in epoch seconds).
         targets: Rows of (URI, topic, the messages that this materialized table has yet to process).
+        archive_lag: Rows of (topic, number of upstream messages that await archiving).
     """
 
     read_ms: int
@@ -49,6 +52,7 @@ class StoreReadings:
     dead_letters: Sequence[tuple]
     jobs: Sequence[tuple]
     targets: Sequence[tuple[str, str, Backlog]] = ()
+    archive_lag: Sequence[tuple] = ()
 
 
 def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
@@ -64,6 +68,9 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
         )
 
     snapshot.version(CONSUME_QUEUE)  # pinned before the log, so that it cannot be ahead of it
+    archive_lag = Counter[str]()
+    for position in read_archive_positions(snapshot).values():
+        archive_lag[position.topic] += position.lag
     return StoreReadings(
         read_ms=now_ms,
         log_end_offset=read_unverified_log_offsets(snapshot).next_offset,
@@ -76,6 +83,7 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
         targets=[
             (each.uri, each.topic, Backlog(*backlog(snapshot, each))) for each in target_statuses(snapshot)
         ],
+        archive_lag=[(topic, lag) for topic, lag in archive_lag.items() if topic],
     )
 
 

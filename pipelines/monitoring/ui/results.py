@@ -15,10 +15,11 @@ from commitlake.pipelines.reading.query.lookup import key_hash, messages_at_offs
 from commitlake.pipelines.reading.query.queues import coverage_if_behind, expect_topic
 from commitlake.pipelines.storage.dispatch.entries import message_index_entries
 from commitlake.pipelines.storage.rocketmq.message_ids import is_message_id, offset_of_id
+from commitlake.pipelines.storage.rocketmq.upstream import upstream_message_id
 from commitlake.pipelines.storage.store.progress import followed_rows
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.bodies import is_compressed
-from commitlake.schemas import COMMITLOG, MESSAGE_INDEX
+from commitlake.schemas import ARCHIVE_POSITIONS, COMMITLOG, MESSAGE_INDEX
 
 PAGE_SIZE = 50
 PREVIEW_CHARS = 120
@@ -37,12 +38,17 @@ def find_messages(snapshot: Snapshot, request: SearchRequest) -> ResultPage:
     if request.topic is not None:
         expect_topic(snapshot, request.topic)
     # The index may point into a truncated part of the log, so `matches` checks the key on the message too.
+    found: list[Row] = []
     if request.id is not None:
-        if found := _by_store_id(snapshot, request, request.id.upper()):
+        found = _by_store_id(snapshot, request, request.id.upper())
+        if found and snapshot.is_empty(
+            ARCHIVE_POSITIONS
+        ):  # otherwise an upstream broker may have used the id too
             return ResultPage(found)
         is_hex = re.fullmatch(r"[0-9a-fA-F]{32,}", request.id)
         keys = [request.id, request.id.upper()] if is_hex else [request.id]
-        candidates, matches = _index_entries(snapshot, keys, request.topic), F.col("unique_key").isin(keys)
+        candidates = _index_entries(snapshot, keys, request.topic)
+        matches = F.col("unique_key").isin(keys) | upstream_message_id().isin(keys)
     elif request.key is not None:
         candidates = _index_entries(snapshot, [request.key], request.topic)
         matches = (F.col("unique_key") == request.key) | F.array_contains("keys", request.key)
@@ -51,9 +57,10 @@ def find_messages(snapshot: Snapshot, request: SearchRequest) -> ResultPage:
     newest = _restrict(candidates, request).select("physical_offset").orderBy(F.desc("physical_offset"))
     offsets = [row.physical_offset for row in newest.limit(PAGE_SIZE + 1).collect()]
     if not offsets:
-        return ResultPage([])
+        return ResultPage(found)
     messages = _restrict(messages_at_offsets(snapshot, offsets[:PAGE_SIZE]), request).where(matches)
-    return ResultPage(_summaries(messages), offsets[PAGE_SIZE - 1] if len(offsets) > PAGE_SIZE else None)
+    found += [row for row in _summaries(messages) if row not in found]
+    return ResultPage(found, offsets[PAGE_SIZE - 1] if len(offsets) > PAGE_SIZE else None)
 
 
 def _by_store_id(snapshot: Snapshot, request: SearchRequest, message_id: str) -> list[Row]:

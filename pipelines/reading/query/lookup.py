@@ -18,12 +18,13 @@ from commitlake.pipelines.reading.query.queues import coverage_if_behind, expect
 from commitlake.pipelines.storage.dispatch.entries import is_indexed
 from commitlake.pipelines.storage.rocketmq.hashing import java_hash_of
 from commitlake.pipelines.storage.rocketmq.message_ids import is_message_id, offset_of_id
+from commitlake.pipelines.storage.rocketmq.upstream import upstream_message_id
 from commitlake.pipelines.storage.store.progress import followed_rows
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.answer import LookupResult
 from commitlake.pipelines.storage.views.read import as_messages
 from commitlake.pipelines.uris import expect_no_secret, literal_path
-from commitlake.schemas import COMMITLOG, MESSAGE_INDEX
+from commitlake.schemas import ARCHIVE_POSITIONS, COMMITLOG, MESSAGE_INDEX
 
 # Up to this many offsets are inlined in a filter, so that Delta and Parquet can skip files and pages. More are joined.
 MAX_INLINE_OFFSETS = 500
@@ -37,7 +38,7 @@ def message_by_id(snapshot: Snapshot, message_id: str) -> LookupResult:
     """Find a message by the id that the store assigned or, failing that, by the id that its producer generated.
 
     Both are accepted because they look alike, and because consumers see the producer's id (the unique key) as the message
-    id if there is one (docs/rocketmq/store.md 2).
+    id if there is one (docs/rocketmq/store.md 2). An archived message is also found by its upstream broker's id.
     """
     text = message_id.strip().upper()
     if _GRPC_ID.fullmatch(text):
@@ -51,6 +52,9 @@ def message_by_id(snapshot: Snapshot, message_id: str) -> LookupResult:
             code="INVALID_MESSAGE_ID",
         )
     found = messages_at_offset(snapshot, offset_of_id(text)).where(F.col("message_id") == text)
+    if not snapshot.is_empty(ARCHIVE_POSITIONS):
+        is_upstream = (upstream_message_id() == text) & (F.col("message_id") != text)
+        found = found.unionByName(rows_with_key(snapshot, text, None, is_upstream))
     if found.isEmpty():
         return messages_by_unique_key(snapshot, message_id.strip())
     return LookupResult(found)
@@ -125,12 +129,18 @@ def messages_at_offset(snapshot: Snapshot, physical_offset: int) -> DataFrame:
     return messages_at_offsets(snapshot, [physical_offset])
 
 
-def rows_with_key(snapshot: Snapshot, key: str, topic: str | None) -> DataFrame:
-    """Find the messages with a key, in no particular order, including those that the key index does not cover yet."""
+def rows_with_key(
+    snapshot: Snapshot, key: str, topic: str | None, has_key: Column | None = None
+) -> DataFrame:
+    """Find the messages with a key, in no particular order, including those that the key index does not cover yet.
+
+    `has_key` tests a message for the key. Default: it is the unique key or one of `keys`.
+    """
     followed = coverage_if_behind(snapshot, MESSAGE_INDEX)
     messages = as_messages(snapshot.read(COMMITLOG))
     # The index may still point into a truncated part of the log, so check the key on the message too.
-    has_key = (F.col("unique_key") == key) | F.array_contains("keys", key)
+    if has_key is None:
+        has_key = (F.col("unique_key") == key) | F.array_contains("keys", key)
     if topic is not None:
         has_key &= F.col("topic") == topic
     found = messages_of(snapshot, index_entries(snapshot, key, topic)).where(has_key)

@@ -9,18 +9,21 @@ from commitlake.pipelines.replication.replicate.master import Master
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.schemas import Table
+from commitlake.schemas import ARCHIVE_POSITIONS, PUBLISH_POSITIONS, Table
 from commitlake.schemas.failures import FAILURES
 from commitlake.schemas.ingestions import INGESTIONS
 
 
 def ingestion_writes(snapshot: Snapshot, master: Master) -> tuple[Write, ...]:
-    """Return the write that copies the master's current ingestion journal.
+    """Return the writes that copy the master's current ingestion journal, and its archive and publish positions.
 
     Plan it after reading the master's log, and commit it before the copied records. A journal that is ahead of the log
     is harmless, but one that is behind would ingest files again after a failover.
     """
-    return _synchronize(snapshot, master, INGESTIONS, lambda rows: rows)
+    tables = (INGESTIONS, ARCHIVE_POSITIONS, PUBLISH_POSITIONS)
+    return tuple(
+        write for table in tables for write in _synchronize(snapshot, master, table, lambda rows: rows)
+    )
 
 
 def plan_failures(snapshot: Snapshot, master: Master) -> Plan:

@@ -11,6 +11,7 @@ from commitlake.pipelines.storage.rocketmq.hashing import java_hash
 from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.times import clamp_time
+from commitlake.pipelines.storage.rocketmq.upstream import upstream_message_id
 from commitlake.schemas import CONSUME_QUEUE, MESSAGE_INDEX
 
 
@@ -53,18 +54,18 @@ def _delivery_time(delay_levels_ms: Sequence[int]) -> Column:
 
 
 def message_index_entries(log: DataFrame) -> DataFrame:
-    """Return the `message_index` rows for `log`: one for the UNIQ_KEY and one per word of KEYS.
+    """Return the `message_index` rows for `log`: one for the UNIQ_KEY, per word of KEYS and for an upstream id.
 
     Duplicate keys are kept, as in a broker's index (docs/rocketmq/store.md 5.2).
     """
-    return numbered_index_entries(log).select(*MESSAGE_INDEX.names)
+    return numbered_index_entries(log, upstream_message_id()).select(*MESSAGE_INDEX.names)
 
 
-def numbered_index_entries(log: DataFrame) -> DataFrame:
+def numbered_index_entries(log: DataFrame, *more_keys: Column) -> DataFrame:
     """Return index entries with `key_number`, the order in which a broker indexes the keys of a message."""
     properties = F.col("properties")
     unique_key = F.coalesce(property_value(properties, "UNIQ_KEY"), F.lit(""))
-    keys = F.concat_ws(" ", unique_key, property_value(properties, "KEYS"))
+    keys = F.concat_ws(" ", unique_key, property_value(properties, "KEYS"), *more_keys)
     return (
         log.where(is_indexed())
         .withColumn("keys", F.split(keys, " "))

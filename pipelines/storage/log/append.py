@@ -55,13 +55,17 @@ def append_writes(
     return (*acks_within_log(snapshot), append, *bounds)
 
 
-def append_columns(append_seq: int, append_id: str) -> dict[str, Column]:
+def append_columns(append_seq: int, append_id: str | Column) -> dict[str, Column]:
     """Return the `append_seq` and `append_id` columns that identify an append."""
     return {"append_seq": runtime_literal(append_seq), "append_id": F.lit(append_id)}
 
 
 def log_rows(
-    placed: DataFrame, columns: Mapping[str, Column], after: LogOffsets, append_id: str, segment_bytes: int
+    placed: DataFrame,
+    columns: Mapping[str, Column],
+    after: LogOffsets,
+    append_id: str | Column,
+    segment_bytes: int,
 ) -> DataFrame:
     """Project rows onto the commit log schema.
 

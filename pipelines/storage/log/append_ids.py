@@ -1,7 +1,8 @@
 """Append ids, which identify the put, import or job run that wrote a log row.
 
 A put writes `BATCH_ID:from-to` with a half-open range of input rows. An import writes `import:from-to` with a byte range
-of the broker's log. Other jobs write their run id or a name chosen by the user.
+of the broker's log. An archive writes each message's origin (rocketmq/upstream.py). Other jobs write their run id or a
+name chosen by the user.
 """
 
 import re

@@ -12,11 +12,13 @@ from commitlake.pipelines.storage.store.lock import is_same_directory
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import (
+    ARCHIVE_POSITIONS,
     BODY_SCHEMAS,
     COMMITLOG,
     FILTER_CLASSES,
     FLOORS,
     INGESTIONS,
+    PUBLISH_POSITIONS,
     REJECTED_MESSAGES,
     STORE_SETTINGS,
     SUBSCRIPTION_GROUPS,
@@ -40,6 +42,8 @@ MASTER_ONLY_TABLES = (
     FILTER_CLASSES,
     FLOORS,
     INGESTIONS,
+    ARCHIVE_POSITIONS,
+    PUBLISH_POSITIONS,
     REJECTED_MESSAGES,
 )
 

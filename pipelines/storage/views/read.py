@@ -9,6 +9,7 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.rocketmq.settings import Settings
+from commitlake.pipelines.storage.views.archived import ARCHIVED_MESSAGES
 from commitlake.pipelines.storage.views.bodies import (
     LogMetadata,
     is_compressed,
@@ -41,6 +42,7 @@ VIEWS: Mapping[str, View] = {
         CONSUMER_PROGRESS,
         MESSAGE_LINEAGE,
         MESSAGE_TRACES,
+        ARCHIVED_MESSAGES,
     )
 }
 RELATIONS: Mapping[str, Table | View] = {**TABLES_BY_NAME, **VIEWS}

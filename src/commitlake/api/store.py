@@ -12,8 +12,10 @@ from pyspark.sql import DataFrame, SparkSession
 from commitlake.api.method import OperationMethod
 from commitlake.api.run import LibraryRun
 from commitlake.api.sink import StreamSink
+from commitlake.pipelines.brokers.archive.operation import archive
 from commitlake.pipelines.brokers.export_store.operation import export_store
 from commitlake.pipelines.brokers.import_store.operation import import_store
+from commitlake.pipelines.brokers.publish.operation import publish
 from commitlake.pipelines.maintenance.maintain.operation import maintain
 from commitlake.pipelines.maintenance.recovery.backup import backup
 from commitlake.pipelines.maintenance.validate.operation import validate
@@ -149,6 +151,8 @@ class Store(StoreTables):
     report = OperationMethod(report)
     import_store = OperationMethod(import_store)
     export_store = OperationMethod(export_store)
+    archive = OperationMethod(archive)
+    publish = OperationMethod(publish)
     backup = OperationMethod(backup)
     replicate = OperationMethod(replicate)
     promote = OperationMethod(promote)

@@ -1,0 +1,75 @@
+"""The `archive` command."""
+
+from functools import partial
+from typing import Annotated, Any
+
+import typer
+
+from commitlake.jobs.launch import remote_options as remote
+from commitlake.jobs.launch.job import job, main
+from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.brokers.archive import operation
+from commitlake.pipelines.brokers.remoting.access import Endpoint
+from commitlake.pipelines.errors import BadInput
+
+
+@job
+def archive(
+    run: Run,
+    namesrv: remote.Namesrv,
+    topic: Annotated[
+        list[str] | None, typer.Option(help="Topics to archive. Repeatable, or separated by commas.")
+    ] = None,
+    all_topics: Annotated[
+        bool, typer.Option("--all-topics", help="Archive every topic except system and retry topics.")
+    ] = False,
+    from_: Annotated[
+        str,
+        typer.Option(
+            "--from", metavar="first|last|TIME", help="Where to start a topic that was never archived."
+        ),
+    ] = "first",
+    group: Annotated[
+        str | None,
+        typer.Option(help="Pull as this group and commit its offsets, so that consoles show the lag."),
+    ] = None,
+    max_messages: Annotated[
+        int, typer.Option(min=1, help="The most messages per run, or per round of --every.")
+    ] = operation.DEFAULT_MAX_MESSAGES,
+    recover: Annotated[
+        bool,
+        typer.Option(
+            "--recover",
+            help="Restart recreated or truncated queues at --from, forget brokers that are gone, and count corrupt "
+            "messages as lost.",
+        ),
+    ] = False,
+    every: remote.Every = None,
+    lasting: remote.For = None,
+    namespace: remote.Namespace = None,
+    namespace_v2: remote.NamespaceV2 = None,
+    tls: remote.Tls = False,
+    tls_ca: remote.TlsCa = None,
+    tls_server_name: remote.TlsServerName = None,
+) -> dict[str, Any]:
+    """Append the new messages of a running RocketMQ cluster's topics to the store."""
+    if recover and every is not None:
+        raise BadInput(
+            "--recover would hide later outages; run it once, without --every", code="CONFLICTING_OPTIONS"
+        )
+    step = partial(
+        operation.archive,
+        run,
+        Endpoint(namesrv, namespace, namespace_v2, tls, tls_ca, tls_server_name),
+        topic or (),
+        all_topics=all_topics,
+        from_=from_,
+        group=group,
+        max_messages=max_messages,
+        recover=recover,
+    )
+    return remote.run_rounds(run, step, every, lasting, ("archived", "lost"))
+
+
+if __name__ == "__main__":
+    main(archive)

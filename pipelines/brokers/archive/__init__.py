@@ -1,0 +1,1 @@
+"""Archive the topics of a running RocketMQ cluster into a store."""

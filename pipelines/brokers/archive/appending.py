@@ -1,0 +1,144 @@
+"""Plan the writes of an archive run: topics, positions, and appends of pulled messages.
+
+Every plan applies a queue's change only if its position is still the one that the run saw. Together with compare-and-swap
+on the log, this appends each message once, however many runs pull it.
+"""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.brokers.archive.staging import ChunkPlace, PulledRange, StagedRanges
+from commitlake.pipelines.brokers.archive.survey import QueueState
+from commitlake.pipelines.brokers.remoting.routes import RemoteQueue
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.messaging.produce.put_topics import PutTopics
+from commitlake.pipelines.storage.log.append import append_writes, head_after, log_rows
+from commitlake.pipelines.storage.log.archive_positions import (
+    ArchivePosition,
+    Positions,
+    positions_writes,
+    read_archive_positions,
+)
+from commitlake.pipelines.storage.log.place import rolls
+from commitlake.pipelines.storage.log.whole_import import expect_whole_import
+from commitlake.pipelines.storage.metadata.groups import read_groups
+from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_make_topics, read_topics
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_log_offsets
+from commitlake.pipelines.storage.store.plan import Plan, PlannedContents
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+
+
+@dataclass(frozen=True)
+class ChunkPlacement:
+    """The offsets of one append: of each chunk, of each upstream queue's last message, and of the log after it."""
+
+    places: Mapping[str, ChunkPlace]
+    last_offsets: Mapping[RemoteQueue, int]
+    planned: PlannedContents
+    head: LogOffsets
+
+
+def plan_topics(snapshot: Snapshot, queues: Sequence[RemoteQueue]) -> Plan:
+    """Plan creating the missing topics, with as many queues as their largest broker has.
+
+    Raises:
+        BadInput: If a topic cannot be created or is not writable.
+    """
+    settings, existing = snapshot.store.settings, read_topics(snapshot)
+    counts = {queue.topic: queue.queue_id + 1 for queue in sorted(queues, key=lambda queue: queue.queue_id)}
+    for violation in PutTopics(existing, settings, read_groups(snapshot)).violations(counts).values():
+        raise BadInput(f"the store cannot take the messages: {violation}", code="TOPIC_NOT_WRITABLE")
+    limit = settings["maxTopicQueueNums"]
+    missing = [
+        TopicConfig(topic, *[min(counts[topic], limit)] * 2) for topic in counts.keys() - existing.keys()
+    ]
+    return plan_make_topics(snapshot, missing) if missing else Plan()
+
+
+def plan_positions(snapshot: Snapshot, states: Mapping[RemoteQueue, QueueState]) -> Plan:
+    """Plan recording surveyed positions. The result has the new `positions`, and the states that were `applied`."""
+    positions = dict(read_archive_positions(snapshot))
+    applied = {
+        queue: state for queue, state in states.items() if _is_unmoved(positions.get(queue), state.seen)
+    }
+    positions |= {queue: state.position for queue, state in applied.items()}
+    return Plan(positions_writes(snapshot, positions), {"positions": positions, "applied": applied})
+
+
+def plan_append(snapshot: Snapshot, staged: StagedRanges, seen: Positions, now_ms: int) -> Plan:
+    """Plan appending the ranges that were pulled from the positions `seen`.
+
+    The result has the new `positions`, and the ranges that were `applied`.
+    """
+    positions, settings = dict(read_archive_positions(snapshot)), snapshot.store.settings
+    ranges = [each for each in staged.ranges if _is_unmoved(positions.get(each.queue), seen[each.queue])]
+    head = read_log_offsets(snapshot)
+    queue_counts = {
+        topic: max(1, min(config.read_queue_nums, config.write_queue_nums))
+        for topic, config in read_topics(snapshot).items()
+    }
+    placement = place_chunks(ranges, head, queue_counts, settings.segment_bytes, now_ms)
+    for each in ranges:
+        positions[each.queue] = _after(seen[each.queue], each, placement.last_offsets.get(each.queue))
+    result = {"positions": positions, "applied": ranges}
+    if not placement.places:
+        return Plan(positions_writes(snapshot, positions), result)
+    expect_whole_import(snapshot, head.next_offset)
+    columns = {
+        "store_host": F.lit(settings.store_host),
+        "prepared_transaction_offset": F.lit(0),
+        # Without a due time, a message that upstream has delivered is not scheduled again.
+        **dict.fromkeys(("due_ms", "source_offset", "origin_offset", "purpose", "claim"), F.lit(None)),
+    }
+    placed = staged.rows(placement.places, settings.segment_bytes)
+    rows = log_rows(placed, columns, placement.head, F.col("append_id"), settings.segment_bytes)
+    writes = append_writes(snapshot, rows, placement.planned, placement.head)
+    return Plan((*writes, *positions_writes(snapshot, positions, may_lose=True)), result)
+
+
+def place_chunks(
+    ranges: Sequence[PulledRange],
+    head: LogOffsets,
+    queue_counts: Mapping[str, int],
+    segment_bytes: int,
+    now_ms: int,
+) -> ChunkPlacement:
+    """Assign consecutive offsets to the chunks. Upstream queue N goes to queue N modulo the topic's count."""
+    places, last_offsets = {}, {}
+    next_offsets, log_offset, first_offset, rows = Counter(head.next_queue_offsets), head.next_offset, None, 0
+    for each in ranges:
+        queue = (each.queue.topic, each.queue.queue_id % queue_counts.get(each.queue.topic, 1))
+        for name, sizes in each.chunks.items():
+            places[name] = ChunkPlace(log_offset, *queue, next_offsets[queue])
+            _, starts, log_offset = rolls(sizes, log_offset, segment_bytes)
+            first_offset = int(starts[0]) if first_offset is None else first_offset
+            last_offsets[each.queue] = log_offset - int(sizes[-1])
+            next_offsets[queue] += len(sizes)
+            rows += len(sizes)
+    planned = PlannedContents(rows, first_offset, max(last_offsets.values(), default=None), log_offset)
+    after = head_after(head, log_offset, max(now_ms, head.last_store_timestamp), next_offsets)
+    return ChunkPlacement(places, last_offsets, planned, after)
+
+
+def _is_unmoved(current: ArchivePosition | None, seen: ArchivePosition | None) -> bool:
+    if current is None or seen is None:
+        return current is seen
+    return (current.next_offset, current.append_id) == (seen.next_offset, seen.append_id)
+
+
+def _after(position: ArchivePosition, pulled: PulledRange, last_offset: int | None) -> ArchivePosition:
+    if pulled.next_offset == position.next_offset:
+        return position
+    message_id, stored_ms = pulled.last or (None, None)
+    if last_offset is not None:
+        position = replace(position, physical_offset=last_offset, append_id=pulled.append_id)
+    return replace(
+        position,
+        next_offset=pulled.next_offset,
+        end_offset=max(position.end_offset, pulled.end_offset),
+        message_id=message_id,
+        store_timestamp=stored_ms,
+    )

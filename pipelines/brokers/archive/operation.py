@@ -1,0 +1,276 @@
+"""The archive operation: append the new messages of a running cluster's topics to the store."""
+
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from functools import partial
+
+from commitlake.pipelines.brokers.archive.appending import plan_append, plan_positions, plan_topics
+from commitlake.pipelines.brokers.archive.staging import PullRules, staged_ranges
+from commitlake.pipelines.brokers.archive.survey import (
+    FIRST,
+    LAST,
+    ArchiveRequest,
+    Survey,
+    survey_cluster,
+)
+from commitlake.pipelines.brokers.remoting import errors
+from commitlake.pipelines.brokers.remoting.access import Endpoint, resolve_access
+from commitlake.pipelines.brokers.remoting.client import Client
+from commitlake.pipelines.brokers.remoting.errors import RemotingError, raise_if_partial
+from commitlake.pipelines.brokers.remoting.pulling import PullRange
+from commitlake.pipelines.brokers.remoting.routes import RemoteQueue
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.messaging.consume.options import conflict, expect_number, parse_names
+from commitlake.pipelines.storage.log.archive_positions import Positions, read_archive_positions
+from commitlake.pipelines.storage.metadata.permissions import expect_store_writable
+from commitlake.pipelines.storage.rocketmq.names import (
+    SEND_FORBIDDEN,
+    SYSTEM_PREFIX,
+    group_name_violation,
+    topic_name_violation,
+)
+from commitlake.pipelines.storage.store.context import JobContext, resolve_time
+from commitlake.pipelines.storage.store.format_upgrade import require_format
+from commitlake.pipelines.storage.store.format_version import EXTENDED_FORMAT
+from commitlake.pipelines.storage.store.result import OperationResult
+from commitlake.pipelines.storage.store.role import expect_master, expect_not_mirror
+
+DEFAULT_MAX_MESSAGES = 10_000_000
+# The limits of one append. They bound the driver's memory, the executors' disk, and the work that a kill wastes.
+APPEND_MESSAGES, APPEND_BYTES = 1_000_000, 1024**3
+RETRY_PAUSE_SECONDS = 1.0
+# The most restarted or retired queues that a run names.
+WARNINGS_LISTED = 20
+
+
+@dataclass(frozen=True)
+class ArchiveResult(OperationResult):
+    """The outcome of an archive run.
+
+    Attributes:
+        archived: Messages appended to the store.
+        lost: Messages that the cluster deleted before they were archived.
+        lag: Messages that still await archiving. For a queue that failed, the last known number.
+        failed_queues: Upstream queues that could not be archived to their end.
+    """
+
+    archived: int
+    lost: int
+    lag: int
+    failed_queues: int
+
+
+def archive(
+    context: JobContext,
+    namesrv: str | Sequence[str] | Endpoint,
+    topic: str | Sequence[str] = (),
+    *,
+    all_topics: bool = False,
+    from_: int | str | datetime = FIRST,
+    group: str | None = None,
+    max_messages: int = DEFAULT_MAX_MESSAGES,
+    recover: bool = False,
+) -> ArchiveResult:
+    """Append the new messages of a running RocketMQ cluster's topics to the store.
+
+    Each message is appended exactly once, despite interruptions and concurrent runs. A run ends when it has the messages
+    that existed at its start. Keys are read from ROCKETMQ_ACCESS_KEY, ROCKETMQ_SECRET_KEY and ROCKETMQ_SECURITY_TOKEN.
+
+    Args:
+        namesrv: HOST:PORT of the name servers or of a remoting proxy, or an `Endpoint` for TLS and namespaces.
+        topic: One or more topics, as a list or separated by commas.
+        all_topics: Archive every topic, including dead-letter topics but not system and retry topics.
+        from_: Where to start a topic that was never archived: "first", "last" or a store time.
+        group: Pull as this consumer group, and commit its offsets on the brokers after each append.
+        max_messages: Archive at most this many messages. The next run continues after them.
+        recover: Restart recreated or truncated queues at `from_`, forget brokers that are gone, and count corrupt
+            messages as lost.
+
+    Raises:
+        BadInput: If an option is invalid, a topic does not exist, or the store cannot take the messages.
+        PartialFailureError: If some queues failed. The others were archived, and its `result` has the counts.
+        StoreError: If no name server answers.
+    """
+    topics = list(dict.fromkeys(parse_names(topic if isinstance(topic, str) else ",".join(topic))))
+    _validate(topics, all_topics, group)
+    expect_number("--max-messages", max_messages, 1)
+    access = resolve_access(namesrv)
+    start = (
+        from_ if isinstance(from_, str) and from_ in (FIRST, LAST) else resolve_time(context, "--from", from_)
+    )
+    snapshot = context.store.snapshot()
+    expect_master(snapshot)
+    expect_not_mirror(snapshot)
+    expect_store_writable(context.store.settings)
+    request = ArchiveRequest(access, topics, FIRST if start is None else start, group, recover)
+    return _ArchiveRun(context, request, max_messages).run()
+
+
+def _validate(topics: Sequence[str], all_topics: bool, group: str | None) -> None:
+    if bool(topics) == all_topics:
+        raise conflict("expected either --topic or --all-topics")
+    for topic in topics:
+        if violation := topic_name_violation(topic):
+            raise BadInput(violation, code="INVALID_TOPIC")
+        if topic in SEND_FORBIDDEN or topic.startswith(SYSTEM_PREFIX):
+            raise BadInput(
+                f"{topic} is internal to the broker. Archive the topics that its messages are delivered to",
+                code="INVALID_TOPIC",
+            )
+    if group is not None and (violation := group_name_violation(group)):
+        raise BadInput(violation, code="INVALID_OPTION")
+
+
+def fair_shares(backlogs: Mapping[RemoteQueue, int], messages: int) -> dict[RemoteQueue, int]:
+    """Divide `messages` equally among queues. A short queue's unused share goes to the longer ones."""
+    waiting = sorted((backlog, queue) for queue, backlog in backlogs.items() if backlog > 0)
+    shares = {}
+    for index, (backlog, queue) in enumerate(waiting):
+        if share := min(backlog, messages // (len(waiting) - index)):
+            shares[queue], messages = share, messages - share
+    return shares
+
+
+class _ArchiveRun:
+    """Repeats rounds of survey, pull and append until every queue has reached its target or failed."""
+
+    def __init__(self, context: JobContext, request: ArchiveRequest, max_messages: int) -> None:
+        self._context, self._request, self._max_messages = context, request, max_messages
+        self._archived = 0
+        self._lost: Counter[str] = Counter()
+        self._positions: Positions = {}
+        # Each queue's end offset when the run first reached it.
+        self._targets: dict[RemoteQueue, int] = {}
+        self._failures: dict[RemoteQueue, RemotingError] = {}
+        # When a queue that stopped answering during the run is given up, on the monotonic clock.
+        self._deadlines: dict[RemoteQueue, float] = {}
+
+    def run(self) -> ArchiveResult:
+        while True:
+            before = self._archived
+            self._round()
+            unfinished = [
+                queue for queue in self._targets if self._backlog(queue) and not self._is_given_up(queue)
+            ]
+            if not unfinished or self._archived >= self._max_messages:
+                break
+            if self._archived == before and self._failures:
+                time.sleep(RETRY_PAUSE_SECONDS)
+        known = self._targets.keys() | self._failures.keys()
+        lag = sum(self._positions[queue].lag for queue in known if queue in self._positions)
+        result = ArchiveResult(self._archived, self._lost.total(), lag, len(self._failures))
+        raise_if_partial(
+            f"{plural(len(self._failures), 'queue')} could not be archived", self._failures, result
+        )
+        return result
+
+    def _round(self) -> None:
+        self._positions = read_archive_positions(self._context.store.snapshot())
+        given_up = {queue: failure for queue, failure in self._failures.items() if self._is_given_up(queue)}
+        survey = survey_cluster(self._request, self._positions, given_up)
+        self._failures = survey.failures | given_up
+        states = {queue: state for queue, state in survey.states.items() if state.address}
+        for queue, state in states.items():
+            # After a restart of the queue, the earlier target may be out of reach.
+            self._targets[queue] = min(
+                self._targets.get(queue, state.position.end_offset), state.position.end_offset
+            )
+        for queue in self._targets.keys() - states.keys() - self._failures.keys():
+            del self._targets[queue]  # retired
+        seen: Positions = {queue: state.position for queue, state in states.items()}
+        backlogs = {queue: self._targets[queue] - seen[queue].next_offset for queue in states}
+        shares = fair_shares(backlogs, min(APPEND_MESSAGES, self._max_messages - self._archived))
+        if states:
+            self._context.commit(partial(plan_topics, queues=list(states)))
+        self._record(survey, is_appending=bool(shares))
+        if shares:
+            starts = {queue: seen[queue].next_offset for queue in shares}
+            ranges = [
+                PullRange(queue, states[queue].address, starts[queue], starts[queue] + share)
+                for queue, share in shares.items()
+            ]
+            self._append(ranges, seen)
+        self._commit_group_offsets({queue: state.address for queue, state in states.items()})
+        deadline = time.monotonic() + errors.PATIENCE_SECONDS
+        self._deadlines = {queue: self._deadlines.get(queue, deadline) for queue in self._failures}
+
+    def _record(self, survey: Survey, is_appending: bool) -> None:
+        """Commit the positions that the survey changed. An append records new end offsets anyway."""
+        changed = {queue: state for queue, state in survey.states.items() if state.position != state.seen}
+        if not changed or (is_appending and not any(state.has_jumped for state in changed.values())):
+            return
+        require_format(self._context.store, EXTENDED_FORMAT)
+        result = self._context.commit(partial(plan_positions, states=changed)).result
+        self._positions, applied = result["positions"], result["applied"]
+        self._count_lost({queue: state.lost for queue, state in applied.items()})
+        warnings = [state.warning for _, state in sorted(applied.items()) if state.warning]
+        for warning in warnings[:WARNINGS_LISTED]:
+            self._context.warn(warning)
+        if len(warnings) > WARNINGS_LISTED:
+            self._context.warn(f"{len(warnings) - WARNINGS_LISTED:,} more queues were restarted or retired")
+
+    def _append(self, ranges: Sequence[PullRange], seen: Positions) -> None:
+        context, request, settings = self._context, self._request, self._context.store.settings
+        rules = PullRules(
+            request.access,
+            request.group,
+            request.recover,
+            settings.segment_bytes,
+            settings.store_host.startswith("["),
+            APPEND_BYTES / sum(each.end - each.start for each in ranges),
+        )
+        with staged_ranges(context.spark, ranges, rules) as staged:
+            result = context.commit(
+                lambda snapshot: plan_append(snapshot, staged, seen, context.now_ms)
+            ).result
+        self._positions = result["positions"]
+        self._failures |= {each.queue: each.failure for each in staged.ranges if each.failure is not None}
+        self._count_lost({each.queue: each.lost for each in result["applied"]})
+        if appended := sum(len(sizes) for each in result["applied"] for sizes in each.chunks.values()):
+            self._archived += appended
+            context.info(f"archived {plural(self._archived, 'message')}")
+
+    def _count_lost(self, by_queue: Mapping[RemoteQueue, int]) -> None:
+        lost: Counter[str] = Counter()
+        for queue, messages in by_queue.items():
+            lost[queue.topic] += messages
+        for topic, messages in sorted((+lost).items()):
+            self._context.warn(
+                f"lost {plural(messages, 'message')} of {topic}, which expired or became unreadable upstream before "
+                "they were archived. Archive more often, or raise the brokers' fileReservedTime"
+            )
+        self._lost += lost
+
+    def _commit_group_offsets(self, addresses: Mapping[RemoteQueue, str]) -> None:
+        """Show the archive's progress to the cluster's consoles. The offsets are never read back."""
+        if self._request.group is None:
+            return
+        down = {
+            queue.broker_name for queue, each in self._failures.items() if each.code == "ROCKETMQ_UNREACHABLE"
+        }
+        with Client(self._request.access, self._request.group) as client:
+            for queue, address in addresses.items():
+                try:
+                    if queue.broker_name not in down:
+                        client.commit_offset(queue, address, self._positions[queue].next_offset)
+                except RemotingError as failure:
+                    self._failures.setdefault(queue, failure)
+                    down.add(queue.broker_name)
+
+    def _backlog(self, queue: RemoteQueue) -> int:
+        return max(self._targets[queue] - self._positions[queue].next_offset, 0)
+
+    def _is_given_up(self, queue: RemoteQueue) -> bool:
+        """A queue is retried for a while if its broker stopped answering during the run, as in a restart."""
+        failure = self._failures.get(queue)
+        if failure is None:
+            return False
+        return (
+            not failure.is_transient
+            or queue not in self._targets
+            or time.monotonic() >= self._deadlines[queue]
+        )

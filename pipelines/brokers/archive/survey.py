@@ -1,0 +1,224 @@
+"""Compare the archive's positions with the cluster: find new, expired, changed and missing queues."""
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
+
+from commitlake.pipelines.brokers.remoting.access import Access
+from commitlake.pipelines.brokers.remoting.client import Client, unregistered
+from commitlake.pipelines.brokers.remoting.errors import RemotingError
+from commitlake.pipelines.brokers.remoting.pulling import PullRange, identity_at, offset_at_time
+from commitlake.pipelines.brokers.remoting.routes import BrokerRoute, RemoteQueue, Route
+from commitlake.pipelines.storage.log.archive_positions import ArchivePosition, Positions
+from commitlake.pipelines.storage.rocketmq.names import FIXED_SYSTEM_TOPICS, RETRY_PREFIX, SYSTEM_PREFIX
+
+FIRST, LAST = "first", "last"
+# The position that marks a store as archiving all topics. Topics that appear after it are new, not merely newly chosen.
+ALL_TOPICS = RemoteQueue("", "", 0)
+# Brokers that are surveyed at once.
+THREADS = 16
+
+
+@dataclass(frozen=True)
+class ArchiveRequest:
+    """What to archive.
+
+    Attributes:
+        topics: Empty for all topics.
+        start: FIRST, LAST, or a store time in epoch milliseconds.
+    """
+
+    access: Access
+    topics: Sequence[str]
+    start: str | int = FIRST
+    group: str | None = None
+    recover: bool = False
+
+
+@dataclass(frozen=True)
+class QueueState:
+    """A queue's position in the store (`seen`, None for a new queue), and the position from which to continue.
+
+    Attributes:
+        lost: Messages between the two that expired upstream.
+        warning: Describes a restart or retirement.
+    """
+
+    seen: ArchivePosition | None
+    position: ArchivePosition
+    address: str = ""
+    lost: int = 0
+    warning: str | None = None
+
+    @property
+    def has_jumped(self) -> bool:
+        """Whether the position changed in more than its upstream end offset."""
+        return self.seen is None or replace(self.seen, end_offset=self.position.end_offset) != self.position
+
+
+@dataclass
+class Survey:
+    """The state of each queue that answered, and the error of each that did not."""
+
+    states: dict[RemoteQueue, QueueState] = field(default_factory=dict)
+    failures: dict[RemoteQueue, RemotingError] = field(default_factory=dict)
+
+
+def is_user_topic(topic: str, route: Route | None = None) -> bool:
+    """Return whether `--all-topics` includes a topic. Brokers also keep topics named after themselves and the cluster."""
+    brokers = route.brokers if route else {}
+    own = {*brokers, *(each.cluster + suffix for each in brokers.values() for suffix in ("", "_REPLY_TOPIC"))}
+    is_internal = (
+        topic.startswith((SYSTEM_PREFIX, RETRY_PREFIX, "RMQ_SYS_")) or topic == "DefaultHeartBeatSyncerTopic"
+    )
+    return bool(topic) and not is_internal and topic not in FIXED_SYSTEM_TOPICS | own
+
+
+def survey_cluster(
+    request: ArchiveRequest, positions: Positions, skipped: Collection[RemoteQueue] = ()
+) -> Survey:
+    """Ask each broker about its queues, except the `skipped` ones.
+
+    Raises:
+        BadInput: If a topic neither exists nor was archived before.
+        RemotingError: If no name server answers.
+    """
+    survey = Survey()
+    known_topics = {topic for topic, _, _ in positions}
+    routes = _routes(request, known_topics, survey)
+    by_broker: dict[str, list[tuple[RemoteQueue, BrokerRoute]]] = defaultdict(list)
+    for route in routes:
+        for queue in route.read_queues:
+            by_broker[queue.broker_name].append((queue, route.brokers[queue.broker_name]))
+
+    def survey_broker(queues: Sequence[tuple[RemoteQueue, BrokerRoute]]) -> None:
+        outage = None
+        with Client(request.access, request.group) as client:
+            for queue, broker in queues:
+                if queue in skipped:
+                    continue
+                seen = positions.get(queue)
+                # Starting a queue that was added later at its end would skip its first messages.
+                was_added = queue.topic in known_topics or (not request.topics and ALL_TOPICS in positions)
+                start = FIRST if request.start == LAST and seen is None and was_added else request.start
+                try:
+                    if outage is None:
+                        survey.states[queue] = _locate(client, queue, broker, seen, start, request.recover)
+                    else:
+                        survey.failures[queue] = outage
+                except RemotingError as failure:
+                    survey.failures[queue] = failure
+                    outage = failure if failure.code == "ROCKETMQ_UNREACHABLE" else None
+
+    with ThreadPoolExecutor(THREADS) as threads:
+        list(threads.map(survey_broker, by_broker.values()))
+    _find_missing(request, positions, by_broker, survey)
+    if not request.topics and ALL_TOPICS not in positions and survey.states:
+        survey.states[ALL_TOPICS] = QueueState(None, ArchivePosition(*ALL_TOPICS))
+    return survey
+
+
+def _routes(request: ArchiveRequest, known_topics: Collection[str], survey: Survey) -> list[Route]:
+    with Client(request.access) as client:
+        if request.topics:
+            # A known topic has no route while all its brokers are down.
+            found = [
+                (client.find_route if name in known_topics else client.route)(name) for name in request.topics
+            ]
+            return [route for route in found if route is not None]
+        routes = []
+        for topic in filter(is_user_topic, client.topics()):
+            try:
+                if (route := client.find_route(topic)) is not None and is_user_topic(topic, route):
+                    routes.append(route)
+            except RemotingError as failure:
+                if failure.is_transient:
+                    raise
+                survey.failures[RemoteQueue(topic, "", 0)] = failure
+        return routes
+
+
+def _find_missing(
+    request: ArchiveRequest,
+    positions: Positions,
+    by_broker: Mapping[str, Sequence[tuple[RemoteQueue, BrokerRoute]]],
+    survey: Survey,
+) -> None:
+    """Handle archived queues that no route lists. If their broker is running, they were deleted; otherwise it is down."""
+    routed = {queue for queues in by_broker.values() for queue, _ in queues}
+    for key, seen in positions.items():
+        queue = RemoteQueue(*key)
+        is_wanted = queue.topic in request.topics if request.topics else is_user_topic(queue.topic)
+        if not is_wanted or seen.retired or queue in routed:
+            continue
+        if queue.broker_name in by_broker or request.recover:
+            warning = (
+                f"the cluster no longer has {queue}, where {seen.lag:,} messages were known to be unarchived"
+            )
+            survey.states[queue] = QueueState(seen, replace(seen, retired=True), warning=warning)
+        else:
+            survey.failures[queue] = unregistered(
+                queue, "If the broker or topic is gone for good, run once with --recover"
+            )
+
+
+def _locate(
+    client: Client,
+    queue: RemoteQueue,
+    broker: BrokerRoute,
+    seen: ArchivePosition | None,
+    start: str | int,
+    recover: bool,
+) -> QueueState:
+    address = broker.address
+    reply = client.pull_one(queue, address, 0 if seen is None else seen.next_offset)
+    first, end, warning = reply.min_offset, reply.max_offset, None
+    if seen is not None:
+        change = _describe_change(client, PullRange(queue, address, first, end), seen, broker.is_master)
+        if change is None:
+            position = replace(seen, end_offset=max(end, seen.next_offset), retired=False)
+            if seen.next_offset < first:
+                position = replace(position, next_offset=first, message_id=None, store_timestamp=None)
+            return QueueState(seen, position, address, lost=position.next_offset - seen.next_offset)
+        if not recover:
+            raise RemotingError(
+                f"{queue} {change}. The topic was recreated, the broker lost messages in a failover, or this is another "
+                "cluster. To restart such queues, run once with --recover and --from first, last or the time of the "
+                "change. Archive another cluster into another store",
+                code="ROCKETMQ_QUEUE_CHANGED",
+            )
+        warning = f"{queue} {change}, so it restarts at --from"
+    if isinstance(start, int):
+        offset = offset_at_time(client, PullRange(queue, address, first, end), start)
+    else:
+        offset = first if start == FIRST else end
+    message_id, stored_ms = (offset > first and identity_at(client, queue, address, offset - 1)) or (
+        None,
+        None,
+    )
+    position = replace(
+        seen or ArchivePosition(*queue),
+        first_offset=offset,
+        next_offset=offset,
+        end_offset=end,
+        message_id=message_id,
+        store_timestamp=stored_ms,
+        retired=False,
+    )
+    return QueueState(seen, position, address, warning=warning)
+
+
+def _describe_change(client: Client, bounds: PullRange, seen: ArchivePosition, is_master: bool) -> str | None:
+    """Describe how the upstream queue differs from the one that was archived, if it does."""
+    if bounds.end < seen.next_offset:
+        # A slave may merely lag behind its master.
+        return (
+            f"ends at offset {bounds.end}, but was archived up to {seen.next_offset}" if is_master else None
+        )
+    if seen.message_id is None or seen.next_offset <= bounds.start:
+        return None
+    found = identity_at(client, bounds.queue, bounds.address, seen.next_offset - 1)
+    if found in (None, (seen.message_id, seen.store_timestamp)):
+        return None
+    return f"has another message at offset {seen.next_offset - 1} than the archived {seen.message_id}"

@@ -1,0 +1,1 @@
+"""Send a store's messages to a running RocketMQ cluster."""

@@ -1,0 +1,129 @@
+"""The publish operation: send the store's messages to a running RocketMQ cluster."""
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from commitlake.pipelines.brokers.publish.outgoing import digest
+from commitlake.pipelines.brokers.publish.publisher import Publisher
+from commitlake.pipelines.brokers.publish.relay import relay
+from commitlake.pipelines.brokers.publish.replay import Replay
+from commitlake.pipelines.brokers.publish.sending import SendRules
+from commitlake.pipelines.brokers.remoting.access import Endpoint, resolve_access
+from commitlake.pipelines.brokers.remoting.errors import raise_if_partial
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.messaging.consume.operation import speculation_warning
+from commitlake.pipelines.messaging.consume.options import conflict, expect_number
+from commitlake.pipelines.storage.rocketmq.names import SEND_FORBIDDEN, topic_name_violation
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, OperationResult
+from commitlake.pipelines.storage.store.role import expect_master
+from commitlake.pipelines.storage.views.read_only_sql import sql_errors
+
+
+@dataclass(frozen=True)
+class PublishResult(OperationResult):
+    """The outcome of a publish run.
+
+    Attributes:
+        published: Messages that the cluster accepted; 0 in a dry run.
+        rejected: Messages that the cluster rejected and that `skip_rejected` passed over.
+        skipped: Messages that are not meant to be sent: filtered, internal, or archived from the target.
+        failed_queues: Queues of the store that stopped at a failure.
+        matched: For a replay, the messages that match the predicate.
+        already: For a replay, those that an earlier run with this id had sent.
+        publish_id: For a replay, its idempotency key.
+    """
+
+    published: int
+    rejected: int
+    skipped: int
+    failed_queues: int
+    matched: int | None = field(default=None, metadata=OMIT_IF_NONE)
+    already: int | None = field(default=None, metadata=OMIT_IF_NONE)
+    publish_id: str | None = field(default=None, metadata=OMIT_IF_NONE)
+
+
+def publish(
+    context: JobContext,
+    namesrv: str | Sequence[str] | Endpoint,
+    *,
+    where: str | None = None,
+    group: str | None = None,
+    topic: str | None = None,
+    to_topic: str | None = None,
+    publish_id: str | None = None,
+    dry_run: bool = False,
+    rate: float | None = None,
+    skip_rejected: bool = False,
+) -> PublishResult:
+    """Send messages to a running RocketMQ cluster: replay a selection, or relay a topic as a consumer group.
+
+    Delivery is at-least-once and in order within each queue. Progress is committed about every 15 seconds, and the next
+    run resumes from it. Keys are read from ROCKETMQ_ACCESS_KEY, ROCKETMQ_SECRET_KEY and ROCKETMQ_SECURITY_TOKEN.
+
+    Args:
+        namesrv: HOST:PORT of the name servers or of a remoting proxy, or an `Endpoint` for TLS and namespaces.
+        where: Replay the messages that match this SQL predicate over the view `messages`, once per publish id.
+        group: Relay `topic` as this consumer group of the store.
+        topic: The topic to relay.
+        to_topic: The cluster's topic. Default: the same name, or in a replay the original topic of a dead letter.
+        publish_id: A replay's idempotency key. Default: derived from `where`, `to_topic`, `namesrv` and the namespace.
+        dry_run: Count a replay's messages and look up their topics, without sending.
+        rate: Send at most this many messages per second.
+        skip_rejected: Report a message that the cluster rejects and go on. By default its queue stops at it.
+
+    Raises:
+        BadInput: If an option is invalid, or a target topic does not exist.
+        PartialFailureError: If some queues stopped. The others were sent, and its `result` has the counts.
+        StoreError: If no name server answers.
+    """
+    if (where is None) == (group is None) or (group is None) != (topic is None):
+        raise conflict("expected either --where, or --group with --topic")
+    if where is None and (dry_run or publish_id is not None):
+        raise conflict("--dry-run and --publish-id need --where")
+    _validate(to_topic or topic, publish_id)
+    expect_number("--rate", rate, 0.1)
+    access = resolve_access(namesrv)
+    expect_master(context.store.snapshot())
+    if speculation_warning(context.spark.sparkContext.getConf().get("spark.speculation", "false")):
+        context.warn(
+            "spark.speculation may send messages twice and out of order. Set it to false for publish"
+        )
+    publisher = Publisher(context, SendRules(access, {}, rate, skip_rejected))
+    if where is None:
+        skipped = relay(publisher, group or "", topic or "", to_topic)
+        result = PublishResult(publisher.published, publisher.rejected, skipped, len(publisher.failures))
+    else:
+        cluster = (sorted(access.name_servers), access.namespace, access.namespace_v2)
+        name = publish_id or digest(where.strip(), to_topic, cluster)
+        with sql_errors():  # the predicate may fail on a value
+            counts = Replay(where, to_topic, name).run(publisher, dry_run)
+        result = PublishResult(
+            publisher.published,
+            publisher.rejected,
+            counts.skipped,
+            len(publisher.failures),
+            matched=counts.pending + counts.already + counts.skipped,
+            already=counts.already,
+            publish_id=name,
+        )
+    raise_if_partial(
+        f"{plural(len(publisher.failures), 'queue')} could not be published", publisher.failures, result
+    )
+    return result
+
+
+def _validate(target: str | None, publish_id: str | None) -> None:
+    if target is not None and (violation := topic_name_violation(target)):
+        raise BadInput(violation, code="INVALID_TOPIC")
+    if target in SEND_FORBIDDEN:
+        raise BadInput(
+            f"{target} is internal to brokers; expected a topic that producers use", code="INVALID_TOPIC"
+        )
+    if publish_id is not None and not re.fullmatch(r"[\w.:@/+-]{1,200}", publish_id):
+        raise BadInput(
+            f"--publish-id is {publish_id!r}; expected 1 to 200 letters, digits and _ . : @ / + -",
+            code="INVALID_OPTION",
+        )

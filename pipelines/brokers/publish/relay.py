@@ -1,0 +1,97 @@
+"""Send a topic's messages as a consumer group, with the group's offsets, locks and stored filter."""
+
+from collections.abc import Sequence
+
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.brokers.publish.outgoing import PUBLISHED_BY, is_echo, outgoing_rows, publisher_mark
+from commitlake.pipelines.brokers.publish.publisher import Publisher
+from commitlake.pipelines.messaging.consume.assignment import queues_of
+from commitlake.pipelines.messaging.consume.fetch import fetch_batch, next_ranges
+from commitlake.pipelines.messaging.consume.held_queues import HeldQueues
+from commitlake.pipelines.messaging.consume.joining import join
+from commitlake.pipelines.messaging.consume.offset_tracker import OffsetTracker
+from commitlake.pipelines.messaging.consume.offsets import Queue
+from commitlake.pipelines.messaging.consume.options import StartOptions, SubscriptionOptions, conflict
+from commitlake.pipelines.messaging.consume.position import ClientQueues
+from commitlake.pipelines.messaging.consume.subscriptions import Selection
+from commitlake.pipelines.reading.query.queues import awaiting_dispatch
+from commitlake.pipelines.storage.dispatch.operation import dispatch
+from commitlake.pipelines.storage.rocketmq.properties import property_value
+from commitlake.pipelines.storage.rocketmq.upstream import is_archived
+
+FETCH_MESSAGES = 500_000
+
+
+def relay(publisher: Publisher, group: str, topic: str, to_topic: str | None) -> int:
+    """Send the messages that the group has not consumed, and commit its offsets. Return the number skipped."""
+    context = publisher.context
+    snapshot = context.store.snapshot()
+    membership = join(snapshot, group, SubscriptionOptions(topic), False, context.now_ms)
+    if membership.class_filters:
+        raise conflict(
+            f"group {group} has a class filter, which publish does not apply. Subscribe with tags or SQL92"
+        )
+    publisher.find_routes([to_topic or topic])
+    if awaiting_dispatch(snapshot, {topic}):
+        dispatch(context)
+    membership.commit(context)
+    snapshot = context.store.snapshot()
+    selection, queues = Selection(membership.subscriptions[0], ()), queues_of(snapshot, topic)
+    client = ClientQueues(selection, queues, StartOptions.for_group(membership.group), context.store, False)
+    tracker, locks = OffsetTracker(context, client, "", None), HeldQueues(context, group)
+    if unread := tracker.locate(snapshot).unread:
+        locks.lock(unread)
+    try:
+        free = [queue for queue in queues if queue not in locks.left]
+        skipped = _relay_queues(publisher, tracker, locks, free, selection, to_topic or topic)
+    except BaseException as failure:
+        # After Ctrl-C, tasks may still be sending, so the locks are left to expire.
+        locks.stop_renewing() if context.is_interruption(failure) else locks.unlock()
+        raise
+    locks.unlock()
+    return skipped
+
+
+def _relay_queues(
+    publisher: Publisher,
+    tracker: OffsetTracker,
+    locks: HeldQueues,
+    queues: Sequence[Queue],
+    selection: Selection,
+    target: str,
+) -> int:
+    position, subscription = tracker.start(queues), selection.subscription
+    starts = {queue: position.starts[queue] for queue in queues}
+    generations = {queue: offset.generation for queue, offset in position.committed.items()}
+    mark = publisher_mark(position.snapshot, subscription.group, subscription.topic, target)
+    # Consumers of the cluster's topic already have the messages that were archived from it.
+    is_there = (
+        is_archived()
+        if target == subscription.topic
+        else is_echo(property_value(F.col("properties"), PUBLISHED_BY), mark)
+    )
+    passed = 0
+    while True:
+        starts = {
+            queue: start
+            for queue, start in starts.items()
+            if locks.holds(queue) and queue not in publisher.failures
+        }
+        if not (ranges := next_ranges(starts, position.ends, generations, FETCH_MESSAGES)):
+            break
+        # A new snapshot omits messages that were erased meanwhile. The commit below detects a truncation.
+        rows = fetch_batch(publisher.context.store.snapshot(), ranges, None, selection).rows
+        progress = publisher.send(outgoing_rows(rows.where(~is_there), F.lit(target), mark))
+        stops = {queue: each.stopped_at for queue, each in progress.items() if each.stopped_at is not None}
+        reached = {each.queue: stops.get(each.queue, each.to_offset) for each in ranges}
+        passed += sum(reached[each.queue] - each.from_offset for each in ranges)
+        advances = [
+            tracker.advance(each.queue, reached[each.queue], each.generation, is_exclusive=True)
+            for each in ranges
+            if locks.holds(each.queue)
+        ]
+        refused = reached.keys() - tracker.commit(advances)  # reset or taken over meanwhile
+        starts = {queue: start for queue, start in (starts | reached).items() if queue not in refused}
+    tracker.flush()
+    return passed - publisher.published - publisher.rejected

@@ -1,0 +1,242 @@
+"""Send rows to a cluster from the executors, in order within each queue of the store.
+
+One task owns each queue and waits for each reply. A queue stops at its first failure, so progress is one offset.
+"""
+
+import pickle
+import time
+import zlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import groupby
+from operator import itemgetter
+from typing import NamedTuple
+
+import pyarrow as pa
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.brokers.remoting.access import Access
+from commitlake.pipelines.brokers.remoting.batches import batch_entry
+from commitlake.pipelines.brokers.remoting.client import Client
+from commitlake.pipelines.brokers.remoting.errors import RemotingError, patiently
+from commitlake.pipelines.brokers.remoting.frames import MAX_FRAME_BYTES
+from commitlake.pipelines.brokers.remoting.routes import Route
+from commitlake.pipelines.engine.spark_internals.partitioning import repartition_by_id
+from commitlake.pipelines.storage.rocketmq.compression import unpacked
+from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED, COMPRESSION_BITS, INNER_BATCH
+from commitlake.pipelines.storage.rocketmq.properties import LONGEST
+from commitlake.pipelines.storage.store.log_offsets import Queue
+
+# A quarter of a broker's default maxMessageSize, which also limits batches.
+BATCH_BYTES, BATCH_MESSAGES = 1024**2, 1_000
+# Tasks stop after this long, so that the driver can commit their progress.
+COMMIT_SECONDS = 15.0
+REJECTIONS_LISTED = 20
+_REJECTED = "ROCKETMQ_MESSAGE_REJECTED"
+_WAIT = "WAIT\x01true\x02"
+
+
+class OutgoingMessage(NamedTuple):
+    """A row of `outgoing_rows`."""
+
+    topic: str
+    queue_id: int
+    target: str
+    physical_offset: int
+    queue_offset: int
+    store_timestamp: int
+    flag: int
+    sys_flag: int
+    body: bytes
+    properties: bytes
+
+
+@dataclass(frozen=True)
+class SendRules:
+    """Where and how to send.
+
+    Attributes:
+        routes: By target topic. They are fixed for a run, so that each queue keeps its target queue.
+        rate: The most messages per second.
+    """
+
+    access: Access
+    routes: Mapping[str, Route]
+    rate: float | None = None
+    skip_rejected: bool = False
+
+
+@dataclass
+class QueueProgress:
+    """What became of one queue's rows.
+
+    Attributes:
+        unconfirmed: Messages whose flush or replication the broker could not confirm.
+        rejections: Descriptions of the first rejected messages that were skipped.
+        last: Physical offset and store timestamp of the last message that was sent or skipped.
+        stopped_at: Queue offset of the first message that was not, if any.
+    """
+
+    published: int = 0
+    rejected: int = 0
+    unconfirmed: int = 0
+    rejections: list[str] = field(default_factory=list)
+    last: tuple[int, int] | None = None
+    stopped_at: int | None = None
+    failure: RemotingError | None = None
+
+
+def send_rows(rows: DataFrame, rules: SendRules) -> dict[Queue, QueueProgress]:
+    """Send as many of `outgoing_rows` as fit into COMMIT_SECONDS. Queues without rows are not in the result."""
+    tasks = 1 if rules.rate else rows.sparkSession.sparkContext.defaultParallelism
+    task = F.pmod(F.hash("topic"), F.lit(tasks)) + F.pmod("queue_id", F.lit(tasks))
+    ordered = repartition_by_id(rows, tasks, task).sortWithinPartitions(
+        "topic", "queue_id", "physical_offset"
+    )
+    results = ordered.mapInArrow(partial(_send_task, rules=rules), "progress binary").collect()
+    # Trusted: pickled by _send_task.
+    return {queue: progress for row in results for queue, progress in pickle.loads(row.progress).items()}
+
+
+def _send_task(batches: Iterable[pa.RecordBatch], rules: SendRules) -> Iterator[pa.RecordBatch]:
+    columns = ([each.to_numpy(zero_copy_only=False).tolist() for each in batch.columns] for batch in batches)
+    progress = send_messages(
+        (OutgoingMessage(*row) for each in columns for row in zip(*each, strict=True)), rules
+    )
+    yield pa.RecordBatch.from_pydict({"progress": [pickle.dumps(progress)]})
+
+
+def send_messages(messages: Iterable[OutgoingMessage], rules: SendRules) -> dict[Queue, QueueProgress]:
+    """Send messages that are sorted by queue and offset."""
+    with Client(rules.access) as client:
+        sender = _Sender(client, rules)
+        return {queue: sender.send_queue(own) for queue, own in groupby(messages, itemgetter(0, 1))}
+
+
+def batches_of(messages: Iterable[OutgoingMessage], most: int) -> Iterator[list[OutgoingMessage]]:
+    """Group consecutive messages that can share a request."""
+    batch: list[OutgoingMessage] = []
+    size_bytes = 0
+    for message in messages:
+        own_bytes = len(message.body) + len(message.properties)
+        # A batch has one sys_flag, and the proxy infers the message type from the request's own properties.
+        is_alone = (
+            message.sys_flag & (COMPRESSED | INNER_BATCH)
+            or b"__SHARDINGKEY\x01" in message.properties
+            or not message.body
+            or len(message.properties) > LONGEST
+        )
+        if batch and (
+            is_alone
+            or len(batch) >= most
+            or size_bytes + own_bytes > BATCH_BYTES
+            or message.target != batch[0].target
+        ):
+            yield batch
+            batch, size_bytes = [], 0
+        if is_alone:
+            yield [message]
+        else:
+            batch.append(message)
+            size_bytes += own_bytes
+    if batch:
+        yield batch
+
+
+class _Sender:
+    """Sends the queues of one task."""
+
+    def __init__(self, client: Client, rules: SendRules) -> None:
+        self._client, self._rules = client, rules
+        self._queues = {topic: route.write_queues for topic, route in rules.routes.items()}
+        self._outages: dict[str, RemotingError] = {}
+        self._began: float | None = None
+        self._sent = 0
+
+    def send_queue(self, messages: Iterable[OutgoingMessage]) -> QueueProgress:
+        progress, rate = QueueProgress(), self._rules.rate
+        most = BATCH_MESSAGES if rate is None else max(1, min(BATCH_MESSAGES, int(rate / 10)))
+        for batch in batches_of(messages, most):
+            if self._began is None:
+                self._began = time.monotonic()
+            elif time.monotonic() - self._began >= COMMIT_SECONDS:
+                progress.stopped_at = batch[0].queue_offset
+                break
+            if rate is not None:
+                self._sent += len(batch)
+                time.sleep(max(0, self._began + self._sent / rate - time.monotonic()))
+            if not self._send(batch, progress):
+                break
+        return progress
+
+    def _send(self, batch: Sequence[OutgoingMessage], progress: QueueProgress) -> bool:
+        """Send a batch and record the outcome. Return whether the queue may continue."""
+        try:
+            is_confirmed = self._request(batch)
+            progress.published += len(batch)
+            progress.unconfirmed += 0 if is_confirmed else len(batch)
+        except RemotingError as failure:
+            first = batch[0]
+            if failure.code == _REJECTED and len(batch) > 1:  # the broker stored none; find the cause
+                middle = len(batch) // 2
+                return self._send(batch[:middle], progress) and self._send(batch[middle:], progress)
+            if failure.code == _REJECTED:
+                text = f"the message at offset {first.queue_offset} of queue {first.queue_id} of {first.topic}: {failure}"
+                failure = RemotingError(
+                    f"{text}, or pass --skip-rejected to go on without it", code=_REJECTED
+                )
+            if failure.code != _REJECTED or not self._rules.skip_rejected:
+                progress.stopped_at, progress.failure = first.queue_offset, failure
+                return False
+            progress.rejected += 1
+            progress.rejections = [*progress.rejections, text][:REJECTIONS_LISTED]
+        progress.last = batch[-1].physical_offset, batch[-1].store_timestamp
+        return True
+
+    def _request(self, batch: Sequence[OutgoingMessage]) -> bool:
+        first = batch[0]
+        queues = self._queues[first.target]
+        queue = queues[first.queue_id % len(queues)]
+        if queue.broker_name in self._outages:
+            raise self._outages[queue.broker_name]
+        send = partial(
+            self._client.send, queue, self._rules.routes[first.target].brokers[queue.broker_name].address
+        )
+        if len(batch) > 1:
+            entries = b"".join([batch_entry(each.flag, each.body, each.properties) for each in batch])
+            request = partial(send, entries, _WAIT, is_batch=True)
+        elif (
+            first.sys_flag & INNER_BATCH
+        ):  # imported from a batch consume queue; the body is the producer's batch
+            request = partial(send, _inner_batch(first), _WAIT, is_batch=True)
+        else:
+            _expect_sendable(first)
+            sys_flag = first.sys_flag & (COMPRESSED | COMPRESSION_BITS)
+            request = partial(
+                send, first.body, first.properties.decode() + _WAIT, flag=first.flag, sys_flag=sys_flag
+            )
+        try:
+            return patiently(request)
+        except RemotingError as failure:
+            if failure.is_transient:
+                self._outages[queue.broker_name] = failure
+            raise
+
+
+def _expect_sendable(message: OutgoingMessage) -> None:
+    """Reject what a broker would answer with an internal error, or by closing the connection."""
+    if not message.body:
+        raise RemotingError("its body is empty, which brokers do not accept. Exclude it", code=_REJECTED)
+    if len(message.properties) + len(_WAIT) > LONGEST:
+        raise RemotingError(f"its properties exceed {LONGEST:,} bytes. Exclude it", code=_REJECTED)
+
+
+def _inner_batch(message: OutgoingMessage) -> bytes:
+    try:
+        return unpacked(message.body, message.sys_flag, MAX_FRAME_BYTES)
+    except (ValueError, OSError, zlib.error) as failure:
+        raise RemotingError(
+            f"its batch cannot be decompressed: {failure}. Exclude it", code=_REJECTED
+        ) from failure

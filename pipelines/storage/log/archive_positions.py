@@ -1,0 +1,144 @@
+"""How far each queue of a RocketMQ cluster is archived.
+
+Each archived row names its upstream queue and offset, so a position commits atomically with its append. The table
+`archive_positions` is a checkpoint. It bounds the scan of the log and keeps positions whose rows have expired.
+"""
+
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, replace
+
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.storage.rocketmq.upstream import is_archived, upstream_sql
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
+from commitlake.pipelines.storage.store.plan import Write
+from commitlake.pipelines.storage.store.role import is_slave
+from commitlake.pipelines.storage.store.small_tables import whole_table_write
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import ARCHIVE_POSITIONS, COMMITLOG, QUEUE_BOUNDS
+
+# Topic, upstream broker and upstream queue id.
+UpstreamQueue = tuple[str, str, int]
+
+
+@dataclass(frozen=True)
+class ArchivePosition:
+    """A row of `archive_positions`."""
+
+    topic: str
+    broker_name: str
+    queue_id: int
+    first_offset: int = 0
+    next_offset: int = 0
+    end_offset: int = 0
+    message_id: str | None = None
+    store_timestamp: int | None = None
+    physical_offset: int | None = None
+    append_id: str | None = None
+    retired: bool = False
+
+    @property
+    def queue(self) -> UpstreamQueue:
+        return self.topic, self.broker_name, self.queue_id
+
+    @property
+    def lag(self) -> int:
+        """The messages that awaited archiving when the queue was last seen."""
+        return 0 if self.retired else max(self.end_offset - self.next_offset, 0)
+
+
+Positions = Mapping[UpstreamQueue, ArchivePosition]
+
+
+def read_archive_positions(snapshot: Snapshot) -> Positions:
+    """Return the position of every archived queue. Call it before the snapshot reads the log."""
+    if snapshot.version(ARCHIVE_POSITIONS) < 0:  # archive creates the table before its first append
+        return {}
+    tables = (ARCHIVE_POSITIONS, QUEUE_BOUNDS, COMMITLOG)
+    return snapshot.cached("archive positions", tables, lambda: _read_positions(snapshot))
+
+
+def positions_writes(snapshot: Snapshot, positions: Positions, may_lose: bool = False) -> tuple[Write, ...]:
+    """Plan to checkpoint the positions, unless the table has them already."""
+    if positions == _checkpoint(snapshot):
+        return ()
+    rows = [asdict(positions[queue]) for queue in sorted(positions)]
+    return (whole_table_write(snapshot, ARCHIVE_POSITIONS, rows, may_lose),)
+
+
+def archive_checkpoint_writes(snapshot: Snapshot) -> tuple[Write, ...]:
+    """Plan to checkpoint the positions before retention deletes the rows that they derive from."""
+    latest = Snapshot(snapshot.store)
+    return () if is_slave(snapshot) else positions_writes(latest, read_archive_positions(latest))
+
+
+def reconciled(checkpoint: Positions, in_log: Positions, log_start: int) -> Positions:
+    """Correct a checkpoint that describes rows which the log has lost, as after a failover.
+
+    Args:
+        in_log: The positions according to each queue's last row in the whole log.
+    """
+    positions = dict(in_log)
+    for queue, saved in checkpoint.items():
+        last = in_log.get(queue)
+        if last is not None:
+            is_same = (saved.physical_offset, saved.append_id) == (last.physical_offset, last.append_id)
+            positions[queue] = saved if is_same else _advanced(saved, last)
+        elif saved.physical_offset is None or saved.physical_offset < log_start:
+            positions[queue] = saved
+        else:
+            positions[queue] = ArchivePosition(
+                *queue, saved.first_offset, saved.first_offset, saved.end_offset
+            )
+    return positions
+
+
+def _checkpoint(snapshot: Snapshot) -> dict[UpstreamQueue, ArchivePosition]:
+    saved = [] if snapshot.version(ARCHIVE_POSITIONS) < 0 else snapshot.rows(ARCHIVE_POSITIONS)
+    return {position.queue: position for position in (ArchivePosition(*row) for row in saved)}
+
+
+def _read_positions(snapshot: Snapshot) -> Positions:
+    checkpoint = _checkpoint(snapshot)
+    if snapshot.is_empty(COMMITLOG) and all(each.physical_offset is None for each in checkpoint.values()):
+        return checkpoint
+    written = [each for each in checkpoint.values() if each.physical_offset is not None]
+    newest = max(((each.physical_offset or 0, each.append_id) for each in written), default=(-1, None))
+    log, log_start = snapshot.read(COMMITLOG), read_unverified_log_offsets(snapshot).min_offset
+    found = _last_rows(log.where(F.col("physical_offset") >= newest[0]), newest[0])
+    # If the newest row that the checkpoint describes is still in place, so are all earlier ones.
+    if newest[0] >= log_start and newest not in [(each.physical_offset, each.append_id) for each in found]:
+        return reconciled(checkpoint, {each.queue: each for each in _last_rows(log, -1)}, log_start)
+    later = [each for each in found if each.physical_offset != newest[0]]
+    return checkpoint | {each.queue: _advanced(checkpoint.get(each.queue, each), each) for each in later}
+
+
+def _last_rows(log: DataFrame, also_offset: int) -> list[ArchivePosition]:
+    """Return the position after each upstream queue's last row, and after the row at `also_offset`."""
+    offset = F.col("physical_offset")
+    keys = (F.expr(upstream_sql(name)).alias(name) for name in ("broker_name", "queue_id"))
+    last = (
+        log.where(is_archived())
+        .groupBy("topic", *keys, (offset == also_offset).alias("is_named"))
+        .agg(F.max_by("append_id", offset).alias("append_id"), F.max(offset).alias("physical_offset"))
+    )
+    fields = (f"{upstream_sql(name)} AS {name}" for name in ("queue_offset", "message_id", "store_timestamp"))
+    return [
+        ArchivePosition(
+            row.topic,
+            row.broker_name,
+            row.queue_id,
+            next_offset=row.queue_offset + 1,
+            end_offset=row.queue_offset + 1,
+            message_id=row.message_id,
+            store_timestamp=row.store_timestamp,
+            physical_offset=row.physical_offset,
+            append_id=row.append_id,
+        )
+        for row in last.selectExpr("*", *fields).collect()
+    ]
+
+
+def _advanced(saved: ArchivePosition, last: ArchivePosition) -> ArchivePosition:
+    return replace(last, first_offset=saved.first_offset, end_offset=max(saved.end_offset, last.end_offset))
