@@ -19,7 +19,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from airflow.providers.apache.spark.operators.spark_submit import SparkSubmitOperator
-from airflow.sdk import Asset, AssetAlias, Param
+from airflow.sdk import Asset, AssetAlias, Connection, Param
 
 from commitlake_compat import DOUBLING_BACKOFF, AirflowException, AirflowFailException, AirflowSkipException
 from commitlake_location import Installation, locate
@@ -37,7 +37,7 @@ ASSET_TRIGGERS = {
     LOG_GREW.name: (
         LOG,
         ("appended", "messages", "delivered", "committed", "rolled_back", "checked", "discarded",
-         "sent_back", "dead_lettered", "redriven", "rolled", "revived"),
+         "sent_back", "dead_lettered", "redriven", "rolled", "revived", "archived"),
     ),
     QUEUES_GREW.name: (QUEUES, ("queue_entries", "messages")),  # a mirror dispatches the messages that it imports
 }  # fmt: skip
@@ -55,6 +55,13 @@ SHARED_PARAMS = {
     ),
     "connection": text("Id of the Spark connection. Default: from the Variable, or spark_default."),
     "more": text("Additional command-line arguments for the job."),
+}
+
+ROCKETMQ_PARAMS = {
+    "namesrv": text("HOST:PORT of the cluster's name servers or remoting proxy."),
+    "rocketmq_connection": text(
+        "Id of a connection whose login and password are the access key and secret key."
+    ),
 }
 
 EVERY_DAG: dict[str, Any] = {
@@ -96,6 +103,7 @@ class Job(SparkSubmitOperator):
         options: Templated option values. Those that render empty are omitted.
         flags: Options without a value. Each is passed if its value is, or renders as, True.
         only_with: A template. The task is skipped if it renders empty.
+        rocketmq_connection: A template for the id of the connection that has a RocketMQ cluster's keys.
         outlets: LOG_GREW or QUEUES_GREW, which receive an event if the result shows new rows.
     """
 
@@ -106,6 +114,7 @@ class Job(SparkSubmitOperator):
         "flags",
         "more",
         "only_with",
+        "rocketmq_connection",
         "profiles",
         "_conn_id",
     )
@@ -119,6 +128,7 @@ class Job(SparkSubmitOperator):
         options: dict[str, str] | None = None,
         flags: dict[str, str | bool] | None = None,
         only_with: str = "always",
+        rocketmq_connection: str = "",
         store: str = given("store"),
         profile: str = given("profile", "spark-conf/local.conf"),
         connection: str = given("connection", "spark_default"),
@@ -140,6 +150,7 @@ class Job(SparkSubmitOperator):
         self.options = options or {}
         self.more = more
         self.only_with = only_with
+        self.rocketmq_connection = rocketmq_connection
         self.profiles = PROFILES
 
     def execute(self, context: Any) -> dict[str, Any]:
@@ -158,7 +169,7 @@ class Job(SparkSubmitOperator):
             self._prepare_submission(installation, [*self.arguments(), "--result-path", str(result_file)])
             try:
                 # On a Kubernetes connection, the provider passes env_vars only to a driver pod, which client mode lacks.
-                with environment(self.env_vars or {}):
+                with environment({**(self.env_vars or {}), **rocketmq_keys(self.rocketmq_connection)}):
                     super().execute(context)
             except AirflowException as failure:
                 # A failed job also writes a result line, with its counts or error code.
@@ -216,6 +227,21 @@ def environment(variables: Mapping[str, Any]) -> Iterator[None]:
                 os.environ.pop(name, None)
             else:
                 os.environ[name] = value
+
+
+def rocketmq_keys(connection_id: str) -> dict[str, str]:
+    """Return a connection's login, password and extra `security_token` as the job's environment variables.
+
+    They stay out of the operator's `env_vars`, which appear in Airflow's UI, and on YARN and Kubernetes in arguments.
+    """
+    if not connection_id:
+        return {}
+    connection = Connection.get(connection_id)
+    return {
+        "ROCKETMQ_ACCESS_KEY": connection.login or "",
+        "ROCKETMQ_SECRET_KEY": connection.password or "",
+        "ROCKETMQ_SECURITY_TOKEN": connection.extra_dejson.get("security_token", ""),
+    }
 
 
 # The only event keys that are passed to a job. Users can create events, so other keys must not become arguments.

@@ -14,6 +14,7 @@ import pytest
 
 from commitlake.pipelines.engine.runtime.dag_files import copy_dags
 from commitlake.pipelines.storage.store.store import StoreTables
+from tests.brokers.remoting.fake_cluster import fake_cluster
 from tests.conftest import JobRun, write_jsonl
 from tests.paths import PROJECT
 
@@ -115,6 +116,8 @@ def test_all_dags_load_without_spark(found: dict[str, Any]) -> None:
         "maintain": ("0 * * * *", []),
         "materialize": ("*/5 * * * *", []),
         "mirror": ("* * * * *", []),
+        "archive": ("* * * * *", []),
+        "publish": ("* * * * *", []),
         "quality": ("0 5 * * *", []),
         "my_group": ("AssetOrTimeSchedule", ["commitlake-queues"]),
     }
@@ -152,6 +155,7 @@ def test_dags_are_linked_by_assets(found: dict[str, Any]) -> None:
         ("tick", "run_cycle"): ["commitlake-queues-grew"],
         ("maintain", "maintain"): grew,
         ("mirror", "import_store"): ["commitlake-queues-grew"],
+        ("archive", "archive"): grew,
         ("my_group", "consume"): grew,
     }
     quality = found["dags"]["quality"]["tasks"]
@@ -276,3 +280,22 @@ def test_installed_ingest_dag_puts_only_new_files(
         b"new",
     ]
     assert run["told"][0][1]["profile"] == "spark-conf/ticks.conf"
+
+
+@pytest.mark.nightly
+def test_archive_and_publish_sign_with_a_connection(airflow, store):
+    connection = {"conn_type": "generic", "login": "dag-access-key", "password": "dag-secret-key"}
+    with_keys = Airflow(airflow.env | {"AIRFLOW_CONN_MQ": json.dumps(connection)})
+    with fake_cluster() as cluster:
+        cluster.create("T", brokers="a")
+        cluster.a.add("T", 0, "message")
+        given = {"store": store.uri, "profile": "spark-conf/test.conf", "namesrv": cluster.address}
+        given["rocketmq_connection"] = "mq"
+        asked = [["archive", given | {"archive_topics": "*"}], ["publish", given | {"replay_where": "true"}]]
+        (archive, publish), output = with_keys.ask("run", str(PROJECT / "dags"), json.dumps(asked))
+    assert archive["results"]["archive"]["archived"] == publish["results"]["publish"]["published"] == 1, (
+        output
+    )
+    assert [asset for asset, _ in archive["told"]] == ["commitlake-log"]
+    assert {fields["AccessKey"] for _, fields in cluster.a.requests} == {"dag-access-key"}
+    assert "dag-secret-key" not in output

@@ -29,8 +29,8 @@ def test_installed_dags_load(environment: str, tmp_path: Path) -> None:
     found = json.loads(run.stdout.splitlines()[-1])
     assert (found["version"] == "3.0.0") == (environment == "oldest")
     assert found["dags"] == [
-        "consume", "deliver", "dispatch", "ingest", "maintain", "materialize", "mirror", "my_group", "quality",
-        "replicate", "tick", "transactions",
+        "archive", "consume", "deliver", "dispatch", "ingest", "maintain", "materialize", "mirror", "my_group",
+        "publish", "quality", "replicate", "tick", "transactions",
     ]  # fmt: skip
     assert found["maintain"] == {"scheduled": ["--store", "s", "--scheduled"], "manual": ["--store", "s"]}
 
