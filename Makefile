@@ -84,6 +84,8 @@ prepare-slow: setup-dev airflow package minio
 	@scripts/test_jars.sh rocketmq tests/brokers/export_store/pom.xml
 	@scripts/test_jars.sh hdfs tests/scenarios/pom.xml
 	@scripts/test_jars.sh broker tests/brokers/import_store/pom.xml
+	@scripts/test_jars.sh cluster4 tests/brokers/remoting/cluster4/pom.xml
+	@scripts/test_jars.sh cluster5 tests/brokers/remoting/cluster5/pom.xml
 
 soak: setup ## Run the soak test; pass options in ARGS
 	$(VENV)/python -m tests.soak $(ARGS)

@@ -50,6 +50,7 @@ SIZES: Mapping[str, str] = {
     "import_store": "--megabytes 463 --rounds 3 --warm-ups 3",
     "export_store": "--megabytes 463 --rounds 3 --warm-ups 3",
     "replicate": "--messages 2000000 --rounds 3",
+    "live_cluster": "--messages 1000000 --rounds 3",
 }
 
 

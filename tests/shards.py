@@ -9,6 +9,7 @@ CORE = (
     "tests/test_quickstart.py",
     "tests/storage/store/test_formats.py",
     "tests/brokers/broker_files/test_golden_stores.py",
+    "tests/brokers/remoting/test_round_trip.py",
 )
 # A nightly test takes about as long as this many slow ones.
 NIGHTLY_WEIGHT = 4

@@ -26,6 +26,7 @@ SMALL = {
     "import_groups": "--groups 3 --rounds 1",
     "dispatch": "--messages 2000 --rounds 1 --dispatches 2",
     "export_store": "--megabytes 1 --segment-megabytes 1 --rounds 1",
+    "live_cluster": "--messages 2000 --rounds 1 --warm-ups 0",
     "lookups": "--messages 2000 --rounds 1",
     "search": "--messages 2000 --rounds 1",
     "topic_queries": "--messages 2000 --rounds 1",

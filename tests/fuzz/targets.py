@@ -5,16 +5,25 @@ import json
 import random
 import struct
 import tarfile
+import zlib
 from types import SimpleNamespace
 
 import pyarrow as pa
 
+from commitlake.pipelines.brokers.archive.staging import decode_chunk
 from commitlake.pipelines.brokers.broker_files.broker_config import BrokerConfig
 from commitlake.pipelines.brokers.broker_files.chain import RecordChain, RecordChecks
 from commitlake.pipelines.brokers.broker_files.columns import LogColumns
 from commitlake.pipelines.brokers.broker_files.due import DelaySettings, DueTimes
-from commitlake.pipelines.brokers.broker_files.records import walk
+from commitlake.pipelines.brokers.broker_files.records import walk, wrong_crc
 from commitlake.pipelines.brokers.broker_files.segments import Segment
+from commitlake.pipelines.brokers.remoting.batches import batch_entry
+from commitlake.pipelines.brokers.remoting.client import parse_pull
+from commitlake.pipelines.brokers.remoting.errors import RemotingError
+from commitlake.pipelines.brokers.remoting.frames import PREFIX_BYTES, decode_frame, frame_lengths
+from commitlake.pipelines.brokers.remoting.pulled_records import parse_records
+from commitlake.pipelines.brokers.remoting.routes import MAX_QUEUES, RemoteQueue, parse_route, parse_topics
+from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs.column_names import MESSAGE_COLUMNS, map_columns
 from commitlake.pipelines.messaging.inputs.csv_parser import csv_records
 from commitlake.pipelines.messaging.inputs.decoding import SAMPLE_SIZE, decode, to_bytes
@@ -23,6 +32,7 @@ from commitlake.pipelines.messaging.inputs.json_parser import json_records
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.reading.filter.sql92_parse import parse
 from commitlake.pipelines.storage.rocketmq.settings import SETTINGS, Settings
+from tests.brokers.remoting.fake_cluster import Stored, frame
 from tests.fuzz.engine import FuzzTarget
 from tests.paths import DATA
 
@@ -136,6 +146,64 @@ def broker_config() -> FuzzTarget:
     return FuzzTarget(run, files * 10 + values, tokens)
 
 
+def remoting_frames() -> FuzzTarget:
+    """A server's frames, and the routes, topic lists and records in them."""
+    queue = RemoteQueue("T", "broker-a", 0)
+
+    def run(name: str, data: bytes, rng: random.Random) -> None:
+        prefix = data[:PREFIX_BYTES].ljust(PREFIX_BYTES)
+        try:
+            header_bytes, _ = frame_lengths(prefix)
+            # The declared body length is ignored, so that insertions and deletions reach the inner parsers.
+            header, body = data[PREFIX_BYTES:][:header_bytes], data[PREFIX_BYTES + header_bytes :]
+            reply = decode_frame(prefix, header, body)
+            if name == "route":
+                route = parse_route("T", reply.body)
+                assert len(route.read_queues) + len(route.write_queues) <= 2 * MAX_QUEUES * len(route.brokers)
+            elif name == "topics":
+                parse_topics(reply.body)
+            elif len((records := parse_records(parse_pull(reply).records)).starts):
+                wrong_crc(records, by_property=False)
+                decode_chunk(records, queue, rng.random() < 0.5).validate(full=True)
+        except RemotingError as failure:
+            raise BadInput(str(failure)) from failure
+
+    batch = batch_entry(1, b"first", b"TAGS\x01a\x02") + batch_entry(2, b"second", b"")
+    stored = [
+        Stored(b"body", "UNIQ_KEY\x01U\x02TAGS\x01\u6b27\x02"),
+        Stored(b"ipv6", sys_flag=0x30),
+        Stored(batch, sys_flag=0xC0),
+        Stored(zlib.compress(batch), sys_flag=0x3C1),
+    ]
+    offsets = {"nextBeginOffset": "2", "minOffset": "0", "maxOffset": "9"}
+    pulls = [first.record("T", 0, 0) + second.record("T", 0, 1) for first in stored for second in stored[:2]]
+    pairs = b"".join(
+        len(name).to_bytes(2) + name.encode() + len(value).to_bytes(4) + value.encode()
+        for name, value in offsets.items()
+    )
+    binary = struct.pack(">hBhiiI", 0, 0, 479, 1, 1, 5) + b"FOUND" + len(pairs).to_bytes(4) + pairs
+    route = {
+        "brokerDatas": [
+            {"brokerName": "a", "cluster": "c", "brokerAddrs": {"0": "127.0.0.1:1", "1": "127.0.0.1:2"}}
+        ],
+        "queueDatas": [{"brokerName": "a", "readQueueNums": 4, "writeQueueNums": 4, "perm": 6}],
+    }
+    seeds = [
+        *(("pull", frame(0, 1, offsets, records, "FOUND")) for records in pulls),
+        (
+            "pull",
+            struct.pack(">II", 4 + len(binary) + len(pulls[0]), 1 << 24 | len(binary)) + binary + pulls[0],
+        ),
+        *[("route", frame(0, 1, body=json.dumps(route).encode()))] * 3,
+        ("topics", frame(0, 1, body=b'{"topicList": ["T", "%DLQ%g"]}')),
+    ]
+    tokens = [
+        *b'{ } [ ] " : , null true {} [] 1.5 1e999 NaN "\\ud800" \x01 \x02'.split(),
+        bytes.fromhex("daa320ab"),
+    ]
+    return FuzzTarget(run, seeds, tokens)
+
+
 def _broker_files(directory: str) -> list[tuple[str, bytes]]:
     with tarfile.open(DATA / "store-a.tar.gz") as archive:
         members = [each for each in archive if each.isfile() and each.name.startswith(f"store/{directory}/")]
@@ -154,4 +222,6 @@ def _segment(records: list[bytes], is_dledger: bool) -> bytes:
     return out.getvalue() + bytes(16)
 
 
-TARGETS = {target.__name__: target for target in (inputs, sql92, broker_records, broker_config)}
+TARGETS = {
+    target.__name__: target for target in (inputs, sql92, broker_records, broker_config, remoting_frames)
+}

@@ -1,0 +1,129 @@
+"""Compare archive with RocketMQ's Java pull consumer, and publish with its Java producer's batch send.
+
+    python benchmarks/live_cluster.py [--messages 1000000] [--rounds 3] [--warm-ups 1]
+
+A name server and two 5.3.3 brokers with ACL 2.0 run on loopback, and need the jars of `make prepare-slow`. The topic has 8
+queues of 300-byte bodies that do not compress well. The Java clients use one thread per queue, and the consumer discards
+what it pulls. Each archive is the first run into a new store, in a warm session. Finally the topics of all rounds
+are archived in one run, to compare memory at a larger backlog.
+"""
+
+import argparse
+import os
+import random
+import shutil
+import statistics
+import sys
+import tempfile
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from unittest.mock import patch
+
+import psutil
+
+from commitlake import Store
+from commitlake.jobs.launch.session import session
+
+sys.path.insert(0, str(Path(__file__).parent.parent))
+from benchmarks.figures import keep
+from tests.brokers.remoting.real_cluster import ADMIN, RealCluster, jars, real_cluster
+
+QUEUES_PER_BROKER = 4
+
+
+@contextmanager
+def peak_memory(servers: RealCluster) -> Iterator[dict[str, int]]:
+    """Sample the resident megabytes of Spark's JVM, and of the driver and Python workers together."""
+    peaks, done = defaultdict[str, int](int), threading.Event()
+
+    def sample() -> None:
+        while True:
+            totals = defaultdict[str, int](int)
+            for process in (psutil.Process(), *psutil.Process().children(recursive=True)):
+                try:
+                    if process.pid != servers.process.pid:
+                        totals["JVM" if process.name() == "java" else "Python"] += (
+                            process.memory_info().rss >> 20
+                        )
+                except psutil.Error:
+                    continue  # it has exited
+            peaks.update({name: max(peaks[name], total) for name, total in totals.items()})
+            if done.wait(0.5):
+                return
+
+    sampler = threading.Thread(target=sample)
+    sampler.start()
+    try:
+        yield peaks
+    finally:
+        done.set()
+        sampler.join()
+
+
+def measure(work: Path, servers: RealCluster, count: int, rounds: int, warm_ups: int) -> None:
+    spark, bodies, noise = session("benchmark"), work / "bodies.txt", random.Random(0)
+    bodies.write_text("".join(f"{noise.randbytes(150).hex()}\n" for _ in range(100_003)))
+    empty = Store.create(spark, work / "empty").uri
+
+    def archive(topics: list[str]) -> tuple[Store, float, dict[str, int]]:
+        store = Store(spark, shutil.copytree(empty, work / f"store-{time.time_ns()}"))
+        with peak_memory(servers) as memory:
+            began = time.monotonic()
+            archived = store.archive(servers.namesrv, topics).archived
+            seconds = time.monotonic() - began
+        assert archived == count * len(topics), archived
+        return store, archived / seconds, dict(memory)
+
+    def java(command: str, topic: str) -> float:
+        done = servers.do(command, topic=topic, messages=count, bodies=str(bodies))
+        assert done["messages"] == count, done
+        return float(count / done["seconds"])
+
+    def new_topic(name: str) -> str:
+        servers.do("create", topic=name, queues=QUEUES_PER_BROKER)
+        return name
+
+    rates, topics = defaultdict[str, list[float]](list), []
+    for number in range(warm_ups + rounds):
+        topics.append(new_topic(f"Sent{number}"))
+        rates["java_producer"].append(java("fill", topics[-1]))
+        rates["java_consumer"].append(java("drain", topics[-1]))
+        store, rate, memory = archive(topics[-1:])
+        rates["archive"].append(rate)
+        target, began = new_topic(f"Published{number}"), time.monotonic()
+        assert store.publish(servers.namesrv, where="true", to_topic=target).published == count
+        rates["publish"].append(count / (time.monotonic() - began))
+        shutil.rmtree(store.uri)
+        print(", ".join(f"{name} {found[-1]:,.0f}/s" for name, found in rates.items()), flush=True)
+    median = {name: statistics.median(found[warm_ups:]) for name, found in rates.items()}
+    for own, other in (("archive", "java_consumer"), ("publish", "java_producer")):
+        print(f"{own}: {median[own]:,.0f} messages/s, {median[own] / median[other]:.2f} × {other}")
+        keep(own, median[own], "messages/s", **{other: median[other]})
+    _, rate, larger = archive(topics)
+    print(
+        f"peak MB for {count:,} messages: {memory}; for {count * len(topics):,}: {larger}, at {rate:,.0f} messages/s"
+    )
+
+
+def main() -> None:
+    arguments = argparse.ArgumentParser(description=__doc__)
+    arguments.add_argument("--messages", type=int, default=1_000_000, help="a multiple of 8")
+    arguments.add_argument("--rounds", type=int, default=3)
+    arguments.add_argument("--warm-ups", type=int, default=1)
+    options = arguments.parse_args()
+    if not jars(5).exists():
+        raise SystemExit("no RocketMQ servers; run `make prepare-slow`")
+    with (
+        tempfile.TemporaryDirectory(prefix="commitlake-bench-") as name,
+        patch.dict(os.environ, ADMIN),
+        real_cluster(5, Path(name), ["broker-a", "broker-b"], ["-Xmx2g", "-XX:+UseParallelGC"]) as servers,
+    ):
+        measure(Path(name), servers, options.messages, options.rounds, options.warm_ups)
+
+
+if __name__ == "__main__":
+    main()

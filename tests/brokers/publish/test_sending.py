@@ -1,0 +1,102 @@
+"""Sending a task's messages to a fake cluster. No Spark."""
+
+import time
+from dataclasses import replace
+
+import pytest
+
+from commitlake.pipelines.brokers.publish import sending
+from commitlake.pipelines.brokers.publish.sending import OutgoingMessage, SendRules, send_messages
+from commitlake.pipelines.brokers.remoting import errors
+from commitlake.pipelines.brokers.remoting.access import resolve_access
+from commitlake.pipelines.brokers.remoting.batches import batch_entry
+from commitlake.pipelines.brokers.remoting.client import Client
+
+
+@pytest.fixture
+def rules(cluster):
+    cluster.create("T")
+    access = resolve_access(cluster.address)
+    with Client(access) as client:
+        return SendRules(access, {"T": client.route("T")})
+
+
+def messages(*bodies, queue_id=0):
+    return [
+        OutgoingMessage("T", queue_id, "T", 100 * offset, offset, 5, offset, 0, body.encode(), b"K\x01v\x02")
+        for offset, body in enumerate(bodies)
+    ]
+
+
+def test_order_is_kept_around_single_sends(cluster, rules):
+    rows = messages(*"abcdef")
+    rows[2] = rows[2]._replace(sys_flag=0x339)
+    rows[5] = rows[5]._replace(sys_flag=0x80, body=batch_entry(0, b"f", b"") + batch_entry(0, b"g", b""))
+    progress = send_messages(rows, rules)["T", 0]
+    assert (progress.published, progress.last, progress.stopped_at) == (6, (500, 5), None)
+    assert cluster.a.bodies("T", 0) == [*"abcdefg"]
+    assert [code for code, _ in cluster.a.requests] == [320, 310, 320, 320]
+    assert [(each.flag, each.sys_flag) for each in cluster.a.queues["T", 0][1:3]] == [(1, 0), (2, 0x301)]
+
+
+@pytest.mark.parametrize("bad", ["x" * 200, ""])
+def test_rejected_message_stops_only_its_queue(cluster, rules, bad):
+    cluster.a.max_body_bytes = 100
+    progress = send_messages(messages("a", "b", bad, "c") + messages("other", queue_id=1), rules)
+    stopped = progress["T", 0]
+    assert (stopped.stopped_at, stopped.last, stopped.failure.code) == (
+        2,
+        (100, 5),
+        "ROCKETMQ_MESSAGE_REJECTED",
+    )
+    assert (cluster.a.bodies("T", 0), cluster.b.bodies("T", 0)) == (["a", "b"], ["other"])
+
+
+def test_skipped_rejection_is_reported(cluster, rules):
+    cluster.a.max_body_bytes = 100
+    progress = send_messages(messages("a", "x" * 200, "b"), replace(rules, skip_rejected=True))["T", 0]
+    assert (progress.published, progress.rejected, progress.failure) == (2, 1, None)
+    assert "offset 1 of queue 0" in progress.rejections[0]
+
+
+def test_denial_is_never_skipped(cluster, rules):
+    cluster.a.fault = lambda *_: (16,)
+    progress = send_messages(messages("a"), replace(rules, skip_rejected=True))["T", 0]
+    assert (progress.stopped_at, progress.failure.code) == (0, "ROCKETMQ_ACCESS_DENIED")
+
+
+def test_busy_broker_is_retried(cluster, rules):
+    replies = [(2,), None]
+    cluster.a.fault = lambda *_: replies.pop() if replies else False
+    assert send_messages(messages("a"), rules)["T", 0].published == 1
+    assert cluster.a.bodies("T", 0) == ["a"]
+
+
+def test_outage_is_waited_for_once(cluster, rules, monkeypatch):
+    monkeypatch.setattr(errors, "PATIENCE_SECONDS", 0)
+    cluster.a.fault = lambda *_: None
+    progress = send_messages([*messages("a"), *messages("b", queue_id=1), *messages("c", queue_id=2)], rules)
+    assert [each.stopped_at for each in progress.values()] == [0, None, 0]
+    assert len(cluster.a.requests) == 1
+
+
+def test_unconfirmed_send_is_counted(cluster, rules):
+    cluster.a.fault = lambda *_: (11,)
+    progress = send_messages(messages("a", "b"), rules)["T", 0]
+    assert (progress.published, progress.unconfirmed) == (2, 2)
+
+
+def test_task_stops_for_a_commit(rules, monkeypatch):
+    monkeypatch.setattr(sending, "COMMIT_SECONDS", 0)
+    monkeypatch.setattr(sending, "BATCH_MESSAGES", 2)
+    progress = send_messages(messages(*"abc") + messages("d", queue_id=1), rules)
+    assert [(each.published, each.stopped_at, each.failure) for each in progress.values()] == [
+        (2, 2, None),
+        (0, 0, None),
+    ]
+
+
+def test_rate_is_not_exceeded(rules):
+    began = time.monotonic()
+    assert send_messages(messages(*"m" * 20), replace(rules, rate=100))["T", 0].published == 20
+    assert time.monotonic() - began >= 0.2

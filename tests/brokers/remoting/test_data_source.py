@@ -1,0 +1,161 @@
+"""The `rocketmq` data source against a fake cluster. Most tests drive its readers as Spark does, without a session."""
+
+import json
+import zlib
+
+import pytest
+
+from commitlake import RocketmqSource
+from commitlake.pipelines.errors import BadInput, StoreError
+from tests.brokers.remoting.fake_cluster import STORED_MS
+
+
+@pytest.fixture
+def options(cluster):
+    cluster.create("T")
+    for number in range(4):
+        cluster.a.add("T", 0, f"a{number}", stored_ms=STORED_MS + number)
+    cluster.b.add("T", 0, "b0")
+    return {"namesrv": cluster.address, "topic": "T"}
+
+
+def bodies(reader, partitions):
+    return [
+        body.decode()
+        for each in partitions
+        for batch in reader.read(each)
+        for body in batch["body"].to_pylist()
+    ]
+
+
+def read(options):
+    reader = RocketmqSource(options).reader(None)
+    return bodies(reader, reader.partitions())
+
+
+class Stream:
+    """Makes Spark's calls in Spark's order. A new instance with the last `offset` is a restarted query."""
+
+    def __init__(self, options, offset=None):
+        self.reader, self.offset = RocketmqSource(options).streamReader(None), offset
+
+    def next_batch(self):
+        end = json.loads(json.dumps(self.reader.latestOffset()))
+        found = bodies(self.reader, self.reader.partitions(self.offset or self.reader.initialOffset(), end))
+        self.offset = end
+        return found
+
+
+@pytest.mark.parametrize(
+    ("more", "expected"),
+    [
+        ({}, "a0 a1 a2 a3 b0"),
+        ({"startingOffsets": "latest"}, ""),
+        (
+            {
+                "startingOffsets": '{"T": {"broker-a": {"0": 2}}}',
+                "endingOffsets": '{"T": {"broker-a": {"0": 3}}}',
+            },
+            "a2 b0",
+        ),
+        ({"startingTime": str(STORED_MS + 1), "endingTime": str(STORED_MS + 3)}, "a1 a2"),
+    ],
+)
+def test_batch_range(options, more, expected):
+    assert read(options | more) == expected.split()
+
+
+@pytest.mark.parametrize(
+    "more",
+    [
+        {"startingOffset": "first"},
+        {"secretKey": "x"},
+        {"startingOffsets": "[1]"},
+        {"startingOffsets": '{"T": {"broker-a": {"0": 9}}}'},
+        {"startingOffsets": '{"T": {"broker-z": {"0": 0}}}'},
+        {"startingOffsets": "first", "startingTime": "-1h"},
+        {"failOnDataLoss": "no"},
+        {"topic": "Missing"},
+    ],
+)
+def test_invalid_option(options, more):
+    with pytest.raises(BadInput):
+        read(options | more)
+
+
+def test_expired_start_is_data_loss_only_if_requested(options, cluster):
+    cluster.a.min_offsets["T", 0] = 2
+    assert read(options) == ["a2", "a3", "b0"]
+    options |= {"startingOffsets": '{"T": {"broker-a": {"0": 1}}}'}
+    with pytest.raises(StoreError) as raised:
+        read(options)
+    assert raised.value.code == "ROCKETMQ_DATA_LOSS"
+    with pytest.warns(UserWarning, match="no longer has 1 "):
+        assert read(options | {"failOnDataLoss": "false"}) == ["a2", "a3", "b0"]
+
+
+def test_read_resumes_after_dropped_connection(options, cluster):
+    cluster.a.add("T", 0, *["m"] * 100)
+    drops = [None]
+    cluster.a.fault = lambda _, fields, __: drops.pop() if drops and fields["queueOffset"] == "64" else False
+    assert (len(read(options)), drops) == (105, [])
+
+
+def test_stream_from_last_reads_new_queues_from_their_start(options, cluster):
+    stream = Stream(options | {"startingOffsets": "last"})
+    assert stream.next_batch() == []
+    cluster.create("T", 2)
+    cluster.a.add("T", 0, "a4")
+    cluster.a.add("T", 1, "new")
+    assert stream.next_batch() == ["a4", "new"]
+
+
+def test_stream_keeps_position_of_absent_broker_across_restarts(options, cluster):
+    stream = Stream(options)
+    assert len(stream.next_batch()) == 5
+    cluster.advertised["broker-b"] = None
+    for _ in range(2):
+        stream = Stream(options, stream.offset)
+        assert stream.next_batch() + stream.next_batch() == []
+    del cluster.advertised["broker-b"]
+    cluster.b.add("T", 0, "b1")
+    assert Stream(options, stream.offset).next_batch() == ["b1"]
+
+
+def test_stream_fails_on_recreated_queue(options, cluster):
+    stream = Stream(options)
+    stream.next_batch()
+    del cluster.a.queues["T", 0][1:]
+    with pytest.raises(StoreError) as raised:
+        stream.next_batch()
+    assert raised.value.code == "ROCKETMQ_DATA_LOSS"
+
+
+@pytest.mark.slow
+def test_batch_and_stream_in_spark(spark, cluster, tmp_path):
+    cluster.create("T")
+    properties = "TAGS\x01paid\x02KEYS\x01k1 k2\x02UNIQ_KEY\x01U\x02region\x01欧洲\x02"
+    cluster.a.add("T", 0, zlib.compress(b"first"), sys_flag=0x301, properties=properties)
+    spark.dataSource.register(RocketmqSource)
+    rows = spark.read.format("rocketmq").option("namesrv", cluster.address).load("T")
+    (row,) = rows.selectExpr("*", "unix_millis(store_time) AS stored_ms").collect()
+    assert (row.body, row.tags, row.keys, row.unique_key) == (b"first", "paid", ["k1", "k2"], "U")
+    assert (row.broker_name, row.properties["region"], row.stored_ms) == ("broker-a", "欧洲", STORED_MS)
+
+    def run_stream():
+        stream = spark.readStream.format("rocketmq").option("namesrv", cluster.address).load("T")
+        query = stream.writeStream.option("checkpointLocation", str(tmp_path / "checkpoint")).start(
+            str(tmp_path / "out"), "parquet"
+        )
+        try:
+            query.processAllAvailable()
+        finally:
+            query.stop()
+
+    run_stream()
+    cluster.b.add("T", 0, "second")
+    run_stream()
+    assert sorted(row.body for row in spark.read.parquet(str(tmp_path / "out")).collect()) == [
+        b"first",
+        b"second",
+    ]
