@@ -30,7 +30,7 @@ class Engine:
 
 
 OLDEST = Engine(python="3.11", java="17", spark="4.0.0", delta="4.0.0", resolution="lowest-direct")
-NEWEST = Engine(python="3.13", java="21", spark="4.1.4", delta="4.4.1", resolution="highest")
+NEWEST = Engine(python="3.13", java="21", spark="4.2.0", delta="4.4.1", resolution="highest")
 
 
 @dataclass(frozen=True)

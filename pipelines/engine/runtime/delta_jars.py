@@ -17,7 +17,7 @@ from commitlake.pipelines.engine.runtime.resources import CHECKOUT_JARS
 from commitlake.pipelines.errors import StoreError
 
 # Supported Spark releases, each with the oldest Delta release built for it.
-OLDEST_DELTA = {"4.0": "4.0.0", "4.1": "4.1.0"}
+OLDEST_DELTA = {"4.0": "4.0.0", "4.1": "4.1.0", "4.2": "4.4.1"}
 
 
 def delta_artifact(spark_version: str, delta_version: str) -> Artifact:

@@ -171,13 +171,25 @@ def _queries_of_with(node: Any, cte_names: frozenset[str]) -> Iterator[tuple[Any
 
 def _expect_function(spark: SparkSession, parts: list[str]) -> None:
     name = parts[-1].lower()
-    identifier = jvm(spark).org.apache.spark.sql.catalyst.FunctionIdentifier(name)
-    found = java_session(spark).sessionState().functionRegistry().lookupFunction(identifier)
-    is_built_in = len(parts) == 1 and found.isDefined() and found.get().getSource() == "built-in"
-    if not is_built_in:
+    info = _built_in_function(spark, name) if len(parts) == 1 else None
+    if info is None:
         raise NotReadOnlyError(f"a call of {'.'.join(parts)}, which is not a built-in Spark function")
-    if found.get().getGroup() not in _GROUPS and name not in _FUNCTIONS and not name.startswith(_FAMILIES):
+    if info.getGroup() not in _GROUPS and name not in _FUNCTIONS and not name.startswith(_FAMILIES):
         raise NotReadOnlyError(f"a call of {name}")
+
+
+def _built_in_function(spark: SparkSession, name: str) -> Any:
+    """Return the ExpressionInfo of a built-in function. None if there is none, or a temporary function has its name."""
+    java, registry = jvm(spark), java_session(spark).sessionState().functionRegistry()
+    identifier, some = java.org.apache.spark.sql.catalyst.FunctionIdentifier, java.scala.Some
+    if spark.version.startswith(("4.0.", "4.1.")):
+        found = registry.lookupFunction(identifier(name))
+    else:
+        # Since Spark 4.2, the two kinds have separate namespaces, and a setting decides which one wins.
+        found = registry.lookupFunction(identifier(name, some("session"), some("system")))
+        if not found.isDefined():
+            found = registry.lookupFunction(identifier(name, some("builtin"), some("system")))
+    return found.get() if found.isDefined() and found.get().getSource() == "built-in" else None
 
 
 def _expect_table_function(parts: list[str]) -> None:

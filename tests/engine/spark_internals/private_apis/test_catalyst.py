@@ -14,6 +14,7 @@ from commitlake.pipelines.engine.spark_internals import (
     catalyst,
     jvm,
     parser,
+    sessions,
 )
 from commitlake.pipelines.errors import BadInput
 
@@ -142,6 +143,14 @@ def test_parser_reads_of_query(spark):
     assert parser.reads_of_query(spark, query).relations == {"a.b", "c"}
     with pytest.raises(parser.NotReadOnlyError, match="reflect"):
         parser.reads_of_query(spark, "SELECT reflect('java.lang.System', 'exit', 1)")
+
+
+def test_parser_rejects_temporary_function_with_built_in_name(spark):
+    session = sessions.cloned(spark)
+    session.udf.register("soundex", lambda text: text)
+    with pytest.raises(parser.NotReadOnlyError, match="not a built-in"):
+        parser.reads_of_query(session, "SELECT soundex('a')")
+    assert parser.reads_of_query(spark, "SELECT soundex('a')").relations == set()
 
 
 def test_parser_reads_of_expression(spark):
