@@ -1,4 +1,4 @@
-# Development tasks. Everything runs from .venv and jars/, which `make setup` creates and keeps current.
+# Development tasks. Everything runs from .venv, which `make setup` creates and keeps current.
 #
 # To update the lock files after changing pyproject.toml (add --upgrade-package NAME for a newer version):
 #     UV=".venv/bin/uv pip compile --python-version 3.11 --generate-hashes --no-annotate --no-header"

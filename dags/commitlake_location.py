@@ -24,7 +24,7 @@ class Installation:
     Attributes:
         home: The directory that contains jobs/ and spark-conf/.
         working_directory: The directory in which jobs run, and against which relative paths are resolved.
-        python: The interpreter of an installed package; None for a checkout.
+        python: The interpreter that has commitlake; None for a checkout without `make setup`.
     """
 
     home: Path
@@ -35,7 +35,7 @@ class Installation:
         """Describe how to submit a job, in the format of `commitlake submit --print`.
 
         Raises:
-            subprocess.CalledProcessError: If the installed package rejects the profile or cannot download its jars.
+            subprocess.CalledProcessError: If commitlake rejects the profile or cannot download its jars.
         """
         if self.python is not None:
             command = [
@@ -53,10 +53,8 @@ class Installation:
                 command, cwd=self.working_directory, capture_output=True, text=True, check=True
             )
             return dict(json.loads(printed.stdout.splitlines()[-1]))
-        spark_submit = self.home / ".venv" / "bin" / "spark-submit"
         return {
-            # If `make setup` has not installed Spark, the Airflow connection supplies it.
-            "spark_submit": str(spark_submit) if spark_submit.exists() else None,
+            "spark_submit": None,  # the Airflow connection supplies Spark
             "properties_file": profile,
             "conf": {},
             "env": {},
@@ -78,4 +76,5 @@ def locate() -> Installation:
             f"commitlake was not found in {home}. Run `commitlake install_dags --to {DAG_FOLDER}`, or set "
             "COMMITLAKE_HOME to a checkout."
         )
-    return Installation(home, home)
+    python = home / ".venv" / "bin" / "python"
+    return Installation(home, home, str(python) if python.exists() else None)

@@ -14,8 +14,8 @@ from commitlake.jobs.launch.job import job_for_any_store, main
 from commitlake.jobs.launch.output import Output, terminal
 from commitlake.jobs.launch.printable import printable
 from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.engine.runtime.class_archive import class_archive
 from commitlake.pipelines.engine.runtime.profiles import active_profile, read_settings
-from commitlake.pipelines.engine.runtime.resources import CLASS_ARCHIVE, HOME, IS_CHECKOUT
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.monitoring.doctor.check import Check, Verdict, bad, run_checks
 from commitlake.pipelines.monitoring.doctor.machine import SET_UP, machine_checks
@@ -54,13 +54,13 @@ def _checks(run: Run) -> Iterator[Check]:
     store_directory = local_path(run.store_uri) if run.store_uri else None
     places = [Path(store_directory)] if store_directory else []
     has_java = True
-    for check in run_checks(machine_checks(HOME, settings, places)):
+    for check in run_checks(machine_checks(settings, places)):
         has_java = has_java and not (check.name == "java" and check.verdict == Verdict.bad)
         yield check
     if not has_java:
         yield bad("session", "skipped because Java is unavailable", "fix Java, then run doctor again")
         return
-    yield from session_and_store_checks(run, CLASS_ARCHIVE if IS_CHECKOUT else None)
+    yield from session_and_store_checks(run, class_archive(settings) if settings else None)
 
 
 def _session_settings() -> Mapping[str, str]:

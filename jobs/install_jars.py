@@ -6,9 +6,15 @@ from typing import Annotated, Any
 import pyspark
 import typer
 
+from commitlake.jobs.launch.archive_building import WORKLOAD
 from commitlake.jobs.launch.setup_command import setup_command
-from commitlake.pipelines.engine.runtime.maven import jar_cache
+from commitlake.pipelines.engine.runtime.class_archive import SWITCH, class_archive
+from commitlake.pipelines.engine.runtime.class_archive_build import build
+from commitlake.pipelines.engine.runtime.maven import CACHE_VARIABLE, jar_cache
 from commitlake.pipelines.engine.runtime.offline_jars import fill_jar_cache, installed_hadoop_version
+from commitlake.pipelines.engine.runtime.profiles import active_profile, read_settings
+from commitlake.pipelines.engine.runtime.session import environment
+from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.storage.body_schemas.jars import format_artifacts
 from commitlake.pipelines.storage.store.s3 import s3_artifacts
 
@@ -27,6 +33,13 @@ def install_jars(
         bool,
         typer.Option("--body-formats", help="Include Spark's Avro and Protobuf modules, for typed topics."),
     ] = False,
+    with_archive: Annotated[
+        bool,
+        typer.Option(
+            "--class-archive",
+            help="Also build the JVM class archive for this machine now, instead of in the background.",
+        ),
+    ] = False,
 ) -> dict[str, Any]:
     """Download the jars in advance, for use without a network."""
     directory = to.absolute() if to else jar_cache()
@@ -34,4 +47,20 @@ def install_jars(
     if body_formats:
         extra += format_artifacts(pyspark.__version__).values()
     jars = fill_jar_cache(directory, extra)
-    return {"directory": str(directory), "jars": [jar.name for jar in jars]}
+    result: dict[str, Any] = {"directory": str(directory), "jars": [jar.name for jar in jars]}
+    if with_archive:
+        with environment({CACHE_VARIABLE: str(directory)}):
+            result["class_archive"] = str(_build_archive())
+    return result
+
+
+def _build_archive() -> Path:
+    archive = class_archive(read_settings(active_profile()))
+    if archive is None:
+        raise StoreError(
+            f"a class archive cannot be used here. It needs Java, a cache path without a colon, no SPARK_CONF_DIR, and "
+            f"{SWITCH} not set to off",
+            code="CLASS_ARCHIVE_FAILED",
+        )
+    build(archive, WORKLOAD)
+    return archive.file

@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 
 import typer
 
+from commitlake.jobs.launch.archive_building import build_if_missing
 from commitlake.jobs.launch.setup_command import setup_command
 from commitlake.pipelines.engine.runtime.submission import plan_submission
 
@@ -63,8 +64,9 @@ def submit(
     }
     overrides |= {name: value for name, value in shorthands.items() if value}
     submission = plan_submission(job, arguments or [], profile, overrides, spark_home)
+    build_if_missing(submission.archive)
     if print_only:
-        print(json.dumps(asdict(submission)))
+        print(json.dumps({name: value for name, value in asdict(submission).items() if name != "archive"}))
     else:
         # Replacing this process passes signals and the exit status through unchanged.
         os.execve(submission.spark_submit, submission.command, os.environ | submission.env)

@@ -1,13 +1,10 @@
 #!/usr/bin/env bash
-# Create or update .venv, jars/ and .setup/classes.jsa from the lock files. Run by `make setup`.
+# Create or update .venv, jars/ and the class archive from the lock files. Run by `make setup`.
 #
 # Idempotent and safe to interrupt: each step finishes by writing a digest of its inputs to .setup/, and is skipped while
 # that digest matches.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
-
-# Short-lived JVMs finish sooner with only the C1 compiler. Keep the normal code cache size.
-SHORT_RUN="-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m"
 
 # main [dev|demo]: `dev` also installs the development tools, and `demo` runs the demo afterwards.
 main() {
@@ -21,11 +18,8 @@ main() {
     write_find_spark_home
     install_project
     install_jars
-    if [ "${1:-}" = demo ]; then
-        demo
-        return
-    fi
-    share_classes
+    [ "${1:-}" != demo ] || { demo; return; }
+    build_class_archive
     [ "${did_something:-no}" = yes ] && say "set up; try: make demo" || say "nothing to do"
 }
 
@@ -86,7 +80,7 @@ install_packages() {
     local wanted
     wanted=$(digest requirements/runtime.txt requirements/setup.txt)
     is_done packages "$wanted" && [ -x .venv/bin/python ] && return
-    rm -f .setup/packages .setup/dev-packages .setup/project .setup/classes
+    rm -f .setup/packages .setup/dev-packages .setup/project
     make_environment .venv
     say "installing requirements/runtime.txt (about 500 MB and one minute)"
     install_pinned .venv requirements/runtime.txt
@@ -142,8 +136,8 @@ pip_install() {
     "$1/bin/python" -m pip install --quiet --disable-pip-version-check --no-compile --use-pep517 --no-build-isolation "${@:2}"
 }
 
-# spark-submit, spark-sql and pyspark in .venv/bin source this script. PySpark's version asks the python3 on the PATH, which
-# fails unless the environment is active. This one also enables the class archive, whose absolute path no profile can hold.
+# Lets .venv/bin/spark-submit and spark-sql run without activating the environment. PySpark's version of this script asks the
+# python3 on the PATH. commitlake itself does not use it.
 write_find_spark_home() {
     rm -f .venv/bin/find-spark-home # may be a link into uv's cache
     cat >.venv/bin/find-spark-home <<'SCRIPT'
@@ -151,10 +145,6 @@ write_find_spark_home() {
 bin=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 export SPARK_HOME=$(cd "$bin"/../lib/python3.*/site-packages/pyspark && pwd)
 export PYSPARK_PYTHON=${PYSPARK_PYTHON:-$bin/python}
-classes=${bin%/.venv/bin}/.setup/classes.jsa
-if [ -f "$classes" ]; then
-    export SPARK_SUBMIT_OPTS="${SPARK_SUBMIT_OPTS:-} -XX:SharedArchiveFile=$classes -Xlog:disable -Xlog:all=error:stderr"
-fi
 SCRIPT
 }
 
@@ -168,17 +158,19 @@ install_project() {
     done_with project "$wanted"
 }
 
-# Downloads the Delta jars, and compiles the S3 log store into the user's jar cache if there is a JDK.
+# Fills the user's jar cache, which commitlake reads. Copying the Delta jars to jars/ verifies them, and lets plain
+# spark-submit use the bundled profiles.
 install_jars() {
     local wanted
     wanted=$(find java -name '*.java' -exec cat {} + | digest - scripts/jars.sha256)
     is_done jar-inputs "$wanted" && jars_match_lock jars && return
     say "fetching the Delta jars and building the S3 log store"
-    rm -rf .setup/jars
-    .venv/bin/commitlake install_jars --to .setup/jars >/dev/null
-    find .setup/jars -type f ! -name 'delta-*.jar' -delete
+    rm -rf .setup/jars && mkdir .setup/jars
+    .venv/bin/commitlake install_jars >/dev/null
+    .venv/bin/python -c 'from commitlake.pipelines.engine.runtime.delta_jars import delta_jars; print(*delta_jars(), sep="\n")' |
+        while read -r jar; do cp "$jar" .setup/jars; done
     jars_match_lock .setup/jars || stop "the jars in .setup/jars do not match scripts/jars.sha256; jars/ was not changed"
-    jars_match_lock jars || { rm -rf jars .setup/classes && mv .setup/jars jars; }
+    jars_match_lock jars || { rm -rf jars && mv .setup/jars jars; }
     done_with jar-inputs "$wanted"
 }
 
@@ -188,36 +180,17 @@ jars_match_lock() {
     (cd "$1" && sha256 --check --status -) <scripts/jars.sha256
 }
 
-# Class loading dominates a command's start-up. A class data sharing archive halves it.
-share_classes() {
-    archive_is_current && return
-    say "building the JVM class archive, so that commands start faster (about one minute)"
-    archive_classes_of scripts/share_classes.py >.setup/classes.log 2>&1 ||
-        say "cannot build the archive (see .setup/classes.log); commands will start more slowly"
-    done_with classes "$classes_wanted"
+# The CLI would build it in the background, but the tests only use it. Does nothing if it exists.
+build_class_archive() {
+    [ "${did_something:-no}" = no ] || say "checking the JVM class archive (building it takes about one minute)"
+    .venv/bin/commitlake install_jars --class-archive >/dev/null || say "commands will start more slowly"
 }
 
-# The demo loads the same classes as share_classes.py, so its first run writes the archive.
 demo() {
-    export SPARK_SUBMIT_OPTS=$SHORT_RUN
-    if archive_is_current; then
-        exec 9>&- # Release the setup lock.
-        exec .venv/bin/python scripts/demo.py
-    fi
-    archive_classes_of scripts/demo.py
-    done_with classes "$classes_wanted"
-}
-
-archive_is_current() {
-    classes_wanted=$("$java" -version 2>&1 | cat - requirements/runtime.txt scripts/jars.sha256 scripts/share_classes.py | digest -)
-    is_done classes "$classes_wanted"
-}
-
-# archive_classes_of SCRIPT: run it and archive the classes that its JVM loaded. The archive is optional.
-archive_classes_of() {
-    rm -f .setup/classes.jsa
-    SPARK_SUBMIT_OPTS="$SHORT_RUN -XX:ArchiveClassesAtExit=$PWD/.setup/classes.new -Xlog:disable" .venv/bin/python "$1"
-    [ ! -f .setup/classes.new ] || mv .setup/classes.new .setup/classes.jsa
+    exec 9>&- # Release the setup lock.
+    rm -rf demo
+    .venv/bin/commitlake demo
+    printf '\nRun `source .venv/bin/activate` to put commitlake on the PATH.\n'
 }
 
 # Other scripts source this file for its functions.

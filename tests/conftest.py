@@ -33,6 +33,8 @@ TEST_SETTINGS_FILE = PROJECT / "spark-conf" / "test.conf"
 os.environ["COMMITLAKE_SPARK_CONF"] = str(TEST_SETTINGS_FILE)
 # Binds every Spark process of a test to loopback, including its UI, whichever profile it uses.
 os.environ["SPARK_LOCAL_IP"] = "127.0.0.1"
+# Processes that tests start use the class archive from `make setup`, and never build their own.
+os.environ["COMMITLAKE_CLASS_ARCHIVE"] = "read-only"
 
 # JVMs that tests start live for seconds, and no test measures their speed: without Java's second compiler they start a
 # third sooner. Java's launcher reads it, whoever starts it: spark-submit, a cluster's worker, a task of Airflow.

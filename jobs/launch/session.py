@@ -1,10 +1,13 @@
 """The SparkSession of a command, tuned for its workload."""
 
+import atexit
 import logging
 
 from pyspark.sql import SparkSession
 
+from commitlake.jobs.launch.archive_building import build_if_missing
 from commitlake.pipelines.brokers.broker_files.data_source import FILTER_PUSHDOWN, register_data_source
+from commitlake.pipelines.engine.runtime.class_archive import class_archive
 from commitlake.pipelines.engine.runtime.profiles import (
     active_profile,
     add_java_options,
@@ -56,7 +59,10 @@ def tuned_session(
         StoreError: If the session cannot start.
     """
     settings = merge_settings(_startup_settings(is_small, is_short), more)
+    archive = class_archive(settings) if starts_jvm() else None
     spark = start_session(app_name, settings, None if runs_users_code else _SKIP_DATA_SOURCE_DISCOVERY)
+    if archive is not None:
+        atexit.register(build_if_missing, archive)  # not earlier, or it would compete with this command
     # Lets rocketmq_store skip files. A custom profile may not set it.
     spark.conf.set(FILTER_PUSHDOWN, "true")
     register_data_source(spark)

@@ -1,19 +1,12 @@
 """Find the Delta Lake jars that match the installed PySpark and delta-spark packages."""
 
-import os
 from importlib.metadata import version
 from pathlib import Path
 
 import pyspark
 from packaging.version import Version
 
-from commitlake.pipelines.engine.runtime.maven import (
-    CACHE_VARIABLE,
-    Artifact,
-    fetch_jars,
-    with_group_dependencies,
-)
-from commitlake.pipelines.engine.runtime.resources import CHECKOUT_JARS
+from commitlake.pipelines.engine.runtime.maven import Artifact, fetch_jars, with_group_dependencies
 from commitlake.pipelines.errors import StoreError
 
 # Supported Spark releases, each with the oldest Delta release built for it.
@@ -49,9 +42,6 @@ def installed_delta_artifact() -> Artifact:
 
 
 def delta_jars() -> list[Path]:
-    """Return the Delta jars from the checkout or the cache, downloading them on first use."""
-    artifact = installed_delta_artifact()
-    if not os.environ.get(CACHE_VARIABLE) and (CHECKOUT_JARS / artifact.file_name).is_file():
-        return sorted(CHECKOUT_JARS.glob("*.jar"))
+    """Return the Delta jars in the cache, downloading them on first use."""
     # Delta's dependencies outside its own group ship with Spark or serve only Unity Catalog.
-    return sorted(fetch_jars(with_group_dependencies(artifact)))
+    return sorted(fetch_jars(with_group_dependencies(installed_delta_artifact())))

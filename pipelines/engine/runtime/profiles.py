@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from commitlake.pipelines.engine.runtime.delta_jars import delta_jars
-from commitlake.pipelines.engine.runtime.resources import CLASS_ARCHIVE, HOME, PROFILES
+from commitlake.pipelines.engine.runtime.resources import HOME, PROFILES
 from commitlake.pipelines.errors import StoreError
 
 LOCAL_PROFILE = PROFILES / "local.conf"
@@ -65,14 +65,10 @@ def resolve_paths(profile: Mapping[str, str]) -> dict[str, str]:
 
 
 def read_settings(path: Path) -> dict[str, str]:
-    """Load a Spark properties file for a new session, resolving its jar, Python and JVM paths on this machine."""
+    """Load a Spark properties file for a new session, resolving its jar and Python paths on this machine."""
     settings = resolve_paths(parse_profile(path))
     if "spark.pyspark.python" in settings:
         settings["spark.pyspark.python"] = sys.executable
-    if CLASS_ARCHIVE.exists():
-        # A JVM ignores an incompatible archive but logs that to stdout, which is reserved for results.
-        archive = shlex.quote(str(CLASS_ARCHIVE))
-        add_java_options(settings, f"-XX:SharedArchiveFile={archive} -Xlog:disable -Xlog:all=error:stderr")
     return settings
 
 

@@ -13,7 +13,3 @@ PROFILES = HOME / "spark-conf"
 DAGS = HOME / "dags"
 JAVA_SOURCES = HOME / "java"
 SAMPLE = PACKAGE / "sample"
-
-# `make setup` creates these two, so they exist only in a checkout.
-CHECKOUT_JARS = HOME / "jars"
-CLASS_ARCHIVE = HOME / ".setup" / "classes.jsa"

@@ -8,6 +8,8 @@ from contextlib import contextmanager
 from pyspark.errors import PySparkRuntimeError
 from pyspark.sql import SparkSession
 
+from commitlake.pipelines.engine.runtime.class_archive import class_archive
+from commitlake.pipelines.engine.runtime.launcher import launcher_variables
 from commitlake.pipelines.engine.runtime.profiles import (
     LOCAL_PROFILE,
     WAREHOUSE,
@@ -70,6 +72,7 @@ def start_session(
     if starts_jvm():
         # Another installation's scripts and jars do not work with this PySpark.
         variables["SPARK_HOME"] = None
+        variables |= launcher_variables(class_archive(settings))
     try:
         with environment(variables):
             spark = builder.appName(settings.get("spark.app.name", app_name)).getOrCreate()

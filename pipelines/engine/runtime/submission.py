@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-import pyspark
-
+from commitlake.pipelines.engine.runtime.class_archive import SPARK_HOME, ClassArchive, class_archive
+from commitlake.pipelines.engine.runtime.launcher import launcher_variables
 from commitlake.pipelines.engine.runtime.profiles import (
     active_profile,
     merge_settings,
@@ -29,6 +29,7 @@ class Submission:
         env: Environment variables to set.
         application: The job's script.
         arguments: The job's arguments.
+        archive: The class archive that the driver uses once it is built.
     """
 
     spark_submit: str
@@ -37,6 +38,7 @@ class Submission:
     env: dict[str, str]
     application: str
     arguments: list[str]
+    archive: ClassArchive | None = None
 
     @property
     def command(self) -> list[str]:
@@ -82,12 +84,15 @@ def plan_submission(
             f"The profile {path} needs dist/commitlake.zip. Run `commitlake package` and use a profile that it writes.",
             code="BUNDLE_NOT_FOUND",
         )
-    home = (spark_home or Path(pyspark.__file__).parent).absolute()
-    env = {"SPARK_HOME": str(home)}
+    home = (spark_home or SPARK_HOME).absolute()
+    env, archive = {"SPARK_HOME": str(home)}, None
     # In cluster mode, spark-submit would forward this machine's interpreter path to the remote driver.
     if settings.get("spark.submit.deployMode") != "cluster":
         env["PYSPARK_PYTHON"] = os.environ.get("PYSPARK_PYTHON", sys.executable)
         env["PYSPARK_DRIVER_PYTHON"] = sys.executable
+        if spark_home is None:
+            archive = class_archive(settings)
+            env |= launcher_variables(archive)
     return Submission(
         spark_submit=str(home / "bin" / "spark-submit"),
         properties_file=str(path.absolute()),
@@ -95,6 +100,7 @@ def plan_submission(
         env=env,
         application=str(script),
         arguments=list(arguments),
+        archive=archive,
     )
 
 

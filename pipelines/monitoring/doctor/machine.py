@@ -1,6 +1,5 @@
 """Doctor checks of the machine and the installed software. None needs a Spark session."""
 
-import hashlib
 import os
 import re
 import shutil
@@ -35,13 +34,10 @@ DRIVER_MEMORY = "1g"
 _UNITS = {"": 1024**2, "b": 1, "k": 1024, "m": 1024**2, "g": 1024**3, "t": 1024**4}
 
 
-def machine_checks(
-    project: Path, settings: Mapping[str, str], places: Sequence[Path]
-) -> list[tuple[str, CheckFunction]]:
+def machine_checks(settings: Mapping[str, str], places: Sequence[Path]) -> list[tuple[str, CheckFunction]]:
     """List the machine checks.
 
     Args:
-        project: The checkout or the installed package.
         settings: The Spark settings that a session would start with.
         places: Directories that jobs write to, in addition to the temporary directory.
     """
@@ -50,7 +46,7 @@ def machine_checks(
         ("python", python),
         ("java", java),
         ("packages", packages),
-        *_jar_checks(project, settings),
+        *_jar_checks(settings),
         ("memory", partial(memory, settings.get("spark.driver.memory", DRIVER_MEMORY))),
         ("cores", cores),
         ("loopback", loopback),
@@ -60,10 +56,8 @@ def machine_checks(
     ]
 
 
-def _jar_checks(project: Path, settings: Mapping[str, str]) -> list[tuple[str, CheckFunction]]:
-    if (project / "jars").exists():
-        return [("jars", partial(jars, project)), ("delta and spark", partial(delta_and_spark, project))]
-    # Otherwise the profile or spark-submit may provide Delta, and then the cache is not used.
+def _jar_checks(settings: Mapping[str, str]) -> list[tuple[str, CheckFunction]]:
+    # The profile or spark-submit may provide Delta, and then the cache is not used.
     return [("jars", cached_jars)] if str(jar_cache()) in settings.get("spark.jars", "") else []
 
 
@@ -142,36 +136,6 @@ def cached_jars() -> Check:
     if corrupt := [str(jar) for jar in cached if not zipfile.is_zipfile(jar)]:
         return bad("jars", f"corrupt: {', '.join(corrupt)}", "delete them and run `commitlake install_jars`")
     return ok("jars", f"{len(cached)} for Delta {installed_delta_artifact().version} in {jar_cache()}")
-
-
-def jars(project: Path) -> Check:
-    """Check a checkout's Delta jars against their pinned checksums."""
-    sums = project / "scripts" / "jars.sha256"
-    pinned = [line.split() for line in sums.read_text().splitlines() if line.strip()]
-    wanted = {name: digest for digest, name in pinned}
-    found = {jar.name: jar for jar in (project / "jars").glob("*.jar")}
-    violations = [f"{name} is missing" for name in sorted(wanted.keys() - found.keys())]
-    violations += [f"{name} does not belong there" for name in sorted(found.keys() - wanted.keys())]
-    for name in sorted(wanted.keys() & found.keys()):
-        if hashlib.sha256(found[name].read_bytes()).hexdigest() != wanted[name]:
-            violations.append(f"{name} is not the file that was pinned")
-    if violations:
-        return bad("jars", "; ".join(violations), f"remove {project / 'jars'} and {SET_UP}")
-    return ok("jars", f"{len(wanted)} in {project / 'jars'}, as pinned")
-
-
-def delta_and_spark(project: Path) -> Check:
-    """Check that a checkout's Delta jar matches the installed delta-spark and PySpark versions."""
-    spark, delta = version("pyspark"), version("delta-spark")
-    name = "delta and spark"
-    jar = next(iter(sorted((project / "jars").glob("delta-spark_*.jar"))), None)
-    built_for = re.fullmatch(r"delta-spark_([\d.]+)_[\d.]+-(.+)\.jar", jar.name) if jar else None
-    if built_for is None:
-        return warn(name, f"pyspark {spark}, delta-spark {delta}; no Delta jar in jars/", SET_UP)
-    if built_for[2] != delta or not spark.startswith(f"{built_for[1]}."):
-        found = f"pyspark {spark}, delta-spark {delta}, but the jar is Delta {built_for[2]} for Spark {built_for[1]}"
-        return bad(name, found, SET_UP)
-    return ok(name, f"pyspark {spark}, Delta {delta} in Python and as jar")
 
 
 def memory(driver_memory: str) -> Check:

@@ -3,8 +3,8 @@
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 
+from commitlake.pipelines.engine.runtime.class_archive import ClassArchive
 from commitlake.pipelines.monitoring.doctor.check import Check, Verdict, ok, run_checks
 from commitlake.pipelines.monitoring.doctor.session import session_checks
 from commitlake.pipelines.monitoring.doctor.store import store_checks, tables
@@ -44,7 +44,9 @@ def summarize(checks: Sequence[Check]) -> DoctorResult:
     return DoctorResult(len(checks), verdicts.count(Verdict.bad), verdicts.count(Verdict.warn), tuple(checks))
 
 
-def session_and_store_checks(context: JobContext, class_archive: Path | None = None) -> Iterator[Check]:
+def session_and_store_checks(
+    context: JobContext, class_archive: ClassArchive | None = None
+) -> Iterator[Check]:
     """Yield each check as it completes, skipping those whose prerequisite failed.
 
     Args:

@@ -1,5 +1,6 @@
 """Check that the Spark session can use Delta and run commitlake on its Python workers."""
 
+import os
 import tempfile
 from collections.abc import Iterable
 from functools import partial
@@ -8,14 +9,14 @@ from pathlib import Path
 import pyarrow as pa
 from pyspark.sql import SparkSession
 
+from commitlake.pipelines.engine.runtime.class_archive import ClassArchive, archive_mode
 from commitlake.pipelines.engine.spark_internals.process import has_mapped
 from commitlake.pipelines.monitoring.doctor.check import Check, CheckFunction, bad, ok, warn
-from commitlake.pipelines.monitoring.doctor.machine import SET_UP
 
 ROWS = 100
 
 
-def session_checks(spark: SparkSession, archive: Path | None) -> list[tuple[str, CheckFunction]]:
+def session_checks(spark: SparkSession, archive: ClassArchive | None) -> list[tuple[str, CheckFunction]]:
     """Return the named session checks. The class data sharing archive is checked only if `archive` is given."""
     checks: list[tuple[str, CheckFunction]] = [
         ("delta", partial(delta, spark)),
@@ -24,18 +25,28 @@ def session_checks(spark: SparkSession, archive: Path | None) -> list[tuple[str,
     return checks if archive is None else [("class archive", partial(class_archive, spark, archive)), *checks]
 
 
-def class_archive(spark: SparkSession, archive: Path) -> Check:
+def class_archive(spark: SparkSession, archive: ClassArchive) -> Check:
     """Check that the JVM uses the class data sharing archive, which only affects start-up time."""
-    name = "class archive"
-    if not archive.exists():
-        return warn(name, f"{archive} is missing, so commands start more slowly", SET_UP)
-    is_used = has_mapped(spark, archive)
+    name, build = "class archive", "run `commitlake install_jars --class-archive`"
+    if not archive.is_ready:
+        if archive.failure_marker.exists():
+            return warn(
+                name, f"the last build failed, so commands start more slowly; see {archive.log}", build
+            )
+        existing = next(path for path in (archive.directory, *archive.directory.parents) if path.exists())
+        if not os.access(existing, os.W_OK):
+            found = f"{existing} is not writable, so commands start more slowly"
+            return warn(name, found, "set XDG_CACHE_HOME to a writable directory")
+        if archive_mode() == "auto":
+            return ok(name, "not built yet; commands build it in the background")
+        return warn(name, f"{archive.file} is missing, so commands start more slowly", build)
+    is_used = has_mapped(spark, archive.file)
     if is_used is None:
-        return ok(name, f"{archive} exists; this system does not report whether Java uses it")
+        return ok(name, f"{archive.file} exists; this system does not report whether Java uses it")
     if is_used:
-        return ok(name, f"Java uses {archive}")
-    found = f"Java does not use {archive}, so commands start more slowly; it was built for another JVM or other jars"
-    return warn(name, found, f"{SET_UP} with this Java, and submit jobs with .venv/bin/spark-submit")
+        return ok(name, f"Java uses {archive.file}")
+    found = f"Java does not use {archive.file}, so commands start more slowly; it was built for another JVM or its options"
+    return warn(name, found, f"delete {archive.directory} and {build}")
 
 
 def delta(spark: SparkSession) -> Check:

@@ -13,6 +13,7 @@ import pytest
 from commitlake.jobs.launch.cli import JOBS
 from commitlake.pipelines.engine.runtime import dag_files
 from commitlake.pipelines.engine.runtime.bundle import required_packages, write_code, write_profile
+from commitlake.pipelines.engine.runtime.delta_jars import delta_jars
 from commitlake.pipelines.engine.runtime.profiles import parse_profile
 from commitlake.pipelines.engine.runtime.sample import prepare_demo_directory
 from tests.conftest import PROJECT, run_job
@@ -30,7 +31,7 @@ def test_submit_resolves_paths_and_passes_job_arguments() -> None:
     assert submission["arguments"] == ["--store", "a b", "--master", "x"]
     assert submission["conf"]["spark.pyspark.python"] == sys.executable
     assert submission["conf"]["spark.jars"].split(",") == [
-        *map(str, sorted(PROJECT.glob("jars/*.jar"))),
+        *map(str, delta_jars()),
         "own.jar",
     ]
 

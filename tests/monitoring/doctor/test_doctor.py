@@ -1,6 +1,5 @@
 """`doctor` finds each problem and gives a remedy."""
 
-import hashlib
 import json
 import shutil
 import sys
@@ -10,7 +9,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from commitlake.pipelines.engine.runtime.resources import CLASS_ARCHIVE
+from commitlake.pipelines.engine.runtime import class_archive as archives
 from commitlake.pipelines.monitoring.doctor import machine
 from commitlake.pipelines.monitoring.doctor.check import Verdict, run_checks
 from commitlake.pipelines.monitoring.doctor.session import class_archive
@@ -72,43 +71,16 @@ def test_invalid_java_home_is_reported(monkeypatch, tmp_path):
     assert str(tmp_path) in check.found
 
 
-def project_with(directory: Path, jars: dict[str, bytes], pinned: dict[str, bytes]) -> Path:
-    (directory / "jars").mkdir()
-    (directory / "scripts").mkdir()
-    for name, content in jars.items():
-        (directory / "jars" / name).write_bytes(content)
-    sums = [f"{hashlib.sha256(content).hexdigest()}  {name}\n" for name, content in pinned.items()]
-    (directory / "scripts" / "jars.sha256").write_text("".join(sums))
-    return directory
-
-
 @pytest.mark.quick
-@pytest.mark.parametrize(
-    ("jars", "said"),
-    [
-        ({"a.jar": b"a"}, "b.jar is missing"),
-        ({"a.jar": b"a", "b.jar": b"cut sho"}, "b.jar is not the file that was pinned"),
-        ({"a.jar": b"a", "b.jar": b"b", "c.jar": b"c"}, "c.jar does not belong there"),
-        ({"a.jar": b"a", "b.jar": b"b"}, "2 in"),
-    ],
-)
-def test_jars_match_the_pinned_versions(tmp_path, jars, said):
-    check = machine.jars(project_with(tmp_path, jars, {"a.jar": b"a", "b.jar": b"b"}))
-    assert said in check.found
-    assert check.verdict == (Verdict.ok if said == "2 in" else Verdict.bad)
-
-
-@pytest.mark.quick
-def test_delta_for_another_spark_is_rejected(tmp_path):
-    delta = version("delta-spark")
-    right = project_with(tmp_path, {f"delta-spark_4.1_2.13-{delta}.jar": b""}, {})
-    assert machine.delta_and_spark(right).verdict == Verdict.ok
-    (tmp_path / "jars" / f"delta-spark_4.1_2.13-{delta}.jar").rename(
-        tmp_path / "jars" / f"delta-spark_4.0_2.13-{delta}.jar"
+def test_truncated_jar_is_bad(monkeypatch, tmp_path):
+    assert machine.cached_jars().verdict == Verdict.ok
+    truncated = tmp_path / "delta.jar"
+    truncated.write_bytes(machine.delta_jars()[0].read_bytes()[:1000])
+    monkeypatch.setattr(machine, "delta_jars", lambda: [truncated])
+    assert (machine.cached_jars().verdict, machine.cached_jars().found) == (
+        Verdict.bad,
+        f"corrupt: {truncated}",
     )
-    check = machine.delta_and_spark(tmp_path)
-    assert check.verdict == Verdict.bad
-    assert "for Spark 4.0" in check.found
 
 
 @pytest.mark.quick
@@ -149,16 +121,17 @@ def test_crashing_check_fails_without_stopping_the_others():
 @pytest.mark.quick
 @pytest.mark.skipif(sys.platform != "linux", reason="the option is Linux's")
 def test_class_archive_is_in_use(spark, tmp_path):
-    other = tmp_path / "classes.jsa"
-    assert (class_archive(spark, other).verdict, class_archive(spark, other).remedy) == (
-        Verdict.warn,
-        machine.SET_UP,
-    )
-    other.write_bytes(b"of another Java")
+    other = archives.ClassArchive(tmp_path)
+    assert class_archive(spark, other).verdict == Verdict.warn
+    assert "install_jars --class-archive" in class_archive(spark, other).remedy
+    other.failure_marker.touch()
+    assert str(other.log) in class_archive(spark, other).found
+    other.file.write_bytes(b"of another Java")
+    other.size_file.write_text("15")
     assert class_archive(spark, other).verdict == Verdict.warn
     assert "Java does not use" in class_archive(spark, other).found
-    # The session of the tests has been started with the project's archive.
-    assert class_archive(spark, CLASS_ARCHIVE).verdict == Verdict.ok
+    # `make setup` has built the archive that the session of the tests uses.
+    assert class_archive(spark, archives.class_archive({})).verdict == Verdict.ok
 
 
 @pytest.mark.slow
