@@ -2,8 +2,8 @@
 
     .venv/bin/python benchmarks/bench.py [--only put_messages,dispatch] [--page-only]
 
-Each runs in a process of its own. The figures of a run, with the machine and the commit, become a line of
-build/bench.jsonl, and the page build/bench.html shows the newest beside those before it on a machine like it.
+Each runs in a process of its own, on the installed wheel. The figures of a run, with the machine and the commit, become
+a line of build/bench.jsonl, and the page build/bench.html shows the newest beside those before it on a machine like it.
 """
 
 import argparse
@@ -24,6 +24,7 @@ PROJECT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(PROJECT))
 
 from benchmarks.figures import KEPT_IN, kept  # noqa: E402
+from benchmarks.wheel import python_path, use_installed_wheel  # noqa: E402
 
 FOLDER = PROJECT / "benchmarks"
 HISTORY = PROJECT / "build" / "bench.jsonl"
@@ -31,7 +32,8 @@ PAGE = PROJECT / "build" / "bench.html"
 
 # Sizes for an hour on two cores. Run alone, each benchmark has larger ones.
 SIZES: Mapping[str, str] = {
-    "commands": "--rounds 3",
+    "commands": "--rounds 3 --checkout",
+    "small_jobs": "--rounds 5",
     "started": "--messages 2000000 --rounds 1",
     "rocketmq": "--messages 2000000 --rounds 3",
     "put_messages": "--messages 1000000 --rounds 3 --warm-ups 8",
@@ -60,7 +62,10 @@ def main() -> None:
     options.add_argument("--page-only", action="store_true", help="draw the page again, measure nothing")
     asked = options.parse_args()
     runs_before()  # report a damaged history before measuring
-    failed = [] if asked.page_only else measure([*SIZES] if not asked.only else asked.only.split(","))
+    failed = []
+    if not asked.page_only:
+        use_installed_wheel()
+        failed = measure([*SIZES] if not asked.only else asked.only.split(","))
     if not HISTORY.exists():
         raise SystemExit(f"there is no {HISTORY} yet: run it without --page-only first")
     draw(runs_before())
@@ -81,7 +86,7 @@ def measure(names: list[str]) -> list[str]:
             began = time.monotonic()
             print(f"=== {name} {SIZES[name]}", flush=True)
             command = [sys.executable, str(FOLDER / f"{name}.py"), *SIZES[name].split()]
-            paths = {KEPT_IN: str(figures), "PYTHONPATH": str(PROJECT)}
+            paths = {KEPT_IN: str(figures), "PYTHONPATH": python_path()}
             if subprocess.run(command, cwd=PROJECT, env={**os.environ, **paths}, check=False).returncode:
                 failed.append(name)
             print(f"=== {name}: {time.monotonic() - began:.0f} s", flush=True)

@@ -1,9 +1,10 @@
 """How long a person waits: whole commands, from the key pressed to the prompt, beside a plain Spark session.
 
-    .venv/bin/python benchmarks/commands.py [--rounds 5] [--only sql,deliver] [--optimizing]
+    .venv/bin/python benchmarks/commands.py [--rounds 5] [--only sql,deliver] [--optimizing] [--checkout]
 
 Each command is a process of its own, on the store that a broker's directory of half a megabyte became. `--optimizing` leaves
-Java's second compiler on, which small commands start without: the difference is what that saves.
+Java's second compiler on, which small commands start without: the difference is what that saves. `--checkout` alternates
+between the commitlake on the PYTHONPATH, where bench.py puts the installed wheel, and the checkout.
 """
 
 import argparse
@@ -16,11 +17,13 @@ import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
+from unittest import mock
 
 PROJECT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(PROJECT))
 
 from benchmarks.figures import keep  # noqa: E402
+from benchmarks.wheel import python_path  # noqa: E402
 
 COMMITLAKE = [sys.executable, "-c", "from commitlake.jobs.launch.cli import main; main()"]
 # What a command cannot do without: a session, and one Delta table read.
@@ -28,6 +31,8 @@ PLAIN = """
 from commitlake.jobs.launch.session import session
 print(session("plain", {small}, {small}, False).read.format("delta").load({table!r}).count())
 """
+# The commands that --checkout also runs from the checkout.
+COMPARED = ("query", "send")
 OPTIMIZING = "import commitlake.jobs.launch.size_of_work as work; work.is_small = work.is_moderate = lambda *_: False; "
 
 
@@ -36,19 +41,18 @@ def main() -> None:
     options.add_argument("--rounds", type=int, default=5)
     options.add_argument("--only", default="", help="names of some commands, separated by commas")
     options.add_argument("--optimizing", action="store_true")
+    options.add_argument("--checkout", action="store_true")
     asked = options.parse_args()
     with tempfile.TemporaryDirectory() as work:
-        measure(Path(work), asked.rounds, {*asked.only.split(",")} - {""}, asked.optimizing)
+        measure(Path(work), asked.rounds, {*asked.only.split(",")} - {""}, asked.optimizing, asked.checkout)
 
 
-def measure(work: Path, rounds: int, only: set[str], is_optimizing: bool) -> None:
+def measure(work: Path, rounds: int, only: set[str], is_optimizing: bool, with_checkout: bool) -> None:
     with tarfile.open(PROJECT / "tests" / "data" / "store-a.tar.gz") as archive:
         archive.extractall(work / "broker", filter="data")
     store, messages = str(work / "store"), PROJECT / "tests" / "data" / "messages.jsonl"
     run(["import_store", "--store", store, "--from", str(work / "broker" / "store")])
-    run(["dispatch", "--store", store])
-    run(["deliver", "--store", store])
-    run(["dispatch", "--store", store])
+    run(["run_cycle", "--store", store, "--input", str(messages), "--batch-id", "first", "--until-quiet"])
     new_store = iter(str(work / f"new-{number}") for number in range(1_000))
     batch = iter(f"batch-{number}" for number in range(1_000))
     commands: dict[str, Callable[[], None]] = {
@@ -59,6 +63,7 @@ def measure(work: Path, rounds: int, only: set[str], is_optimizing: bool) -> Non
         ),
         "deliver": lambda: run(["deliver", "--store", store], is_optimizing),
         "run_cycle": lambda: run(["run_cycle", "--store", store], is_optimizing),
+        "send": lambda: run(["send", "--store", store, "--topic", "OrderTopic", "paid"], is_optimizing),
         "ten messages": lambda: run(
             [
                 "run_cycle",
@@ -80,15 +85,24 @@ def measure(work: Path, rounds: int, only: set[str], is_optimizing: bool) -> Non
         "report": lambda: run(["report", "--store", store, "--out", str(work / "page.html")], is_optimizing),
         "validate": lambda: run(["validate", "--store", store], is_optimizing),
     }
-    for name, command in commands.items():
-        if only and name not in only:
-            continue
-        taken = sorted(timed(command) for _ in range(rounds))
-        print(
-            f"{name:<14} median {statistics.median(taken):6.2f} s   least {taken[0]:6.2f} s   most {taken[-1]:6.2f} s",
-            flush=True,
-        )
-        keep(f"whole command: {name}", statistics.median(taken), "s", least=taken[0], most=taken[-1])
+    names = [name for name in commands if not only or name in only]
+    installed: dict[str, list[float]] = {name: [] for name in names}
+    checkout: dict[str, list[float]] = {name: [] for name in names if with_checkout and name in COMPARED}
+    for _ in range(rounds):  # interleaved, because the machine's speed drifts
+        for name in names:
+            installed[name].append(timed(commands[name]))
+            if name in checkout:
+                with mock.patch.dict(os.environ, PYTHONPATH=str(PROJECT / "src")):
+                    checkout[name].append(timed(commands[name]))
+    for name, taken in installed.items():
+        median, beside = statistics.median(taken), {"least": min(taken), "most": max(taken)}
+        if name in checkout:
+            beside["checkout"] = statistics.median(checkout[name])
+        if name != "plain" and "plain" in installed:
+            beside["plain"] = statistics.median(installed["plain"])
+        others = "".join(f"   {what} {seconds:6.2f} s" for what, seconds in beside.items())
+        print(f"{name:<14} median {median:6.2f} s{others}", flush=True)
+        keep(f"whole command: {name}", median, "s", **beside)
 
 
 def timed(command: Callable[[], None]) -> float:
@@ -111,7 +125,7 @@ def plain(table: str, is_optimizing: bool) -> None:
 def expect_done(command: list[str]) -> None:
     """Run a process to its end. Raises SystemExit with what it said where it fails."""
     done = subprocess.run(
-        command, cwd=PROJECT, env={**os.environ, "PYTHONPATH": str(PROJECT)}, capture_output=True, text=True
+        command, cwd=PROJECT, env={**os.environ, "PYTHONPATH": python_path()}, capture_output=True, text=True
     )
     if done.returncode:
         raise SystemExit(f"{' '.join(command)}: exit status {done.returncode}\n{done.stderr}")

@@ -18,6 +18,7 @@ FOLDER = PROJECT / "benchmarks"
 SMALL = {
     "bytes_kept": "--messages 2000",
     "commands": "--rounds 1 --only plain,sql,deliver",
+    "small_jobs": "--rounds 1",
     "consume": "--messages 2000 --rounds 1",
     "deliver": "--messages 2000",
     "ingest": "--files 3 --rounds 1 --warm-ups 0",
@@ -44,7 +45,7 @@ ALONE = {
     "past": "--segments 1,2 --rounds 1",
 }
 # What runs them all, and keeps their figures.
-NO_BENCHMARKS = {"bench", "figures"}
+NO_BENCHMARKS = {"bench", "figures", "wheel"}
 
 
 # The others take minutes of a processor, however few the messages are: they measure many things one after the other.
