@@ -115,9 +115,16 @@ class TestNewest(EveryEngine):
 
     def test_cli_runs_every_stage(self, newest: Installation, golden_broker: Callable[[str], Path]) -> None:
         write_commands(newest, "store", f"import_store --from {golden_broker('a')}{COMMANDS}")
-        lines = newest.run("commitlake", "shell", "--file", "commands.txt")
+        lines = newest.run("commitlake", "shell", "--file", "commands.txt", COMMITLAKE_CLASS_ARCHIVE="auto")
         assert lines[0]["messages"] == SAMPLE_MESSAGES
         check_results(lines, delivered=SAMPLE_PENDING + 1)
+
+        # That first command has started to build the class archive, and install_jars waits for it.
+        (directory,) = (newest.root / "cache/commitlake/classes").iterdir()
+        (result,) = newest.run("commitlake", "install_jars", "--class-archive")
+        assert result["class_archive"] == str(directory / "classes.jsa")
+        checks = {line.get("name"): line for line in newest.run("commitlake", "doctor", "--output", "json")}
+        assert checks["class archive"]["found"] == f"Java uses {result['class_archive']}"
 
     def test_wheel_has_log_store_and_type_marker(self, newest: Installation) -> None:
         assert (newest.package / "py.typed").exists()
