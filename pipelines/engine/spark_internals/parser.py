@@ -36,8 +36,8 @@ _PLANS = frozenset(
         *(
             f"analysis.{name}"
             for name in (
-                "UnresolvedHaving", "UnresolvedInlineTable", "UnresolvedRelation", "UnresolvedSubqueryColumnAliases",
-                "UnresolvedTableValuedFunction",
+                "UnresolvedHaving", "UnresolvedInlineTable", "UnresolvedQualify", "UnresolvedRelation",
+                "UnresolvedSubqueryColumnAliases", "UnresolvedTableValuedFunction",
             )
         ),
         "expressions.PipeOperator",
@@ -59,7 +59,7 @@ _GROUPS = frozenset(
     f"{name}_funcs"
     for name in (
         "agg", "array", "bitwise", "collection", "conditional", "conversion", "csv", "datetime", "generator", "hash", "json",
-        "lambda", "map", "math", "predicate", "st", "string", "struct", "url", "variant", "window",
+        "lambda", "map", "math", "predicate", "sketch", "st", "string", "struct", "url", "variant", "vector", "window",
     )
 )  # fmt: skip
 _FUNCTIONS = frozenset(

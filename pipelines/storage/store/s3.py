@@ -36,12 +36,19 @@ _configuring = threading.Lock()
 
 def s3_artifacts(hadoop_version: str) -> list[Artifact]:
     """List the jars of the S3A connector for a Hadoop release."""
-    return [
+    artifacts = [
         Artifact("org.apache.hadoop", "hadoop-aws", hadoop_version),
         Artifact("org.reactivestreams", "reactive-streams", "1.0.4"),
         Artifact("software.amazon.eventstream", "eventstream", "1.0.1"),
-        *(Artifact("software.amazon.awssdk", module, AWS_SDK_VERSION) for module in AWS_SDK_MODULES),
     ]
+    modules, sdk_version = list(AWS_SDK_MODULES), AWS_SDK_VERSION
+    if not hadoop_version.startswith("3.4."):
+        # Hadoop 3.5 (Spark 4.2) needs SDK 2.35, and Amazon's library for its default input stream.
+        modules, sdk_version = [*modules, "utils-lite"], "2.35.10"
+        artifacts.append(
+            Artifact("software.amazon.s3.analyticsaccelerator", "analyticsaccelerator-s3", "1.3.1")
+        )
+    return [*artifacts, *(Artifact("software.amazon.awssdk", module, sdk_version) for module in modules)]
 
 
 def enable_s3(spark: SparkSession, uri: str) -> None:
@@ -65,6 +72,9 @@ def enable_s3(spark: SparkSession, uri: str) -> None:
             return
         if not hadoop.has_class(S3A_FILE_SYSTEM):
             hadoop.add_jars(fetch_jars(s3_artifacts(hadoop.version)))
+            if not hadoop.setting("fs.s3a.input.stream.type"):
+                # Hadoop 3.5's default prefetches, which adds requests for a store's many small files.
+                hadoop.configure({"fs.s3a.input.stream.type": "classic"})
         if not hadoop.setting("fs.s3a.endpoint") and (endpoint := endpoint_from_environment()):
             hadoop.configure({"fs.s3a.endpoint": endpoint, "fs.s3a.path.style.access": "true"})
         if not hadoop.has_class(CONDITIONAL_LOG_STORE):

@@ -153,6 +153,13 @@ def test_parser_rejects_temporary_function_with_built_in_name(spark):
     assert parser.reads_of_query(spark, "SELECT soundex('a')").relations == set()
 
 
+def test_parser_accepts_sketches_and_qualify(spark):
+    queries = ["SELECT hll_sketch_estimate(hll_sketch_agg(x)) FROM t"]
+    if not spark.version.startswith(("4.0.", "4.1.")):
+        queries.append("SELECT x FROM t QUALIFY row_number() OVER (ORDER BY x) = 1")
+    assert all(parser.reads_of_query(spark, query).relations == {"t"} for query in queries)
+
+
 def test_parser_reads_of_expression(spark):
     """Uses Catalyst's parseExpression."""
     assert parser.reads_of_expression(spark, "x IN (SELECT y FROM t)").relations == {"t"}
