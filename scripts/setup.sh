@@ -182,7 +182,7 @@ jars_match_lock() {
 
 # The CLI would build it in the background, but the tests only use it. Does nothing if it exists.
 build_class_archive() {
-    [ "${did_something:-no}" = no ] || say "checking the JVM class archive (building it takes about one minute)"
+    [ "${did_something:-no}" = no ] || say "checking the JVM class archive (building it takes a minute or two)"
     .venv/bin/commitlake install_jars --class-archive >/dev/null || say "commands will start more slowly"
 }
 

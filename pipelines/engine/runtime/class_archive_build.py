@@ -23,7 +23,7 @@ from commitlake.pipelines.engine.runtime.maven import CACHE_VARIABLE, jar_cache
 from commitlake.pipelines.errors import StoreError
 
 DAY_SECONDS = 24 * 3600
-# A build takes about a minute, but yields to all other processes.
+# A build takes a minute or two, but yields to all other processes.
 TIMEOUT_SECONDS = 1800
 RETRY_SECONDS = DAY_SECONDS
 UNUSED_SECONDS = 30 * DAY_SECONDS
@@ -152,7 +152,7 @@ def _run(archive: ClassArchive, command: Sequence[str], java_options: str) -> No
 def _variables() -> dict[str, str]:
     """Return the environment of a build, which runs in another directory because the user's may be deleted meanwhile."""
     variables = {name: value for name, value in os.environ.items() if not name.startswith(_USER_VARIABLES)}
-    return variables | {CACHE_VARIABLE: str(jar_cache())}
+    return variables | {CACHE_VARIABLE: str(jar_cache()), "SPARK_LOCAL_IP": "127.0.0.1"}
 
 
 def _delete_unused(archive: ClassArchive) -> None:
