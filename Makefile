@@ -6,6 +6,7 @@
 #     $UV --group dev -c requirements/runtime.txt -o requirements/dev.txt
 #     $UV --group setup -o requirements/setup.txt
 #     $UV --group audit -o requirements/audit.txt
+#     $UV --group site -o requirements/site.txt
 #     printf 'apache-airflow==3.3.2\napache-airflow-providers-apache-spark==6.3.4\nsetuptools\n' |
 #         $UV - -o requirements/airflow.txt
 # After upgrading Spark or Delta, `make setup` stops at the jar checksums. To accept the new jars:
@@ -23,7 +24,7 @@ export PYTHON
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help setup setup-dev demo airflow airflow-demo package wheel test test-quick test-slow test-all test-nightly \
-	test-shard test-install test-engine minio prepare-slow soak bench docs lint types audit clean
+	test-shard test-install test-engine minio prepare-slow soak bench docs site lint types audit clean
 
 help:
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-14s %s\n", $$1, $$2}' Makefile
@@ -95,6 +96,9 @@ bench: setup ## Run the benchmarks and chart the results (about an hour)
 
 docs: setup-dev ## Regenerate the reference pages
 	$(VENV)/python scripts/generate_docs.py
+
+site: ## Build the documentation site in build/site/html
+	@scripts/site.sh
 
 lint: setup-dev ## Check style, formatting and import layers
 	$(VENV)/ruff check .

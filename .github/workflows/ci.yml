@@ -24,7 +24,7 @@ jobs:
       fail-fast: false
       matrix:
         target:
-          - lint types test
+          - lint types site test
           - test-install
           - test-shard SHARD=core
           - test-shard SHARD=1/12
