@@ -7,6 +7,7 @@ import pytest
 CORE = (
     "tests/api/",
     "tests/test_quickstart.py",
+    "tests/test_tutorial.py",
     "tests/storage/store/test_formats.py",
     "tests/brokers/broker_files/test_golden_stores.py",
     "tests/brokers/remoting/test_round_trip.py",

@@ -68,7 +68,7 @@ def typed(
     """Run each distinct command of a page in order, and return the runs by command.
 
     Args:
-        words: Values for the page's placeholders, such as BACKUP.
+        words: Values for the page's placeholders, such as `slave`.
         before: Preparation to run before the commands that start with each prefix.
         done: Commands to skip.
     """
@@ -131,8 +131,8 @@ def test_operations_commands_run(
     def is_lost() -> None:
         shutil.move(store.uri, here / "lost")
 
-    before = {"backup --store BACKUP": is_lost}
-    words |= {name: str(here / f"the-{name.lower()}") for name in ("BACKUP", "SLAVE", "EXPORT", "RESTORED")}
+    before = {"backup --store store-backup": is_lost}
+    words |= {name: str(here / name) for name in ("store-backup", "slave", "broker-export", "restored")}
     ran = typed(commitlake, "docs/operations.md", words, before)
     ran |= typed(commitlake, "docs/replication.md", words, done=ran)
     assert len(ran) > 20

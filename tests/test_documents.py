@@ -15,6 +15,7 @@ from commitlake.jobs.launch.cli import JOBS, application
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.read_only_sql import QuerySession
 from commitlake.schemas import TABLES
+from scripts.build_site import navigation
 from tests.paths import PROJECT
 
 
@@ -35,7 +36,27 @@ def test_storage_format_covers_every_table() -> None:
 @pytest.mark.quick
 def test_readme_links_every_page() -> None:
     readme = (PROJECT / "README.md").read_text(encoding="utf-8")
-    assert [page.name for page in PROJECT.glob("docs/*.md") if f"(docs/{page.name})" not in readme] == []
+    listed = [page for pages in navigation(readme).values() for page in pages]
+    missing = [
+        f"[{title_of(page)}](docs/{page.name})"
+        for page in PROJECT.glob("docs/*.md")
+        if f"docs/{page.name}" not in listed
+    ]
+    assert not missing, (
+        f"add to the Documentation table in README.md, the site's navigation: {', '.join(missing)}"
+    )
+
+
+def title_of(page: Path) -> str:
+    return page.read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")
+
+
+@pytest.mark.quick
+def test_file_names_match_titles() -> None:
+    expected = {
+        page.name: f"{title_of(page).lower().replace(' ', '-')}.md" for page in PROJECT.glob("docs/*.md")
+    }
+    assert {name: wanted for name, wanted in expected.items() if name != wanted} == {}
 
 
 def anchors_of(page: Path) -> set[str]:
@@ -78,7 +99,7 @@ def commands_of(page: Path, indent: str = "    ") -> list[str]:
     """The commands in a document's code blocks, each on one line."""
     text = page.read_text(encoding="utf-8").replace("\\\n", " ")
     text = "".join(re.findall(r"(?ms)^```sh\n.*?^```\n|^    [^\n]*\n", text))
-    return re.findall(rf"^{indent}(?:\$ )?(?:\.venv/bin/)?commitlake (.+)$", text, re.MULTILINE)
+    return re.findall(rf'^{indent}(?:\$ )?(?:\.venv/bin/)?commitlake ((?:"[^"]*"|.)+)$', text, re.MULTILINE)
 
 
 @pytest.mark.quick

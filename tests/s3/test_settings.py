@@ -20,7 +20,10 @@ from commitlake.pipelines.storage.store.s3 import enable_s3
         ("S3DynamoDB", "s3a", True),
         ("S3SingleDriver", "s3a", False),
         ("HDFS", "s3a", False),
+        ("S3SingleDriver", "s3", False),
         ("HDFS", "oss", False),
+        ("HDFS", "cosn", False),
+        ("HDFS", "obs", False),
         ("Local", "hdfs", False),
     ],
 )
