@@ -15,7 +15,8 @@ from commitlake.pipelines.engine.spark_internals.files import read_bytes
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.reading.query.out_file import expect_out_file
 from commitlake.pipelines.storage.body_schemas import operation as schemas
-from commitlake.pipelines.storage.body_schemas.versions import BodyFormat
+from commitlake.pipelines.storage.body_schemas.inference import InferSchemaResult, infer_schema
+from commitlake.pipelines.storage.body_schemas.options import BodyFormat, EpochUnit, Framing
 from commitlake.pipelines.storage.metadata import operation
 from commitlake.pipelines.storage.metadata.ignored import describe_ignored
 from commitlake.pipelines.storage.store.result import OperationResult
@@ -99,6 +100,36 @@ def topics(
     message: Annotated[
         str | None, typer.Option(metavar="TYPE", help="Protobuf message type, if the schema has several.")
     ] = None,
+    time_zone: Annotated[
+        str | None,
+        typer.Option(
+            metavar="ZONE",
+            help="Zone of JSON timestamps without an offset, such as Asia/Shanghai. Default: UTC.",
+        ),
+    ] = None,
+    epoch_unit: Annotated[
+        EpochUnit | None, typer.Option(help="Unit of JSON timestamps that are numbers. Default: seconds.")
+    ] = None,
+    charset: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="Character set of JSON bodies: utf-8 (default), gbk, iso-8859-1 or windows-1252.",
+        ),
+    ] = None,
+    unquoted_keys: Annotated[
+        bool | None, typer.Option(help="Accept the unquoted numeric keys that fastjson writes.")
+    ] = None,
+    allow_rounding: Annotated[
+        bool | None,
+        typer.Option(help="Round numbers and timestamps to fit their column, instead of setting body_error."),
+    ] = None,
+    framing: Annotated[
+        Framing | None, typer.Option(help="Schema registry whose header precedes each body.")
+    ] = None,
+    registry_id: Annotated[
+        int | None, typer.Option(metavar="ID", help="Id of this schema version in the schema registry.")
+    ] = None,
     sample: Annotated[
         int | None,
         typer.Option(metavar="N", help="Number of recent messages that infer-schema reads. Default: 1,000."),
@@ -132,9 +163,17 @@ def topics(
     )
     _expect_applicable(topic_options, action, TopicsAction.create, TopicsAction.update)
     _expect_applicable(group_options, action, TopicsAction.create_group, TopicsAction.update_group)
-    _expect_applicable(
-        _given(schema=schema, format=format, message=message), action, TopicsAction.body_schema
+    schema_options = _given(
+        format=format,
+        message=message,
+        unquoted_keys=unquoted_keys,
+        allow_rounding=allow_rounding,
+        framing=framing,
+        registry_id=registry_id,
     )
+    text_options = _given(time_zone=time_zone, epoch_unit=epoch_unit, charset=charset)
+    _expect_applicable(_given(schema=schema, **schema_options), action, TopicsAction.body_schema)
+    _expect_applicable(text_options, action, TopicsAction.body_schema, TopicsAction.infer_schema)
     _expect_applicable(_given(sample=sample, out=out), action, TopicsAction.infer_schema)
     if action in (TopicsAction.list, TopicsAction.list_groups):
         if name:
@@ -154,10 +193,10 @@ def topics(
             return operation.delete_topic(run, name)
         case TopicsAction.body_schema:
             return schemas.set_body_schema(
-                run, name, _read_schema(run, schema), **_given(format=format, message=message)
+                run, name, _read_schema(run, schema), **schema_options, **text_options
             )
         case TopicsAction.infer_schema:
-            return _infer_schema(run, name, sample, out)
+            return _infer_schema(run, name, out, _given(sample=sample, **text_options))
         case TopicsAction.delete_body_schema:
             return schemas.delete_body_schema(run, name)
         case TopicsAction.create_group:
@@ -181,9 +220,9 @@ def _read_schema(run: Run, file: str | None) -> bytes:
         raise BadInput(f"cannot read the --schema file: {failure}", code="PATH_NOT_FOUND") from failure
 
 
-def _infer_schema(run: Run, topic: str, sample: int | None, out: str | None) -> schemas.InferSchemaResult:
+def _infer_schema(run: Run, topic: str, out: str | None, options: Mapping[str, Any]) -> InferSchemaResult:
     file = None if out is None else expect_out_file(out)
-    result = schemas.infer_schema(run, topic, **_given(sample=sample))
+    result = infer_schema(run, topic, **options)
     if file is not None:
         file.write_text(f"{result.schema}\n", encoding="utf-8")
     return result

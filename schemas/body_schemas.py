@@ -12,7 +12,11 @@ BODY_SCHEMAS = Table(
         ("schema", "string", "the schema's text; for protobuf, a FileDescriptorSet in base64"),
         ("from_timestamp", "long", "when this version was recorded, epoch milliseconds"),
         ("message_name", "string", "full name of the Protobuf message type; otherwise null"),
-        ("spark_schema", "string", "the body's fields as a Spark StructType in JSON"),
+        (
+            "spark_schema",
+            "string",
+            "the body's fields as a Spark StructType in JSON; the first field's metadata has the options",
+        ),
         ("view_name", "string", "name of the topic's typed view in SQL"),
     ),
     key=("topic", "version"),

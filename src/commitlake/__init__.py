@@ -55,8 +55,8 @@ if TYPE_CHECKING:
     from commitlake.pipelines.reading.query.tail import TailResult as TailResult
     from commitlake.pipelines.replication.replicate.operation import PromoteResult as PromoteResult
     from commitlake.pipelines.replication.replicate.operation import ReplicateResult as ReplicateResult
+    from commitlake.pipelines.storage.body_schemas.inference import InferSchemaResult as InferSchemaResult
     from commitlake.pipelines.storage.body_schemas.operation import BodySchemaResult as BodySchemaResult
-    from commitlake.pipelines.storage.body_schemas.operation import InferSchemaResult as InferSchemaResult
     from commitlake.pipelines.storage.dispatch.operation import DispatchResult as DispatchResult
     from commitlake.pipelines.storage.metadata.operation import ListGroupsResult as ListGroupsResult
     from commitlake.pipelines.storage.metadata.operation import ListTopicsResult as ListTopicsResult
@@ -109,7 +109,7 @@ _MODULE_OF = {
     "MetadataChangeResult": "pipelines.storage.metadata.operation",
     "ListTopicsResult": "pipelines.storage.metadata.operation",
     "BodySchemaResult": "pipelines.storage.body_schemas.operation",
-    "InferSchemaResult": "pipelines.storage.body_schemas.operation",
+    "InferSchemaResult": "pipelines.storage.body_schemas.inference",
     "ListGroupsResult": "pipelines.storage.metadata.operation",
     "SettingsResult": "pipelines.storage.provisioning.change_settings",
     "MaintainResult": "pipelines.maintenance.maintain.operation",

@@ -9,7 +9,7 @@ from pyspark.sql import SparkSession
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.reading.query.cluster import ClusterSpec, open_stores
 from commitlake.pipelines.storage.body_schemas.decoding import typed_view_sql
-from commitlake.pipelines.storage.body_schemas.jars import enable_format
+from commitlake.pipelines.storage.body_schemas.jars import enable_decoding
 from commitlake.pipelines.storage.body_schemas.names import VIEW_PREFIX
 from commitlake.pipelines.storage.body_schemas.topic_views import COMMENT_PREFIX, TopicViews
 from commitlake.pipelines.storage.provisioning.create import make_tables
@@ -118,7 +118,7 @@ def _register_topic_views(spark: SparkSession, views: TopicViews, database: str)
     columns = spark.table(messages).columns
     for name, comment in comments.items():
         history = views.history(str(views.topic_of(name)))
-        enable_format(spark, history[-1].format)
+        enable_decoding(spark, history[-1])
         _create_view(spark, database, name, typed_view_sql(history, messages, columns), comment)
     return len(comments)
 

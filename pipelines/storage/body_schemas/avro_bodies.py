@@ -1,64 +1,89 @@
-"""Parse Avro schemas, and generate the SQL that decodes bodies in Avro's binary encoding.
+"""Generate the SQL that decodes bodies in Avro's binary encoding.
 
-A body does not say which schema version wrote it, and Avro decodes a prefix of almost any bytes without complaint. A marker
-is therefore appended to each body: a version fits only if its decoder stops exactly at that marker.
+Without a registry header, a body does not say which schema version wrote it, and Avro decodes a prefix of almost any bytes
+without complaint. A marker is therefore appended to each body: a version fits only if its decoder stops exactly there.
 """
 
 import json
+from functools import partial
 from itertools import pairwise
-from typing import Any
 
 from pyspark.sql import types as t
 
-from commitlake.pipelines.storage.body_schemas.versions import (
-    InvalidSchemaError,
-    SchemaHistory,
-    SchemaVersion,
+from commitlake.pipelines.storage.body_schemas.avro_schemas import extends, reads_all_of
+from commitlake.pipelines.storage.body_schemas.conversion import (
+    Check,
+    Scalar,
+    Slot,
+    bind,
+    convert_sql,
+    failure,
 )
-from commitlake.pipelines.storage.store.sql_text import quoted_name, text_literal
+from commitlake.pipelines.storage.body_schemas.options import BodyOptions
+from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory, SchemaVersion
+from commitlake.pipelines.storage.store.sql_text import text_literal
 
 # Each byte is a small negative length, so a decoder that runs into the marker fails instead of allocating memory.
 _END_MARKER = bytes.fromhex("6b3d551779214f63")
-
-
-def normalize_avro_schema(text: str) -> str:
-    """Return an Avro record schema as compact JSON. Raises InvalidSchemaError if it is not one."""
-    try:
-        document = json.loads(text, object_hook=_without_java_classes)
-    except (ValueError, RecursionError) as failure:
-        raise InvalidSchemaError(
-            f"The Avro schema is not JSON ({failure}); expected an .avsc file."
-        ) from failure
-    if not isinstance(document, dict) or document.get("type") != "record":
-        raise InvalidSchemaError('The Avro schema must have "type": "record" at its top level.')
-    return json.dumps(document, separators=(",", ":"), sort_keys=True)
-
-
-def _without_java_classes(node: dict[str, Any]) -> dict[str, Any]:
-    """Drop the schema properties that ask Avro to instantiate Java classes, which Spark cannot convert."""
-    return {name: value for name, value in node.items() if name not in ("java-class", "java-key-class")}
+_OPTIONS = "map('mode', 'PERMISSIVE', 'datetimeRebaseMode', 'CORRECTED')"
+_AMBIGUOUS = (
+    "the body has different values in several versions of the Avro schema, and does not name its version"
+)
 
 
 def from_avro_sql(schema: str, body: str) -> str:
     """Return SQL that decodes the binary expression `body` with `from_avro`. A malformed body yields NULL fields."""
-    return f"from_avro({body}, {text_literal(schema)}, map('mode', 'PERMISSIVE'))"
+    return f"from_avro({body}, {text_literal(schema)}, {_OPTIONS})"
 
 
-def avro_fields_sql(history: SchemaHistory, body: str, stored_ms: str) -> str:
-    """Return SQL that decodes `body` into a struct of the latest version's fields, or NULL if no version fits.
+def decode_avro_sql(history: SchemaHistory, body: str, stored_ms: str, registry_id: str) -> str:
+    """Return SQL for the outcome of decoding `body` into the latest version's fields, or NULL if no version fits.
 
-    The version that was current at the time `stored_ms` is tried first, then all versions from newest to oldest.
+    The version that has the header's `registry_id` decodes it. Otherwise the versions without an id are tried.
     """
-    attempts = {version: _attempt_sql(version, history[-1].fields, body) for version in reversed(history)}
+    by_id = {version.options.registry_id: version for version in history}
+    branches = "".join(
+        f"WHEN {registry_id} = '{number}' THEN {_attempt_sql(version, history[-1], body)} "
+        for number, version in by_id.items()
+        if number is not None
+    )
+    unnamed = _any_version_sql(history, body, stored_ms) if None in by_id else "NULL"
+    return f"CASE {branches}ELSE {unnamed} END" if branches else unnamed
+
+
+def can_be_ambiguous(history: SchemaHistory) -> bool:
+    """Return whether a body might fit several versions, with different values."""
+    return not all(extends(new.schema, old.schema) for old, new in pairwise(_candidates(history)))
+
+
+def _candidates(history: SchemaHistory) -> list[SchemaVersion]:
+    """Return the versions without a registry id, except those whose successor reads the same bodies and more."""
+    # Besides being redundant, a version with an int would truncate its successor's long.
+    unnamed = [version for version in history if version.options.registry_id is None]
+    return [
+        *(old for old, new in pairwise(unnamed) if not reads_all_of(new.schema, old.schema)),
+        *unnamed[-1:],
+    ]
+
+
+def _any_version_sql(history: SchemaHistory, body: str, stored_ms: str) -> str:
+    candidates = _candidates(history)
+    attempts = [_attempt_sql(version, history[-1], body) for version in candidates]
+    if can_be_ambiguous(history):
+        # The store time does not decide: a delayed message or a producer that was not upgraded uses an older version.
+        differ = "exists(fits, fit -> STRING(fit) != STRING(get(fits, 0)))"
+        chosen = f"IF({differ}, {failure(repr(_AMBIGUOUS))}, get(fits, 0))"
+        return bind("fits", f"filter(array({', '.join(attempts)}), fit -> fit IS NOT NULL)", chosen)
+    # A failed attempt is slow, so the version that was current when the body was stored comes first.
     superseded = " ".join(
-        f"WHEN {stored_ms} < {successor.from_timestamp} THEN {attempts[version]}"
-        for version, successor in pairwise(history)
+        f"WHEN {stored_ms} < {successor.from_timestamp} THEN {attempt}"
+        for attempt, successor in zip(attempts, candidates[1:], strict=False)
     )
     first = [f"CASE {superseded} END"] if superseded else []
-    return f"coalesce({', '.join([*first, *attempts.values()])})"
+    return f"coalesce({', '.join([*first, *reversed(attempts)])})"
 
 
-def _attempt_sql(version: SchemaVersion, latest: t.StructType, body: str) -> str:
+def _attempt_sql(version: SchemaVersion, latest: SchemaVersion, body: str) -> str:
     marker_type = {"type": "fixed", "name": "CommitlakeEndMarker", "size": len(_END_MARKER)}
     envelope = {
         "type": "record",
@@ -70,23 +95,19 @@ def _attempt_sql(version: SchemaVersion, latest: t.StructType, body: str) -> str
     }
     marker = f"X'{_END_MARKER.hex()}'"
     decoded = from_avro_sql(json.dumps(envelope), f"concat({body}, {marker})")
-    fields = _with_added_fields("envelope.content", version.fields, latest)
-    return f"transform(array({decoded}), envelope -> IF(envelope.marker = {marker}, {fields}, NULL))[0]"
+    outcome = convert_sql("r.content", version.fields, latest.fields, partial(_convert_value, latest.options))
+    return bind("r", decoded, f"IF(r.marker = {marker}, {outcome}, NULL)")
 
 
-def _with_added_fields(value: str, old: t.DataType, new: t.DataType) -> str:
-    """Return SQL that gives `value` the fields of type `new`, with NULL for those that type `old` lacks."""
-    if old == new:
-        return value
-    if isinstance(old, t.StructType) and isinstance(new, t.StructType):
-        values = dict.fromkeys(new.names, "NULL")
-        for field in old:
-            child = f"{value}.{quoted_name(field.name)}"
-            values[field.name] = _with_added_fields(child, field.dataType, new[field.name].dataType)
-        arguments = ", ".join(f"{text_literal(name)}, {child}" for name, child in values.items())
-        return f"IF({value} IS NULL, NULL, named_struct({arguments}))"
-    if isinstance(old, t.ArrayType) and isinstance(new, t.ArrayType):
-        return f"transform({value}, item -> {_with_added_fields('item', old.elementType, new.elementType)})"
-    if isinstance(old, t.MapType) and isinstance(new, t.MapType):
-        return f"transform_values({value}, (name, item) -> {_with_added_fields('item', old.valueType, new.valueType)})"
-    return f"CAST({value} AS {new.simpleString()})"
+def _convert_value(options: BodyOptions, slot: Slot) -> Scalar:
+    raw = slot.raw
+    if isinstance(slot.target, t.StringType):
+        return Scalar(raw, [Check(f"NOT is_valid_utf8({raw})", "is not UTF-8", f"hex({raw})")])
+    if slot.source == slot.target:
+        return Scalar(raw)
+    widened = f"CAST({raw} AS {slot.target.simpleString()})"
+    if (slot.source, slot.target) == (t.LongType(), t.DoubleType()) and not options.allow_rounding:
+        is_rounded = f"{slot.value} >= {2**63} OR try_cast({slot.value} AS BIGINT) != {raw}"
+        problem = "is an integer that double would round, which needs --allow-rounding"
+        return Scalar(widened, [Check(is_rounded, problem, f"STRING({raw})")])
+    return Scalar(widened)

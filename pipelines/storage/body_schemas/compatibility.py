@@ -4,8 +4,11 @@ from collections.abc import Iterator
 
 from pyspark.sql import types as t
 
-from commitlake.pipelines.storage.body_schemas.protobuf_bodies import wire_incompatibilities
-from commitlake.pipelines.storage.body_schemas.versions import BodyFormat, SchemaVersion
+from commitlake.pipelines.storage.body_schemas import avro_schemas
+from commitlake.pipelines.storage.body_schemas.conversion import scalar_types
+from commitlake.pipelines.storage.body_schemas.options import BodyFormat, reinterpretations
+from commitlake.pipelines.storage.body_schemas.protobuf_schemas import wire_incompatibilities
+from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory, SchemaVersion
 
 _INTEGER_DIGITS: dict[t.DataType, int] = {
     t.ByteType(): 3,
@@ -21,8 +24,20 @@ def incompatibilities(old: SchemaVersion, new: SchemaVersion) -> list[str]:
         return [f"the format changed from {old.format} to {new.format}"]
     changes = list(type_incompatibilities(old.fields, new.fields))
     if not changes and new.format == BodyFormat.protobuf:
-        return list(wire_incompatibilities(old, new))
-    return changes
+        changes += wire_incompatibilities(old, new)
+    has_timestamps = t.TimestampType() in scalar_types(old.fields)
+    return [*changes, *reinterpretations(old.options, new.options, has_timestamps=has_timestamps)]
+
+
+def ambiguities(history: SchemaHistory, new: SchemaVersion) -> list[str]:
+    """Describe why the bodies of a new Avro version could be mistaken for those of an earlier one, and be misread."""
+    registry_id = new.options.registry_id
+    rivals = [
+        old for old in history if new.format == BodyFormat.avro and old.options.registry_id == registry_id
+    ]
+    if registry_id is not None and any(old.schema != new.schema for old in rivals):
+        return [f"--registry-id {registry_id} already belongs to another schema"]
+    return list(avro_schemas.reinterpretations(rivals[-1].schema, new.schema)) if rivals else []
 
 
 def type_incompatibilities(old: t.DataType, new: t.DataType, path: str = "") -> Iterator[str]:
@@ -40,7 +55,8 @@ def type_incompatibilities(old: t.DataType, new: t.DataType, path: str = "") -> 
                 )
     elif isinstance(old, t.ArrayType) and isinstance(new, t.ArrayType):
         yield from type_incompatibilities(old.elementType, new.elementType, path)
-    elif isinstance(old, t.MapType) and isinstance(new, t.MapType) and old.keyType == new.keyType:
+    elif isinstance(old, t.MapType) and isinstance(new, t.MapType):
+        yield from type_incompatibilities(old.keyType, new.keyType, path)
         yield from type_incompatibilities(old.valueType, new.valueType, path)
     elif old != new and not _is_widening(old, new):
         yield f"{path} changed from {old.simpleString()} to {new.simpleString()}"

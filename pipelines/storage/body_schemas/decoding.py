@@ -4,56 +4,79 @@ from collections.abc import Collection, Mapping, Sequence
 
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
-from pyspark.sql import types as t
 
-from commitlake.pipelines.storage.body_schemas.avro_bodies import avro_fields_sql
-from commitlake.pipelines.storage.body_schemas.jars import enable_format
+from commitlake.pipelines.storage.body_schemas.avro_bodies import decode_avro_sql
+from commitlake.pipelines.storage.body_schemas.conversion import bind, failure
+from commitlake.pipelines.storage.body_schemas.framing import (
+    REGISTRY_NAMES,
+    headers_of,
+    unexpected_header_sql,
+    unknown_id_sql,
+)
+from commitlake.pipelines.storage.body_schemas.jars import enable_decoding
 from commitlake.pipelines.storage.body_schemas.json_bodies import decode_json_sql
 from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR, MESSAGE, column_names
-from commitlake.pipelines.storage.body_schemas.nested_values import Predicates, any_value_sql
-from commitlake.pipelines.storage.body_schemas.protobuf_bodies import protobuf_fields_sql
-from commitlake.pipelines.storage.body_schemas.versions import BodyFormat, SchemaHistory
+from commitlake.pipelines.storage.body_schemas.options import BodyFormat
+from commitlake.pipelines.storage.body_schemas.protobuf_bodies import decode_protobuf_sql
+from commitlake.pipelines.storage.body_schemas.time_range import with_times_checked
+from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED
 from commitlake.pipelines.storage.store.sql_text import quoted_name, text_literal
 from commitlake.pipelines.storage.views.read import BROKER_NAME
 
 _UNREADABLE = "the compressed body is corrupt or expands beyond maxUnpackedBytes"
 _COMPRESSED_IN_CATALOG = "a registered view cannot decompress this body; use commitlake sql or the Python API"
-# Spark accepts years outside 1 to 9999, but a single one fails `collect` and `toPandas`.
-_IS_TIME_OUT_OF_RANGE: Predicates = {
-    t.TimestampType: "unix_seconds({}) NOT BETWEEN -62135596800 AND 253402300799",
-    t.TimestampNTZType: "year({}) NOT BETWEEN 1 AND 9999",
-    t.DateType: "year({}) NOT BETWEEN 1 AND 9999",
-}
-_TIME_OUT_OF_RANGE = (
-    "a date or timestamp is outside the years 1 to 9999; check its unit, such as seconds or milliseconds"
-)
+_EMPTY = "the body is empty, which does not match the {} schema"
 
 
 def decode_sql(history: SchemaHistory, body: str, stored_ms: str = "store_timestamp") -> str:
     """Return SQL that decodes a body into a struct of `fields` and `error`, exactly one of which is NULL.
 
+    The session that analyzes it needs `enable_decoding`.
+
     Args:
         body: SQL for the uncompressed bytes.
         stored_ms: SQL for the message's store time, which determines the schema version that was current.
     """
-    decoded = _decode_format_sql(history, body, stored_ms)
-    if is_out_of_range := any_value_sql(history[-1].fields, "unchecked.fields", _IS_TIME_OUT_OF_RANGE):
-        rejected = f"named_struct('fields', NULL, 'error', '{_TIME_OUT_OF_RANGE}')"
-        return f"transform(array({decoded}), unchecked -> IF({is_out_of_range}, {rejected}, unchecked))[0]"
-    return decoded
+    latest = history[-1]
+    if latest.options.framing is None:
+        decoded = _decode_content_sql(
+            history, "bytes", stored_ms, unexpected_header_sql(latest.format, "bytes")
+        )
+    else:
+        decoded = _decode_framed_sql(history, latest.options.framing, "bytes", stored_ms)
+    return with_times_checked(bind("bytes", body, decoded), latest.fields)
 
 
-def _decode_format_sql(history: SchemaHistory, body: str, stored_ms: str) -> str:
+def _decode_framed_sql(history: SchemaHistory, framing: str, body: str, stored_ms: str) -> str:
+    header = headers_of(history[-1].format)[framing]
+    lacks_header = (
+        f"concat('the body does not start with a {REGISTRY_NAMES[framing]} schema registry header, but with the bytes ', "
+        f"hex(substring({body}, 1, {header.size_bytes})))"
+    )
+    unknown_id = (
+        "concat('the header names a schema that is not recorded; add it with --registry-id ', registry_id)"
+    )
+    content = bind(
+        "content", header.content_sql(body), _decode_content_sql(history, "content", stored_ms, "NULL")
+    )
+    decoded = f"IF({unknown_id_sql(history, 'registry_id')}, {failure(unknown_id)}, {content})"
+    has_header = header.matches_sql(body, header.valid)
+    return f"IF({has_header}, {bind('registry_id', header.id_sql(body), decoded)}, {failure(lacks_header)})"
+
+
+def _decode_content_sql(history: SchemaHistory, body: str, stored_ms: str, header_error: str) -> str:
+    """Return SQL that decodes the variable `body`. If the schema has a framing, the variable `registry_id` must exist."""
     latest = history[-1]
     if latest.format == BodyFormat.json:
-        return decode_json_sql(latest.fields, body)
-    fields_sql = avro_fields_sql if latest.format == BodyFormat.avro else protobuf_fields_sql
-    error = (
-        f"IF(parsed IS NULL, 'the body does not match the {BodyFormat(latest.format).title()} schema', NULL)"
+        return decode_json_sql(latest, body, header_error)
+    decode = decode_avro_sql if latest.format == BodyFormat.avro else decode_protobuf_sql
+    mismatch = (
+        f"concat('the body does not match the {latest.format.title()} schema; it has ', length({body}), "
+        f"' bytes and starts with ', hex(substring({body}, 1, 16)))"
     )
-    parsed = fields_sql(history, body, stored_ms)
-    return f"transform(array({parsed}), parsed -> named_struct('fields', parsed, 'error', {error}))[0]"
+    error = f"coalesce({header_error}, IF(length({body}) = 0, '{_EMPTY.format(latest.format.title())}', {mismatch}))"
+    return f"coalesce({decode(history, body, stored_ms, 'registry_id')}, {failure(error)})"
 
 
 def typed_rows(messages: DataFrame, history: SchemaHistory, *, keep: Collection[str] = ()) -> DataFrame:
@@ -64,7 +87,7 @@ def typed_rows(messages: DataFrame, history: SchemaHistory, *, keep: Collection[
         keep: Columns of `messages` to keep at the top level as well.
     """
     spark, latest = messages.sparkSession, history[-1]
-    enable_format(spark, latest.format)
+    enable_decoding(spark, latest)
     nested = [name for name in messages.columns if name != "payload"]
     return (
         messages.where(F.col("topic") == latest.topic)
@@ -94,8 +117,8 @@ def with_body_error(rows: DataFrame, histories: Mapping[str, SchemaHistory], now
     It is NULL if the body matches or the topic has no schema. `rows` needs `topic`, and the uncompressed body as
     `payload`.
     """
-    for format in {history[-1].format for history in histories.values()}:
-        enable_format(rows.sparkSession, format)
+    for history in histories.values():
+        enable_decoding(rows.sparkSession, history[-1])
     branches = " ".join(
         f"WHEN {text_literal(topic)} "
         f"THEN IF(payload IS NULL, '{_UNREADABLE}', {decode_sql(history, 'payload', str(now_ms))}.error)"

@@ -1,4 +1,4 @@
-"""Load Spark's Avro and Protobuf modules, which PySpark does not bundle, on first use."""
+"""Prepare a session to decode bodies. PySpark does not bundle the Avro and Protobuf modules, so they load on first use."""
 
 import threading
 
@@ -8,7 +8,9 @@ from commitlake.pipelines.engine.runtime.maven import Artifact, fetch_jars
 from commitlake.pipelines.engine.runtime.session import AUTO_LOAD_FORMATS
 from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.storage.body_schemas.versions import BodyFormat
+from commitlake.pipelines.storage.body_schemas.json_text import session_settings
+from commitlake.pipelines.storage.body_schemas.options import BodyFormat
+from commitlake.pipelines.storage.body_schemas.versions import SchemaVersion
 from commitlake.pipelines.storage.store.connect import is_connect
 
 _loading = threading.Lock()
@@ -20,6 +22,13 @@ def format_artifacts(spark_version: str) -> dict[str, Artifact]:
         format: Artifact("org.apache.spark", f"spark-{format}_2.13", spark_version)
         for format in (BodyFormat.avro, BodyFormat.protobuf)
     }
+
+
+def enable_decoding(spark: SparkSession, version: SchemaVersion) -> None:
+    """Give a session the jar and the character set that a schema needs. Raises the same errors as `enable_format`."""
+    enable_format(spark, version.format)
+    for name, value in session_settings(version.options).items():
+        spark.conf.set(name, value)
 
 
 def enable_format(spark: SparkSession, format: str) -> None:

@@ -2,22 +2,31 @@
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from functools import partial
+from typing import Any
 
 from pyspark.sql import types as t
 
+from commitlake.pipelines.storage.body_schemas.conversion import bind, convert_sql, failure, shortened
 from commitlake.pipelines.storage.body_schemas.json_schema import from_json_schema
-from commitlake.pipelines.storage.body_schemas.nested_values import any_value_sql
-from commitlake.pipelines.storage.body_schemas.versions import InvalidSchemaError
+from commitlake.pipelines.storage.body_schemas.json_text import (
+    MARK,
+    charset_error_sql,
+    lone_surrogate_sql,
+    marked_sql,
+    shown_sql,
+    syntax_error_sql,
+    text_sql,
+    unmarked_sql,
+)
+from commitlake.pipelines.storage.body_schemas.json_values import convert_value, parsed_type
+from commitlake.pipelines.storage.body_schemas.versions import InvalidSchemaError, SchemaVersion
 from commitlake.pipelines.storage.store.sql_text import quoted_name, text_literal
 
-# The field in which from_json returns the text of a body that it could not parse.
-CORRUPT_RECORD = "_commitlake_corrupt_record"
-# An explicit time zone keeps results independent of the session.
-_OPTIONS = (
-    f"map('columnNameOfCorruptRecord', '{CORRUPT_RECORD}', 'timeZone', 'UTC', 'allowSingleQuotes', 'false')"
-)
-_NOT_AN_OBJECT = "'the body is not a JSON object'"
+# The field `corrupt` is set if parsing fails. Without the other options, unmarked tokens would parse.
+_OPTIONS = "map('columnNameOfCorruptRecord', 'corrupt', 'allowSingleQuotes', 'false', 'allowNonNumericNumbers', 'false')"
+_OPTIONS_LINE = re.compile(r"--\s*options:(.*)")
 
 
 def parse_json_schema(text: str) -> tuple[t.DataType, bool]:
@@ -35,65 +44,95 @@ def parse_json_schema(text: str) -> tuple[t.DataType, bool]:
         ) from failure
 
 
-def decode_json_sql(fields: t.StructType, body: str) -> str:
-    """Return SQL that decodes the JSON bytes `body` into a struct: `fields` is set on success, and `error` on failure."""
-    text = f"try_validate_utf8(CAST({body} AS STRING))"
-    checks = [
-        (f"the required field {path} is missing", is_missing)
-        for path, is_missing in _required_fields(fields, "parsed", "")
-    ]
-    if commas := any_value_sql(fields, "unparsed", {t.DecimalType: "contains({}, ',')"}):
-        # from_json drops commas from quoted decimals, so it would read "12,50" as 1250.
-        unparsed = _from_json(text, _decimals_as_strings(fields))
-        has_comma = f"({text} RLIKE ',[0-9]' AND exists(array({unparsed}), unparsed -> {commas}))"
-        checks.append(("a DECIMAL field contains a comma, which is ambiguous", has_comma))
-    failed = "".join(f" WHEN {test} THEN {text_literal(reason)}" for reason, test in checks)
-    error = (
-        f"CASE WHEN parsed IS NULL THEN {_NOT_AN_OBJECT} "
-        f"WHEN parsed.{CORRUPT_RECORD} IS NOT NULL THEN {_mismatch_sql(fields)}{failed} END"
+def with_options_line(ddl: str, options: Mapping[str, Any]) -> str:
+    """Precede Spark DDL with a comment that holds the options it needs, if there are any."""
+    return f"-- options: {json.dumps(options)}\n{ddl}" if options else ddl
+
+
+def options_in_ddl(ddl: str) -> dict[str, Any]:
+    """Return the options in the comment that `with_options_line` wrote. Raises InvalidSchemaError if it is malformed."""
+    if not (line := _OPTIONS_LINE.match(ddl)):
+        return {}
+    try:
+        options = json.loads(line[1])
+    except ValueError:
+        options = None
+    if not isinstance(options, dict):
+        raise InvalidSchemaError(
+            f'The schema starts with {line[0].strip()!r}; expected a JSON object, as in -- options: {{"charset": "gbk"}}.'
+        )
+    return options
+
+
+def decode_json_sql(version: SchemaVersion, body: str, header_error: str) -> str:
+    """Return SQL for the outcome of decoding the JSON bytes in the variable `body`.
+
+    `header_error` is SQL for an error that, unless it is NULL, explains a body that is not JSON.
+    """
+    fields, options = version.fields, version.options
+    # Parsing the body as an array's element reveals text after the object, which `from_json` would ignore.
+    document = f'concat(\'{{"bodies":[\', {marked_sql("text", options)}, \'],"last":""}}\')'
+    schema = text_literal(f"bodies ARRAY<{_ddl(parsed_type(fields))}>, last STRING, corrupt STRING")
+    is_one_object = (
+        "parsed.last IS NOT NULL AND size(parsed.bodies) = 1 AND get(parsed.bodies, 0) IS NOT NULL"
     )
-    is_bad = " OR ".join([f"parsed.{CORRUPT_RECORD} IS NOT NULL", *(test for _, test in checks)])
-    parsed = _from_json(text, fields)
-    # The lambda binds the parsed value. Spark would otherwise repeat from_json for each reference in a filter.
-    return f"transform(array({parsed}), parsed -> named_struct('fields', IF({is_bad}, NULL, parsed), 'error', {error}))[0]"
-
-
-def _from_json(text: str, fields: t.StructType) -> str:
-    schema = t.StructType([*fields, t.StructField(CORRUPT_RECORD, t.StringType())])
-    return f"from_json({text}, {text_literal(schema.json())}, {_OPTIONS})"
-
-
-def _mismatch_sql(fields: t.StructType) -> str:
-    """Return SQL that explains why from_json rejected a body, by parsing it again with every field as a string."""
-    as_strings = t.StructType([t.StructField(name, t.StringType()) for name in fields.names])
-    wrong_types = "".join(
-        f" WHEN parsed.{quoted_name(field.name)} IS NULL AND strings.{quoted_name(field.name)} IS NOT NULL"
-        f" THEN {text_literal(f'the field {field.name} is not of type {field.dataType.simpleString()}')}"
-        for field in fields
+    is_unparsed = f"parsed.corrupt IS NOT NULL OR NOT ({is_one_object})"
+    unparsed = (
+        f"coalesce({header_error}, IF(text IS NULL, {charset_error_sql(body, options.charset)}, NULL), "
+        f"{_shape_error_sql(fields, marked_sql('text', options))}, {syntax_error_sql('text', options)})"
     )
-    return (
-        f"transform(array({_from_json(f'parsed.{CORRUPT_RECORD}', as_strings)}), strings -> "
-        f"CASE WHEN strings.{CORRUPT_RECORD} IS NOT NULL THEN {_NOT_AN_OBJECT}{wrong_types} "
-        "ELSE 'a nested field has a different type than in the schema' END)[0]"
+    # Spark replaces half of a surrogate pair with a question mark.
+    surrogate = lone_surrogate_sql("text")
+    lost_surrogate = (
+        f"contains(text, concat(chr(92), 'u')) AND {surrogate} != '' AND contains(STRING(parsed), '?')"
     )
+    converted = convert_sql("r", fields, fields, partial(convert_value, options), shown_sql)
+    errors = {
+        is_unparsed: unparsed,
+        f"contains(text, '{MARK}')": f"'the body contains {MARK}, which the decoder reserves'",
+        lost_surrogate: f"concat('a string has half of a surrogate pair, which is not a character: ', {surrogate})",
+    }
+    branches = " ".join(f"WHEN {test} THEN {failure(error)}" for test, error in errors.items())
+    outcome = f"CASE {branches} ELSE {bind('r', 'get(parsed.bodies, 0)', converted)} END"
+    parsed = f"from_json({document}, {schema}, {_OPTIONS})"
+    return bind("text", text_sql(body, options.charset), bind("parsed", parsed, outcome))
 
 
-def _required_fields(data_type: t.DataType, value: str, prefix: str) -> Iterator[tuple[str, str]]:
-    """Yield the path of each NOT NULL field within the SQL expression `value`, and SQL that tests if it is missing."""
+def _ddl(data_type: t.DataType) -> str:
+    """Return a type as DDL, which is shorter than JSON. Metastores limit the length of a view's SQL."""
+    if isinstance(data_type, t.StructType):
+        return (
+            f"STRUCT<{', '.join(f'{quoted_name(field.name)} {_ddl(field.dataType)}' for field in data_type)}>"
+        )
+    if isinstance(data_type, t.ArrayType):
+        return f"ARRAY<{_ddl(data_type.elementType)}>"
+    if isinstance(data_type, t.MapType):
+        return f"MAP<{_ddl(data_type.keyType)}, {_ddl(data_type.valueType)}>"
+    return data_type.simpleString()
+
+
+def _shape_error_sql(fields: t.StructType, text: str) -> str:
+    """Return SQL that names a field of a JSON object that should be an object or array but is not, or NULL."""
+    if not (problems := list(_shape_problems(fields, "root", ""))):
+        return "NULL"
+    error = f"concat('the field ', problem[0], ': ', {shortened(unmarked_sql('problem[1]'))})"
+    return bind("root", f"try_parse_json({text})", bind("problem", f"coalesce({', '.join(problems)})", error))
+
+
+def _shape_problems(data_type: t.DataType, variant: str, path: str) -> Iterator[str]:
+    if not isinstance(data_type, t.StructType | t.ArrayType | t.MapType):
+        return
+    is_array = isinstance(data_type, t.ArrayType)
+    children = f"try_cast({variant} AS {'ARRAY<VARIANT>' if is_array else 'MAP<STRING, VARIANT>'})"
+    if path:
+        problem = text_literal(f"{path} is not of type {'array' if is_array else 'object'}")
+        yield f"IF({children} IS NULL AND to_json({variant}) != 'null', array({problem}, to_json({variant})), NULL)"
     if isinstance(data_type, t.StructType):
         for field in data_type:
-            child, path = f"{value}.{quoted_name(field.name)}", prefix + field.name
-            if not field.nullable:
-                yield path, f"({value} IS NOT NULL AND {child} IS NULL)"
-            yield from _required_fields(field.dataType, child, f"{path}.")
-    elif isinstance(data_type, t.MapType):
-        yield from _required_fields(t.ArrayType(data_type.valueType), f"map_values({value})", prefix)
-    elif isinstance(data_type, t.ArrayType):
-        for path, is_missing in _required_fields(data_type.elementType, "item", prefix):
-            yield path, f"exists({value}, item -> {is_missing})"
-
-
-def _decimals_as_strings(fields: t.StructType) -> t.StructType:
-    """Return the schema with STRING instead of DECIMAL, at any depth."""
-    retyped = re.sub(r'("(?:type|elementType|valueType)":)"decimal\(\d+,\d+\)"', r'\1"string"', fields.json())
-    return t.StructType.fromJson(json.loads(retyped))
+            child = f"try_element_at({children}, {text_literal(field.name)})"
+            yield from _shape_problems(field.dataType, child, f"{path}.{field.name}" if path else field.name)
+        return
+    item_type = data_type.elementType if isinstance(data_type, t.ArrayType) else data_type.valueType
+    if problems := list(_shape_problems(item_type, "x", path)):
+        items = children if is_array else f"map_values({children})"
+        yield f"array_min(transform({items}, x -> coalesce({', '.join(problems)})))"

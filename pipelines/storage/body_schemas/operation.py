@@ -1,21 +1,19 @@
-"""Operations that record, infer and delete the body schema of a topic."""
+"""Operations that record and delete the body schema of a topic."""
 
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, replace
-from operator import itemgetter
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.storage.body_schemas.compatibility import incompatibilities
-from commitlake.pipelines.storage.body_schemas.json_bodies import CORRUPT_RECORD
+from commitlake.pipelines.storage.body_schemas.avro_bodies import can_be_ambiguous
+from commitlake.pipelines.storage.body_schemas.compatibility import ambiguities, incompatibilities
 from commitlake.pipelines.storage.body_schemas.names import column_names, unique_view_name
+from commitlake.pipelines.storage.body_schemas.options import BodyFormat, given_options
 from commitlake.pipelines.storage.body_schemas.parsing import parse_schema
 from commitlake.pipelines.storage.body_schemas.versions import (
-    BodyFormat,
     InvalidSchemaError,
     SchemaHistory,
     SchemaVersion,
@@ -25,15 +23,11 @@ from commitlake.pipelines.storage.metadata.topics import nearest, read_topics
 from commitlake.pipelines.storage.rocketmq.names import topic_name_violation
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.plan import Plan, Write
-from commitlake.pipelines.storage.store.result import OperationResult
+from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, OperationResult
 from commitlake.pipelines.storage.store.role import expect_master
 from commitlake.pipelines.storage.store.small_tables import whole_table_write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.views.bodies import with_decompressed_text
-from commitlake.pipelines.storage.views.read_only_sql import sql_errors
-from commitlake.schemas import BODY_SCHEMAS, COMMITLOG
-
-MAX_SAMPLE = 1_000_000
+from commitlake.schemas import BODY_SCHEMAS
 
 
 @dataclass(frozen=True)
@@ -44,26 +38,13 @@ class BodySchemaResult(OperationResult):
         topics: 1 if the topic's schema changed, otherwise 0.
         version: The topic's latest schema version; None after a deletion.
         view: The name of the topic's typed view in SQL; None after a deletion.
+        options: The version's options that differ from their defaults; None if there are none.
     """
 
     topics: int
     version: int | None = None
     view: str | None = None
-
-
-@dataclass(frozen=True)
-class InferSchemaResult(OperationResult):
-    """A schema proposed for a topic's JSON bodies.
-
-    Attributes:
-        schema: The fields as Spark DDL, which `set_body_schema` accepts.
-        sampled: Messages examined.
-        skipped: Sampled messages whose body is not a JSON object.
-    """
-
-    schema: str
-    sampled: int
-    skipped: int
+    options: Mapping[str, Any] | None = field(default=None, metadata=OMIT_IF_NONE)
 
 
 def set_body_schema(
@@ -73,10 +54,18 @@ def set_body_schema(
     *,
     format: str = "json",
     message: str | None = None,
+    time_zone: str | None = None,
+    epoch_unit: str | None = None,
+    charset: str | None = None,
+    unquoted_keys: bool | None = None,
+    allow_rounding: bool | None = None,
+    framing: str | None = None,
+    registry_id: int | None = None,
 ) -> BodySchemaResult:
     """Record a new version of a topic's body schema, which defines its typed view. Idempotent.
 
-    A version may add optional fields and widen numbers. It applies to existing messages too.
+    A version may add optional fields and widen numbers. It applies to existing messages too. An option that is not
+    given keeps its value from the previous version, except `registry_id`.
 
     Args:
         topic: Name of the topic. It need not exist yet.
@@ -84,6 +73,14 @@ def set_body_schema(
             schema. For Protobuf: the bytes of a FileDescriptorSet.
         format: `json`, `avro` or `protobuf`.
         message: The Protobuf message type, if the descriptor set has several.
+        time_zone: Zone of JSON timestamps that have no offset, such as `2026-01-31 09:30:00`. Default: UTC.
+        epoch_unit: Unit of JSON timestamps that are numbers: `seconds` (default), `milliseconds` or `microseconds`.
+        charset: Character set of JSON bodies: `utf-8` (default), `gbk`, `iso-8859-1` or `windows-1252`.
+        unquoted_keys: Accept the unquoted numeric keys that fastjson writes.
+        allow_rounding: Round numbers and timestamps that are more precise than their column, instead of setting
+            `body_error`.
+        framing: The schema registry whose header precedes each body: `confluent` or `rocketmq`.
+        registry_id: This version's id in that registry. Without one, the version applies to all unrecorded ids.
 
     Raises:
         BadInput: If the schema is invalid or incompatible with the previous version, or the store is a slave.
@@ -96,20 +93,39 @@ def set_body_schema(
         )
     if message is not None and format != BodyFormat.protobuf:
         raise BadInput("--message requires --format protobuf", code="CONFLICTING_OPTIONS")
-    expect_master(context.store.snapshot())
-    proposed = parse_schema(context, topic, format, _as_bytes(schema), message)
+    options = given_options(
+        time_zone=time_zone,
+        epoch_unit=epoch_unit,
+        charset=charset,
+        unquoted_keys=unquoted_keys,
+        allow_rounding=allow_rounding,
+        framing=framing,
+        registry_id=registry_id,
+    )
+    snapshot = context.store.snapshot()
+    expect_master(snapshot)
+    previous = read_histories(snapshot).get(topic, [None])[-1]
+    proposed = parse_schema(context, topic, format, _as_bytes(schema), message, options, previous)
     committed = context.commit(lambda snapshot: _plan_version(snapshot, proposed))
-    latest: SchemaVersion = committed.result["latest"]
-    if topic not in (topics := read_topics(context.store.snapshot())):
-        context.warn(f"topic {topic} does not exist yet{nearest(topic, topics)}")
+    history: SchemaHistory = committed.result["history"]
+    latest = history[-1]
+    if topic not in (topics := read_topics(snapshot)) and (similar := nearest(topic, topics)):
+        context.info(f"topic {topic} has no messages yet{similar}")
+    if committed.wrote and format == BodyFormat.avro and can_be_ambiguous(history):
+        context.warn(
+            "the versions differ by more than fields at the end of the record, so a body may fit several of them; "
+            "if their values differ, it gets a body_error"
+        )
     if latest.view_name != proposed.view_name:
         context.warn(
             f"the view name {proposed.view_name} is not available; query this topic as {latest.view_name}"
         )
-    for field, column in column_names(latest.fields.names).items():
-        if field != column:
-            context.info(f"the column name {field} is taken, so that field is the column {column}")
-    return BodySchemaResult(int(committed.wrote), latest.version, latest.view_name)
+    for name, column in column_names(latest.fields.names).items():
+        if name != column:
+            context.info(f"the column name {name} is taken, so that field is the column {column}")
+    return BodySchemaResult(
+        int(committed.wrote), latest.version, latest.view_name, latest.options.non_default() or None
+    )
 
 
 def delete_body_schema(context: JobContext, topic: str) -> BodySchemaResult:
@@ -130,44 +146,6 @@ def delete_body_schema(context: JobContext, topic: str) -> BodySchemaResult:
     return BodySchemaResult(int(committed.wrote))
 
 
-def infer_schema(context: JobContext, topic: str, *, sample: int = 1000) -> InferSchemaResult:
-    """Propose a schema from a topic's newest JSON bodies, without recording it.
-
-    Args:
-        topic: Name of the topic.
-        sample: Number of messages to examine.
-
-    Raises:
-        BadInput: If no sampled body is a JSON object with a field.
-    """
-    if not isinstance(sample, int) or not 1 <= sample <= MAX_SAMPLE:
-        raise BadInput(f"--sample is {sample!r}; expected 1 to {MAX_SAMPLE:,}", code="INVALID_OPTION")
-    snapshot, offset = context.store.snapshot(), F.col("physical_offset")
-    rows = snapshot.read(COMMITLOG).where(F.col("topic") == topic)
-    # Find where the sample starts first, so that no bodies are sorted.
-    newest = rows.select(offset).orderBy(offset.desc()).limit(sample)
-    ((first_offset, sampled),) = newest.agg(F.min(offset), F.count("*")).collect()
-    if not sampled:
-        hint = "" if topic in read_topics(snapshot) else nearest(topic, read_topics(snapshot))
-        raise BadInput(f"topic {topic} has no messages to infer a schema from{hint}", code="NO_JSON_BODIES")
-    texts = with_decompressed_text(
-        rows.where(offset >= first_offset), context.store.settings["maxUnpackedBytes"]
-    )
-    objects = texts.select("body_text").where(F.json_object_keys("body_text").isNotNull())
-    with sql_errors():
-        inferred = context.spark.read.json(
-            objects.rdd.map(itemgetter(0)), columnNameOfCorruptRecord=CORRUPT_RECORD
-        )
-    fields = [StructType([field]).toDDL() for field in inferred.schema if field.name != CORRUPT_RECORD]
-    if not fields:
-        raise BadInput(
-            f"None of the newest {sampled:,} bodies in topic {topic} is a JSON object with a field. Only JSON schemas "
-            "can be inferred; record others with `commitlake topics body-schema`.",
-            code="NO_JSON_BODIES",
-        )
-    return InferSchemaResult(", ".join(fields), sampled, sampled - objects.count())
-
-
 def next_version(histories: Mapping[str, SchemaHistory], proposed: SchemaVersion) -> SchemaVersion:
     """Give a proposed schema its version number and view name, or return the latest version if it is the same.
 
@@ -177,13 +155,16 @@ def next_version(histories: Mapping[str, SchemaHistory], proposed: SchemaVersion
     if proposed.topic not in histories:
         taken = {history[-1].view_name for history in histories.values()}
         return replace(proposed, view_name=unique_view_name(proposed.topic, taken))
-    latest = histories[proposed.topic][-1]
-    if proposed.definition == latest.definition:
+    history = histories[proposed.topic]
+    latest = history[-1]
+    without_id = latest.with_options(replace(latest.options, registry_id=None))
+    if proposed.definition in (latest.definition, without_id.definition):
         return latest
-    if changes := incompatibilities(latest, proposed):
+    if changes := incompatibilities(latest, proposed) or ambiguities(history, proposed):
         raise BadInput(
             f"The schema is incompatible with version {latest.version} of topic {latest.topic}: {'; '.join(changes)}. "
-            "A new version may only add optional fields and widen numbers. To start over, run "
+            "A new version may only add optional fields and widen numbers, and must give existing messages the same "
+            "values. To start over, run "
             "`commitlake topics delete-body-schema`.",
             code="BODY_SCHEMA_INCOMPATIBLE",
         )
@@ -194,8 +175,10 @@ def next_version(histories: Mapping[str, SchemaHistory], proposed: SchemaVersion
 def _plan_version(snapshot: Snapshot, proposed: SchemaVersion) -> Plan:
     histories = read_histories(snapshot)
     history, latest = histories.get(proposed.topic, ()), next_version(histories, proposed)
-    writes = () if latest in history else (_write(snapshot, {**histories, latest.topic: [*history, latest]}),)
-    return Plan(writes, {"latest": latest})
+    if latest in history:
+        return Plan((), {"history": history})
+    history = [*history, latest]
+    return Plan((_write(snapshot, {**histories, latest.topic: history}),), {"history": history})
 
 
 def _write(snapshot: Snapshot, histories: Mapping[str, SchemaHistory]) -> Write:

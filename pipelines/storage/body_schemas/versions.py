@@ -2,23 +2,21 @@
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from enum import StrEnum
+from dataclasses import dataclass, replace
+from functools import cached_property
 
 from pyspark.sql import Row
 from pyspark.sql.types import StructType
 
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.storage.body_schemas.options import BodyFormat, BodyOptions
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import BODY_SCHEMAS
 
-
-class BodyFormat(StrEnum):
-    """The encoding of a topic's message bodies."""
-
-    json = "json"
-    avro = "avro"
-    protobuf = "protobuf"
+# The options are metadata of the first field in `spark_schema`, so that the table has the same columns in every store.
+_OPTIONS_KEY = "commitlake.options"
+# Release 0.2 recorded no options, and rounded.
+_OPTIONS_IF_ABSENT = {"allow_rounding": True}
 
 
 class InvalidSchemaError(BadInput):
@@ -40,16 +38,36 @@ class SchemaVersion:
     spark_schema: str
     view_name: str
 
-    @property
+    @cached_property
     def fields(self) -> StructType:
         """The Spark schema of the decoded body. All fields are nullable, except the required fields of a JSON body."""
-        return StructType.fromJson(json.loads(self.spark_schema))
+        document = json.loads(self.spark_schema)
+        document["fields"][0]["metadata"].pop(_OPTIONS_KEY, None)
+        return StructType.fromJson(document)
+
+    @cached_property
+    def options(self) -> BodyOptions:
+        """How the producers write the bodies."""
+        metadata = json.loads(self.spark_schema)["fields"][0]["metadata"]
+        return BodyOptions(**metadata.get(_OPTIONS_KEY, _OPTIONS_IF_ABSENT))
 
     @property
-    def definition(self) -> tuple[str, str, str | None]:
+    def definition(self) -> tuple[str, str, str, str | None, str]:
         """A value that is equal for two versions if they decode bodies identically."""
-        text = self.spark_schema if self.format == BodyFormat.json else self.schema
-        return self.format, text, self.message_name
+        text = "" if self.format == BodyFormat.json else self.schema
+        return (
+            self.format,
+            text,
+            self.fields.json(),
+            self.message_name,
+            json.dumps(self.options.non_default()),
+        )
+
+    def with_options(self, options: BodyOptions) -> "SchemaVersion":
+        """Return a copy that has these options."""
+        document = json.loads(self.spark_schema)
+        document["fields"][0]["metadata"][_OPTIONS_KEY] = options.non_default()
+        return replace(self, spark_schema=json.dumps(document, separators=(",", ":"), sort_keys=True))
 
 
 # All versions of one topic's schema, oldest first. Never empty.

@@ -15,8 +15,13 @@ def parse_fastjson(text: str) -> Any:
     >>> parse_fastjson('{"offsetTable":{1:14,-2:10},"a":["x,3:4"]}')
     {'offsetTable': {'1': 14, '-2': 10}, 'a': ['x,3:4']}
     """
+    return json.loads(quote_number_keys(text))
+
+
+def quote_number_keys(text: str) -> str:
+    """Put quotes around the integer keys of a JSON text."""
 
     def quoted(found: re.Match[str]) -> str:
         return found[1] if found[1] is not None else f'{found[2]}"{found[3]}"{found[4]}'
 
-    return json.loads(_STRING_OR_NUMBER_KEY.sub(quoted, text))
+    return _STRING_OR_NUMBER_KEY.sub(quoted, text)

@@ -39,9 +39,9 @@ from commitlake.pipelines.reading.query.sql import sql
 from commitlake.pipelines.reading.query.stream import stream_topic
 from commitlake.pipelines.reading.query.tail import tail
 from commitlake.pipelines.replication.replicate.operation import promote, replicate
+from commitlake.pipelines.storage.body_schemas.inference import infer_schema
 from commitlake.pipelines.storage.body_schemas.operation import (
     delete_body_schema,
-    infer_schema,
     set_body_schema,
 )
 from commitlake.pipelines.storage.body_schemas.topic_views import TopicViews

@@ -1,19 +1,15 @@
 """Each format decodes good bodies and reports bad ones without failing the query."""
 
-import logging
 from datetime import datetime
 from decimal import Decimal
-from types import SimpleNamespace
 
 import pytest
 
 from commitlake.pipelines.engine.spark_internals.sessions import cloned
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.storage.body_schemas import jars
-from commitlake.pipelines.storage.body_schemas.decoding import typed_rows
-from commitlake.pipelines.storage.body_schemas.operation import next_version
-from commitlake.pipelines.storage.body_schemas.parsing import parse_schema
 from commitlake.pipelines.storage.body_schemas.versions import InvalidSchemaError
+from tests.storage.body_schemas.decoders import decode, history_of
 from tests.storage.body_schemas.samples import (
     avro_body,
     avro_record,
@@ -23,27 +19,6 @@ from tests.storage.body_schemas.samples import (
 )
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("users_engine")]
-
-
-def history_of(spark, format, *schemas):
-    """Record version N at time 100 * N."""
-    history = []
-    for number, schema in enumerate(schemas, start=1):
-        context = SimpleNamespace(spark=spark, now_ms=100 * number, info=logging.info)
-        proposed = parse_schema(
-            context, "T", format, schema if isinstance(schema, bytes) else schema.encode(), None
-        )
-        history.append(next_version({"T": history} if history else {}, proposed))
-    return history
-
-
-def decode(spark, history, bodies, stored_ms=1000):
-    """Return the fields of each body, or its error."""
-    rows = [("T", stored_ms, body) for body in bodies]
-    messages = spark.createDataFrame(rows, "topic string, store_timestamp long, payload binary")
-    decoded = typed_rows(messages, history).drop("message").collect()
-    assert all(value is None for row in decoded if row.body_error for value in row[:-1])
-    return [row.body_error or row[:-1] for row in decoded]
 
 
 def test_json(spark):
@@ -133,6 +108,12 @@ def test_protobuf_zero_is_null_only_before_the_field_existed(spark):
 def test_invalid_schema_is_rejected(spark, format, schema):
     with pytest.raises(InvalidSchemaError):
         history_of(spark, format, schema)
+
+
+def test_recursive_avro_field_is_named(spark):
+    tree = avro_record("Tree", children={"type": "array", "items": "Tree"})
+    with pytest.raises(InvalidSchemaError, match=r"root\.children has the recursive type Tree"):
+        history_of(spark, "avro", avro_schema(id="int", root=tree))
 
 
 def test_foreign_session_is_told_which_package_it_lacks(spark, monkeypatch):

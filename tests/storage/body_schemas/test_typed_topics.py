@@ -48,7 +48,7 @@ def test_infer_record_query_and_delete(orders, tmp_path):
 
     file = tmp_path / "orders.ddl"
     inferred = orders.job("topics", START_MS, "infer-schema", TOPIC, "--out", file).result
-    assert (inferred["schema"], inferred["skipped"]) == ("amount BIGINT, flag STRING, message STRING", 1)
+    assert (inferred["schema"], inferred["skipped"]) == ("amount BIGINT, message STRING, flag STRING", 1)
     assert [record(TOPIC)["topics"] for _ in range(2)] == [1, 0]
     totals = "SELECT sum(amount), max(body_message), count(body_error), max(message.queue_offset) FROM "
     assert sql(totals + VIEW) == sql(f"{totals} `topic_{TOPIC}`") == [(3, "hi", 1, 2)]

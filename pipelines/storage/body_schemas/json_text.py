@@ -1,0 +1,138 @@
+"""Generate SQL that turns the bytes of a JSON body into text that `from_json` parses without changing a value.
+
+`from_json` passes numbers through a double, rounds and wraps them. Every number and boolean is therefore rewritten as a
+string that starts with `MARK`, so that its exact text survives parsing and can still be told from a quoted value.
+"""
+
+from commitlake.pipelines.storage.body_schemas.conversion import shortened
+from commitlake.pipelines.storage.body_schemas.options import BodyOptions
+from commitlake.pipelines.storage.store.sql_text import text_literal
+
+MARK = "~#n#~"
+
+# Java's regular expressions recurse on long input unless every repetition is possessive. \G makes each match continue where
+# the previous one ended, so that the inside of a string is never mistaken for a token.
+_STRING = r'"(?:[^"\\]++|\\.)*+"'
+_NUMBER = r"-?(?:0|[1-9]\d*+)(?:\.\d++)?(?:[eE][-+]?\d++)?"
+_LITERAL = rf"(?>{_NUMBER}|true|false|NaN|[-+]?Infinity|[-+]INF)"
+_NEXT_LITERAL = rf"\G((?:{_STRING}|[{{}}\[\],: \t\r\n]++|null)*+)({_LITERAL})(?!\s*+:)"
+# fastjson does not quote the keys of a map if they are numbers, booleans or null.
+_KEY = rf"(?>{_LITERAL}|null)(?=\s*+:)"
+_NEXT_UNQUOTED_KEY = rf'\G((?:{_STRING}|[^"{{,]++|[{{,](?!\s*+{_KEY}))*+[{{,]\s*+)({_KEY})'
+_ESCAPED_BACKSLASH_OR_PAIR = r"(?i)\\\\|\\ud[89ab]..\\ud[c-f].."
+_SURROGATE = r"(?i)\\ud[89a-f].."
+
+# For each character set, Java's name and the bytes that it maps. Spark fails the whole query on any other byte sequence.
+# GB18030 includes GBK and GB2312.
+_GB18030 = (
+    r"[\x00-\x7f]++|[\x81-\xfe][\x40-\x7e\x80-\xfe]|[\x81-\x83\x90-\xe2]\d[\x81-\xfe]\d"
+    r"|\x84(?:0[\x81-\xfe]\d|1[\x81-\xa3]\d|1\xa4[0-6])|\xe3(?:[01][\x81-\xfe]\d|2[\x81-\x99]\d|2\x9a[0-5])"
+)
+_JAVA_CHARSETS = {
+    "gbk": ("GB18030", _GB18030),
+    "iso-8859-1": ("ISO-8859-1", r"[\x00-\xff]++"),
+    "windows-1252": ("windows-1252", r"[^\x81\x8d\x8f\x90\x9d]++"),
+}
+_UTF8_BOM = "X'EFBBBF'"
+_NON_ASCII = r"[\x80-\xff]+"
+
+
+def session_settings(options: BodyOptions) -> dict[str, str]:
+    """Return the Spark settings that the SQL of `text_sql` needs. A catalog view keeps those it was created with."""
+    # This only lengthens the list of names that `decode` accepts.
+    return {"spark.sql.legacy.javaCharsets": "true"} if options.charset in ("gbk", "windows-1252") else {}
+
+
+def matches(text: str, pattern: str) -> str:
+    """Return SQL that tests whether the string expression `text` contains a match of a regular expression."""
+    return f"{text} RLIKE {text_literal(pattern)}"
+
+
+def replaced(text: str, pattern: str, replacement: str) -> str:
+    """Return SQL that replaces every match of a regular expression in the string expression `text`."""
+    return f"regexp_replace({text}, {text_literal(pattern)}, {text_literal(replacement)})"
+
+
+def text_sql(body: str, charset: str) -> str:
+    """Return SQL for the text of `body`, or NULL if it is not in this character set. A byte order mark means UTF-8."""
+    text = _as_utf8(body)
+    if charset in _JAVA_CHARSETS:
+        name, characters = _JAVA_CHARSETS[charset]
+        is_valid = f"{_consists_of(body, characters)} AND NOT ({_is_utf8_instead(body, charset)})"
+        text = f"IF({is_valid}, decode({body}, '{name}'), NULL)"
+    return f"IF(substring({body}, 1, 3) = {_UTF8_BOM}, {_as_utf8(f'substring({body}, 4)')}, {text})"
+
+
+def charset_error_sql(body: str, charset: str) -> str:
+    """Return SQL that explains why `text_sql` is NULL."""
+    runs = f"regexp_extract_all({_as_latin1(body)}, {text_literal(_NON_ASCII)}, 0)"
+    invalid = f"filter({runs}, run -> {_as_utf8(_as_bytes('run'))} IS NULL)"
+    shown = _as_bytes(f"left(coalesce(get({invalid}, 0), get({runs}, 0)), 12)")
+    causes = {f"hex(substring({body}, 1, 2)) IN ('FFFE', 'FEFF')": "it has a UTF-16 byte order mark"}
+    if charset == "utf-8":
+        causes[_consists_of(body, _GB18030)] = "it may be GBK, which needs --charset gbk"
+    else:
+        causes[_is_utf8_instead(body, charset)] = "it is UTF-8"
+    branches = " ".join(f"WHEN {test} THEN '{cause}'" for test, cause in causes.items())
+    cause = f"CASE {branches} ELSE 'check --charset' END"
+    return (
+        f"concat('the body is not a JSON object in {charset.upper()} (bytes ', hex({shown}), '); ', {cause})"
+    )
+
+
+def marked_sql(text: str, options: BodyOptions) -> str:
+    """Return SQL that rewrites each number and boolean of a JSON text as a marked string. Invalid JSON stays invalid."""
+    if options.unquoted_keys:
+        text = replaced(text, _NEXT_UNQUOTED_KEY, '$1"$2"')
+    # C programs often send a string's terminator too.
+    return replaced(f"TRIM(TRAILING chr(0) FROM {text})", _NEXT_LITERAL, f'$1"{MARK}$2"')
+
+
+def unmarked_sql(value: str) -> str:
+    """Return SQL that restores the original text of a marked value, or of those inside an object or array."""
+    return replaced(value, f'"{MARK}([^"]*)"|^{MARK}', "$1")
+
+
+def shown_sql(value: str) -> str:
+    """Return SQL that displays a parsed value as the body has it: a string in quotes, and anything else without."""
+    is_unquoted = f"startswith({value}, '{MARK}') OR left({value}, 1) IN ('{{', '[')"
+    return f"IF({is_unquoted}, {unmarked_sql(value)}, concat('\"', {value}, '\"'))"
+
+
+def syntax_error_sql(text: str, options: BodyOptions) -> str:
+    """Return SQL that explains why `text` is not a JSON object."""
+    error = f"concat('the body is not a JSON object: ', IF({text} = '', 'it is empty', {shortened(text)}))"
+    if options.unquoted_keys:
+        return error
+    key = f"regexp_extract({text}, {text_literal(_NEXT_UNQUOTED_KEY)}, 2)"
+    unquoted = f"concat('the body has the unquoted key ', {key}, ', as fastjson writes it, which needs --unquoted-keys')"
+    return f"IF(startswith({text}, '{{') AND {key} != '', {unquoted}, {error})"
+
+
+def lone_surrogate_sql(text: str) -> str:
+    """Return SQL for the first escape in `text` that is half of a surrogate pair, or an empty string."""
+    unpaired = replaced(text, _ESCAPED_BACKSLASH_OR_PAIR, " ")
+    return f"regexp_extract({unpaired}, {text_literal(_SURROGATE)}, 0)"
+
+
+def _is_utf8_instead(body: str, charset: str) -> str:
+    """Return SQL that recognizes UTF-8, which other character sets would decode to the wrong characters."""
+    # One Chinese character in GBK is often also a 2-byte UTF-8 sequence, so only longer sequences count for it.
+    lead_byte = r"[\xe0-\xf4]" if charset == "gbk" else _NON_ASCII
+    return f"{_as_utf8(body)} IS NOT NULL AND {matches(_as_latin1(body), lead_byte)}"
+
+
+def _consists_of(body: str, characters: str) -> str:
+    return matches(_as_latin1(body), rf"\A(?:{characters})*+\z")
+
+
+def _as_utf8(body: str) -> str:
+    return f"try_validate_utf8(CAST({body} AS STRING))"
+
+
+def _as_latin1(body: str) -> str:
+    return f"decode({body}, 'ISO-8859-1')"
+
+
+def _as_bytes(latin1: str) -> str:
+    return f"encode({latin1}, 'ISO-8859-1')"
