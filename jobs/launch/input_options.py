@@ -7,6 +7,7 @@ from typing import Annotated, Any, TypeVar
 
 import typer
 
+from commitlake.jobs.launch.put_options import parse_assignments
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 
@@ -67,6 +68,20 @@ _MESSAGE_PARAMETERS = (
         "row_as_body", bool, "--row-as-body", None, "Use the whole row, as a JSON object, for the body."
     ),
     _parameter(
+        "topic_map",
+        list[str] | None,
+        "--map-topic",
+        "OLD=NEW",
+        "Rename a topic of the input. .=_ replaces the dots in all other names. Repeatable.",
+    ),
+    _parameter(
+        "tombstones",
+        str | None,
+        "--tombstones",
+        "reject|skip|empty",
+        "What to do with rows whose body is null, such as Kafka's tombstones. Default: reject.",
+    ),
+    _parameter(
         "time_zone",
         str | None,
         "--time-zone",
@@ -91,6 +106,7 @@ def _with_flags(function: Callable[..., Result], flags: Sequence[inspect.Paramet
     def command(*arguments: Any, **options: Any) -> Result:
         values = {flag.name: options.pop(flag.name, flag.default) for flag in flags}
         values["columns"] = _column_mapping(values["columns"] or ())
+        values["topic_map"] = parse_assignments("--map-topic", "OLD=NEW", values.get("topic_map") or ())
         return function(*arguments, input_options=InputOptions(**values), **options)
 
     signature = inspect.signature(function, eval_str=True)

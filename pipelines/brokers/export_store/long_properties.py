@@ -15,9 +15,13 @@ import pyarrow.compute as pc
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.messaging.produce.violations import RESERVED_PROPERTIES
 from commitlake.pipelines.storage.rocketmq.flags import ROLLED_BACK
-from commitlake.pipelines.storage.rocketmq.properties import LONGEST, NAME_END, PROPERTY_END
+from commitlake.pipelines.storage.rocketmq.properties import (
+    LONGEST,
+    NAME_END,
+    PROPERTY_END,
+    RESERVED_PROPERTIES,
+)
 from commitlake.pipelines.storage.rocketmq.record import FIXED_BYTES
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 from commitlake.pipelines.storage.store.snapshot import Snapshot

@@ -55,10 +55,9 @@ class CsvReader:
                 problems.append(problem)
         if bodies := [name for name in ("body", "body_base64") if name in columns]:
             is_empty = F.coalesce(*[columns[name] for name in bodies]).isNull()
-            columns[bodies[0]] = F.when(is_empty, "").otherwise(columns[bodies[0]])
             # An unquoted empty field is how Spark and databases write null, and what a spreadsheet's totals row has.
             is_missing = F.coalesce(*[fields[self.mapping.sources[name][0]] for name in bodies]).isNull()
-            problems.append(F.when(is_missing, 'body is missing; write "" for an empty body'))
+            columns[bodies[0]] = F.when(is_empty & ~is_missing, "").otherwise(columns[bodies[0]])
         if self.mapping.body_fields is not None:
             columns["body"] = row_as_json({name: fields[name] for name in self.mapping.body_fields})
         as_json = F.to_json(

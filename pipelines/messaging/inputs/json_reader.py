@@ -98,8 +98,6 @@ class JsonReader:
         elif target == "body":
             is_escaped = F.when(value.contains("\\uD"), _is_nested(name))
             value = F.when(is_escaped, json_text.unescape_surrogates(value)).otherwise(value)
-        elif is_headers:
-            value = _headers_as_object(value)
         if not is_protected:
             return value
         if isinstance(kind, MapType):
@@ -287,12 +285,3 @@ def _malformed_problem(line: Column) -> Column:
         )
         .otherwise("not a JSON object")
     )
-
-
-def _headers_as_object(headers: Column) -> Column:
-    """Rewrite kcat's `["name","value",...]` as a JSON object. Any other value is left to be parsed as properties."""
-    text = r'"(?:[^"\\]++|\\.)*+"'
-    pairs = F.regexp_replace(
-        F.substr(headers, F.lit(2), F.length(headers) - 2), rf"\G({text}),({text},?)", "$1:$2"
-    )
-    return F.when(headers.startswith("["), F.concat(F.lit("{"), pairs, F.lit("}"))).otherwise(headers)

@@ -1,5 +1,7 @@
 """Give each message column its target type, whichever format and type it arrived in."""
 
+from collections.abc import Mapping
+
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import (
@@ -23,6 +25,13 @@ from pyspark.sql.types import (
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs.column_names import MESSAGE_COLUMNS
 from commitlake.pipelines.messaging.inputs.json_text import protect_decimals, restore_decimals
+from commitlake.pipelines.messaging.inputs.kafka import (
+    HEADERS_TYPE,
+    TOMBSTONE_PROPERTY,
+    as_property,
+    header_properties,
+    paired_headers,
+)
 from commitlake.pipelines.messaging.inputs.messages import MessageInput
 from commitlake.pipelines.messaging.inputs.values import (
     NESTED_TYPES,
@@ -62,17 +71,47 @@ def with_typed_columns(rows: DataFrame, source: MessageInput) -> DataFrame:
             columns["shard"], problem = _shard(column, kind)
             # A selector receives the key as text.
             columns[name] = as_text(column, kind) if isinstance(kind, FractionalType) else column
+        elif name == "keys" and source.is_kafka and isinstance(kind, StringType | BinaryType):
+            columns[name], problem = valid(as_property(column))
+        elif name == "properties":
+            columns[name], problem = _properties(column, kind, source.is_kafka)
         else:
             columns[name], problem = _converted(name, column, kind, source.options.time_zone)
         problems.append(problem)
-    return rows.withColumns({**columns, "value_problem": F.coalesce(*problems)})
+    if source.options.topic_map:
+        columns["topic"] = _mapped_topic(columns["topic"], source.options.topic_map)
+    typed = rows.withColumns({**columns, "value_problem": F.coalesce(*problems)})
+    return _with_empty_tombstones(typed, source) if source.options.tombstones == "empty" else typed
+
+
+def _mapped_topic(topic: Column, names: Mapping[str, str]) -> Column:
+    """Rename the listed topics. In the others, replace each dot if `.` is listed."""
+    others = F.replace(topic, F.lit("."), F.lit(names["."])) if "." in names else topic
+    renamed = F.create_map(*[F.lit(name) for pair in names.items() for name in pair])
+    return F.coalesce(F.try_element_at(renamed, topic), others)
+
+
+def _with_empty_tombstones(rows: DataFrame, source: MessageInput) -> DataFrame:
+    """Give rows without a body an empty one, and a property that tells them from messages that were empty."""
+    body, properties = "body" if "body" in source.columns else "body_base64", F.col("properties")
+    others = F.map_filter(
+        F.coalesce(properties, F.create_map().cast("map<string,string>")),
+        lambda name, _: name != TOMBSTONE_PROPERTY,
+    )
+    marked = F.map_concat(others, F.create_map(F.lit(TOMBSTONE_PROPERTY), F.lit("true")))
+    return rows.withColumns(
+        {
+            body: F.when(source.is_tombstone, F.lit("").cast(rows.schema[body].dataType)).otherwise(
+                F.col(body)
+            ),
+            "properties": F.when(source.is_tombstone, marked).otherwise(properties),
+        }
+    )
 
 
 def _converted(name: str, column: Column, kind: DataType, zone: str | None) -> ConvertedValue:
     if name in _NUMBERS:
         return _number(name, column, kind, zone)
-    if name == "properties":
-        return _properties(column, kind)
     if name == "keys":
         return key_words(column, kind)
     if name == "deliver_through":
@@ -109,17 +148,24 @@ def _number(name: str, column: Column, kind: DataType, zone: str | None) -> Conv
     return whole_number(name, column, kind, _NUMBERS[name])
 
 
-def _properties(column: Column, kind: DataType) -> ConvertedValue:
+def _properties(column: Column, kind: DataType, is_kafka: bool) -> ConvertedValue:
     """Convert a map, JSON text, a struct (a pandas column of dicts) or Kafka headers to a map of strings."""
+    if is_kafka and isinstance(kind, MapType) and isinstance(kind.valueType, StringType | BinaryType):
+        return valid(header_properties(F.map_entries(column).cast(HEADERS_TYPE)))
     if isinstance(kind, MapType) and isinstance(kind.keyType, StringType):
         if isinstance(kind.valueType, StringType):
             return valid(column)
         return valid(F.transform_values(column, lambda _, value: as_text(value, kind.valueType)))
     if isinstance(kind, StringType):
         parsed = F.from_json(protect_decimals(column), "map<string,string>")
+        parsed = F.transform_values(parsed, lambda _, value: restore_decimals(value))
+        if is_kafka:
+            listed = paired_headers(F.from_json(column, "array<string>"))
+            parsed = header_properties(
+                F.when(column.startswith("["), listed).otherwise(F.map_entries(parsed))
+            )
         return ConvertedValue(
-            F.transform_values(parsed, lambda _, value: restore_decimals(value)),
-            F.when(column.isNotNull() & parsed.isNull(), "properties: expected an object of strings"),
+            parsed, F.when(column.isNotNull() & parsed.isNull(), "properties: expected an object of strings")
         )
     if isinstance(kind, StructType):
         values = F.array(*[as_text(column[field.name], field.dataType) for field in kind])
@@ -132,12 +178,7 @@ def _properties(column: Column, kind: DataType) -> ConvertedValue:
         and isinstance(kind.elementType, StructType)
         and kind.elementType.names == ["key", "value"]
     ):
-        headers = column.cast("array<struct<key:string,value:string>>")
-        is_map = F.size(F.array_distinct(F.array_compact(headers["key"]))) == F.size(headers)
-        return ConvertedValue(
-            F.map_from_entries(F.when(is_map, headers)),
-            F.when(~is_map, "properties: a header name is null or repeated; property names must be unique"),
-        )
+        return valid(header_properties(column.cast(HEADERS_TYPE)))
     raise _wrong_type("properties", kind, "a map of strings")
 
 

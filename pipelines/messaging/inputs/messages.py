@@ -7,8 +7,10 @@ file, whereas Spark schedules the largest file first.
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
+from functools import reduce
+from operator import and_
 
-from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.files import sizes_and_times
@@ -49,6 +51,7 @@ class MessageInput:
         version: The Delta table version; None for plain files.
         reader: Parses the files; None if they are a put's temporary Parquet files, which need no parsing.
         staged_from: For such temporary files, the format of the original input.
+        is_kafka: Whether the rows are Kafka records.
     """
 
     path: str
@@ -60,6 +63,7 @@ class MessageInput:
     options: InputOptions = field(default_factory=InputOptions)
     reader: InputReader | None = None
     staged_from: str | None = None
+    is_kafka: bool = False
 
     @property
     def given_format(self) -> str:
@@ -74,7 +78,15 @@ class MessageInput:
     @property
     def has_lines(self) -> bool:
         """Whether the input is plain JSON Lines, so that errors can cite line numbers."""
-        return isinstance(self.reader, JsonReader) and self.reader.is_splittable
+        is_complete = self.options.tombstones != "skip"
+        return isinstance(self.reader, JsonReader) and self.reader.is_splittable and is_complete
+
+    @property
+    def is_tombstone(self) -> Column:
+        """Whether a row has no body although it needs one. A malformed row is not a tombstone."""
+        needs_none = ["cancel_unique_key"] if "cancel_unique_key" in self.columns else []
+        names = [*sorted(self.columns & {"body", "body_base64"}), *needs_none]
+        return reduce(and_, [F.col(name).isNull() for name in [*names, *["problem"] * self.has_problems]])
 
     @property
     def is_staged(self) -> bool:
@@ -142,13 +154,10 @@ class MessageInput:
                 .select("*", *split_columns())
             )
         rows = self.reader.rows(spark, chosen)
-        constants = {"topic": self.options.topic, "body": None}
-        absent = sorted(self.columns.difference(rows.columns))
-        return (
-            rows.withColumns({name: F.lit(constants[name]).cast("string") for name in absent})
-            if absent
-            else rows
-        )
+        constants = {"topic": self.options.topic, "body": None, "properties": None}
+        if absent := sorted(self.columns.difference(rows.columns)):
+            rows = rows.withColumns({name: F.lit(constants[name]).cast("string") for name in absent})
+        return rows.where(~self.is_tombstone) if self.options.tombstones == "skip" else rows
 
     def lines(self, spark: SparkSession, files: Sequence[int]) -> DataFrame:
         """Read one row per line of JSON Lines files, including blank lines, to find the line numbers of invalid rows."""
@@ -174,6 +183,8 @@ def open_input(
         columns.add("topic")
     if options.row_as_body or isinstance(reader, JsonReader):
         columns.add("body")
+    if options.tombstones == "empty":
+        columns.add("properties")
     for names, option in ((("topic",), "--topic"), (("body", "body_base64"), "--row-as-body")):
         if columns.isdisjoint(names):
             raise BadInput(
@@ -189,6 +200,7 @@ def open_input(
         listing.version,
         options,
         reader,
+        is_kafka=reader.mapping.is_kafka,
     )
 
 
@@ -201,5 +213,11 @@ def staged_input(spark: SparkSession, directory: str, source: MessageInput) -> M
     """Open the temporary Parquet files in `directory` to which a put has rewritten its input `source`."""
     files = files_at(spark, directory)
     return MessageInput(
-        directory, "parquet", files, source.columns, uri_hashes(spark, files), staged_from=source.format
+        directory,
+        "parquet",
+        files,
+        source.columns,
+        uri_hashes(spark, files),
+        staged_from=source.format,
+        is_kafka=source.is_kafka,
     )

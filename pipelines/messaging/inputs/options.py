@@ -9,6 +9,7 @@ from commitlake.pipelines.errors import BadInput
 
 FORMATS = ("jsonl", "parquet", "delta", "csv")
 CSV_ESCAPES = ("quote", "backslash")
+TOMBSTONES = ("reject", "skip", "empty")
 
 _FORMAT_ALIASES = {"auto": None, "json": "jsonl", "ndjson": "jsonl", "tsv": "csv"}
 
@@ -28,6 +29,10 @@ class InputOptions:
         ignore_extra_columns: Ignore unknown columns and partition directories instead of rejecting them.
         row_as_body: Use the whole row, as a JSON object, for the body. Only `topic` and the columns named in
             `columns` are then also read as message columns.
+        topic_map: Renames the input's topics, such as `{"orders.v1": "orders"}`. The key `.` gives the replacement for
+            dots in all other names.
+        tombstones: What to do with a row whose body is null: `reject` it (the default), `skip` it, or put an `empty` body
+            with the property `KAFKA_TOMBSTONE=true`.
 
     Raises:
         BadInput: If a value is invalid.
@@ -42,6 +47,8 @@ class InputOptions:
     columns: Mapping[str, str] = field(default_factory=dict)
     ignore_extra_columns: bool = False
     row_as_body: bool = False
+    topic_map: Mapping[str, str] = field(default_factory=dict)
+    tombstones: str | None = None
 
     def __post_init__(self) -> None:
         if self.format is not None:
@@ -49,6 +56,15 @@ class InputOptions:
         if self.delimiter in ("tab", "\\t"):
             object.__setattr__(self, "delimiter", "\t")
         object.__setattr__(self, "columns", dict(self.columns or {}))
+        object.__setattr__(self, "topic_map", dict(self.topic_map or {}))
+        if not all(isinstance(name, str) for pair in self.topic_map.items() for name in pair):
+            raise _invalid("--map-topic", self.topic_map, "topic names")
+        if self.topic_map and self.topic is not None:
+            raise BadInput(
+                "--topic overrides every topic; omit it or --map-topic.", code="CONFLICTING_OPTIONS"
+            )
+        if self.tombstones not in (None, *TOMBSTONES):
+            raise _invalid("--tombstones", self.tombstones, f"one of {', '.join(TOMBSTONES)}")
         if self.format not in (None, *FORMATS):
             raise _invalid("--format", self.format, f"one of {', '.join(FORMATS)}")
         if self.csv_escape not in (None, *CSV_ESCAPES):

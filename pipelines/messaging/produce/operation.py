@@ -80,6 +80,8 @@ def put_messages(
     columns: Mapping[str, str] | None = None,
     ignore_extra_columns: bool = False,
     row_as_body: bool = False,
+    topic_map: Mapping[str, str] | None = None,
+    tombstones: str | None = None,
     format: str | None = None,
     encoding: str | None = None,
     delimiter: str | None = None,
@@ -116,6 +118,9 @@ def put_messages(
         columns: Maps message columns to input columns, such as `{"keys": "order_id"}`.
         ignore_extra_columns: Ignore unknown columns and partition directories instead of rejecting them.
         row_as_body: Use the whole row, as a JSON object, for the body.
+        topic_map: Renames the input's topics, such as `{"orders.v1": "orders"}`. `{".": "_"}` replaces every dot.
+        tombstones: For rows whose body is null: "reject" (the default), "skip", or "empty" to put an empty body with the
+            property `KAFKA_TOMBSTONE=true`.
         format: "jsonl", "json", "csv", "parquet" or "delta". Detected by default.
         encoding: Encoding of text files. UTF-8 and UTF-16 are detected.
         delimiter: CSV field delimiter. Detected by default.
@@ -159,6 +164,8 @@ def put_messages(
         columns or {},
         ignore_extra_columns,
         row_as_body,
+        topic_map or {},
+        tombstones,
     )
     options = PutOptions(
         parsing, on_bad, selector, compress_over, Codec(compression), split_batches, load_hook(hook)

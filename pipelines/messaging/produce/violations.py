@@ -28,22 +28,10 @@ from commitlake.pipelines.storage.rocketmq.names import (
     SEND_FORBIDDEN,
     TOPIC_CHARS,
 )
-from commitlake.pipelines.storage.rocketmq.properties import property_value
+from commitlake.pipelines.storage.rocketmq.properties import RESERVED_PROPERTIES, property_value
 from commitlake.pipelines.storage.rocketmq.record import BLANK_BYTES
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.times import EPOCH_SECONDS
-
-# Names that MessageConst reserves (docs/rocketmq/store.md 1.9), except those that an input may set as properties.
-RESERVED_PROPERTIES = (
-    "KEYS", "TAGS", "WAIT", "DELAY", "RETRY_TOPIC", "REAL_TOPIC", "REAL_QID", "TRAN_MSG", "PGROUP", "MIN_OFFSET",
-    "MAX_OFFSET", "BUYER_ID", "ORIGIN_MESSAGE_ID", "TRANSFER_FLAG", "CORRECTION_FLAG", "MQ2_FLAG", "RECONSUME_TIME",
-    "MAX_RECONSUME_TIMES", "CONSUME_START_TIME", "MSG_REGION", "TRACE_ON", "EXTEND_UNIQ_INFO", "DUP_INFO",
-    "TRAN_PREPARED_QUEUE_OFFSET", "INSTANCE_ID", "CORRELATION_ID", "REPLY_TO_CLIENT", "TTL", "ARRIVE_TIME",
-    "PUSH_REPLY_TIME", "CLUSTER", "MSG_TYPE", "POP_CK", "POP_CK_OFFSET", "1ST_POP_TIME", "INNER_MULTI_QUEUE_OFFSET",
-    "TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS", "TIMER_OUT_MS", "TIMER_ENQUEUE_MS", "TIMER_DEQUEUE_MS",
-    "TIMER_ROLL_TIMES", "TIMER_DELAY_LEVEL", "__BORNHOST", "BORN_TIMESTAMP", "DLQ_ORIGIN_TOPIC",
-    "DLQ_ORIGIN_MESSAGE_ID", "__CRC32#", "TIMING-LIST",
-)  # fmt: skip
 
 MAX_PROPERTIES_BYTES = 32_767
 # Headroom for a delayed message, which must still fit a segment when it is delivered. Delivery restores its real topic (up
@@ -230,7 +218,10 @@ def _topic_violations(rules: AcceptRules) -> list[Column]:
         ),
         F.when(
             ~topic.rlike(rf"\A{TOPIC_PATTERN}\z"),
-            F.format_string("topic %s has a character other than letters, digits and %%|-_", shown(topic)),
+            F.format_string(
+                "topic %s has a character other than letters, digits and %%|-_; rename it with --map-topic",
+                shown(topic),
+            ),
         ),
         F.when(
             F.octet_length(topic) > at_most,
@@ -273,9 +264,10 @@ def _body_violations(source: MessageInput, rules: AcceptRules) -> list[Column]:
         undecoded = F.try_to_binary(F.col("body_base64").cast("string"), F.lit("base64")).isNull()
         violations.append(F.when(encoded & undecoded, F.lit("body_base64 is not base64")))
     at_most = rules.settings.max_message_bytes
-    violations.append(
-        F.when(F.col("plain_body").isNull(), F.lit("body is missing; it may be empty, but not null"))
-    )
+    advice = 'write "" for an empty body' if source.given_format == "csv" else "it may be empty, but not null"
+    if source.is_kafka:
+        advice = "the record is a tombstone, so pass --tombstones skip or --tombstones empty"
+    violations.append(F.when(F.col("plain_body").isNull(), F.lit(f"body is missing; {advice}")))
     violations.append(
         F.when(
             F.octet_length("plain_body") > at_most,
