@@ -12,6 +12,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.messaging.inputs.message_values import with_typed_columns
 from commitlake.pipelines.messaging.inputs.messages import MessageInput
 from commitlake.pipelines.messaging.produce.divert import may_divert, with_diversion
+from commitlake.pipelines.messaging.produce.notices import with_notices
 from commitlake.pipelines.messaging.produce.violations import AcceptRules, violations_of
 from commitlake.pipelines.storage.body_schemas.decoding import with_body_error
 from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR
@@ -37,8 +38,9 @@ def accepted(rows: DataFrame, source: MessageInput, rules: AcceptRules) -> DataF
     """Validate input rows, and compute the body, properties and size with which each message will be stored.
 
     Adds `stored_body`, `stored_properties` (without a generated UNIQ_KEY), `makes_key` (whether one will be generated),
-    `stored_sys_flag`, `stored_born_host`, `size_bytes`, `wire_bytes` and `reason` (null if the row is valid). Depending on
-    the input's columns, it also adds `shard` and the columns of `with_diversion`. `size_bytes` assumes a one-digit REAL_QID.
+    `stored_sys_flag`, `stored_born_host`, `size_bytes`, `wire_bytes`, `notices` and `reason` (null if the row is valid).
+    Depending on the input's columns, it also adds `shard` and the columns of `with_diversion`. `size_bytes` assumes a
+    one-digit REAL_QID.
     """
     has = source.columns.__contains__
     settings = rules.settings
@@ -85,7 +87,7 @@ def accepted(rows: DataFrame, source: MessageInput, rules: AcceptRules) -> DataF
         }
     )
     messages = messages.withColumn("reason", F.coalesce(*violations_of(source, rules, properties_bytes)))
-    return _with_schema_violations(messages, source.columns, rules)
+    return _with_schema_violations(with_notices(messages, source), source.columns, rules)
 
 
 def _with_schema_violations(messages: DataFrame, columns: Collection[str], rules: AcceptRules) -> DataFrame:

@@ -18,7 +18,7 @@ from commitlake.pipelines.messaging.produce.violations import AcceptRules
 # These columns are nearly unique, so Parquet would build a dictionary per file only to discard it.
 UNIQUE_COLUMNS = ("physical_offset", "properties", "body", "body_crc")
 
-_COUNTED = ("file_hash", "block_start", "topic", "size_bytes")
+_COUNTED = ("file_hash", "block_start", "topic", "size_bytes", "notices")
 _COUNTED_OPTIONAL = (
     "queue_id",
     "shard",

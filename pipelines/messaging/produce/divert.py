@@ -43,6 +43,7 @@ DIVERTING_COLUMNS = (
 )  # fmt: skip
 VALID_TIMES = "milliseconds since 1970, up to the year 9999"
 TIMER_REQUESTS = ("TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS")
+_TIME_COLUMNS = ("delay_ms", "deliver_at_ms", "cancel_unique_key")
 _HALF_REPLACES = ("TRAN_MSG", "PGROUP", "REAL_TOPIC", "REAL_QID", "__transactionId__")
 _TIMER_REPLACES = ("REAL_TOPIC", "REAL_QID", "TIMER_OUT_MS")
 
@@ -54,6 +55,16 @@ PARKING_PROPERTIES = ("DELAY", LEVEL_LIST, "TIMER_OUT_MS", "REAL_TOPIC", "REAL_Q
 def may_divert(source: MessageInput) -> bool:
     """Return whether the input has a column that can make a message delayed, timed or transactional."""
     return "properties_raw" in source.columns or any(name in source.columns for name in DIVERTING_COLUMNS)
+
+
+def has_spent_request() -> Column:
+    """Test whether `properties_raw` has a delay level or transaction mark that was already carried out.
+
+    As in RocketMQ, a delivered or committed message keeps DELAY or TRAN_MSG, along with REAL_TOPIC (0.4).
+    """
+    raw = F.col("properties_raw")
+    is_held = (property_value(raw, "DELAY").try_cast("int") > 0) | (property_value(raw, "TRAN_MSG") == "true")
+    return is_held & property_value(raw, "REAL_TOPIC").isNotNull()
 
 
 def with_diversion(
@@ -187,6 +198,12 @@ class _ScheduleRequest:
             return F.lit(None).cast("string")
         return property_value(F.col("properties_raw"), name)
 
+    def _requested(self, name: str) -> Column:
+        """Like `_raw`, but null for a copy of a message that has already waited, which has REAL_TOPIC."""
+        if not self._has("properties_raw"):
+            return self._raw(name)
+        return F.when(self._raw("REAL_TOPIC").isNull(), self._raw(name))
+
     @property
     def list_seconds(self) -> Column:
         """The seconds from now until the time of day in the row's `deliver_at_time` column; null if that is not set."""
@@ -205,7 +222,7 @@ class _ScheduleRequest:
 
     @property
     def level(self) -> Column:
-        levels = [F.get(F.col("level_list"), F.lit(0)), self._raw("DELAY").try_cast("int")]
+        levels = [F.get(F.col("level_list"), F.lit(0)), self._requested("DELAY").try_cast("int")]
         if self._has("delay_level"):
             levels.append(F.col("delay_level"))
         return F.coalesce(*levels)
@@ -215,9 +232,9 @@ class _ScheduleRequest:
         """The requested delivery time in epoch milliseconds. As in RocketMQ, a delay overrides an absolute time."""
         now = F.lit(self._now_ms)
         times = [
-            now + clamp_time(self._raw("TIMER_DELAY_SEC").try_cast("long")) * 1000,
-            now + clamp_time(self._raw("TIMER_DELAY_MS").try_cast("long")),
-            self._raw("TIMER_DELIVER_MS").try_cast("long"),
+            now + clamp_time(self._requested("TIMER_DELAY_SEC").try_cast("long")) * 1000,
+            now + clamp_time(self._requested("TIMER_DELAY_MS").try_cast("long")),
+            self._requested("TIMER_DELIVER_MS").try_cast("long"),
         ]
         if self._has("delay_ms"):
             times.append(now + clamp_time(F.col("delay_ms")))
@@ -230,12 +247,14 @@ class _ScheduleRequest:
         """Whether the message can be scheduled for its requested delivery time.
 
         It cannot if it has the TIMER_OUT_MS property, which RocketMQ takes to mean that it was scheduled once already.
+        A time in its own column is a new request, and does apply.
         """
-        return self._raw("TIMER_OUT_MS").isNull()
+        own = [F.col(name).isNotNull() for name in _TIME_COLUMNS if self._has(name)]
+        return reduce(Column.__or__, own, self._raw("TIMER_OUT_MS").isNull())
 
     @property
     def is_half(self) -> Column:
-        raw = F.coalesce(self._raw("TRAN_MSG") == "true", F.lit(False))
+        raw = F.coalesce(self._requested("TRAN_MSG") == "true", F.lit(False))
         return (
             F.coalesce(_is_true(F.col("transaction")), F.lit(False)) | raw
             if self._has("transaction")

@@ -20,6 +20,7 @@ from commitlake.pipelines.messaging.produce.counted_input import (
     count_input,
     overrun_queues,
 )
+from commitlake.pipelines.messaging.produce.notices import warn_of_notices
 from commitlake.pipelines.messaging.produce.put import (
     BatchProgress,
     InputRows,
@@ -171,6 +172,7 @@ def put_input(
             progress = put.known(store.snapshot(), progress)
             if counted.bad_rows:
                 context.commit(lambda snapshot: plan_quarantine(snapshot, counted, put.batch_id))
+        warn_of_notices(context, counted.splits)
         if before_append is not None:
             before_append(put)
         return _put_counted(context, put, topics, progress, options)

@@ -49,6 +49,7 @@ class CountedSplit:
             store their target queue id as text, so their size depends on the queue.
         bad: (row, reason) of the first BAD_ROWS_SHOWN invalid rows.
         bad_rows: Number of invalid rows.
+        notices: Valid rows per non-zero value of the column `notices`.
         arrival: (first, last, is sorted) for the valid rows' `arrival`; None if none has a value.
         without_arrival: Number of valid rows with a null `arrival`.
         arrivals: Sampled `arrival` values (int64), used to range-partition unsorted input.
@@ -68,6 +69,7 @@ class CountedSplit:
     wide: dict[str, tuple[np.ndarray, np.ndarray]] = field(default_factory=dict)
     bad: list[tuple[int, str]] = field(default_factory=list)
     bad_rows: int = 0
+    notices: Counter[int] = field(default_factory=Counter)
     arrival: tuple[int, int, bool] | None = None
     without_arrival: int = 0
     arrivals: list[np.ndarray] = field(default_factory=list)
@@ -114,7 +116,7 @@ def counted_splits(projected: DataFrame, rules: CountRules, is_short: bool = Fal
 
     Args:
         projected: Rows with `file_hash`, `block_start`, `topic` and `size_bytes`, and optionally `queue_id`, `shard`
-            (hash of the sharding key), `batch`, `wire_bytes`, `arrival` and `reason` (the validation error).
+            (hash of the sharding key), `batch`, `wire_bytes`, `arrival`, `notices` and `reason` (the validation error).
         is_short: Count on the driver, which saves more than a second of Python worker startup for small inputs.
     """
     count = split_counter(rules)
@@ -208,6 +210,9 @@ def _count_rows(counted: CountedSplit, run: pa.RecordBatch) -> pa.Array | None:
     counted.good_rows = counted.rows - counted.bad_rows
     if "arrival" in run.schema.names:
         _count_arrival(counted, run.column("arrival"), first_row, good)
+    if "notices" in run.schema.names and pc.max(notices := run.column("notices")).as_py():
+        found = pc.value_counts(notices.filter(good) if good is not None else notices).to_pylist()
+        counted.notices.update({each["values"]: each["counts"] for each in found if each["values"]})
     sizes = run.column("size_bytes")
     counted.size_bytes += pc.sum(sizes.filter(good) if good is not None else sizes).as_py() or 0
     return good
