@@ -22,7 +22,7 @@ from commitlake.jobs.launch.command_line import (
 # The sections of --help, in order.
 COMMAND_GROUPS = {
     "Set up": ("demo", "create_store", "settings", "topics", "doctor"),
-    "Produce": ("send", "put_messages", "end_transactions"),
+    "Produce": ("send", "put_messages", "cancel", "end_transactions"),
     "Scheduled jobs": ("run_cycle", "dispatch", "deliver", "check_transactions", "maintain"),
     "Consume": ("consume", "subscribe", "reset_offsets", "send_back", "redrive"),
     "Query": ("tail", "query", "sql", "materialize", "register", "shell"),

@@ -36,6 +36,7 @@ EXAMPLES = {
     "install_dags": "install_dags --to ~/airflow/dags",
     "install_jars": "install_jars --to jars",
     "send": "send --store demo/store --topic OrderTopic --delay 10m hello",
+    "cancel": "cancel --store demo/store --topic OrderTopic reminder-1",
     "tail": "tail --store demo/store --topic OrderTopic -n 5",
     "metrics": "metrics --store demo/store",
     "shell": "shell --store demo/store",

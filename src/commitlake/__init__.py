@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from commitlake.pipelines.messaging.cycle.operation import CycleResult as CycleResult
     from commitlake.pipelines.messaging.delay.operation import DeliverResult as DeliverResult
     from commitlake.pipelines.messaging.inputs.options import InputOptions as InputOptions
+    from commitlake.pipelines.messaging.produce.cancel import CancelResult as CancelResult
     from commitlake.pipelines.messaging.produce.operation import PutResult as PutResult
     from commitlake.pipelines.messaging.produce.send import SendResult as SendResult
     from commitlake.pipelines.messaging.retry.operation import SendBackResult as SendBackResult
@@ -90,6 +91,7 @@ _MODULE_OF = {
     "FilterSyntaxError": "pipelines.reading.filter",
     "PutResult": "pipelines.messaging.produce.operation",
     "SendResult": "pipelines.messaging.produce.send",
+    "CancelResult": "pipelines.messaging.produce.cancel",
     "EndTransactionsResult": "pipelines.messaging.transaction.operation",
     "CheckTransactionsResult": "pipelines.messaging.transaction.operation",
     "DispatchResult": "pipelines.storage.dispatch.operation",

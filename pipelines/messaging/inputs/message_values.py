@@ -78,6 +78,8 @@ def with_typed_columns(rows: DataFrame, source: MessageInput) -> DataFrame:
         else:
             columns[name], problem = _converted(name, column, kind, source.options.time_zone)
         problems.append(problem)
+    if "cancel_unique_key" in columns:
+        columns["cancel_unique_key"] = F.nullif(columns["cancel_unique_key"], F.lit(""))
     if source.options.topic_map:
         columns["topic"] = _mapped_topic(columns["topic"], source.options.topic_map)
     typed = rows.withColumns({**columns, "value_problem": F.coalesce(*problems)})

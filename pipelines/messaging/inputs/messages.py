@@ -183,6 +183,8 @@ def open_input(
         columns.add("topic")
     if options.row_as_body or isinstance(reader, JsonReader):
         columns.add("body")
+    if "cancel_unique_key" in columns and "body_base64" not in columns:
+        columns.add("body")  # a cancellation needs none
     if options.tombstones == "empty":
         columns.add("properties")
     for names, option in ((("topic",), "--topic"), (("body", "body_base64"), "--row-as-body")):

@@ -100,7 +100,7 @@ def _with_schema_violations(messages: DataFrame, columns: Collection[str], rules
     checked = with_body_error(messages.withColumn("payload", payload), rules.body_schemas, rules.now_ms)
     violation = F.concat(F.lit("body does not fit the schema of topic "), "topic", F.lit(": "), BODY_ERROR)
     if "cancel_unique_key" in columns:  # a request to cancel a timed message never reaches its topic
-        violation = F.when(F.coalesce("cancel_unique_key", F.lit("")) == "", violation)
+        violation = F.when(F.col("cancel_unique_key").isNull(), violation)
     return checked.withColumn("reason", F.coalesce("reason", violation)).drop("payload", BODY_ERROR)
 
 
@@ -127,6 +127,8 @@ def given_body(columns: Collection[str]) -> Column:
         texts.append(F.col("body").cast("binary"))
     if "body_base64" in columns:
         texts.append(F.try_to_binary(F.col("body_base64").cast("string"), F.lit("base64")))
+    if "cancel_unique_key" in columns:  # a cancellation needs no body
+        texts.append(F.when(F.col("cancel_unique_key").isNotNull(), F.lit(b"")))
     return F.coalesce(*texts)
 
 

@@ -11,8 +11,9 @@ from pyspark.sql.types import BinaryType
 
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.inputs.messages import MessageInput
-from commitlake.pipelines.messaging.produce.divert import has_spent_request
+from commitlake.pipelines.messaging.produce.divert import cancelled_name, has_spent_request, may_divert
 from commitlake.pipelines.storage.log.count import CountedSplit
+from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.views.bodies import looks_compressed
 
@@ -22,6 +23,8 @@ class Notice(IntFlag):
 
     COMPRESSED_WITHOUT_FLAG = 1
     SPENT_REQUEST = 2
+    CANCELS = 4
+    TIMED_WITH_OWN_KEY = 8
 
 
 _WARNINGS = {
@@ -41,6 +44,10 @@ def with_notices(messages: DataFrame, source: MessageInput) -> DataFrame:
         conditions[Notice.COMPRESSED_WITHOUT_FLAG] = looks_compressed(F.col("plain_body"))
     if has("properties_raw"):
         conditions[Notice.SPENT_REQUEST] = has_spent_request() & F.col("parked_topic").isNull()
+    if may_divert(source):
+        cancels, is_timed = cancelled_name(source).isNotNull(), F.col("parked_topic") == TIMER_TOPIC
+        conditions[Notice.CANCELS] = cancels
+        conditions[Notice.TIMED_WITH_OWN_KEY] = is_timed & F.col("transaction_key").isNotNull() & ~cancels
     bits = [F.when(condition, int(notice)).otherwise(0) for notice, condition in conditions.items()]
     return messages.withColumn("notices", reduce(add, bits, F.lit(0)))
 

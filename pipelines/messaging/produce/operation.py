@@ -53,6 +53,7 @@ class PutResult(OperationResult):
         refused: Local transaction results that could not be applied; None without `local_transaction`.
         unknown: Half messages left for `check_transactions`; None without `local_transaction`.
         dispatch: Result of the dispatch; None unless it was requested.
+        cancelled: Pending messages that the input's cancellations withdrew. None if it has none, or if the put was resumed.
     """
 
     appended: int
@@ -66,6 +67,7 @@ class PutResult(OperationResult):
     refused: int | None = field(default=None, metadata=OMIT_IF_NONE)
     unknown: int | None = field(default=None, metadata=OMIT_IF_NONE)
     dispatch: DispatchResult | None = field(default=None, metadata=OMIT_IF_NONE)
+    cancelled: int | None = field(default=None, metadata=OMIT_IF_NONE)
 
 
 def put_messages(
@@ -250,6 +252,7 @@ def _finish(
             trace_batch(context, batch.batch_id, batch.appended, batch.already)
     if quarantined := sum(batch.rejected for batch in batches if not batch.is_skipped):
         context.warn(f"Quarantined {plural(quarantined, 'invalid row')} in the table rejected_messages.")
+    cancelled = [batch.cancelled for batch in batches if batch.cancelled is not None]
     return PutResult(
         appended=sum(batch.appended for batch in batches),
         already=sum(batch.already for batch in batches),
@@ -258,6 +261,7 @@ def _finish(
         next_offset=next_offset or read_log_offsets(context.store.snapshot()).next_offset,
         send_status=str(status),
         dispatch=None,
+        cancelled=sum(cancelled) if cancelled else None,
         **ended,
     )
 

@@ -1,5 +1,6 @@
 """Put one batch: validate and count its input, sort it if necessary, and append the rows that the log lacks."""
 
+import uuid
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
@@ -9,29 +10,34 @@ from typing import Any
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.messaging.delay.cancellable import count_cancelled_on_arrival
 from commitlake.pipelines.messaging.inputs.files import InputListing
 from commitlake.pipelines.messaging.inputs.messages import open_input
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.messaging.produce.accepted_input import AcceptedInput
 from commitlake.pipelines.messaging.produce.arrange import arrange
+from commitlake.pipelines.messaging.produce.cancellations import Cancellations, cancellations_of_input
 from commitlake.pipelines.messaging.produce.counted_input import (
     CountedInput,
     count_for,
     count_input,
     overrun_queues,
 )
-from commitlake.pipelines.messaging.produce.notices import warn_of_notices
+from commitlake.pipelines.messaging.produce.notices import Notice, rows_with, warn_of_notices
 from commitlake.pipelines.messaging.produce.put import (
     BatchProgress,
     InputRows,
     Put,
     QueuesChangedError,
+    appended_ranges,
     read_batch_progress,
 )
 from commitlake.pipelines.messaging.produce.put_topics import PutTopics
 from commitlake.pipelines.messaging.produce.quarantine import first_bad_rows, plan_quarantine
 from commitlake.pipelines.messaging.produce.selectors import Selector
 from commitlake.pipelines.messaging.produce.send_hooks import call_after_hook, call_before_hook
+from commitlake.pipelines.messaging.produce.staging import temporarily_staged
 from commitlake.pipelines.messaging.produce.violations import AcceptRules
 from commitlake.pipelines.messaging.retry.send_back import plan_group
 from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory
@@ -53,7 +59,11 @@ BAD_ROWS_LISTED = 20
 
 @dataclass(frozen=True)
 class PutOptions:
-    """The validated options of `put_messages` that apply to each of its batches."""
+    """The validated options of `put_messages` that apply to each of its batches.
+
+    Attributes:
+        is_resolved: Whether the rows are cancellations of messages that are known to be pending, even if overdue.
+    """
 
     input: InputOptions = field(default_factory=InputOptions)
     on_bad: str = "reject"
@@ -63,6 +73,7 @@ class PutOptions:
     split_batches: bool = False
     hook: Any = None
     body_schemas: Mapping[str, SchemaHistory] | None = None
+    is_resolved: bool = False
 
     @property
     def selects(self) -> bool:
@@ -76,6 +87,7 @@ class BatchCounts:
 
     Attributes:
         is_skipped: Whether an earlier put completed the batch, so that the counts come from `ingestions`.
+        cancelled: Messages that the batch cancelled; None if it has no cancellation, or an earlier put began it.
     """
 
     batch_id: str
@@ -85,6 +97,7 @@ class BatchCounts:
     first_offset: int | None = None
     next_offset: int | None = None
     is_skipped: bool = False
+    cancelled: int | None = None
 
 
 class InvalidRowsError(BadInput):
@@ -139,6 +152,7 @@ def put_input(
         needs_sharding_key=options.selector == "hash",
         multi_tag_topics=topics.multi_tag,
         new_are_multi_tag=topics.new_are_multi_tag,
+        has_begun=options.is_resolved,
         body_schemas=options.body_schemas,
     )
     with ExitStack() as cleanup:
@@ -175,7 +189,44 @@ def put_input(
         warn_of_notices(context, counted.splits)
         if before_append is not None:
             before_append(put)
-        return _put_counted(context, put, topics, progress, options)
+        return _put_with_cancellations(context, put, topics, progress, options)
+
+
+def append_cancellations(context: JobContext, cancellations: Cancellations) -> int | None:
+    """Append the records that carry out requests to cancel by key. Returns their end offset, or None if there are none."""
+    if (records := cancellations.records(context.spark)) is None:
+        return None
+    options = PutOptions(InputOptions("parquet"), is_resolved=True)
+    with temporarily_staged(context, records, options.input) as listing:
+        return put_input(context, listing, options, f"cancel-{uuid.uuid4().hex}").next_offset
+
+
+def _put_with_cancellations(
+    context: JobContext, put: Put, topics: PutTopics, progress: BatchProgress, options: PutOptions
+) -> BatchCounts:
+    """Carry out the input's cancellations, append its rows, and report the messages that will not be delivered."""
+    counted, cancellations, is_resumed = put.counted, None, bool(progress.parts)
+    if rows_with(Notice.CANCELS, counted.splits) and not (
+        options.is_resolved or progress.covers(counted.rows)
+    ):
+        snapshot = context.store.snapshot()
+        is_resumed = is_resumed or bool(appended_ranges(snapshot, put.batch_id))
+        with _detecting_changed_input():
+            cancellations = cancellations_of_input(snapshot, counted, is_resumed=is_resumed)
+        append_cancellations(context, cancellations)
+    counts = _put_counted(context, put, topics, progress, options)
+    if cancellations is not None and not is_resumed:
+        counts.cancelled, _ = cancellations.report(context)
+    if rows_with(Notice.TIMED_WITH_OWN_KEY, counted.splits) and counts.first_offset is not None:
+        hit = count_cancelled_on_arrival(
+            context.store.snapshot(), counts.first_offset, counts.next_offset or 0
+        )
+        if (unintended := hit - (cancellations.cancelled_in_input if cancellations else 0)) > 0:
+            context.warn(
+                f"{plural(unintended, 'timed message')} will not be delivered, because the same topic, unique key and due "
+                "time were cancelled earlier. Put such a message again with another key or time."
+            )
+    return counts
 
 
 def _revalidate_started_batch(

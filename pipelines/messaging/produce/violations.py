@@ -12,9 +12,9 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.catalyst import number_of
 from commitlake.pipelines.messaging.inputs.messages import MessageInput
-from commitlake.pipelines.messaging.produce.divert import (
+from commitlake.pipelines.messaging.produce.divert import may_divert
+from commitlake.pipelines.messaging.produce.schedule_violations import (
     diversion_violations,
-    may_divert,
     time_range_violation,
 )
 from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory

@@ -24,6 +24,7 @@ from commitlake.pipelines.messaging.consume.reset import reset_offsets
 from commitlake.pipelines.messaging.consume.subscribe import subscribe
 from commitlake.pipelines.messaging.cycle.operation import run_cycle
 from commitlake.pipelines.messaging.delay.operation import deliver
+from commitlake.pipelines.messaging.produce.cancel import cancel
 from commitlake.pipelines.messaging.produce.operation import put_messages
 from commitlake.pipelines.messaging.produce.send import send
 from commitlake.pipelines.messaging.retry.operation import send_back
@@ -116,6 +117,7 @@ class Store(StoreTables):
     _create = OperationMethod(create_store)
     put_messages = OperationMethod(put_messages)
     send = OperationMethod(send)
+    cancel = OperationMethod(cancel)
     end_transactions = OperationMethod(end_transactions)
     check_transactions = OperationMethod(check_transactions)
     dispatch = OperationMethod(dispatch)

@@ -53,7 +53,7 @@ REFUSED = {
     "no time of day": ({"topic": "T", "body": "", "deliver_at_time": "24:00:00"}, 'deliver_at_time is "24:00:00"'),
     "no level list": ({"topic": "T", "body": "", "deliver_through": "6;3"}, 'deliver_through is "6;3"; expected level'),
     "level and list": ({"topic": "T", "body": "", "delay_level": 1, "deliver_through": "6"}, "are given together"),
-    "cancel without time": ({"topic": "T", "body": "", "cancel_unique_key": "U"}, "cancel_unique_key needs deliver_at_ms"),
+    "empty cancel without body": ({"topic": "T", "cancel_unique_key": ""}, "body is missing"),
     "cancel of a key that is two": (
         {"topic": "T", "body": "", "cancel_unique_key": "U\x02x", "deliver_at_ms": START_MS + 1},
         "cancel_unique_key has a byte 0x02",
@@ -77,6 +77,7 @@ GOOD = {
     "cancel of the future": {
         "topic": "T", "body": "", "cancel_unique_key": "U", "deliver_at_ms": START_MS + 1,
     },
+    "cancel by key alone": {"topic": "T", "cancel_unique_key": "U"},
     "half": {"topic": "T", "body": "", "transaction": True, "producer_group": "p"},
 }  # fmt: skip
 

@@ -1,0 +1,62 @@
+"""Find the scheduled messages that cancellations refer to.
+
+A cancellation names its message as `TOPIC+UNIQUE_KEY`, and takes effect only in that message's timer slot
+(docs/rocketmq/delay-retry-transaction.md 2.4).
+"""
+
+import pyarrow as pa
+from pyspark.sql import Column, DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.messaging.delay.deliver import (
+    DELIVER,
+    WAITING_KINDS,
+    delivery_columns,
+    with_settled_flag,
+)
+from commitlake.pipelines.storage.log.park import parked_rows
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.schemas import COMMITLOG
+
+TARGET_COLUMNS = ["name", "kind", "due_ms", "source_offset"]
+
+
+def message_name(topic: str, unique_key: str) -> Column:
+    """Build the name by which a cancellation refers to a message, from the columns with these names."""
+    return F.concat(F.col(topic), F.lit("+"), F.col(unique_key))
+
+
+def pending_named(snapshot: Snapshot, names: DataFrame) -> pa.Table:
+    """Collect the undelivered, uncancelled messages whose name is in the column `name`. Returns TARGET_COLUMNS."""
+    # `parked` can still list expired messages, whose delivery is no longer in the log.
+    is_retained = F.col("physical_offset") >= read_log_offsets(snapshot).min_offset
+    is_message = F.col("kind").isin(*WAITING_KINDS) & F.col("cancels").isNull()
+    scheduled = parked_rows(snapshot, is_retained & is_message).select(
+        *delivery_columns(), message_name("real_topic", "unique_key").alias("name")
+    )
+    found = scheduled.join(names, "name", "left_semi").toArrow().sort_by("due_ms")
+    if not found.num_rows:
+        return found.select(TARGET_COLUMNS)
+    pending = with_settled_flag(snapshot, found, is_whole=False).where(~F.col("is_settled"))
+    return pending.select(*TARGET_COLUMNS).toArrow()
+
+
+def delivered_since(store: StoreTables, earlier: Snapshot, offsets: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Return those of the scheduled messages at `offsets` that have been delivered since the `earlier` snapshot."""
+    appended = store.snapshot().read_after(COMMITLOG, earlier.transaction_version(COMMITLOG))
+    wanted = store.spark.createDataFrame(pa.table({"source_offset": offsets}).combine_chunks())
+    delivered = appended.where(F.col("purpose") == DELIVER).join(wanted, "source_offset", "left_semi")
+    return delivered.select("source_offset").toArrow()["source_offset"]
+
+
+def count_cancelled_on_arrival(snapshot: Snapshot, first_offset: int, end_offset: int) -> int:
+    """Count the timed messages in an offset range for whose name and slot an earlier record is a cancellation."""
+    offset, is_timer = F.col("physical_offset"), F.col("kind") == "timer"
+    earlier = parked_rows(snapshot, is_timer & F.col("cancels").isNotNull() & (offset < first_offset))
+    arrived = parked_rows(
+        snapshot, is_timer & F.col("cancels").isNull() & offset.between(first_offset, end_offset - 1)
+    )
+    named = arrived.select("due_ms", message_name("real_topic", "unique_key").alias("cancels"))
+    return named.join(earlier, ["due_ms", "cancels"], "left_semi").count()

@@ -1,0 +1,55 @@
+"""The cancel operation: withdraw scheduled messages by topic and unique key."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.messaging.produce.cancellations import cancellations_of_names
+from commitlake.pipelines.messaging.produce.put_input import append_cancellations, expect_accepts_puts
+from commitlake.pipelines.messaging.produce.send_status import SendStatus, await_replicas
+from commitlake.pipelines.reading.query.queues import expect_topic
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.result import OperationResult
+
+
+@dataclass(frozen=True)
+class CancelResult(OperationResult):
+    """The outcome of cancelling scheduled messages.
+
+    Attributes:
+        cancelled: Pending messages that will not be delivered.
+        unmatched: Keys that cancelled no message. A warning names them.
+        send_status: As in the result of `put_messages`.
+    """
+
+    cancelled: int
+    unmatched: int
+    send_status: str
+
+
+def cancel(context: JobContext, topic: str, unique_keys: str | Sequence[str]) -> CancelResult:
+    """Cancel the pending timed messages that have these unique keys, even if they are overdue.
+
+    Safe to repeat, and to run concurrently with `deliver`: a message that is counted as cancelled is never delivered. As
+    in RocketMQ, a message that waits by delay level cannot be cancelled. To cancel from a file or DataFrame, put rows with
+    `topic` and `cancel_unique_key`.
+
+    Args:
+        topic: The topic to which the messages would be delivered.
+        unique_keys: One or more values of `unique_key`, as `send` returns it or `scheduled_messages` shows it.
+
+    Raises:
+        BadInput: If the topic does not exist or the store does not accept puts.
+    """
+    keys = list(unique_keys) if isinstance(unique_keys, list | tuple | set) else [unique_keys]
+    if not keys or not all(isinstance(key, str) and key for key in keys):
+        raise BadInput(
+            f"unique_keys is {unique_keys!r}; expected one or more non-empty strings.", code="INVALID_OPTION"
+        )
+    snapshot = context.store.snapshot()
+    expect_accepts_puts(snapshot)
+    expect_topic(snapshot, topic)
+    cancellations = cancellations_of_names(snapshot, [f"{topic}+{key}" for key in dict.fromkeys(keys)])
+    end = append_cancellations(context, cancellations)
+    status = SendStatus.SEND_OK if end is None else await_replicas(context, lambda: end, None)
+    return CancelResult(*cancellations.report(context), str(status))

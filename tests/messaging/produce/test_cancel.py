@@ -1,0 +1,125 @@
+"""Cancelling scheduled messages by topic and unique key."""
+
+import pyarrow as pa
+import pytest
+
+from commitlake import BadInput, Store
+from commitlake.pipelines.messaging.produce import cancel
+from commitlake.pipelines.messaging.produce.cancellations import REQUESTS, TARGETS, match
+from tests.harness import START_MS, WHEEL
+from tests.messaging.produce.input_rows import accepted_rows
+from tests.messaging.produce.puts import put
+from tests.model.log import read_properties
+
+MINUTE_MS, LATER_MS = 60_000, START_MS + 86_400_000
+
+
+def timed(key, delay_ms=10 * MINUTE_MS, **columns):
+    return {"topic": "T", "body": key, "unique_key": key, "delay_ms": delay_ms, **columns}
+
+
+def delivered(scenario):
+    scenario.deliver(LATER_MS)
+    return sorted(bytes(row.body).decode() for row in scenario.rows() if row.topic in ("T", "other"))
+
+
+def test_request_matches_its_slot_or_every_earlier_timer():
+    def table(schema, *rows):
+        return pa.Table.from_pylist([dict(zip(schema.names, row, strict=True)) for row in rows], schema)
+
+    requests = table(REQUESTS, ("a", None, True, 5), ("b", 20, False, 6), ("c", None, False, 7))
+    rows = [
+        (name, "timer", due_ms, None, row) for name in "abc" for due_ms, row in ((10, -1), (15, 4), (20, 9))
+    ]
+    matches = match(requests, table(TARGETS, *rows, ("a", "schedule", 30, 0, -1)))
+    assert sorted((row["name"], row["due_ms"]) for row in matches.to_pylist()) == [
+        ("a", 10),
+        ("a", 15),
+        ("b", 20),
+    ]
+
+
+def test_request_never_reaches_consumers(spark):
+    schedules = [{}, {"delay_ms": 9_000}, {"delay_level": 3}, {"deliver_at_ms": LATER_MS, "delay_level": 3}]
+    rows = accepted_rows(spark, *({"cancel_unique_key": "k", **schedule} for schedule in schedules))
+    assert [(row.reason, row.parked_topic) for row in rows] == [(None, WHEEL)] * 4
+    assert [row.due_at_ms for row in rows] == [START_MS - 1_000] * 3 + [LATER_MS]
+
+
+@pytest.mark.slow
+def test_put_cancels_by_key_and_reports_the_rest(harness, tmp_path):
+    scenario = harness()
+    scenario.put(
+        START_MS,
+        timed("a"),
+        timed("a", 20 * MINUTE_MS),
+        timed("a", topic="other"),
+        timed("b+1"),
+        timed("overdue", 1_000),
+        timed("wrong time"),
+        {"topic": "T", "body": "level", "unique_key": "level", "delay_level": 18},
+    )
+    requests = tmp_path / "cancel.csv"
+    requests.write_text(
+        "topic,cancel_unique_key,delay_ms,deliver_at_ms\nT,a,,\nT,b+1,600000,\nT,overdue,,\nT,level,,\nT,unknown,,\n"
+        f"T,wrong time,,{LATER_MS}\n"
+    )
+    run = scenario.job("put_messages", START_MS + MINUTE_MS, "--input", requests)
+    assert (run.result["appended"], run.result["cancelled"]) == (6, 4)
+    assert "delay level cannot be cancelled and will be delivered: 'level'" in run.stderr
+    assert "2 cancellations matched no pending message: 'unknown' in topic T, 'wrong time'" in run.stderr
+
+    # A broker honours a cancellation only in the slot of its message.
+    records = [read_properties(row.properties) for row in scenario.rows() if row.topic == WHEEL]
+    slots = {
+        (each["TIMER_DEL_UNIQKEY"], each["TIMER_OUT_MS"]) for each in records if "TIMER_DEL_UNIQKEY" in each
+    }
+    hit = [
+        each
+        for each in records
+        if (f"{each['REAL_TOPIC']}+{each['UNIQ_KEY']}", each["TIMER_OUT_MS"]) in slots
+    ]
+    assert [each["UNIQ_KEY"] for each in hit] == ["a", "a", "b+1", "overdue"]
+    assert scenario.store.scheduled_messages.count() == 3
+    assert delivered(scenario) == ["a", "level", "wrong time"]
+    scenario.job("dispatch", LATER_MS)
+    scenario.job("validate", LATER_MS, "--suite", "log", "--suite", "lineage")
+
+
+@pytest.mark.slow
+def test_request_applies_only_to_earlier_messages(harness, crash_after, tmp_path):
+    scenario = harness()
+    scenario.put(START_MS, timed("k", body="stored"))
+    request = {"topic": "T", "cancel_unique_key": "k"}
+    first = scenario.input(
+        timed("k", 20 * MINUTE_MS, body="before"), request, timed("k", 30 * MINUTE_MS, body="after")
+    )
+    second = scenario.input({"topic": "T", "body": "plain"})
+    with crash_after(2):  # the cancellation records and the first file
+        put(scenario, [first, second])
+    assert put(scenario, [first, second]) == (1, 3)
+
+    again = scenario.job("put_messages", START_MS, "--input", scenario.input(timed("k", body="same slot")))
+    assert "1 timed message will not be delivered" in again.stderr
+    assert delivered(scenario) == ["after", "plain"]
+
+
+@pytest.mark.slow
+def test_cancel_counts_only_what_is_never_delivered(harness, monkeypatch):
+    scenario = harness()
+    scenario.put(START_MS, timed("a"), timed("b"), timed("raced", MINUTE_MS))
+    run = scenario.job("cancel", START_MS, "--topic", "T", "a", "a", "unknown")
+    assert (run.result["cancelled"], run.result["unmatched"], "'unknown'" in run.stderr) == (1, 1, True)
+
+    def after_a_delivery(*arguments, append=cancel.append_cancellations):
+        scenario.deliver(START_MS + MINUTE_MS)
+        return append(*arguments)
+
+    monkeypatch.setattr(cancel, "append_cancellations", after_a_delivery)
+    store = Store(scenario.store.spark, scenario.store.uri)
+    result = store.cancel("T", ["a", "b", "raced"], now_ms=START_MS + MINUTE_MS)
+    assert (result.cancelled, result.unmatched) == (1, 2)
+    assert delivered(scenario) == ["raced"]
+    for arguments in (("T", []), ("T", 7), ("missing", "a")):
+        with pytest.raises(BadInput):
+            store.cancel(*arguments)
