@@ -22,6 +22,7 @@ SMALL = {
     "consume": "--messages 2000 --rounds 1",
     "deliver": "--messages 2000",
     "ingest": "--files 3 --rounds 1 --warm-ups 0",
+    "csv_parsing": "--messages 2000 --rounds 1",
     "bodies": "--messages 2000 --rounds 1",
     "consume_threads": "--seconds 1",
     "import_groups": "--groups 3 --rounds 1",

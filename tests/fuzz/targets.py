@@ -25,7 +25,6 @@ from commitlake.pipelines.brokers.remoting.pulled_records import parse_records
 from commitlake.pipelines.brokers.remoting.routes import MAX_QUEUES, RemoteQueue, parse_route, parse_topics
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs.column_names import MESSAGE_COLUMNS, map_columns
-from commitlake.pipelines.messaging.inputs.csv_parser import csv_records
 from commitlake.pipelines.messaging.inputs.decoding import SAMPLE_SIZE, decode, to_bytes
 from commitlake.pipelines.messaging.inputs.detection import detect_layout
 from commitlake.pipelines.messaging.inputs.json_parser import json_records
@@ -34,6 +33,7 @@ from commitlake.pipelines.reading.filter.sql92_parse import parse
 from commitlake.pipelines.storage.rocketmq.settings import SETTINGS, Settings
 from tests.brokers.remoting.fake_cluster import Stored, frame
 from tests.fuzz.engine import FuzzTarget
+from tests.messaging.inputs.csv_rows import csv_records
 from tests.paths import DATA
 
 

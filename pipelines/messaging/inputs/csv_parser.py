@@ -1,268 +1,219 @@
-"""Detect the dialect of a CSV file and split the file into records.
+"""Parse a CSV file into Arrow columns with pyarrow.csv.
 
-Spark's CSV reader rewrites line endings inside quotes, assumes one line ending per file and guesses at stray quotes.
-Python's `csv` module cannot tell an empty field from `""`, and also applies backslash escapes outside quotes.
+pyarrow accepts text after a closing quote, and cannot keep a malformed record in its place. A regular expression therefore
+first matches each run of regular records. The others, such as padded, empty and malformed ones, go to `csv_records`.
+
+Spark's CSV reader is no alternative: it rewrites line endings inside quotes and assumes one line ending per file.
 """
 
 import re
-from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, replace
-from itertools import islice
-from typing import NamedTuple
+from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
+from functools import reduce
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from pyarrow import csv
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs import limits
 from commitlake.pipelines.messaging.inputs.column_names import normalized
-from commitlake.pipelines.messaging.inputs.decoding import BOM, peek, split_lines
+from commitlake.pipelines.messaging.inputs.csv_dialect import detect_dialect
+from commitlake.pipelines.messaging.inputs.csv_records import (
+    CsvDialect,
+    CsvRecord,
+    StrayQuoteError,
+    record_at,
+    unclosed_quote,
+)
+from commitlake.pipelines.messaging.inputs.decoding import BOM, peek, to_bytes
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 
-DELIMITERS = (",", ";", "\t", "|")
-# The header must be among this many leading records.
-HEADER_SEARCH_ROWS = 30
+# Text is parsed in blocks of at least this many characters, because each call to pyarrow has a fixed cost.
+BLOCK_CHARS = 256 * 1024
 
-_QUOTED_TEXT = {
-    "quote": re.compile(r'(?:[^"]++|"")*+'),
-    "backslash": re.compile(r'(?:[^"\\]++|\\.?)*+', re.DOTALL),
-}
-_BACKSLASH_ESCAPE = re.compile(r'\\(["\\])')
+# In quotes, pyarrow drops a backslash before any character, whereas Spark writes one only before these two.
+_REGULAR_QUOTED = {"quote": r'"[^"]*+(?:""[^"]*+)*+"', "backslash": r'"[^"\\]*+(?:\\["\\][^"\\]*+)*+"'}
 _UNQUOTED_LINE_BREAK = re.compile(r'(?!")[^\r\n]*+[\r\n]')
-_QUOTING_ADVICE = 'write a quote inside a field as "", or pass --csv-escape backslash if the file uses \\"'
+
+Row = Sequence[str | None]
 
 
-class CsvRecord(NamedTuple):
-    """A parsed CSV record: its fields (None if empty and unquoted), its original text and any parse error."""
-
-    fields: Sequence[str | None]
-    text: str
-    problem: str | None = None
-
-
-@dataclass(frozen=True)
-class CsvDialect:
-    """The layout of one CSV file.
-
-    Attributes:
-        newline: `\\n`, which also covers CRLF, or `\\r`.
-        is_padded: Whether spaces around fields are layout rather than data, as in `topic, body`.
-        header: Column names; empty for an unnamed column.
-        header_row: Index of the header record.
-        titles: The non-empty records above the header.
-        known_names: How many column names were recognized.
-    """
-
-    delimiter: str
-    escape: str = "quote"
-    newline: str = "\n"
-    is_padded: bool = False
-    header: tuple[str, ...] = ()
-    header_row: int = 0
-    titles: tuple[str, ...] = ()
-    known_names: int = 0
-
-
-def detect_dialect(head: str, name: str, options: InputOptions, vocabulary: Collection[str]) -> CsvDialect:
-    """Detect the dialect from the start of a file.
-
-    Args:
-        vocabulary: Normalized column names by which the header is recognized.
-
-    Raises:
-        BadInput: If two delimiters fit equally well.
-    """
-    first_ending = re.search(r"\r++\n?|\n", head)
-    newline = first_ending[0][-1] if first_ending else "\n"
-    candidates = [
-        _with_header(head, CsvDialect(delimiter, options.csv_escape or "quote", newline), vocabulary)
-        for delimiter in ((options.delimiter,) if options.delimiter else DELIMITERS)
-    ]
-    best = max(score for score, _ in candidates)
-    dialect, *rivals = [candidate for score, candidate in candidates if score == best]
-    if rivals and len(dialect.header) > 1:
-        raise BadInput(
-            f"{name} could be delimited by {dialect.delimiter!r} or {rivals[0].delimiter!r}. Choose with --delimiter.",
-            code="INPUT_AMBIGUOUS",
-        )
-    if options.csv_escape is None and '\\"' in head:
-        return max(dialect, replace(dialect, escape="backslash"), key=lambda each: _valid_chars(head, each))
-    return dialect
-
-
-def csv_records(
+def csv_columns(
     texts: Iterable[str],
     name: str,
     options: InputOptions,
     vocabulary: Collection[str],
     header: tuple[str, ...],
-) -> Iterator[CsvRecord]:
-    """Yield a file's data records, skipping titles and empty rows.
+) -> Iterator[list[pa.Array]]:
+    """Yield a file's data records in batches of binary columns, skipping titles and empty rows.
+
+    The first two columns hold the error and the text of an invalid record. The others hold the fields of a valid one, with
+    null for an empty field that is not quoted.
 
     Raises:
         BadInput: If the file's header is not `header`, or record boundaries cannot be determined.
     """
     head, stream = peek(texts, "")
-    dialect = detect_dialect(head, name, options, vocabulary)
-    keys, names = [normalized(column) for column in header], ", ".join(header)
-    mismatch = BadInput(
-        f"{name} has a different header than the input's first file, which has {names}. "
-        "Use the same columns in the same order, or pass this file separately.",
-        code="INPUT_SCHEMA_MISMATCH",
+    parser = _FileParser(
+        name, detect_dialect(head, name, options, vocabulary), header, options.ignore_extra_columns
     )
-    records = islice(_records(stream, name, dialect), dialect.header_row, None)
-    filled = (record for record in records if not _is_empty(record))
-    first = next(filled, None)
-    if first is not None and not _is_header(first, keys):
-        raise mismatch
-    for record in filled:
+    pending = ""
+    for text in stream:
+        pending += text
+        if len(pending) >= BLOCK_CHARS:
+            # A final CR may be the first half of a CRLF.
+            whole = len(pending.rstrip("\r"))
+            pending = pending[(yield from parser.parse(pending[:whole])) :]
+            if len(pending) > limits.MAX_LINE_BYTES:
+                raise limits.line_too_long(parser.location(pending, 0))
+    if pending:
+        pending += "" if pending.endswith(parser.dialect.newline) else parser.dialect.newline
+        if (rest := pending[(yield from parser.parse(pending)) :]).strip("\r\n"):
+            is_long = len(rest) > limits.MAX_LINE_BYTES
+            raise (limits.line_too_long if is_long else unclosed_quote)(parser.location(rest, 0))
+
+
+class _FileParser:
+    """Parses the consecutive blocks of one file."""
+
+    def __init__(self, name: str, dialect: CsvDialect, header: tuple[str, ...], ignore_unnamed: bool) -> None:
+        self.dialect, self._name, self._header = dialect, name, header
+        self._keys = [normalized(column).strip('"') for column in header]
+        self._unnamed = [] if ignore_unnamed else [index for index, column in enumerate(header) if not column]
+        self._regular = _regular_records(dialect, header, self._unnamed)
+        self._titles_left, self._has_header, self._lines = dialect.header_row, False, 0
+
+    def location(self, block: str, position: int) -> str:
+        """Name the line at a position in the text that follows the parsed blocks."""
+        return f"{self._name} line {self._lines + block.count(self.dialect.newline, 0, position) + 1}"
+
+    def parse(self, block: str) -> Generator[list[pa.Array], None, int]:
+        """Yield the columns of the block's complete records, and return where the last of those ends."""
+        runs, irregular, start = list[str | None](), list[Row](), 0
+        while True:
+            if self._has_header and (run := self._regular.match(block, start, start + limits.MAX_LINE_BYTES)):
+                runs.append(run[0])
+                start = run.end()
+                continue
+            try:
+                found = record_at(block, start, self.dialect)
+            except StrayQuoteError:
+                raise unclosed_quote(self.location(block, start)) from None
+            if found is None:
+                break
+            if len(found[0].text) > limits.MAX_LINE_BYTES:
+                raise limits.line_too_long(self.location(block, start))
+            record, start = found
+            if self._is_data(record):
+                problem = self._problem(record)
+                runs.append(None)
+                irregular.append(
+                    [problem, record.text, *[None] * len(self._header)]
+                    if problem
+                    else [None, None, *record.fields]
+                )
+        self._lines += block.count(self.dialect.newline, 0, start)
+        if runs:
+            yield self._columns(runs, irregular)
+        return start
+
+    def _columns(self, runs: Sequence[str | None], irregular: Sequence[Row]) -> list[pa.Array]:
+        """Tokenize the runs of regular records, and insert an irregular row wherever `runs` has None."""
+        others = [
+            pa.array([None if value is None else to_bytes(value) for value in values], pa.binary())
+            for values in zip(*irregular, strict=True)
+        ]
+        if len(irregular) == len(runs):
+            return others
+        # No regular record is empty, so an empty one can hold a place. The first keeps pyarrow from dropping a BOM.
+        empty = self.dialect.delimiter * (len(self._header) - 1) + "\r\n"
+        fields = _tokenize(
+            to_bytes("".join(run or empty for run in [None, *runs])), self.dialect, len(self._header)
+        )
+        columns = [pa.nulls(len(fields[0]), pa.binary())] * 2 + fields
+        if irregular:
+            is_placeholder = reduce(pc.and_, map(pc.is_null, fields))
+            columns = [
+                pc.replace_with_mask(ours, is_placeholder, theirs)
+                for ours, theirs in zip(columns, others, strict=True)
+            ]
+        return columns
+
+    def _is_data(self, record: CsvRecord) -> bool:
+        """Pass over titles, empty rows and the header. Raises BadInput if the header is not the expected one."""
+        if self._titles_left:
+            self._titles_left -= 1
+            return False
+        if record.is_empty or self._has_header:
+            return not record.is_empty
+        if not self._is_header(record):
+            raise BadInput(
+                f"{self._name} has a different header than the input's first file, which has {', '.join(self._header)}. "
+                "Use the same columns in the same order, or pass this file separately.",
+                code="INPUT_SCHEMA_MISMATCH",
+            )
+        self._has_header = True
+        return False
+
+    def _is_header(self, record: CsvRecord) -> bool:
+        # In concatenated files a byte order mark precedes the opening quote, so the first name keeps its quotes.
+        return len(record.fields) == len(self._keys) and all(
+            normalized(field or "").strip(BOM + '"') == key
+            for field, key in zip(record.fields, self._keys, strict=True)
+        )
+
+    def _problem(self, record: CsvRecord) -> str | None:
         if record.problem is not None:
-            yield record
-        elif len(record.fields) != len(header):
-            yield record._replace(problem=f"expected {len(header)} fields, as in the header: {names}")
-        elif len(header) == 1 and _UNQUOTED_LINE_BREAK.match(record.text):
-            # With more columns, the field count exposes rows that mixed line endings have merged.
-            yield record._replace(
-                problem="an unquoted field has a line break; quote it, or use one line ending"
-            )
-        elif _is_header(record, keys):
-            yield record._replace(
-                problem="the header is repeated; pass the files separately instead of concatenating them"
-            )
-        else:
-            yield record
+            return record.problem
+        if len(record.fields) != len(self._header):
+            return f"expected {len(self._header)} fields, as in the header: {', '.join(self._header)}"
+        # With more columns, the field count exposes rows that mixed line endings have merged.
+        if len(self._header) == 1 and _UNQUOTED_LINE_BREAK.match(record.text):
+            return "an unquoted field has a line break; quote it, or use one line ending"
+        if self._is_header(record):
+            return "the header is repeated; pass the files separately instead of concatenating them"
+        for index in self._unnamed:
+            # Row numbers in an unnamed first column are the index that pandas and R write.
+            if (value := record.fields[index]) and not (index == 0 and value.isdigit()):
+                return f"column {index + 1} has a value but no name; name it, or pass --ignore-extra-columns"
+        return None
 
 
-def _is_empty(record: CsvRecord) -> bool:
-    if len(record.fields) <= 1:
-        return not record.text.strip()
-    return record.problem is None and not any(record.fields)
+def _regular_records(dialect: CsvDialect, header: Sequence[str], unnamed: Collection[int]) -> re.Pattern[str]:
+    """Match consecutive records that are certainly valid, and that pyarrow splits as `record_at` does."""
+    if dialect.is_padded or not dialect.delimiter.isascii() or dialect.delimiter.isalnum():
+        return re.compile("(?!)")
+    delimiter, backslash = re.escape(dialect.delimiter), r"\\" if dialect.escape == "backslash" else ""
+    field = rf'(?>{_REGULAR_QUOTED[dialect.escape]}|(?!")[^{delimiter}{backslash}\r\n]*+)'
+    fields = [
+        field if index not in unnamed else r'(?>"\d*+"|\d*+)' if index == 0 else '(?:"")?+'
+        for index in range(len(header))
+    ]
+    # A line without letters and digits may be empty, and one with just those of the header may repeat it.
+    gap = r"(?:[^\w\r\n]|_)*+"
+    like_header = r"[\W_]*+".join(filter(str.isalnum, "".join(header)))
+    ending = r"(?:\r\n|\r(?=[^\n]))" if dialect.newline == "\r" else r"\r?\n"
+    return re.compile(rf"(?:(?!{gap}(?i:{like_header}{gap})?[\r\n]){delimiter.join(fields)}{ending})++")
 
 
-def _is_header(record: CsvRecord, keys: Sequence[str]) -> bool:
-    # In concatenated files a byte order mark precedes the opening quote, so the first name keeps its quotes.
-    return len(record.fields) == len(keys) and all(
-        normalized(field or "").strip(BOM + '"') == key.strip('"')
-        for field, key in zip(record.fields, keys, strict=True)
+def _tokenize(data: bytes, dialect: CsvDialect, width: int) -> list[pa.Array]:
+    """Split records of `width` fields into binary columns, omitting the first record."""
+    names, doubles = [str(index) for index in range(width)], dialect.escape == "quote"
+    table = csv.read_csv(
+        pa.py_buffer(data),
+        csv.ReadOptions(column_names=names, use_threads=False, block_size=len(data) + 1),
+        csv.ParseOptions(
+            delimiter=dialect.delimiter,
+            double_quote=doubles,
+            escape_char=False if doubles else "\\",
+            newlines_in_values=True,
+            ignore_empty_lines=False,
+        ),
+        csv.ConvertOptions(
+            column_types=dict.fromkeys(names, pa.binary()),
+            null_values=[""],
+            strings_can_be_null=True,
+            quoted_strings_can_be_null=False,
+        ),
     )
-
-
-def _sample(head: str, dialect: CsvDialect) -> Iterator[CsvRecord]:
-    with suppress(BadInput):  # the sample may end inside quotes, or the dialect may be wrong
-        yield from _records([head], "", dialect)
-
-
-def _valid_chars(head: str, dialect: CsvDialect) -> int:
-    """Count the sampled characters that parse into well-formed records, to compare candidate CSV dialects."""
-    width = len(dialect.header)
-    return sum(
-        len(row.text) + 1 for row in _sample(head, dialect) if not row.problem and len(row.fields) == width
-    )
-
-
-def _with_header(
-    head: str, dialect: CsvDialect, vocabulary: Collection[str]
-) -> tuple[tuple[int, ...], CsvDialect]:
-    """Find the likeliest header row of a CSV sample for one candidate delimiter.
-
-    Returns a score for comparing delimiters, and the dialect with that header. The earliest row wins a tie.
-    """
-    sample = enumerate(islice(_sample(head, dialect), HEADER_SEARCH_ROWS))
-    rows = [(index, row) for index, row in sample if not _is_empty(row)]
-    widths = Counter(len(row.fields) for _, row in rows if not row.problem)
-    best: tuple[tuple[int, ...], CsvDialect] = ((), dialect)
-    for position, (index, row) in enumerate(rows):
-        cells = [field or "" for field in row.fields]
-        is_padded = len(cells) > 1 and all(cell.startswith(" ") for cell in cells[1:])
-        header = tuple(cell.strip().strip('"') if is_padded else cell.strip() for cell in cells)
-        known = sum(normalized(column) in vocabulary for column in header)
-        above = [other for _, other in rows[:position]]
-        if row.problem or not all(_is_title(other, header, known) for other in above):
-            continue
-        is_table = _filled(header) > 1 and widths[len(header)] == max(widths.values())
-        # Unless its names are recognized, a header below the first row needs an empty row or a full-width title above it.
-        is_set_off = known or not above or index > position or len(above[0].fields) == len(header)
-        score = (known, is_table, len(header) > 1)
-        if is_set_off and score > best[0]:
-            titles = tuple(other.text for other in above)
-            best = (
-                score,
-                replace(
-                    dialect,
-                    is_padded=is_padded,
-                    header=header,
-                    header_row=index,
-                    titles=titles,
-                    known_names=known,
-                ),
-            )
-    return best
-
-
-def _filled(fields: Iterable[str | None]) -> int:
-    return sum(map(bool, fields))
-
-
-def _is_title(row: CsvRecord, header: Sequence[str], known_names: int) -> bool:
-    """Return whether a CSV row above the header is a title to skip, judging by its number of cells."""
-    if known_names > 1:
-        return _filled(row.fields) == 1 or len(row.fields) != len(header)
-    # Above two unrecognized names, a single cell is as likely to be the header itself.
-    return _filled(header) + known_names > 2 and _filled(row.fields) == 1 and bool(row.fields[0])
-
-
-def _records(texts: Iterable[str], name: str, dialect: CsvDialect) -> Iterator[CsvRecord]:
-    lines = enumerate(split_lines(texts, name, dialect.newline), 1)
-    for number, line in lines:
-        if dialect.newline == "\r":
-            line = line.removeprefix("\n")
-        if '"' in line or dialect.is_padded:
-            yield _quoted_record(line, lines, f"{name} line {number}", dialect)
-        else:
-            text = line.rstrip("\r\n")
-            yield CsvRecord([field or None for field in text.split(dialect.delimiter)], text)
-
-
-def _quoted_record(
-    line: str, lines: Iterator[tuple[int, str]], location: str, dialect: CsvDialect
-) -> CsvRecord:
-    """Parse a record field by field, consuming further lines while a quote is open."""
-    quoted_text, padding = _QUOTED_TEXT[dialect.escape], " " if dialect.is_padded else ""
-    fields: list[str | None] = []
-    consumed, size, start = [line], len(line), 0
-    while start <= len(line):
-        while padding and line.startswith(padding, start):
-            start += 1
-        parts: list[str] = []
-        if line.startswith('"', start):
-            start += 1
-            while (end := next(quoted_text.finditer(line, start)).end()) == len(line):
-                parts.append(line[start:])
-                if (following := next(lines, None)) is None:
-                    raise _unclosed_quote(location)
-                line, start = following[1], 0
-                consumed.append(line)
-                if (size := size + len(line) + 1) > limits.MAX_LINE_BYTES:
-                    raise limits.line_too_long(location)
-            parts.append(line[start:end])
-            start = end + 1
-        end = line.find(dialect.delimiter, start)
-        unquoted = (line[start:].rstrip("\r\n") if end < 0 else line[start:end]).rstrip(padding)
-        start = len(line) + 1 if end < 0 else end + 1
-        if not parts:
-            fields.append(unquoted or None)
-        elif not unquoted.strip(" "):
-            text = dialect.newline.join(parts)
-            fields.append(
-                text.replace('""', '"') if dialect.escape == "quote" else _BACKSLASH_ESCAPE.sub(r"\1", text)
-            )
-        elif len(consumed) > 1 or line.replace('\\"', "").count('"') % 2:
-            raise _unclosed_quote(location)  # the end of the record is unknown, so it cannot be quarantined
-        else:
-            return CsvRecord((), line.rstrip("\r"), f"text follows a closing quote; {_QUOTING_ADVICE}")
-    return CsvRecord(fields, dialect.newline.join(consumed).rstrip("\r"))
-
-
-def _unclosed_quote(location: str) -> BadInput:
-    return BadInput(
-        f"{location}: a quoted field is not closed properly; {_QUOTING_ADVICE}.", code="INPUT_MALFORMED"
-    )
+    return [column.slice(1).combine_chunks() for column in table.columns]

@@ -4,13 +4,15 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
+import pyarrow as pa
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs.column_names import ColumnMapping, ColumnSpec, map_columns
-from commitlake.pipelines.messaging.inputs.csv_parser import CsvDialect, csv_records
-from commitlake.pipelines.messaging.inputs.decoding import NOT_UTF8, decode, to_bytes
+from commitlake.pipelines.messaging.inputs.csv_parser import csv_columns
+from commitlake.pipelines.messaging.inputs.csv_records import CsvDialect
+from commitlake.pipelines.messaging.inputs.decoding import NOT_UTF8, decode
 from commitlake.pipelines.messaging.inputs.files import InputFile
 from commitlake.pipelines.messaging.inputs.json_text import protect_decimals, restore_decimals
 from commitlake.pipelines.messaging.inputs.options import InputOptions
@@ -108,24 +110,9 @@ def _parse_file(
     header: tuple[str, ...],
     chunks: Iterable[bytes],
     name: str,
-) -> Iterator[Sequence[bytes | None]]:
-    """Parse one CSV file on an executor. Yields the cells of valid records, and the error and text of invalid ones."""
-    unnamed = (
-        [] if options.ignore_extra_columns else [index for index, column in enumerate(header) if not column]
-    )
-    for fields, text, problem in csv_records(
-        decode(chunks, name, options.encoding), name, options, vocabulary, header
-    ):
-        for index in () if problem else unnamed:
-            # Row numbers in an unnamed first column are the index that pandas and R write.
-            if (value := fields[index]) and not (index == 0 and value.isdigit()):
-                problem = (
-                    f"column {index + 1} has a value but no name; name it, or pass --ignore-extra-columns"
-                )
-        if problem:
-            yield [to_bytes(problem), to_bytes(text), *[None] * len(header)]
-        else:
-            yield [None, None, *[None if field is None else to_bytes(field) for field in fields]]
+) -> Iterator[list[pa.Array]]:
+    """Parse one CSV file on an executor."""
+    return csv_columns(decode(chunks, name, options.encoding), name, options, vocabulary, header)
 
 
 def _list_cell(name: str, cell: Column) -> ConvertedValue:

@@ -76,11 +76,11 @@ def to_bytes(text: str) -> bytes:
     return text.encode("utf-8", "surrogateescape")
 
 
-def split_lines(texts: Iterable[str], name: str, separator: str = "\n") -> Iterator[str]:
+def split_lines(texts: Iterable[str], name: str) -> Iterator[str]:
     """Split a stream into lines, without their separators. Raises BadInput for a line over the limit."""
     pending = ""
     for text in texts:
-        lines = (pending + text).split(separator)
+        lines = (pending + text).split("\n")
         if max(map(len, lines)) > limits.MAX_LINE_BYTES:
             raise limits.line_too_long(name)
         pending = lines.pop()

@@ -6,7 +6,8 @@ from collections.abc import Collection
 from dataclasses import dataclass
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.messaging.inputs.csv_parser import CsvDialect, detect_dialect
+from commitlake.pipelines.messaging.inputs.csv_dialect import detect_dialect
+from commitlake.pipelines.messaging.inputs.csv_records import CsvDialect
 from commitlake.pipelines.messaging.inputs.decoding import decode, detect_encoding
 from commitlake.pipelines.messaging.inputs.json_parser import is_document
 from commitlake.pipelines.messaging.inputs.options import InputOptions
@@ -90,10 +91,19 @@ def detect_layout(head: bytes, name: str, options: InputOptions, vocabulary: Col
     if re.match(r"\s*+(?:\{|\[\s*+[{\]])", text):
         return FileLayout("jsonl", encoding, is_document(text))
     expected = options.format or _EXTENSIONS.get(extension_of(name))
-    if expected != "csv" and re.search(r'^\{\s*+"', text, re.MULTILINE):
+    json_line = None if expected == "csv" else re.search(r'^\{\s*+"', text, re.MULTILINE)
+    if json_line and not _has_csv_header(text[: json_line.start()], options, vocabulary):
         return FileLayout("jsonl", encoding)  # only its first lines are malformed
     dialect = detect_dialect(text, name, options, vocabulary)
     is_table = dialect.known_names > 0 or (options.row_as_body and len(dialect.header) > 1)
     if expected == "csv" or dialect.known_names > 1 or (expected is None and is_table):
         return FileLayout("csv", encoding, dialect=dialect)
     return FileLayout(None, encoding)
+
+
+def _has_csv_header(text: str, options: InputOptions, vocabulary: Collection[str]) -> bool:
+    """Return whether text has a header row, in which case a later line that looks like JSON is inside a quoted field."""
+    try:
+        return detect_dialect(text, "", options, vocabulary).known_names > 1
+    except BadInput:
+        return False

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+import pyarrow as pa
 from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.types import ArrayType, DataType, MapType, StringType, StructField, StructType, VariantType
@@ -21,7 +22,7 @@ from commitlake.pipelines.messaging.inputs.files import InputFile
 from commitlake.pipelines.messaging.inputs.json_parser import json_records
 from commitlake.pipelines.messaging.inputs.json_survey import JsonSurvey, survey_json
 from commitlake.pipelines.messaging.inputs.options import InputOptions
-from commitlake.pipelines.messaging.inputs.scan import SPLIT_COLUMNS, FileScan
+from commitlake.pipelines.messaging.inputs.scan import SPLIT_COLUMNS, FileScan, in_batches
 from commitlake.pipelines.messaging.inputs.values import key_words, single_tag
 
 # Other fields are read as strings and converted later, so that an error can name the field. Keys may be a list, and a
@@ -258,8 +259,8 @@ def _records(
     return scan.parsed(spark, files, partial(_parse_file, encoding), ["value"])
 
 
-def _parse_file(encoding: str | None, chunks: Iterable[bytes], name: str) -> Iterator[tuple[bytes]]:
-    return ((to_bytes(record),) for record in json_records(decode(chunks, name, encoding), name))
+def _parse_file(encoding: str | None, chunks: Iterable[bytes], name: str) -> Iterator[list[pa.Array]]:
+    return in_batches(map(to_bytes, json_records(decode(chunks, name, encoding), name)))
 
 
 def _is_nested(name: str) -> Column:

@@ -28,8 +28,8 @@ from commitlake.pipelines.messaging.inputs.files import InputFile
 ALL_FILES = {"ignoreMissingFiles": "false", "ignoreCorruptFiles": "false"}
 SPLIT_COLUMNS = ("file_hash", "block_start")
 
-# Parses one file, given its bytes and name, into rows of UTF-8 values.
-FileParser = Callable[[Iterable[bytes], str], Iterable[Sequence[bytes | None]]]
+# Parses one file, given its bytes and name, into batches of binary columns that hold UTF-8.
+FileParser = Callable[[Iterable[bytes], str], Iterable[list[pa.Array]]]
 
 _BATCH_BYTES = 8 * 1024**2
 _BATCH_ROWS = 10_000
@@ -206,9 +206,8 @@ def _parse_files(
                 pa.scalar(0),
                 pa.scalar(partitions, pa.list_(pa.string())),
             )
-            for rows in _in_batches(parser(_rejoined((lines for _, lines in runs), name), name)):
-                columns = [pa.repeat(value, len(rows)) for value in constants]
-                columns += [pa.array(values, pa.binary()) for values in zip(*rows, strict=True)]
+            for parsed in parser(_rejoined((lines for _, lines in runs), name), name):
+                columns = [*(pa.repeat(value, len(parsed[0])) for value in constants), *parsed]
                 yield pa.record_batch(columns, [*SPLIT_COLUMNS, "partitions", *names])
     except BadInput as failure:
         raise ValueError(f"invalid input <{failure.code} {quote(str(failure), errors='replace')}>") from None
@@ -236,13 +235,14 @@ def _rejoined(runs: Iterable[pa.Array], name: str) -> Iterator[bytes]:
         yield (b"\n" if index else b"") + b"\n".join(lines.to_pylist())
 
 
-def _in_batches(rows: Iterable[Sequence[bytes | None]]) -> Iterator[list[Sequence[bytes | None]]]:
+def in_batches(values: Iterable[bytes]) -> Iterator[list[pa.Array]]:
+    """Turn the values of a parser with one column into batches of bounded size."""
     batch, size_bytes = [], 0
-    for row in rows:
-        batch.append(row)
-        size_bytes += sum(map(len, filter(None, row)))
+    for value in values:
+        batch.append(value)
+        size_bytes += len(value)
         if size_bytes >= _BATCH_BYTES or len(batch) >= _BATCH_ROWS:
-            yield batch
+            yield [pa.array(batch, pa.binary())]
             batch, size_bytes = [], 0
     if batch:
-        yield batch
+        yield [pa.array(batch, pa.binary())]

@@ -12,12 +12,13 @@ from hypothesis import strategies as st
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.inputs import limits
 from commitlake.pipelines.messaging.inputs.column_names import MESSAGE_COLUMNS, map_columns
-from commitlake.pipelines.messaging.inputs.csv_parser import DELIMITERS, csv_records, detect_dialect
+from commitlake.pipelines.messaging.inputs.csv_dialect import DELIMITERS, detect_dialect
 from commitlake.pipelines.messaging.inputs.decoding import SAMPLE_SIZE, decode
 from commitlake.pipelines.messaging.inputs.detection import detect_layout
 from commitlake.pipelines.messaging.inputs.json_parser import json_records
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from tests.messaging.inputs.conftest import read_messages
+from tests.messaging.inputs.csv_rows import csv_records
 
 COLUMNS = ("topic", "body", "queue_id")
 SEEDED = settings(derandomize=True, database=None, deadline=None, max_examples=150)
@@ -132,6 +133,10 @@ def test_unrecognized_header_is_not_taken_for_a_title(text):
 def test_mixed_line_endings_do_not_merge_single_column_rows(text):
     records = csv_records([text], "a.csv", InputOptions(), {"body"}, ("body",))
     assert [record.problem is None for record in records] == [True, False]
+
+
+def test_json_line_inside_a_field_is_still_csv():
+    assert parsed(b'topic,body,queue_id\nT,"\n{""a"":1}",0\n') == [("T", '\n{"a":1}', 0)]
 
 
 def test_records_span_chunk_boundaries():
