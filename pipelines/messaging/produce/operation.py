@@ -2,7 +2,8 @@
 
 import os
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -11,9 +12,11 @@ from pyspark.sql import DataFrame
 from commitlake.pipelines.engine.plugins.loading import load_function, load_hook
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import duration, plural
-from commitlake.pipelines.messaging.inputs.files import InputPaths
+from commitlake.pipelines.messaging.inputs.files import InputPaths, path_list
 from commitlake.pipelines.messaging.inputs.options import InputOptions
+from commitlake.pipelines.messaging.inputs.stdin import is_stream
 from commitlake.pipelines.messaging.produce.ingest_delta import DeltaOptions
+from commitlake.pipelines.messaging.produce.micro_batches import current_micro_batch
 from commitlake.pipelines.messaging.produce.put import end_of
 from commitlake.pipelines.messaging.produce.put_dataframe import put_dataframe
 from commitlake.pipelines.messaging.produce.put_input import BatchCounts, PutOptions, expect_accepts_puts
@@ -180,9 +183,36 @@ def put_messages(
         options = replace(options, body_schemas=_schemas_to_check(context, topic))
     if trace:
         expect_trace_topic(context.store.snapshot())
-    batches = _put(context, messages, options, batch_id, DeltaOptions(starting_version, skip_change_commits))
-    result = _finish(context, batches, wait_for_replicas_ms, execute, trace)
-    return replace(result, dispatch=dispatching.dispatch(context)) if dispatch else result
+    delta = DeltaOptions(starting_version, skip_change_commits)
+    with _warning_of_unsafe_retries(context, messages, batch_id):
+        batches = _put(context, messages, options, batch_id, delta)
+        result = _finish(context, batches, wait_for_replicas_ms, execute, trace)
+        return replace(result, dispatch=dispatching.dispatch(context)) if dispatch else result
+
+
+@contextmanager
+def _warning_of_unsafe_retries(
+    context: JobContext, messages: DataFrame | InputPaths, batch_id: str | None
+) -> Iterator[None]:
+    """Warn if a put that is not idempotent is likely to be repeated: by Spark in a stream, or after a late failure."""
+    if batch_id is None and isinstance(messages, DataFrame) and current_micro_batch(context.spark):
+        context.warn(
+            "This put has no batch id, so a restart of the streaming query can duplicate its messages. Use "
+            "writeStream.foreachBatch(store.sink())."
+        )
+    try:
+        yield
+    except BaseException:
+        if batch_id is None and context.wrote and not _is_tracked(messages):
+            context.warn(
+                "The messages may already be appended, and without a batch id a retry appends them again. Check with "
+                "`commitlake tail` first."
+            )
+        raise
+
+
+def _is_tracked(messages: DataFrame | InputPaths) -> bool:
+    return not isinstance(messages, DataFrame) and not any(map(is_stream, path_list(messages)))
 
 
 def _schemas_to_check(context: JobContext, topic: str | None) -> dict[str, SchemaHistory]:

@@ -37,7 +37,12 @@ def put_paths(
             return []
         if listing.version is not None:
             listing = DeltaSource(context.spark, listing).in_commit_order(listing)
-        return [put_input(context, listing, options, batch_id or f"stdin-{uuid.uuid4().hex}")]
+        counts = put_input(context, listing, options, batch_id or f"stdin-{uuid.uuid4().hex}")
+    if counts.appended and not all(streams):
+        context.info(
+            "--batch-id does not record the input as ingested; a put without this id appends it again"
+        )
+    return [counts]
 
 
 def expect_no_delta_options(delta: DeltaOptions) -> None:

@@ -104,6 +104,14 @@ def test_concurrent_puts_of_one_id_store_one_dataframe(
     assert store.bodies() in (["x0", "x1"], ["y0", "y1"])
 
 
+@pytest.mark.slow
+def test_late_failure_without_an_id_warns_of_duplicates(harness, spark, crash_after, capsys):
+    store = harness()
+    with crash_after(1):
+        put(store, numbered(spark, 2))
+    assert (store.bodies(), capsys.readouterr().err.count("a retry appends them again")) == (["0"], 1)
+
+
 def test_send_puts_and_dispatches(harness: Callable[..., StoreHarness]) -> None:
     store = harness()
     options = ("--tags", "paid", "--keys", "a b", "--keys", "c", "--property", "p=1=2")

@@ -90,12 +90,13 @@ def test_every_query_and_named_sink_puts_its_rows(streams, caplog):
 
 
 @pytest.mark.slow
-def test_sink_warns_if_the_store_lost_checkpointed_batches(streams, caplog):
+def test_batches_that_the_sink_did_not_put_cause_warnings(streams, caplog):
     streams.arrive("a")
-    streams.run(lambda rows, epoch: rows.count())
+    streams.run(lambda rows, epoch: streams.store.put_messages(rows))
+    assert "has no batch id" in caplog.text
     streams.arrive("b")
     streams.run(streams.store.sink())
-    assert (streams.scenario.bodies(), caplog.text.count("resumes after")) == (["b"], 1)
+    assert (streams.scenario.bodies(), caplog.text.count("resumes after")) == (["a", "b"], 1)
 
 
 @pytest.mark.slow
