@@ -38,8 +38,8 @@ def current_micro_batch(spark: SparkSession) -> MicroBatch | None:
     return MicroBatch(query_id, int(epoch)) if query_id and epoch else None
 
 
-def expect_replay(snapshot: Snapshot, entry: JournalInput, current: MicroBatch, rows: DataFrame) -> None:
-    """Check that a batch id which is already journaled belongs to the current micro-batch, and consume its rows.
+def expect_replay(snapshot: Snapshot, entry: JournalInput, current: MicroBatch, rows: DataFrame) -> int:
+    """Check that a batch id which is already journaled belongs to the current micro-batch, and count its rows.
 
     Raises:
         BadInput: If another query or epoch used the id, because skipping the rows would lose them.
@@ -60,6 +60,7 @@ def expect_replay(snapshot: Snapshot, entry: JournalInput, current: MicroBatch, 
         raise _reused(
             entry, current, f"it was already used for {recorded:,} rows, and this batch has {count:,}"
         )
+    return count
 
 
 def next_batch_id(batch_id: str, epoch: int) -> str | None:

@@ -62,7 +62,12 @@ class _DataFrameBatch:
         puts = self._read_journal()
         entry = puts.known.get(self._batch_id)
         if entry is not None and self._micro_batch is not None:
-            expect_replay(puts.journal.snapshot, entry, self._micro_batch, rows)
+            count = expect_replay(puts.journal.snapshot, entry, self._micro_batch, rows)
+            if count != entry.messages + entry.rejected and self._options.input.tombstones != "skip":
+                self._context.warn(
+                    f"The replay of batch {self._batch_id} has {count:,} rows instead of {entry.messages + entry.rejected:,}, "
+                    "and only the original ones are put. The query is not deterministic, or its checkpoint was restored."
+                )
         batch = None if entry is None else puts.journal.pending(entry)
         if entry is not None and batch is None:
             self._context.warn(f"Batch {self._batch_id} is already complete, so the DataFrame was not put.")

@@ -100,10 +100,11 @@ def test_batches_that_the_sink_did_not_put_cause_warnings(streams, caplog):
 
 
 @pytest.mark.slow
-def test_own_ids_belong_to_one_micro_batch(streams):
+def test_own_ids_belong_to_one_micro_batch(streams, caplog):
     streams.arrive("a")
     streams.expect_refusal(then_crash(streams.put_as("orders-{}")), match="simulated crash")
-    streams.run(streams.put_as("orders-{}"))
+    streams.run(lambda rows, epoch: streams.put_as("orders-{}")(rows.union(rows), epoch))
+    assert "has 2 rows instead of 1" in caplog.text
     streams.expect_refusal(streams.put_as("orders-{}"), "second", match="has already used it")
     streams.arrive("b")
     streams.expect_refusal(streams.put_as("orders-0"), match="has already used it")
