@@ -3,6 +3,8 @@
 Ordinary text is unchanged. Any other value becomes `base64:` followed by its bytes in base64, and null becomes `base64:-`.
 """
 
+from collections.abc import Callable
+
 from pyspark.sql import Column
 from pyspark.sql import functions as F
 
@@ -27,9 +29,9 @@ def header_properties(headers: Column) -> Column:
 
     A reserved name is encoded like a binary one. So is a repeated name, which also gets its position, as in `#2`.
     """
-    names = F.transform(headers, lambda header: F.coalesce(header["key"], F.lit("")))
 
-    def entry(header: Column, index: Column) -> Column:
+    def entry(every: Column, header: Column, index: Column) -> Column:
+        names = F.transform(every, lambda each: F.coalesce(each["key"], F.lit("")))
         name = F.coalesce(header["key"], F.lit(""))
         is_repeated = F.array_position(names, name) <= index
         key = (
@@ -39,16 +41,27 @@ def header_properties(headers: Column) -> Column:
         )
         return F.struct(key, F.coalesce(as_property(header["value"]), F.lit(_NULL)))
 
-    return F.map_from_entries(F.transform(headers, entry))
+    entries = _let(
+        headers, lambda every: F.transform(every, lambda header, index: entry(every, header, index))
+    )
+    return F.map_from_entries(entries)
 
 
 def paired_headers(flat: Column) -> Column:
-    """Convert kcat's `[name, value, name, value]` to HEADERS_TYPE. Null if a name has no value."""
-    pairs = F.transform(
-        F.filter(flat, lambda _, index: index % 2 == 0),
-        lambda name, index: F.struct(name.alias("key"), F.get(flat, index * 2 + 1).alias("value")),
-    )
-    return F.when(F.size(flat) % 2 == 0, pairs)
+    """Convert kcat's `[name, value, name, value]` to HEADERS_TYPE."""
+
+    def pairs(items: Column) -> Column:
+        return F.transform(
+            F.filter(items, lambda _, index: index % 2 == 0),
+            lambda name, index: F.struct(name.alias("key"), F.get(items, index * 2 + 1).alias("value")),
+        )
+
+    return _let(flat, pairs)
+
+
+def _let(value: Column, use: Callable[[Column], Column]) -> Column:
+    """Evaluate `value` once. Spark would evaluate it for every element if a lambda in `use` referred to it directly."""
+    return F.transform(F.array(value), use)[0]
 
 
 def _is_text(text: Column) -> Column:

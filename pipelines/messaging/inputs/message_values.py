@@ -161,13 +161,17 @@ def _properties(column: Column, kind: DataType, is_kafka: bool) -> ConvertedValu
     if isinstance(kind, StringType):
         parsed = F.from_json(protect_decimals(column), "map<string,string>")
         parsed = F.transform_values(parsed, lambda _, value: restore_decimals(value))
+        is_malformed = parsed.isNull()
         if is_kafka:
-            listed = paired_headers(F.from_json(column, "array<string>"))
+            is_list, items = column.startswith("["), F.from_json(column, "array<string>")
+            is_malformed = F.when(is_list, F.coalesce(F.size(items) % 2, F.lit(1)) != 0).otherwise(
+                is_malformed
+            )
             parsed = header_properties(
-                F.when(column.startswith("["), listed).otherwise(F.map_entries(parsed))
+                F.when(is_list, paired_headers(items)).otherwise(F.map_entries(parsed))
             )
         return ConvertedValue(
-            parsed, F.when(column.isNotNull() & parsed.isNull(), "properties: expected an object of strings")
+            parsed, F.when(column.isNotNull() & is_malformed, "properties: expected an object of strings")
         )
     if isinstance(kind, StructType):
         values = F.array(*[as_text(column[field.name], field.dataType) for field in kind])

@@ -63,9 +63,12 @@ class _DataFrameBatch:
         entry = puts.known.get(self._batch_id)
         if entry is not None and self._micro_batch is not None:
             count = expect_replay(puts.journal.snapshot, entry, self._micro_batch, rows)
-            if count != entry.messages + entry.rejected and self._options.input.tombstones != "skip":
+            if (
+                count != (recorded := entry.messages + entry.rejected)
+                and self._options.input.tombstones != "skip"
+            ):
                 self._context.warn(
-                    f"The replay of batch {self._batch_id} has {count:,} rows instead of {entry.messages + entry.rejected:,}, "
+                    f"The replay of batch {self._batch_id} has {count:,} rows instead of {recorded:,}, "
                     "and only the original ones are put. The query is not deterministic, or its checkpoint was restored."
                 )
         batch = None if entry is None else puts.journal.pending(entry)

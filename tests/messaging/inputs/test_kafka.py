@@ -62,6 +62,12 @@ def test_kcat_null_and_empty_headers(read, headers):
     assert (row["keys"], row["properties"]) == ("base64:Ag==", {"a": "base64:-", "b": "base64:", "c": "1.50"})
 
 
+def test_header_name_without_a_value_is_invalid(read):
+    record = {"topic": "T", "partition": 0, "offset": 0, "headers": ["a"], "payload": "v"}
+    [row] = read({"a.json": json.dumps(record)}, keep_invalid=True)
+    assert row["reason"].startswith("properties")
+
+
 def test_topics_are_mapped(read):
     files = {"a.parquet": records([b"k"] * 3, topics=["shop.orders.v1", "shop.users", "plain"])}
     with pytest.raises(BadInput, match="--map-topic"):
