@@ -5,6 +5,8 @@ from contextlib import contextmanager, suppress
 
 from pyspark.sql import SparkSession
 
+from commitlake.pipelines.storage.store.connect import TIME_TRAVEL_LIMIT
+
 # Spark and Parquet size their buffers by row count: 4,096 rows per read batch, and up to 10,000 rows between two checks
 # of the page and row group sizes. Large bodies would exhaust the heap, so both counts are derived from this byte limit.
 MAX_BATCH_BYTES = 128 * 1024**2
@@ -39,6 +41,8 @@ REQUIRED = {
     "spark.sql.files.ignoreMissingFiles": "false",
     "spark.sql.files.ignoreCorruptFiles": "false",
     **DIALECT,
+    # A Delta input is replayed from old versions. Their files are checked instead of their age.
+    TIME_TRAVEL_LIMIT: "false",
     # Replacing a table must also remove the partitions that have no new rows.
     "spark.sql.sources.partitionOverwriteMode": "STATIC",
     # Both would shuffle or merge files whose layout readers prune by.

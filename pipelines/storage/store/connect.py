@@ -8,6 +8,11 @@ from commitlake.pipelines.engine.spark_internals.delta_log import STRICT_READ, h
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.storage.store.sql_text import delta_table
 
+# Since Delta 4.1, this setting makes `versionAsOf` fail for a superseded version that is older than the table's
+# deletedFileRetentionDuration, even if all of its files exist.
+TIME_TRAVEL_LIMIT = "spark.databricks.delta.vacuum.enforceTimeTravelWithinDeletedFileRetentionDuration"
+_BEYOND_LIMIT = "DELTA_UNSUPPORTED_TIME_TRAVEL_BEYOND_DELETED_FILE_RETENTION_DURATION"
+
 _NO_TABLE = (
     "PATH_NOT_FOUND",
     "DELTA_PATH_DOES_NOT_EXIST",
@@ -48,6 +53,7 @@ class ConnectTable:
 
         Raises:
             BadInput: If the session skips unreadable files. Delta ignores the read options that would override that.
+                Also if the session forbids time travel that far back.
         """
         for option in STRICT_READ:
             if str(self._spark.conf.get(f"spark.sql.files.{option}")).lower() == "true":
@@ -57,9 +63,21 @@ class ConnectTable:
                     code="UNSAFE_SESSION_SETTING",
                 )
         reader = self._spark.read.format("delta")
-        if as_of_ms is not None:
-            reader = reader.option("versionAsOf", self._version_at(as_of_ms))
-        return reader.load(self._path)
+        if as_of_ms is None:
+            return reader.load(self._path)
+        version = self._version_at(as_of_ms)
+        try:
+            rows = reader.option("versionAsOf", version).load(self._path)
+            rows.schema  # noqa: B018  # the server resolves the version only when it analyzes the plan
+        except AnalysisException as failure:
+            if _BEYOND_LIMIT not in str(failure):
+                raise
+            raise BadInput(
+                f"as_of needs version {version} of {self._path}, which is older than this session's time travel limit. "
+                f"Set {TIME_TRAVEL_LIMIT} to false; the read then fails only if VACUUM has deleted its files",
+                code="AS_OF_TOO_EARLY",
+            ) from failure
+        return rows
 
     def _version_at(self, timestamp_ms: int) -> int:
         committed = F.when(F.col("commit_ms") <= timestamp_ms, F.col("version"))
