@@ -39,4 +39,6 @@ def is_hidden_data(name: str) -> bool:
 
 def is_unfinished(path: str) -> bool:
     """Return whether a relative path has a component that a transfer tool will rename or remove when it is done."""
-    return any(_UNFINISHED.search(name) for name in path.split("/"))
+    *directories, last = path.split("/")
+    # A partition directory's value is data.
+    return any(map(_UNFINISHED.search, [*(name for name in directories if "=" not in name), last]))

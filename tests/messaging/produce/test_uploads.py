@@ -27,7 +27,16 @@ def test_temporary_names(name):
 
 @pytest.mark.parametrize(
     "name",
-    ["part-0.parquet", "a.part1", "a.part.csv", "tmp/a.csv", "a.tmp.csv", "a.jsonl.20260921", "download"],
+    [
+        "part-0.parquet",
+        "a.part1",
+        "a.part.csv",
+        "tmp/a.csv",
+        "tags=a.part/b.csv",
+        "a.tmp.csv",
+        "a.jsonl.20260921",
+        "download",
+    ],
 )
 def test_final_names(name):
     assert not is_unfinished(name)
