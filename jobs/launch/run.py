@@ -23,7 +23,7 @@ from commitlake.pipelines.monitoring.execution.locations import enable_file_syst
 from commitlake.pipelines.monitoring.execution.run import BaseRun
 from commitlake.pipelines.monitoring.execution.settings import engine_settings
 from commitlake.pipelines.storage.store.commit import CommitResult
-from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.plan import Plan, ResultT
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
 # These evaluate the user's own expressions or display times, so the profile's SQL dialect and time zone apply.
@@ -96,7 +96,7 @@ class Run(BaseRun):
         """Return whether Ctrl-C caused the failure."""
         return self.interruptions > 0 or isinstance(failure, KeyboardInterrupt)
 
-    def commit(self, planner: Callable[[Snapshot], Plan]) -> CommitResult:
+    def commit(self, planner: Callable[[Snapshot], Plan[ResultT]]) -> CommitResult[ResultT]:
         """Commit the writes that `planner` computes. Checks for an earlier Ctrl-C first, since py4j can swallow one."""
         if self.interruptions:
             raise KeyboardInterrupt

@@ -7,6 +7,7 @@ on the log, this appends each message once, however many runs pull it.
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import TypedDict
 
 from pyspark.sql import functions as F
 
@@ -58,7 +59,17 @@ def plan_topics(snapshot: Snapshot, queues: Sequence[RemoteQueue]) -> Plan:
     return plan_make_topics(snapshot, missing) if missing else Plan()
 
 
-def plan_positions(snapshot: Snapshot, states: Mapping[RemoteQueue, QueueState]) -> Plan:
+class SurveyedPositions(TypedDict):
+    positions: Positions
+    applied: Mapping[RemoteQueue, QueueState]
+
+
+class ArchiveStep(TypedDict):
+    positions: Positions
+    applied: Sequence[PulledRange]
+
+
+def plan_positions(snapshot: Snapshot, states: Mapping[RemoteQueue, QueueState]) -> Plan[SurveyedPositions]:
     """Plan recording surveyed positions. The result has the new `positions`, and the states that were `applied`."""
     positions = dict(read_archive_positions(snapshot))
     applied = {
@@ -68,7 +79,7 @@ def plan_positions(snapshot: Snapshot, states: Mapping[RemoteQueue, QueueState])
     return Plan(positions_writes(snapshot, positions), {"positions": positions, "applied": applied})
 
 
-def plan_append(snapshot: Snapshot, staged: StagedRanges, seen: Positions, now_ms: int) -> Plan:
+def plan_append(snapshot: Snapshot, staged: StagedRanges, seen: Positions, now_ms: int) -> Plan[ArchiveStep]:
     """Plan appending the ranges that were pulled from the positions `seen`.
 
     The result has the new `positions`, and the ranges that were `applied`.
@@ -83,7 +94,7 @@ def plan_append(snapshot: Snapshot, staged: StagedRanges, seen: Positions, now_m
     placement = place_chunks(ranges, head, queue_counts, settings.segment_bytes, now_ms)
     for each in ranges:
         positions[each.queue] = _after(seen[each.queue], each, placement.last_offsets.get(each.queue))
-    result = {"positions": positions, "applied": ranges}
+    result: ArchiveStep = {"positions": positions, "applied": ranges}
     if not placement.places:
         return Plan(positions_writes(snapshot, positions), result)
     expect_whole_import(snapshot, head.next_offset)

@@ -1,8 +1,8 @@
 """Plan the commits of an import: first the broker's metadata, then its records in resumable batches."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any
+from typing import Any, NotRequired, TypedDict
 
 import pyarrow as pa
 from pyspark.sql import DataFrame, Row, SparkSession
@@ -129,7 +129,14 @@ def plan_broker_state(snapshot: Snapshot, broker: BrokerStore) -> Plan:
     return Plan(writes, concurrent_writes=len(writes))
 
 
-def plan_import(snapshot: Snapshot, broker: BrokerStore, append_bytes: int) -> Plan:
+class ImportedRange(TypedDict):
+    to_offset: int
+    segments: Set[int]
+    head: LogOffsets
+    bounds_version: NotRequired[int]
+
+
+def plan_import(snapshot: Snapshot, broker: BrokerStore, append_bytes: int) -> Plan[ImportedRange]:
     """Plan to append the next batch of the broker's records and to update each queue's offset range.
 
     The result has `to_offset` (the end of the imported range), `segments` (the start offsets of those with rows), `head`
@@ -150,7 +157,7 @@ def plan_import(snapshot: Snapshot, broker: BrokerStore, append_bytes: int) -> P
     rows = read_rows(
         snapshot.store.spark, log.directory, following.pieces, waits(snapshot.store.settings)
     ).withColumns(append_columns(after.append_seq, append_id))
-    result: dict[str, Any] = {"to_offset": following.to_offset, "segments": following.segments, "head": after}
+    result: ImportedRange = {"to_offset": following.to_offset, "segments": following.segments, "head": after}
     result["bounds_version"] = snapshot.version(QUEUE_BOUNDS)
     return Plan(
         (snapshot.append(COMMITLOG, rows, planned=following.planned), bounds_write(snapshot, after)),
@@ -198,7 +205,7 @@ def _records(
     return spark.range(0, len(pieces), 1, len(pieces)).mapInArrow(rows_of_task, schema)
 
 
-def _plan_end(snapshot: Snapshot, head: LogOffsets, log: BrokerLog) -> Plan:
+def _plan_end(snapshot: Snapshot, head: LogOffsets, log: BrokerLog) -> Plan[ImportedRange]:
     """Plan to bring the stored log and queue end offsets up to the broker's once all records are imported.
 
     They can lag behind after end-of-segment padding or an interrupted import.
@@ -211,7 +218,7 @@ def _plan_end(snapshot: Snapshot, head: LogOffsets, log: BrokerLog) -> Plan:
     is_before_gap = head.next_offset < log.start_offset
     writes = () if is_known or is_before_gap or not log.segments else (bounds_write(snapshot, at_end),)
     after = replace(at_end, bounds_append_seq=head.append_seq) if writes else head
-    result: dict[str, Any] = {"to_offset": log.end.offset, "segments": set(), "head": after}
+    result: ImportedRange = {"to_offset": log.end.offset, "segments": set(), "head": after}
     return Plan(writes, {**result, "bounds_version": snapshot.version(QUEUE_BOUNDS)})
 
 

@@ -7,6 +7,7 @@ takes several commits, so a `resetting:TOPIC` row is written first and removed l
 
 from collections.abc import Mapping
 from dataclasses import replace
+from typing import TypedDict
 
 from pyspark.sql import functions as F
 
@@ -34,7 +35,11 @@ from commitlake.schemas import COMMITLOG, CONSUME_QUEUE, FLOORS, TOPICS
 RESETTING_PREFIX = "resetting:"
 
 
-def plan_record_deletions(snapshot: Snapshot, deleted: Mapping[str, int]) -> Plan:
+class NewDeletions(TypedDict):
+    topics: dict[str, int]
+
+
+def plan_record_deletions(snapshot: Snapshot, deleted: Mapping[str, int]) -> Plan[NewDeletions]:
     """Plan to record the log offset at which the broker deleted each topic.
 
     The plan's `result["topics"]` has the entries of `deleted` that were not recorded before.

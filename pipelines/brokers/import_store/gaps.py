@@ -1,5 +1,7 @@
 """Record the log range that a broker's retention deleted before it was imported."""
 
+from typing import NotRequired, TypedDict
+
 from commitlake.pipelines.brokers.broker_files.import_log import BrokerStore, checked_head
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.small_tables import whole_table_write
@@ -10,7 +12,13 @@ from commitlake.schemas.queue_bounds import LOG_TOPIC
 REASON = "the broker deleted these segments before they were imported"
 
 
-def plan_gap(snapshot: Snapshot, broker: BrokerStore, now_ms: int) -> Plan:
+class SkippedRange(TypedDict):
+    from_offset: NotRequired[int]
+    to_offset: NotRequired[int]
+    messages: NotRequired[int]
+
+
+def plan_gap(snapshot: Snapshot, broker: BrokerStore, now_ms: int) -> Plan[SkippedRange]:
     """Plan to record, in the `holes` table, any log range that the broker deleted before it was imported.
 
     The result has the range as `from_offset` and `to_offset`, and `messages`, the number of queue offsets known to be lost.

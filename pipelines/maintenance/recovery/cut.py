@@ -13,7 +13,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.storage.store.commit import CommitResult, commit
 from commitlake.pipelines.storage.store.lock import under_lock
-from commitlake.pipelines.storage.store.plan import Plan, PlannedContents
+from commitlake.pipelines.storage.store.plan import Plan, PlannedContents, ResultT
 from commitlake.pipelines.storage.store.planned import AppendMismatch, damage_of
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.sql_text import delta_table
@@ -35,7 +35,9 @@ def cut_damaged_append(store: StoreTables) -> AppendMismatch | None:
     return damage
 
 
-def commit_log_deletion(store: StoreTables, planner: Callable[[Snapshot], Plan]) -> CommitResult:
+def commit_log_deletion(
+    store: StoreTables, planner: Callable[[Snapshot], Plan[ResultT]]
+) -> CommitResult[ResultT]:
     """Commit a plan that removes rows from the otherwise append-only log."""
     return with_deletes_allowed(store, lambda: commit(store, planner))
 

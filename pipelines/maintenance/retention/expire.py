@@ -12,7 +12,7 @@ An interrupted run leaves rows below the log start offset. Consumers skip them, 
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from typing import TypedDict
 
 from pyspark.sql import functions as F
 
@@ -145,7 +145,13 @@ def _plan_expire_failures(snapshot: Snapshot) -> Plan:
     return Plan((snapshot.replace(FAILURES, failures.limit(0), is_expired),))
 
 
-def plan_expiry(snapshot: Snapshot, now_ms: int, retention_hours: int, run_id: str) -> Plan:
+class ExpiryStep(TypedDict):
+    rolled: int
+    more: bool
+    kept_by: str | None
+
+
+def plan_expiry(snapshot: Snapshot, now_ms: int, retention_hours: int, run_id: str) -> Plan[ExpiryStep]:
     """Plan the next retention step: move undelivered messages out of the old segments, or else expire the segments.
 
     Scheduled messages and open transactions are re-appended in batches. Then the log start offset advances.
@@ -153,7 +159,7 @@ def plan_expiry(snapshot: Snapshot, now_ms: int, retention_hours: int, run_id: s
     The result has `rolled` (messages re-appended), `more` (whether to plan again) and `kept_by` (see ExpiryCandidates).
     """
     found = _expiring(snapshot, now_ms, retention_hours)
-    result: dict[str, Any] = {"rolled": 0, "more": False, "kept_by": found.kept_by}
+    result: ExpiryStep = {"rolled": 0, "more": False, "kept_by": found.kept_by}
     head = read_log_offsets(snapshot)
     if not found.segments or found.log_start <= head.min_offset:
         return Plan((), result)
@@ -225,7 +231,11 @@ def _log_start(snapshot: Snapshot) -> int:
     return start - start % snapshot.store.settings.segment_bytes
 
 
-def plan_delete_segments(snapshot: Snapshot) -> Plan:
+class DeletedSegments(TypedDict):
+    segments: int
+
+
+def plan_delete_segments(snapshot: Snapshot) -> Plan[DeletedSegments]:
     """Plan dropping the partitions of expired segments from the log."""
     segments = expired_segments(snapshot)
     if not segments:

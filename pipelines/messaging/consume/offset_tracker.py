@@ -21,7 +21,7 @@ from commitlake.pipelines.messaging.consume.truncations import KnownTruncations
 from commitlake.pipelines.reading.query.queues import read_queues
 from commitlake.pipelines.storage.store.commit import CommitResult
 from commitlake.pipelines.storage.store.context import JobContext
-from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.plan import Plan, ResultT
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import CONSUMER_OFFSETS
 
@@ -153,7 +153,7 @@ class OffsetTracker:
             )
         self.commit(advances)
 
-    def _commit_unless_truncated(self, planner: Callable[[Snapshot], Plan]) -> CommitResult:
+    def _commit_unless_truncated(self, planner: Callable[[Snapshot], Plan[ResultT]]) -> CommitResult[ResultT]:
         def plan(snapshot: Snapshot) -> Plan:
             self._expect_not_truncated(snapshot)
             return planner(snapshot)

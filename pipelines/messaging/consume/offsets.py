@@ -8,7 +8,7 @@ commit, and messages that failed before the reset are delivered again.
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import groupby
-from typing import Any
+from typing import Any, TypedDict
 
 from pyspark.sql import Row
 from pyspark.sql import functions as F
@@ -108,9 +108,15 @@ def _offsets_of(client_id: str, rows: Sequence[Row]) -> dict[Queue, Offset]:
     }
 
 
+class CommittedOffsets(TypedDict):
+    reset: list[Queue]
+    taken: list[Queue]
+    recorded: dict[Queue, int]
+
+
 def plan_commit(
     snapshot: Snapshot, group: str, client_id: str, reached: Iterable[OffsetAdvance], now_ms: int
-) -> Plan:
+) -> Plan[CommittedOffsets]:
     """Plan to commit a consumer's offsets, except for queues that were reset or taken over by another consumer.
 
     The result lists those queues as `reset` and `taken`, and has the offsets of the others as `recorded`.

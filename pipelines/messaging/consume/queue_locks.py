@@ -9,6 +9,7 @@ local-mode JVM on this machine that has exited.
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
+from typing import TypedDict
 
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.engine.spark_internals.process import is_gone
@@ -60,13 +61,18 @@ def read_locks(snapshot: Snapshot, group: str) -> Locks:
     return snapshot.cached(f"locks of {group}", (QUEUE_LOCKS,), find)
 
 
+class LockedQueues(TypedDict):
+    held: list[Queue]
+    left: dict[Queue, QueueLock]
+
+
 def plan_lock(
     snapshot: Snapshot,
     group: str,
     queues: Collection[Queue],
     mine: QueueLock,
     is_held: Callable[[QueueLock], bool],
-) -> Plan:
+) -> Plan[LockedQueues]:
     """Plan to lock those queues that no other consumer job holds. `is_held` tells whether a lock is still valid.
 
     The result has `held`, the queues locked, and `left`, the other queues with their locks.
@@ -75,7 +81,7 @@ def plan_lock(
     others = {queue: lock for queue, lock in known.items() if lock.holder != mine.holder and is_held(lock)}
     held = [queue for queue in queues if queue not in others]
     left = {queue: others[queue] for queue in queues if queue in others}
-    result = {"held": held, "left": left}
+    result: LockedQueues = {"held": held, "left": left}
     if not held:
         return Plan((), result)
     return _plan(snapshot, group, known, {**others, **dict.fromkeys(held, mine)}, result)

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, replace
 from functools import cached_property
+from typing import TypedDict
 
 from pyspark.sql import Column
 from pyspark.sql import functions as F
@@ -40,7 +41,11 @@ def read_subscriptions(snapshot: Snapshot) -> list[Subscription]:
     ]
 
 
-def plan_subscribe(snapshot: Snapshot, subscription: Subscription) -> Plan:
+class SubscriptionCount(TypedDict):
+    subscriptions: int
+
+
+def plan_subscribe(snapshot: Snapshot, subscription: Subscription) -> Plan[SubscriptionCount]:
     """Plan to create or replace a subscription, unless it is unchanged. The result counts the group's `subscriptions`."""
     known = {(one.group, one.topic): one for one in read_subscriptions(snapshot)}
     before = known.get((subscription.group, subscription.topic))

@@ -8,6 +8,7 @@ docs/rocketmq/delay-retry-transaction.md 1.3 to 1.5, 2.3, 2.4 and 3.
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import TypedDict
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -72,13 +73,21 @@ class DeliveryCursor:
     first_append: int
 
 
+class DeliveryStep(TypedDict):
+    delivered: int
+    hops: int
+    skipped: int
+    too_large: tuple[tuple[int, int], ...]
+    stopped: DeliveryCursor | None
+
+
 def plan_deliver(
     snapshot: Snapshot,
     now_ms: int,
     run_id: str,
     after: DeliveryCursor | None = None,
     limit: int = MAX_COPIES_PER_APPEND,
-) -> Plan:
+) -> Plan[DeliveryStep]:
     """Plan one commit that appends up to `limit` due messages to their target topics, earliest first.
 
     Args:

@@ -8,7 +8,7 @@ messages are appended to the group's POP retry topic (docs/rocketmq/delay-retry-
 from collections.abc import Mapping
 from functools import partial, reduce
 from operator import or_
-from typing import Any
+from typing import TypedDict
 
 import pyarrow as pa
 from pyspark.sql import Column, DataFrame, Window
@@ -39,14 +39,25 @@ _BODY = (
 _MESSAGE = ["topic", "queue_id", "queue_offset"]
 
 
-def plan_revive(snapshot: Snapshot, now_ms: int, run_id: str, limit: int = MAX_COPIES_PER_APPEND) -> Plan:
+class ReviveStep(TypedDict):
+    revived: int
+    missing: int
+    too_large: tuple[tuple[int, int], ...]
+    next_due_ms: int | None
+    has_more: bool
+    processed: dict[tuple[str, str, int], int]
+
+
+def plan_revive(
+    snapshot: Snapshot, now_ms: int, run_id: str, limit: int = MAX_COPIES_PER_APPEND
+) -> Plan[ReviveStep]:
     """Plan to redeliver up to `limit` messages that POP consumers did not acknowledge within the visibility timeout.
 
     The result has `revived`, `missing` (messages that are no longer in the log, and unreadable checkpoints), `too_large`
     (oversized messages), `next_due_ms` (when the next visibility timeout ends) and `has_more`. In the last plan, `processed`
     has the offsets up to which the POP checkpoints have been handled; the caller commits them afterwards.
     """
-    result: dict[str, Any] = {
+    result: ReviveStep = {
         "revived": 0, "missing": 0, "too_large": (), "next_due_ms": None, "has_more": False, "processed": {}
     }  # fmt: skip
     unread = unread_revive_ranges(snapshot)

@@ -6,6 +6,7 @@ its last append, and a repeated put appends nothing.
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import NotRequired, TypedDict
 
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
@@ -95,6 +96,12 @@ def read_batch_progress(
     return BatchProgress(snapshot.transaction_version(COMMITLOG), snapshot.version(QUEUE_BOUNDS), head, parts)
 
 
+class PutStep(TypedDict):
+    next_offset: int
+    placement: NotRequired[Placement]
+    found: NotRequired[BatchProgress]
+
+
 @dataclass(frozen=True)
 class Put:
     """Plans the appends of one validated input, skipping the rows that are already stored under its batch id.
@@ -118,7 +125,7 @@ class Put:
         first_row: int,
         splits: Sequence[CountedSplit],
         clock: Callable[[], int],
-    ) -> Plan:
+    ) -> Plan[PutStep]:
         """Plan the next append: the first consecutive file splits among `splits` that are not yet in the log.
 
         The plan's result has `next_offset`. If there is anything to append, it also has `placement` and `found`, the
@@ -150,7 +157,7 @@ class Put:
             # Until its first append, another put may abandon this batch because any of its files has changed.
             self.listed.source.expect_unchanged(snapshot.store.spark, range(len(self.listed.source.files)))
         writes = append_writes(snapshot, self.log_rows(placement), placement.planned, placement.head)
-        result = {"next_offset": placement.head.next_offset, "placement": placement, "found": found}
+        result: PutStep = {"next_offset": placement.head.next_offset, "placement": placement, "found": found}
         return Plan(writes, result)
 
     def known(self, snapshot: Snapshot, found: BatchProgress) -> BatchProgress:

@@ -5,6 +5,7 @@ Each appended row stores the original's offset and the key `redrive:ID`, so repe
 
 import hashlib
 from collections.abc import Mapping
+from typing import TypedDict
 
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
@@ -39,6 +40,12 @@ def default_redrive_id(where: str, to_topic: str | None, group_only: bool) -> st
     return hashlib.sha256(f"{where}\n{target}".encode()).hexdigest()[:16]
 
 
+class RedriveStep(TypedDict):
+    redriven: int
+    oversized: int
+    more: int | None
+
+
 def plan_redrive(
     snapshot: Snapshot,
     rows: DataFrame,
@@ -47,7 +54,7 @@ def plan_redrive(
     append_id: str,
     from_offset: int | None = None,
     limit: int = MAX_COPIES_PER_APPEND,
-) -> Plan:
+) -> Plan[RedriveStep]:
     """Plan one append that republishes up to `limit` selected messages, oldest first, skipping those already done.
 
     The result has the counts `redriven` and `oversized`, and `more`: the next `from_offset`, or None after the last append.

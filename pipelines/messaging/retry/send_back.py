@@ -9,6 +9,7 @@ defect 7). The DELAY property and the schedule queue still follow messageDelayLe
 
 from collections.abc import Mapping
 from dataclasses import replace
+from typing import TypedDict
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -178,6 +179,15 @@ def decide_retries(failures: DataFrame, group: SubscriptionGroupConfig) -> DataF
     )
 
 
+class SendBackStep(TypedDict):
+    sent_back: int
+    dead_lettered: int
+    dropped: int
+    oversized: int
+    outcomes: pa.Table | None
+    more: int | None
+
+
 def plan_send_back(
     snapshot: Snapshot,
     failures: DataFrame,
@@ -186,7 +196,7 @@ def plan_send_back(
     append_id: str,
     from_order: int | None = None,
     limit: int = MAX_COPIES_PER_APPEND,
-) -> Plan:
+) -> Plan[SendBackStep]:
     """Plan one append of retries and dead letters for up to `limit` failed messages, and store why they failed.
 
     Messages that already have a retry or dead letter are skipped.
@@ -214,7 +224,14 @@ def plan_send_back(
         if spans
         else None
     )
-    result = {**dict.fromkeys(SENT_BACK_COUNTS, 0), "outcomes": None, "more": None}
+    result: SendBackStep = {
+        "sent_back": 0,
+        "dead_lettered": 0,
+        "dropped": 0,
+        "oversized": 0,
+        "outcomes": None,
+        "more": None,
+    }
     if chosen is None or not chosen.num_rows:
         return Plan((), result)
     if chosen.num_rows > limit:

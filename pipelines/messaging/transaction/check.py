@@ -8,8 +8,9 @@ A broker scans once per transactionCheckInterval (5.6). This job can run at any 
 store timestamp of each message's newest record.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
+from typing import TypedDict
 
 import pyarrow as pa
 from pyspark.sql import DataFrame
@@ -40,6 +41,15 @@ HOUR_MS = 3_600_000
 FOLLOWER = "check_transactions"
 
 
+class CheckStep(TypedDict):
+    checked: int
+    discarded: int
+    groups: Sequence[str]
+    unchecked_groups: Collection[str]
+    too_large: tuple[tuple[int, int], ...]
+    more: bool
+
+
 def plan_check(
     snapshot: Snapshot,
     now_ms: int,
@@ -47,7 +57,7 @@ def plan_check(
     last_append: int,
     limit: int = MAX_COPIES_PER_APPEND,
     groups: Sequence[str] | None = None,
-) -> Plan:
+) -> Plan[CheckStep]:
     """Plan to re-append each timed-out transactional message with its status check count incremented, or to discard it.
 
     A message is checked if it was stored before `now_ms`, and its timeout has passed or its producer timestamp is in the
@@ -73,7 +83,7 @@ def plan_check(
         "segment", F.col("physical_offset").alias("source_offset"), F.lit(SETTLE).alias("claim")
     )
     spans = spans_of(candidates)
-    nothing = {
+    nothing: CheckStep = {
         "checked": 0,
         "discarded": 0,
         "groups": (),

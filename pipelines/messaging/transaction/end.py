@@ -5,6 +5,7 @@ only the marker. An uncommitted message can have several log records, and a requ
 """
 
 from collections.abc import Mapping
+from typing import TypedDict
 
 import pyarrow.compute as pc
 from pyspark.sql import Column, DataFrame, Window, WindowSpec
@@ -177,13 +178,21 @@ def _per_transaction() -> WindowSpec:
     return Window.partitionBy("origin", F.col("violation").isNull())
 
 
+class EndStep(TypedDict):
+    committed: int
+    rolled_back: int
+    refused: int
+    reasons: list[str]
+    more: bool
+
+
 def plan_end(
     snapshot: Snapshot,
     requests: DataFrame,
     now_ms: int,
     append_id: str,
     limit: int = MAX_COPIES_PER_APPEND // 2,
-) -> Plan:
+) -> Plan[EndStep]:
     """Plan the append that applies up to `limit` valid commit and rollback requests, in order.
 
     The plan's result has the counts `committed`, `rolled_back` and `refused`, the first refusal `reasons`, and `more`.

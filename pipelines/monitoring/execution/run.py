@@ -13,7 +13,7 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.monitoring.execution.settings import shrink_batches
 from commitlake.pipelines.storage.rocketmq.times import FIRST_MS, LAST_MS
 from commitlake.pipelines.storage.store.commit import CommitResult, commit
-from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.plan import Plan, ResultT
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.times import parse_time
@@ -73,7 +73,7 @@ class BaseRun(ABC):
             )
         self.fixed_now_ms = now_ms
 
-    def commit(self, planner: Callable[[Snapshot], Plan]) -> CommitResult:
+    def commit(self, planner: Callable[[Snapshot], Plan[ResultT]]) -> CommitResult[ResultT]:
         committed = commit(self.store, planner)
         self.wrote = self.wrote or committed.wrote
         return committed

@@ -10,7 +10,7 @@ record's length and CRC match. Imported records are exempt, because an import pr
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, TypedDict
 
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
@@ -129,9 +129,15 @@ def plan_start(snapshot: Snapshot, master: Master, from_last_file: bool) -> Plan
     return Plan((bounds_write(snapshot, head),), follows_master=master.uri)
 
 
+class CopyStep(TypedDict):
+    copied: int
+    reached: int
+    more: bool
+
+
 def plan_copy(
     snapshot: Snapshot, master: Master, part_bytes: int = PART_BYTES, ahead: ReplicationBatch | None = None
-) -> Plan:
+) -> Plan[CopyStep]:
     """Plan appending the master's next batch of records to the slave, and advancing the slave's end offsets.
 
     The result has `copied` (rows), `reached` (the slave's new log end offset) and `more` (whether batches remain).
@@ -155,7 +161,7 @@ def plan_copy(
     rows = copied_rows(part.rows, after.append_seq)
     planned = PlannedContents(found.rows, found.first_offset, found.last_offset, after.next_offset)
     append = snapshot.append(COMMITLOG, rows, planned=planned)
-    result = {"copied": found.rows, "reached": after.next_offset, "more": not part.is_last}
+    result: CopyStep = {"copied": found.rows, "reached": after.next_offset, "more": not part.is_last}
     return Plan((append, bounds_write(snapshot, after)), result, follows_master=master.uri)
 
 
@@ -379,9 +385,9 @@ def _with_master_bounds(head: LogOffsets, master: Master) -> LogOffsets:
     )
 
 
-def _plan_end(snapshot: Snapshot, head: LogOffsets, master: Master) -> Plan:
+def _plan_end(snapshot: Snapshot, head: LogOffsets, master: Master) -> Plan[CopyStep]:
     """Plan aligning the slave's log and queue end offsets with the master's when no records are left to copy."""
-    result = {"copied": 0, "reached": head.next_offset, "more": False}
+    result: CopyStep = {"copied": 0, "reached": head.next_offset, "more": False}
     if head.next_offset > master.end:
         raise BadInput(
             f"the slave's log ends at byte {head.next_offset}, beyond the master's at {master.end}: the master is a "

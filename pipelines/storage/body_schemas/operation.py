@@ -3,7 +3,7 @@
 import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any
+from typing import Any, TypedDict
 
 from pyspark.sql.types import StructType
 
@@ -107,7 +107,7 @@ def set_body_schema(
     previous = read_histories(snapshot).get(topic, [None])[-1]
     proposed = parse_schema(context, topic, format, _as_bytes(schema), message, options, previous)
     committed = context.commit(lambda snapshot: _plan_version(snapshot, proposed))
-    history: SchemaHistory = committed.result["history"]
+    history = committed.result["history"]
     latest = history[-1]
     if topic not in (topics := read_topics(snapshot)) and (similar := nearest(topic, topics)):
         context.info(f"topic {topic} has no messages yet{similar}")
@@ -172,7 +172,11 @@ def next_version(histories: Mapping[str, SchemaHistory], proposed: SchemaVersion
     return replace(proposed, version=latest.version + 1, view_name=latest.view_name, from_timestamp=from_ms)
 
 
-def _plan_version(snapshot: Snapshot, proposed: SchemaVersion) -> Plan:
+class RecordedSchema(TypedDict):
+    history: SchemaHistory
+
+
+def _plan_version(snapshot: Snapshot, proposed: SchemaVersion) -> Plan[RecordedSchema]:
     histories = read_histories(snapshot)
     history, latest = histories.get(proposed.topic, ()), next_version(histories, proposed)
     if latest in history:

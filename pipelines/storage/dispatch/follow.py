@@ -6,6 +6,7 @@ watermark, so the next run replaces any rows that an interrupted run left above 
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import TypedDict
 
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
@@ -64,7 +65,11 @@ class NewRows:
     claims: int
 
 
-def plan_dispatch(snapshot: Snapshot, rebuild: bool = False) -> Plan:
+class DispatchStep(TypedDict):
+    dispatched_to: int
+
+
+def plan_dispatch(snapshot: Snapshot, rebuild: bool = False) -> Plan[DispatchStep]:
     """Plan updating every derived table, or with `rebuild` recomputing it from the whole log.
 
     The result's `dispatched_to` is the log end offset as of the last dispatched append.
@@ -96,7 +101,7 @@ def plan_dispatch(snapshot: Snapshot, rebuild: bool = False) -> Plan:
         ]
         snapshot.preload(*lagging[:1])  # commit preloads the others
         writes = _new_rows_of(snapshot, lagging, followed, last_append)
-    result = {"dispatched_to": reached.log_end}
+    result: DispatchStep = {"dispatched_to": reached.log_end}
     if not lagging:
         return Plan((), result)
     # Watermarks never decrease, even if a changed setting has lowered the confirm offset.

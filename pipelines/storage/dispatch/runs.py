@@ -8,7 +8,7 @@ runs small, and rewrites each row only a few times per tenfold growth of the tab
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypedDict
 
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
@@ -139,7 +139,11 @@ def mergeable(runs: Sequence[SortedRun], fan_in: int = FAN_IN) -> Sequence[Sorte
     return runs[len(runs) - count :] if count >= max(fan_in, 2) else []
 
 
-def plan_merge(snapshot: Snapshot, table: Table, fan_in: int = FAN_IN) -> Plan:
+class MergedFiles(TypedDict):
+    files_compacted: int
+
+
+def plan_merge(snapshot: Snapshot, table: Table, fan_in: int = FAN_IN) -> Plan[MergedFiles]:
     """Plan compacting a derived table's newest files into one sorted set. The plan is empty if there are too few.
 
     Files left by an interrupted dispatch are skipped, because the next dispatch replaces them.

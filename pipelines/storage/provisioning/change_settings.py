@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
+from typing import TypedDict, TypeVar
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.storage.rocketmq.setting_names import OLD_SPELLINGS
@@ -98,7 +98,11 @@ def setting_text(name: str, value: object) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def plan_change(snapshot: Snapshot, changes: Mapping[str, str | None]) -> Plan:
+class SettingChanges(TypedDict):
+    changes: dict[str, tuple[str, str]]
+
+
+def plan_change(snapshot: Snapshot, changes: Mapping[str, str | None]) -> Plan[SettingChanges]:
     """Validate new setting values and compute the write. `result["changes"]` has each old and new value by name."""
     unknown = [name for name, text in changes.items() if text is None and name not in KNOWN_NAMES]
     Settings.of(dict.fromkeys(unknown, ""))  # raises for unknown names

@@ -9,7 +9,7 @@ import uuid
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NoReturn
+from typing import Generic, NoReturn
 
 from pyspark.sql import DataFrame
 from tenacity import (
@@ -28,7 +28,7 @@ from commitlake.pipelines.errors import CommitConflictError, StoreError
 from commitlake.pipelines.storage.store.floors import LOG_END_WATERMARK, read_floors
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
-from commitlake.pipelines.storage.store.plan import Plan, Write
+from commitlake.pipelines.storage.store.plan import Plan, ResultT, Write
 from commitlake.pipelines.storage.store.planned import expect_as_planned, expect_no_rows_lost_by, with_plan
 from commitlake.pipelines.storage.store.role import expect_role, is_local_append, is_promoted_mirror
 from commitlake.pipelines.storage.store.snapshot import ALL_GROUPS, Snapshot, app_id
@@ -49,23 +49,25 @@ ROW_GROUP_BYTES = 128 * 1024**2
 
 
 @dataclass
-class CommitResult:
+class CommitResult(Generic[ResultT]):
     """The outcome of `commit`: the plan that succeeded, the rows written per table, and the number of conflicts."""
 
-    plan: Plan = field(default_factory=Plan)
+    plan: Plan[ResultT] = field(default_factory=Plan)
     counts: dict[str, int] = field(default_factory=dict)
     lost_races: int = 0
 
     @property
-    def result(self) -> dict[str, Any]:
-        return dict(self.plan.result)
+    def result(self) -> ResultT:
+        return self.plan.result
 
     @property
     def wrote(self) -> bool:
         return bool(self.counts)
 
 
-def commit(store: StoreTables, planner: Callable[[Snapshot], Plan], attempts: int = ATTEMPTS) -> CommitResult:
+def commit(
+    store: StoreTables, planner: Callable[[Snapshot], Plan[ResultT]], attempts: int = ATTEMPTS
+) -> CommitResult[ResultT]:
     """Call `planner` on a snapshot and commit the writes it returns. After a conflict, repeat with a new snapshot.
 
     The planner may be called several times and must have no side effects. Each write is atomic, but a plan is not: if one
@@ -76,7 +78,7 @@ def commit(store: StoreTables, planner: Callable[[Snapshot], Plan], attempts: in
         BadInput: If the store's role does not allow the plan.
     """
     store.expect_now()
-    committed = CommitResult()
+    committed: CommitResult[ResultT] = CommitResult()
 
     def record_conflict(state: RetryCallState) -> None:
         committed.lost_races += 1

@@ -1,21 +1,21 @@
 """Split a large operation into a sequence of commits and sum their counts."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from commitlake.pipelines.storage.store.commit import CommitResult
-from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.plan import Plan, ResultT
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
 
 def commit_in_parts(
-    commit: Callable[[Callable[[Snapshot], Plan]], CommitResult],
-    plan_part: Callable[[Snapshot, Any], Plan],
+    commit: Callable[[Callable[[Snapshot], Plan[ResultT]]], CommitResult[ResultT]],
+    plan_part: Callable[[Snapshot, Any], Plan[ResultT]],
     added_up: Sequence[str],
     left: str = "more",
-    after_each: Callable[[Mapping[str, Any]], None] = lambda result: None,
-) -> dict[str, Any]:
+    after_each: Callable[[ResultT], None] = lambda result: None,
+) -> ResultT:
     """Run a large operation as a series of smaller commits, until one reports that no work remains.
 
     For the loop to end, a plan that reports remaining work must make progress, even if it selects no messages: it either
@@ -39,8 +39,10 @@ def commit_in_parts(
         after_each(result)
         rest = result[left]
         if not rest:
-            return {**result, **totals}
+            return cast(ResultT, {**result, **totals})
 
 
-def _plan_after(plan_part: Callable[[Snapshot, Any], Plan], rest: Any, snapshot: Snapshot) -> Plan:
+def _plan_after(
+    plan_part: Callable[[Snapshot, Any], Plan[ResultT]], rest: Any, snapshot: Snapshot
+) -> Plan[ResultT]:
     return plan_part(snapshot, rest)

@@ -8,7 +8,7 @@ from typing import Protocol
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.storage.store.commit import CommitResult
-from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.plan import Plan, ResultT
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.times import format_time, parse_time
@@ -45,7 +45,7 @@ class JobContext(Protocol):
     def now_ms(self) -> int:
         """The current time in epoch milliseconds. Read it for each plan, because other jobs append meanwhile."""
 
-    def commit(self, planner: Callable[[Snapshot], Plan]) -> CommitResult:
+    def commit(self, planner: Callable[[Snapshot], Plan[ResultT]]) -> CommitResult[ResultT]:
         """Call `planner` on a new snapshot and commit the writes it returns. Repeat if another writer conflicts."""
 
     def info(self, text: str) -> None:

@@ -2,11 +2,14 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Generic, TypeVar, cast
 
 from pyspark.sql import DataFrame
 
 from commitlake.schemas import Table
+
+# A planner that reports values declares them as a TypedDict.
+ResultT = TypeVar("ResultT", bound=Mapping[str, Any])
 
 
 @dataclass(frozen=True)
@@ -60,7 +63,7 @@ class Write:
 
 
 @dataclass(frozen=True)
-class Plan:
+class Plan(Generic[ResultT]):
     """An ordered list of writes, and the result to report.
 
     Attributes:
@@ -73,7 +76,7 @@ class Plan:
     """
 
     writes: tuple[Write, ...] = ()
-    result: Mapping[str, Any] = field(default_factory=dict)
+    result: ResultT = field(default_factory=lambda: cast(ResultT, {}))
     concurrent_writes: int = 0
     afterwards: Callable[[Any], Write] | None = None
     follows_master: str | None = None
