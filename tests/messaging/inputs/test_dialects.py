@@ -137,6 +137,7 @@ def test_mixed_line_endings_do_not_merge_single_column_rows(text):
 
 def test_json_line_inside_a_field_is_still_csv():
     assert parsed(b'topic,body,queue_id\nT,"\n{""a"":1}",0\n') == [("T", '\n{"a":1}', 0)]
+    assert parsed(b'topic,body,queue_id\nT,"\n{",0\n') == [("T", "\n{", 0)]
 
 
 def test_records_span_chunk_boundaries():
