@@ -4,8 +4,8 @@
 
 A name server and two 5.3.3 brokers with ACL 2.0 run on loopback, and need the jars of `make prepare-slow`. The topic has 8
 queues of 300-byte bodies that do not compress well. The Java clients use one thread per queue, and the consumer discards
-what it pulls. Each archive is the first run into a new store, in a warm session. Finally the topics of all rounds
-are archived in one run, to compare memory at a larger backlog.
+what it pulls. Each archive goes into a new store that has seen the topic while it was empty, in a warm session.
+Finally the topics of all rounds are archived in one run, to compare memory at a larger backlog.
 """
 
 import argparse
@@ -69,14 +69,16 @@ def measure(work: Path, servers: RealCluster, count: int, rounds: int, warm_ups:
     bodies.write_text("".join(f"{noise.randbytes(150).hex()}\n" for _ in range(100_003)))
     empty = Store.create(spark, work / "empty").uri
 
-    def archive(topics: list[str]) -> tuple[Store, float, dict[str, int]]:
-        store = Store(spark, shutil.copytree(empty, work / f"store-{time.time_ns()}"))
+    def new_store() -> Store:
+        return Store(spark, shutil.copytree(empty, work / f"store-{time.time_ns()}"))
+
+    def archive(store: Store, topics: list[str]) -> tuple[float, dict[str, int]]:
         with peak_memory(servers) as memory:
             began = time.monotonic()
             archived = store.archive(servers.namesrv, topics).archived
             seconds = time.monotonic() - began
         assert archived == count * len(topics), archived
-        return store, archived / seconds, dict(memory)
+        return archived / seconds, dict(memory)
 
     def java(command: str, topic: str) -> float:
         done = servers.do(command, topic=topic, messages=count, bodies=str(bodies))
@@ -90,9 +92,11 @@ def measure(work: Path, servers: RealCluster, count: int, rounds: int, warm_ups:
     rates, topics = defaultdict[str, list[float]](list), []
     for number in range(warm_ups + rounds):
         topics.append(new_topic(f"Sent{number}"))
+        store = new_store()
+        store.archive(servers.namesrv, topics[-1])
         rates["java_producer"].append(java("fill", topics[-1]))
         rates["java_consumer"].append(java("drain", topics[-1]))
-        store, rate, memory = archive(topics[-1:])
+        rate, memory = archive(store, topics[-1:])
         rates["archive"].append(rate)
         target, began = new_topic(f"Published{number}"), time.monotonic()
         assert store.publish(servers.namesrv, where="true", to_topic=target).published == count
@@ -103,7 +107,7 @@ def measure(work: Path, servers: RealCluster, count: int, rounds: int, warm_ups:
     for own, other in (("archive", "java_consumer"), ("publish", "java_producer")):
         print(f"{own}: {median[own]:,.0f} messages/s, {median[own] / median[other]:.2f} × {other}")
         keep(own, median[own], "messages/s", **{other: median[other]})
-    _, rate, larger = archive(topics)
+    rate, larger = archive(new_store(), topics)
     print(
         f"peak MB for {count:,} messages: {memory}; for {count * len(topics):,}: {larger}, at {rate:,.0f} messages/s"
     )

@@ -19,7 +19,7 @@ from commitlake.pipelines.brokers.remoting.routes import RemoteQueue
 
 CONNECTIONS = 8
 # A window is the part of a range that is held in memory. Each connection reads a contiguous slice of it.
-WINDOW_MESSAGES, WINDOW_BYTES = 16_384, 8 * 1024**2
+WINDOW_MESSAGES, WINDOW_BYTES = 8_192, 8 * 1024**2
 MIN_WINDOW_MESSAGES = 32
 # The largest pull that RocketMQ's client allows.
 MAX_PULL_MESSAGES = 1_024

@@ -71,6 +71,11 @@ def test_archived_messages_work_like_any_others(cluster, open_store, commitlake)
         store.dispatch()
     consumed = store.consume(group="readers", topic="T", listener="tests.monitoring.report.accepting:accept")
     assert consumed.consumed == 71
+    cluster.create("Typed")
+    cluster.a.add("Typed", 0, '{"amount": 5}')
+    store.set_body_schema("Typed", "amount INT")
+    assert store.archive(cluster.address, all_topics=True).archived == 1
+    assert [row.amount for row in store.topic("Typed").collect()] == [5]
     assert commitlake("validate", "--store", store.uri).exit_status == 0
 
 

@@ -16,6 +16,7 @@ import org.apache.rocketmq.acl.common.SessionCredentials;
 import org.apache.rocketmq.client.ClientConfig;
 import org.apache.rocketmq.client.consumer.DefaultMQPullConsumer;
 import org.apache.rocketmq.client.consumer.PullResult;
+import org.apache.rocketmq.client.exception.MQClientException;
 import org.apache.rocketmq.client.producer.LocalTransactionState;
 import org.apache.rocketmq.client.producer.SendResult;
 import org.apache.rocketmq.client.producer.TransactionListener;
@@ -49,6 +50,14 @@ public class Client {
         });
         producer.start();
         consumer.start();
+    }
+
+    int queueCount(String topic) {
+        try {
+            return producer.fetchPublishMessageQueues(topic).size();
+        } catch (MQClientException noRoute) {
+            return 0;
+        }
     }
 
     Object execute(JSONObject command) throws Exception {

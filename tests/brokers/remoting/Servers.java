@@ -122,6 +122,13 @@ public abstract class Servers {
                     broker.getTopicConfigManager().updateTopicConfig(new TopicConfig(topic, queues, queues, 6));
                     broker.registerBrokerAll(true, false, true);
                 }
+                // A registration can take effect late, or only with the periodic one after it.
+                for (int waits = 0; client.queueCount(topic) < queues * brokers.size(); waits++) {
+                    if (waits == 600) {
+                        throw new IllegalStateException("no route for " + topic);
+                    }
+                    Thread.sleep(100);
+                }
                 return null;
             case "delete":
                 for (BrokerController broker : brokers.values()) {

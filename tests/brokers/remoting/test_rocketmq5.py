@@ -18,8 +18,9 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module")
 def servers(start_cluster):
     started = start_cluster(5, "broker-a", "broker-b")
+    for topic in ("Small", "DefaultHeartBeatSyncerTopic"):  # the proxy needs the second
+        started.do("create", topic=topic, queues=1)
     started.do("start_proxy")
-    started.do("create", topic="Small", queues=1)
     started.send("Small", "abcd")
     return started
 
