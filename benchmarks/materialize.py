@@ -91,14 +91,17 @@ def measure(
     of_view = statistics.median(aggregate(lambda: store.topic(TOPIC)) for _ in range(options.view_rounds))
     show("aggregate over two fields of a target", of_target, hand_made_table=of_hand, typed_view=of_view)
 
-    show("first materialization with upserts", refresh(current, total, **UPSERT))
-    new, appends, upserts = min(options.new, total), [], []
-    for number in range(options.rounds):
+    new = min(options.new, total)
+
+    def refresh_after_put(to: str, batch_id: str) -> float:
         step = total // new
-        store.put_messages(orders(spark, 0, new * step, step, f"update-{number}"), batch_id=f"u{number}")
-        appends.append(refresh(target, new))
-        upserts.append(refresh(current, new))
+        store.put_messages(orders(spark, 0, new * step, step, batch_id), batch_id=batch_id)
+        return refresh(to, new)
+
+    appends = [refresh_after_put(target, f"append-{number}") for number in range(options.rounds)]
     show(f"refresh with {new:,} new messages", statistics.median(appends))
+    show("first materialization with upserts", refresh(current, total, **UPSERT))
+    upserts = [refresh_after_put(current, f"upsert-{number}") for number in range(options.rounds)]
     show(f"refresh with {new:,} upserts", statistics.median(upserts))
 
 

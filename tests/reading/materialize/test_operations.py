@@ -35,6 +35,7 @@ def violations(orders):
     return {finding.invariant.column: finding.broken for finding in findings if finding.broken}
 
 
+@pytest.mark.nightly
 def test_retention_waits_and_rebuild_keeps_expired_rows(harness):
     orders = Scenario(harness(mappedFileSizeCommitLog="1024", clockAheadMaxSec="0"), "id INT, status STRING")
     orders.put(*rows((0, "old")))
@@ -102,6 +103,7 @@ def test_cycle_monitoring_and_validation(harness):
     assert orders.materialize("--every", 0.1, "--for", 0)["written"] == 3
 
 
+@pytest.mark.nightly
 def test_failover_and_truncation(harness, tmp_path):
     old = Scenario(harness(), "id INT, status STRING")
     old.put(*rows((1, "new"), (2, "new")))
