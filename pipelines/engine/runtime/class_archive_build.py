@@ -19,6 +19,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from commitlake.pipelines.engine.runtime.class_archive import SPARK_HOME, SWITCH, ClassArchive, archive_mode
+from commitlake.pipelines.engine.runtime.launcher import launcher_variables
 from commitlake.pipelines.engine.runtime.maven import CACHE_VARIABLE, jar_cache
 from commitlake.pipelines.errors import StoreError
 
@@ -131,7 +132,7 @@ def _run(archive: ClassArchive, command: Sequence[str], java_options: str) -> No
         subprocess.Popen(
             command,
             cwd=directory,
-            env=variables | {"TMPDIR": directory},
+            env=variables | launcher_variables(None) | {"TMPDIR": directory},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=log,
