@@ -173,6 +173,12 @@ def _write_once(store: StoreTables, write: Write) -> CommitInfo:
             return ours
         if is_conflict(failure):
             raise _conflict(write) from failure
+        if "[DELTA_REPLACE_WHERE_MISMATCH" in str(failure):
+            raise StoreError(
+                f"an overwrite of {write.table.name} limited to {write.replace_where} contained rows outside that limit. "
+                "Nothing was committed. Please report this bug with the output of --debug",
+                code="INTERNAL_ERROR",
+            ) from failure
         raise
     ours = find_commit(store, write, token)
     if ours is None:

@@ -12,7 +12,7 @@ from pyspark.sql import DataFrame, SparkSession
 
 import commitlake.pipelines.storage.store.commit as module
 from commitlake.pipelines.engine.spark_internals.conflicts import CONFLICTS, is_conflict
-from commitlake.pipelines.errors import CommitConflictError
+from commitlake.pipelines.errors import CommitConflictError, StoreError
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -374,8 +374,9 @@ def test_rows_outside_of_the_partitions_replaced_are_not_written(store: StoreTab
         rows = offset(store, "y").union(offset(store, "x", 2))
         return Plan((at.replace_partitions(CONSUMER_OFFSETS, rows, {"group": ["x"]}, key="x"),))
 
-    with pytest.raises(captured.AnalysisException, match=r"DELTA_REPLACE_WHERE_MISMATCH.*`group` IN .'x'."):
+    with pytest.raises(StoreError, match=r"`group` IN .'x'. .* Nothing was committed") as raised:
         commit(store, of_another)
+    assert raised.value.code == "INTERNAL_ERROR"
     assert store.consumer_offsets.collect() == before
     assert store.snapshot().transaction_version(CONSUMER_OFFSETS, "x") == 0
 
