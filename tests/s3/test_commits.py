@@ -115,6 +115,42 @@ def test_multipart_commit_is_conditional(spark: SparkSession, s3: FaultProxy, bu
     assert s3.direct.open_input_stream(f"{bucket}/_delta_log/1.json").read() == b"first\n"
 
 
+@pytest.mark.parametrize("failures", [1, 1000], ids=["transient", "lasting"])
+def test_kms_error_does_not_disable_conditional_writes(on_s3, s3, monkeypatch, failures):
+    commits, left = [], [failures]
+
+    def broken_key(request):
+        if request.method == "PUT" and left[0]:
+            left[0] -= 1
+            return S3Reply.error(400, "KMS.DisabledException")
+        if (
+            request.method == "PUT"
+            and "/store_settings/_delta_log/" in request.path
+            and request.path.endswith(".json")
+        ):
+            commits.append(request.is_conditional)
+        return request.forward()
+
+    monkeypatch.setattr(s3, "intercept", broken_key)
+    monkeypatch.setenv(SINGLE_WRITER_VARIABLE, "true")
+    change = ("settings", START_MS, "set", "fileReservedTime=1")
+    if failures > 1:
+        failed = on_s3.job(*change, exit_status=1)
+        assert (failed.result["error_code"], "KMS" in failed.stderr) == ("S3_REQUEST_REJECTED", True)
+        left[0] = 0
+    assert on_s3.job(*change).result["changed"] == 1
+    assert commits == [True]
+
+
+def test_400_only_for_the_header_means_no_conditional_writes(spark, s3, bucket, monkeypatch):
+    rejected = S3Reply.error(400, "InvalidArgument")
+    monkeypatch.setattr(
+        s3, "intercept", lambda request: rejected if request.is_conditional else request.forward()
+    )
+    enable_s3(spark, f"s3a://{bucket}")
+    assert "If-None-Match" in unsafe_commit_reason(spark, f"s3a://{bucket}")
+
+
 @pytest.mark.parametrize("defect", ["server ignores header", "server rejects header", "client lacks support"])
 def test_unsafe_storage_needs_single_writer_declaration(
     on_s3: StoreHarness, s3: FaultProxy, bucket: str, monkeypatch: pytest.MonkeyPatch, defect: str

@@ -8,7 +8,7 @@ from pyspark.sql import SparkSession
 from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
 from commitlake.pipelines.engine.spark_internals.hadoop_s3 import s3_options
 from commitlake.pipelines.storage.store.commit_safety import is_safe_log_store
-from commitlake.pipelines.storage.store.s3 import enable_s3
+from commitlake.pipelines.storage.store.s3 import AUTO_CONFIGURE, PROVIDER_SETTING, enable_s3
 
 
 @pytest.mark.parametrize(
@@ -63,3 +63,24 @@ def test_environment_supplies_endpoint_unless_configured(
         assert (options.endpoint, options.path_style) == (expected, not configured)
     finally:
         hadoop.configure(before)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("bucket", "settings", "region"),
+    [
+        ("own-region", {"endpoint.region": "eu-west-3"}, "eu-west-3"),
+        ("regional-endpoint", {"endpoint": "s3.eu-west-3.amazonaws.com"}, None),
+    ],
+)
+def test_hadoop_settings_override_the_environment(spark, monkeypatch, bucket, settings, region):
+    monkeypatch.setenv("AWS_REGION", "us-west-1")
+    session, provider = spark.newSession(), "org.apache.hadoop.fs.s3a.AnonymousAWSCredentialsProvider"
+    session.conf.set(AUTO_CONFIGURE, "true")
+    session.conf.set(PROVIDER_SETTING, provider)
+    for name, value in settings.items():
+        session.conf.set(f"fs.s3a.bucket.{bucket}.{name}", value)
+    enable_s3(session, f"s3a://{bucket}/store")  # sends no request
+    hadoop = HadoopRuntime(session)
+    assert hadoop.setting(f"fs.s3a.bucket.{bucket}.endpoint.region") == region
+    assert hadoop.setting(PROVIDER_SETTING) == provider

@@ -47,6 +47,12 @@ class HadoopRuntime:
         """Return a Hadoop setting as the session sees it, or None if it is empty."""
         return self._session_conf.get(name) or None
 
-    def configure(self, settings: Mapping[str, str]) -> None:
+    def source(self, name: str) -> str | None:
+        """Return where a setting's value comes from, such as core-default.xml, or None if it is not set."""
+        sources = self._session_conf.getPropertySources(name)
+        return str(sources[0]) if sources else None
+
+    def configure(self, settings: Mapping[str, str], source: str | None = None) -> None:
+        """Set Hadoop settings for the whole application, optionally recording where they come from."""
         for name, value in settings.items():
-            self._conf.set(name, value)
+            self._conf.set(name, value, source)

@@ -1,18 +1,23 @@
 """Translate a session's `fs.s3a.*` settings for pyarrow, so that Python and the JVM reach the same server."""
 
+import configparser
 import os
 from dataclasses import dataclass, field
+from pathlib import Path
 from urllib.parse import urlsplit
 
 from pyarrow import fs
 from pyspark.sql import SparkSession
 
+from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
 from commitlake.pipelines.engine.spark_internals.jvm import java_session
 from commitlake.pipelines.uris import S3_SCHEMES, expect_no_secret, scheme_of
 
 S3A_FILE_SYSTEM = "org.apache.hadoop.fs.s3a.S3AFileSystem"
 # S3-compatible servers accept this signing region unless they are configured otherwise.
 DEFAULT_REGION = "us-east-1"
+# The recorded source of Hadoop settings that were derived from the AWS environment variables and files.
+AWS_ENVIRONMENT = "the AWS environment"
 
 
 @dataclass(frozen=True)
@@ -57,6 +62,20 @@ def endpoint_from_environment() -> str | None:
     return os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL") or None
 
 
+def region_from_environment() -> str | None:
+    """Return the region in the AWS environment variables, or else that of the selected profile in the AWS config file."""
+    if region := os.environ.get("AWS_REGION") or os.environ.get("AWS_DEFAULT_REGION"):
+        return region
+    config = configparser.RawConfigParser(strict=False, inline_comment_prefixes=("#", ";"))
+    try:
+        config.read(Path(os.environ.get("AWS_CONFIG_FILE") or "~/.aws/config").expanduser(), encoding="utf-8")
+    except (configparser.Error, UnicodeDecodeError, RuntimeError):
+        return None  # the SDK reports a malformed file if it needs it
+    profile = os.environ.get("AWS_PROFILE") or "default"
+    sections = [f"profile {profile}", *(["default"] if profile == "default" else [])]
+    return next(filter(None, (config.get(section, "region", fallback=None) for section in sections)), None)
+
+
 def s3_options(spark: SparkSession, uri: str) -> S3Options | None:
     """Read the session's settings for a URI's bucket, or return None if it is not an S3 URI. Call it on the driver."""
     if scheme_of(uri) not in S3_SCHEMES:
@@ -79,10 +98,16 @@ def s3_options(spark: SparkSession, uri: str) -> S3Options | None:
     provider = hadoop.get(
         f"fs.s3a.bucket.{bucket}.aws.credentials.provider", hadoop.get("fs.s3a.aws.credentials.provider", "")
     ).partition(",")[0]
+    region = setting("endpoint.region") or (region_from_environment() if endpoint else None)
+    is_guess = HadoopRuntime(spark).source(f"fs.s3a.bucket.{bucket}.endpoint.region") == AWS_ENVIRONMENT
+    # The bucket may be in another region than the environment's. S3A follows that redirect, but pyarrow must look the
+    # region up, which is possible only outside China and GovCloud.
+    if is_guess and not endpoint and not (region or "").startswith(("cn-", "us-gov-")):
+        region = None
     return S3Options(
         bucket,
         endpoint,
-        region=setting("endpoint.region") or (os.environ.get("AWS_REGION") if endpoint else None),
+        region=region,
         path_style=(setting("path.style.access") or "").lower() == "true"
         or bool(endpoint and not configured),
         anonymous="Anonymous" in provider,

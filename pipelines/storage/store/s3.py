@@ -1,7 +1,9 @@
-"""Prepare a Spark application for S3 on first use: connector jars, endpoint and the conditional LogStore."""
+"""Prepare a Spark application for S3 on first use: connector jars, connection settings and the conditional LogStore."""
 
 import logging
+import re
 import threading
+from urllib.parse import urlsplit
 
 from pyspark.sql import SparkSession
 
@@ -12,7 +14,12 @@ from commitlake.pipelines.engine.spark_internals.delta_log_stores import (
     select_conditional_log_store,
 )
 from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
-from commitlake.pipelines.engine.spark_internals.hadoop_s3 import S3A_FILE_SYSTEM, endpoint_from_environment
+from commitlake.pipelines.engine.spark_internals.hadoop_s3 import (
+    AWS_ENVIRONMENT,
+    S3A_FILE_SYSTEM,
+    endpoint_from_environment,
+    region_from_environment,
+)
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.uris import S3_SCHEMES, expect_no_secret, scheme_of
 
@@ -28,8 +35,16 @@ AWS_SDK_MODULES = (
     "aws-xml-protocol", "checksums", "checksums-spi", "crt-core", "endpoints-spi", "http-auth", "http-auth-aws",
     "http-auth-aws-eventstream", "http-auth-spi", "http-client-spi", "identity-spi", "json-utils", "kms",
     "metrics-spi", "netty-nio-client", "profiles", "protocol-core", "regions", "retries", "retries-spi", "s3",
-    "s3-transfer-manager", "sdk-core", "sts", "third-party-jackson-core", "utils",
+    "s3-transfer-manager", "sdk-core", "sso", "ssooidc", "sts", "third-party-jackson-core", "utils",
 )  # fmt: skip
+
+PROVIDER_SETTING = "fs.s3a.aws.credentials.provider"
+# Keys in fs.s3a.* settings, then the SDK's chain. Unlike Hadoop's default, it includes profiles, web identity and SSO.
+DEFAULT_PROVIDERS = (
+    "org.apache.hadoop.fs.s3a.TemporaryAWSCredentialsProvider",
+    "org.apache.hadoop.fs.s3a.SimpleAWSCredentialsProvider",
+    "software.amazon.awssdk.auth.credentials.DefaultCredentialsProvider",
+)
 
 _configuring = threading.Lock()
 
@@ -77,6 +92,7 @@ def enable_s3(spark: SparkSession, uri: str) -> None:
                 hadoop.configure({"fs.s3a.input.stream.type": "classic"})
         if not hadoop.setting("fs.s3a.endpoint") and (endpoint := endpoint_from_environment()):
             hadoop.configure({"fs.s3a.endpoint": endpoint, "fs.s3a.path.style.access": "true"})
+        _use_aws_environment(HadoopRuntime(spark), urlsplit(uri).netloc)
         if not hadoop.has_class(CONDITIONAL_LOG_STORE):
             try:
                 jar = log_store_jar()
@@ -87,3 +103,27 @@ def enable_s3(spark: SparkSession, uri: str) -> None:
                 return  # reads still work, and commit_safety.py reports the problem on the first write
             hadoop.add_jars([jar])
         select_conditional_log_store(spark, scheme)
+
+
+def _use_aws_environment(hadoop: HadoopRuntime, bucket: str) -> None:
+    """Make S3A find credentials and the region as the AWS tools do, unless the user has configured them for Hadoop."""
+    if hadoop.source(PROVIDER_SETTING) in (None, "core-default.xml") and hadoop.has_class(
+        DEFAULT_PROVIDERS[-1]
+    ):
+        hadoop.configure({PROVIDER_SETTING: ",".join(DEFAULT_PROVIDERS)}, AWS_ENVIRONMENT)
+    prefixes = (f"fs.s3a.bucket.{bucket}.", "fs.s3a.")
+    # An empty value is a choice too: it selects the SDK's own region lookup.
+    if any(hadoop.source(f"{prefix}endpoint.region") for prefix in prefixes):
+        return
+    endpoint = next(filter(None, (hadoop.setting(f"{prefix}endpoint") for prefix in prefixes)), "")
+    if not names_aws_region(endpoint) and (region := region_from_environment()):
+        hadoop.configure({f"{prefixes[0]}endpoint.region": region}, AWS_ENVIRONMENT)
+
+
+def names_aws_region(endpoint: str) -> bool:
+    """Return whether S3A can derive the signing region from an endpoint's host name.
+
+    >>> names_aws_region("https://s3.eu-west-1.amazonaws.com"), names_aws_region("s3.amazonaws.com")
+    (True, False)
+    """
+    return re.search(r"[.-][a-z]{2}(-[a-z]+)+-\d+\.(vpce\.)?amazonaws\.com\b", endpoint) is not None

@@ -34,6 +34,7 @@ import org.apache.hadoop.fs.Path;
 public class S3ConditionalLogStore extends S3SingleDriverLogStore {
   private static final String IF_ABSENT = "fs.option.create.conditional.overwrite";
   private static final int ATTEMPTS = 7;
+  private static final int PROBE_ROUNDS = 3;
   private static final long FIRST_BACKOFF_MS = 50;
 
   // S3A's exceptions are matched by name, so that this class loads without hadoop-aws.
@@ -126,20 +127,35 @@ public class S3ConditionalLogStore extends S3SingleDriverLogStore {
         .iterator();
   }
 
+  /**
+   * A 400 can mean that the server rejects the header, but also a KMS error or an expired token. It
+   * counts only if it recurs while the same write without the header succeeds.
+   */
   private static boolean refusesOverwrite(FileSystem fs, Path probe) throws IOException {
-    try {
-      putIfAbsent(fs, probe, new byte[0]);
-      putIfAbsent(fs, probe, new byte[0]);
-      return false;
-    } catch (IOException failure) {
-      if (is(failure, HTTP_412)) {
-        return true;
-      }
-      if (is(failure, HTTP_501) || is(failure, HTTP_400_OR_409)) {
+    for (int round = 1; round <= PROBE_ROUNDS; round++) {
+      try {
+        putIfAbsent(fs, probe, new byte[0]);
+        putIfAbsent(fs, probe, new byte[0]);
         return false;
+      } catch (IOException failure) {
+        if (is(failure, HTTP_412)) {
+          return true;
+        }
+        if (is(failure, HTTP_501)) {
+          return false;
+        }
+        if (!is(failure, HTTP_400_OR_409) || isConflict(failure)) {
+          throw failure;
+        }
+        try {
+          fs.create(probe, true).close();
+        } catch (IOException unconditional) {
+          failure.addSuppressed(unconditional);
+          throw failure;
+        }
       }
-      throw failure;
     }
+    return false;
   }
 
   /** S3 answers 409 while another write to the key is in flight, and S3A does not retry that. */
@@ -150,7 +166,7 @@ public class S3ConditionalLogStore extends S3SingleDriverLogStore {
         out.write(content);
         return;
       } catch (IOException failure) {
-        if (attempt == ATTEMPTS || !is(failure, HTTP_400_OR_409)) {
+        if (attempt == ATTEMPTS || !isConflict(failure)) {
           throw failure;
         }
       }
@@ -172,6 +188,10 @@ public class S3ConditionalLogStore extends S3SingleDriverLogStore {
       failure.addSuppressed(unreadable);
       throw failure;
     }
+  }
+
+  private static boolean isConflict(IOException failure) {
+    return is(failure, HTTP_400_OR_409) && failure.toString().contains("Status Code: 409");
   }
 
   private static boolean is(IOException failure, String className) {
