@@ -158,7 +158,9 @@ def _by_key(snapshot: Snapshot, request: QueryRequest) -> LookupResult:
     begin = 0 if request.begin is None else request.begin
     end = MAX_TIMESTAMP if request.end is None else request.end
     most = _first_not_none(request.limit, request.max, MAX_BROKER_RESULTS)
-    return broker_messages_by_key(snapshot, topic, key, begin, end, most)
+    answer = broker_messages_by_key(snapshot, topic, key, begin, end, most)
+    remark = "a space separates keys, so a broker finds only single words; omit --as-broker to search for the whole key"
+    return _with_remark(answer, remark if " " in key else None)
 
 
 def _by_unique_key(snapshot: Snapshot, request: QueryRequest) -> LookupResult:
@@ -182,9 +184,9 @@ def _by_offset(snapshot: Snapshot, request: QueryRequest) -> LookupResult:
     return _with_remark(answer, lost_in_queue(snapshot, topic, queue_id, offset, offset + 1))
 
 
-def _with_remark(answer: LookupResult, lost: str | None) -> LookupResult:
-    """Attach `lost`, the recorded reason why the requested message is missing, to the result as `remark`."""
-    return answer if lost is None else replace(answer, result={**answer.result, "remark": lost})
+def _with_remark(answer: LookupResult, remark: str | None) -> LookupResult:
+    """Attach the reason why the requested message is missing, if there is one, to the result."""
+    return answer if remark is None else replace(answer, result={**answer.result, "remark": remark})
 
 
 def _by_time(snapshot: Snapshot, request: QueryRequest) -> LookupResult:

@@ -2,6 +2,9 @@
 
 Id and key lookups read the index and the appends that are not indexed yet, so they find a message as soon as it is in
 the log. Queue offset lookups find it only after dispatch.
+
+A space separates keys, so the index holds single words. A key of several words matches the messages that have those words
+in sequence.
 """
 
 import re
@@ -96,8 +99,7 @@ def messages_by_keys(
 ) -> LookupResult:
     """Find a topic's messages by many keys at once. Sorted by the matched key (column `key`), then newest first."""
     expect_topic(snapshot, topic)
-    words = F.array_distinct(F.concat(F.array("unique_key"), "keys"))
-    found = _between(rows_with_keys(snapshot, keys, topic, words), begin, end)
+    found = _between(rows_with_keys(snapshot, keys, topic), begin, end)
     return LookupResult(found.orderBy("key", F.desc("physical_offset")))
 
 
@@ -105,7 +107,7 @@ def messages_by_unique_keys(snapshot: Snapshot, keys: DataFrame, topic: str | No
     """Find messages by many producer-generated ids at once. Sorted by the matched id (column `key`), then newest first."""
     if topic is not None:
         expect_topic(snapshot, topic)
-    found = rows_with_keys(snapshot, keys, topic, F.array("unique_key"))
+    found = rows_with_keys(snapshot, keys, topic).where(F.col("unique_key") == F.col("key"))
     return LookupResult(found.orderBy("key", F.desc("physical_offset")))
 
 
@@ -136,6 +138,9 @@ def rows_with_key(
 
     `has_key` tests a message for the key. Default: it is the unique key or one of `keys`.
     """
+    if " " in key and has_key is None:
+        keys = snapshot.store.spark.range(1, numPartitions=1).select(F.lit(key).alias("key"))
+        return rows_with_keys(snapshot, keys, topic).drop("key")
     followed = coverage_if_behind(snapshot, MESSAGE_INDEX)
     messages = as_messages(snapshot.read(COMMITLOG))
     # The index may still point into a truncated part of the log, so check the key on the message too.
@@ -150,28 +155,55 @@ def rows_with_key(
     return found.unionByName(messages.where((F.col("append_seq") > followed) & is_indexed() & has_key))
 
 
-def rows_with_keys(snapshot: Snapshot, keys: DataFrame, topic: str | None, words: Column) -> DataFrame:
+def rows_with_keys(snapshot: Snapshot, keys: DataFrame, topic: str | None) -> DataFrame:
     """Look up many keys at once. Returns one row per key and matching message, unordered.
 
-    Reads the log once and the index at most three times, regardless of the number of keys.
+    The number of scans of the log and the index does not depend on the number of keys.
 
     Args:
         keys: The keys to look up, without duplicates, in the column `key`.
-        words: An expression over a `messages` row that gives the array of keys under which that message can be found.
     """
     followed = coverage_if_behind(snapshot, MESSAGE_INDEX)
-    entries = followed_rows(snapshot, MESSAGE_INDEX).join(keys, "key")
+    entries = followed_rows(snapshot, MESSAGE_INDEX)
     messages = as_messages(snapshot.read(COMMITLOG))
     if topic is not None:
         entries = entries.where(F.col("topic") == topic)
         messages = messages.where(F.col("topic") == topic)
+    wanted = keys.select("key", _words(F.col("key")).alias("words"))
+    lengths = [row[0] for row in wanted.select(F.size("words")).distinct().collect() if row[0] > 1]
+    words = _rarest_words(wanted, entries) if lengths else keys.select(F.trim("key").alias("key"))
+    entries = entries.join(words, "key", "left_semi")
     found = messages_of(snapshot, entries.select("segment", "physical_offset").distinct())
     if topic is not None:
         found = found.where(F.col("topic") == topic)  # skips other topics' row groups
     if followed is not None:
         found = found.unionByName(messages.where((F.col("append_seq") > followed) & is_indexed()))
     # Index entries may be stale, so match on the messages' own keys.
-    return found.select(F.explode(words).alias("key"), *found.columns).join(keys, "key")
+    unique_key = F.when(F.col("unique_key").isNotNull(), F.array_join(_words(F.col("unique_key")), " "))
+    phrases = F.array_distinct(F.concat(F.array(unique_key), "keys", *map(_phrases, lengths)))
+    return (
+        found.select(F.explode(phrases).alias("phrase"), *found.columns)
+        .join(wanted.select("key", F.array_join("words", " ").alias("phrase")), "phrase")
+        .select("key", *found.columns)
+    )
+
+
+def _words(key: Column) -> Column:
+    return F.array_remove(F.split(key, " "), "")
+
+
+def _phrases(length: int) -> Column:
+    """Join every run of `length` consecutive keys of a `messages` row with spaces."""
+    starts = F.slice("keys", 1, F.greatest(F.size("keys") - length + 1, F.lit(0)))
+    return F.transform(starts, lambda _, index: F.array_join(F.slice("keys", index + 1, length), " "))
+
+
+def _rarest_words(wanted: DataFrame, entries: DataFrame) -> DataFrame:
+    """Choose each key's word with the fewest index entries. The first word of `{"id": 1}` can be in every message."""
+    words = wanted.select(F.col("key").alias("wanted"), F.explode("words").alias("key"))
+    counts = entries.join(words.select("key"), "key", "left_semi").groupBy("key").count()
+    rarest = F.min(F.struct(F.coalesce("count", F.lit(0)), "key"))["key"]
+    return words.join(counts, "key", "left").groupBy("wanted").agg(rarest.alias("key")).select("key")
 
 
 def index_entries(snapshot: Snapshot, key: str, topic: str | None) -> DataFrame:
