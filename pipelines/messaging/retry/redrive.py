@@ -7,6 +7,8 @@ import hashlib
 from collections.abc import Mapping
 from typing import TypedDict
 
+import numpy as np
+import pyarrow as pa
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
@@ -64,20 +66,27 @@ def plan_redrive(
     spans = spans_of(rows)
     if not spans:
         return Plan((), {"redriven": 0, "oversized": 0, "more": None})
-    chosen = (
-        unclaimed(snapshot, rows, spans)
-        .select(
-            "source_offset",
-            "claim",
-            "target",
-            "original_topic",
-            F.col("source_offset").alias("order"),
-            F.lit(REDRIVE).alias("purpose"),
-        )
-        .orderBy("order")
-        .limit(limit)
-        .toArrow()
+    pending = unclaimed(snapshot, rows, spans).select(
+        "source_offset",
+        "claim",
+        "target",
+        "original_topic",
+        F.col("source_offset").alias("order"),
+        F.lit(REDRIVE).alias("purpose"),
     )
+    chosen, more = pending.orderBy("order", "claim").limit(limit + 1).toArrow(), None
+    if chosen.num_rows > limit:
+        # The next append resumes at an offset, so this one takes all of its last message's rows, one per group.
+        last = chosen.column("order")[limit - 1].as_py()
+        is_split, more = chosen.column("order")[limit].as_py() == last, last + 1
+        chosen = (
+            pending.where(F.col("order") <= last).orderBy("order", "claim").toArrow()
+            if is_split
+            else chosen[:limit]
+        )
+    sources = chosen.column("source_offset").to_numpy()
+    ranks = np.arange(len(sources)) - np.searchsorted(sources, sources)
+    chosen = chosen.append_column("rank", pa.array(ranks, pa.int32()))
     settings = snapshot.store.settings
     planned = plan_copies(
         snapshot,
@@ -92,7 +101,7 @@ def plan_redrive(
         {
             "redriven": planned.rows_by_purpose.get(REDRIVE, 0),
             "oversized": len(planned.too_large),
-            "more": chosen.column("order")[-1].as_py() + 1 if chosen.num_rows == limit else None,
+            "more": more,
         },
     )
 

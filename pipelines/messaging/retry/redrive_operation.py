@@ -11,6 +11,7 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.retry.redrive import default_redrive_id, plan_redrive
 from commitlake.pipelines.messaging.retry.redrive_selection import (
+    count_redriven_before,
     ended_discards,
     select_messages,
     still_parked,
@@ -91,7 +92,7 @@ def redrive(
         if any(route.topic == DISCARD_TOPIC for route in routes):
             rows, ended = _without_ended_transactions(context, snapshot, rows)
         if limit is not None:
-            rows = unclaimed(snapshot, rows).orderBy("source_offset").limit(min(limit, MAX_ROWS))
+            rows = unclaimed(snapshot, rows).orderBy("source_offset", "claim").limit(min(limit, MAX_ROWS))
         if ended or limit is not None:
             routes = _routes(rows)
         _expect_redrivable(snapshot, rows, routes)
@@ -99,6 +100,11 @@ def redrive(
     if redrive_id is None:
         context.info(f"redrive id {name}")
     selected = sum(route.messages for route in routes)
+    if selected and (repeated := count_redriven_before(snapshot, rows)):
+        context.warn(
+            f"{plural(repeated, 'message')} that another command has already redriven {'would' if dry_run else 'will'} "
+            "reach the same consumers again. Commands that share a --redrive-id redrive each message once."
+        )
     redriven = oversized = new = 0
     if dry_run:
         for route in routes[:ROUTES_LISTED]:
@@ -127,7 +133,7 @@ def redrive(
             f"Other groups {'would' if dry_run else 'will'} receive these messages too: {', '.join(others)}. "
             "--group-only delivers dead letters only to the group that failed on them."
         )
-    selection = rows.orderBy("source_offset").select("message_id", "topic", "queue_id", "target")
+    selection = rows.orderBy("source_offset", "claim").select("message_id", "topic", "queue_id", "target")
     return RedriveResult(
         selected + ended, redriven, selected - new, ended + oversized, name, others, selection
     )

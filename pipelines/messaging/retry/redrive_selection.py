@@ -6,9 +6,12 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.retry.failures import oversized_failures
+from commitlake.pipelines.messaging.retry.redrive import REDRIVE
+from commitlake.pipelines.storage.log.claims import unclaimed
 from commitlake.pipelines.storage.log.park import is_parking_topic
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.names import (
+    DEAD_LETTER_PREFIX,
     DISCARD_TOPIC,
     HALF_TOPIC,
     OP_TOPIC,
@@ -28,6 +31,9 @@ from commitlake.pipelines.storage.views.retries import (
     original_topic_sql,
 )
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, FAILURES, SUBSCRIPTION_GROUPS, TOPICS
+
+# Separates a group's name from the redrive id in a claim. Neither can contain it.
+GROUP_SEPARATOR = "#"
 
 
 def select_messages(
@@ -53,8 +59,9 @@ def select_messages(
             f"(columns: {', '.join(messages.columns)})",
             code="INVALID_PREDICATE",
         ) from failure
-    if not snapshot.is_empty(FAILURES) and not oversized_failures(snapshot).isEmpty():
-        matched = _with_oversized(snapshot, messages, matched, where)
+    has_oversized = not snapshot.is_empty(FAILURES) and not oversized_failures(snapshot).isEmpty()
+    if has_oversized:
+        matched = _with_oversized(snapshot, messages, matched, where, group_only)
     pop_topics = spark.sql(
         POP_RETRY_TOPICS_SQL,
         consumer_offsets=snapshot.read(CONSUMER_OFFSETS),
@@ -69,8 +76,8 @@ def select_messages(
         F.expr(original_topic_sql("`group`")), F.when(is_internal, F.col("properties")["REAL_TOPIC"]), topic
     )
     target = F.col("original_topic") if to_topic is None else F.lit(to_topic)
-    return (
-        matched.where(~F.col("claim").eqNullSafe(claim))
+    selected = (
+        matched.where(~F.substring_index("claim", GROUP_SEPARATOR, 1).eqNullSafe(claim))
         .join(F.broadcast(pop_topics), topic == F.col("pop_topic"), "left")
         .withColumn("group", F.expr(GROUP_SQL))
         .withColumn("original_topic", origin)
@@ -82,17 +89,43 @@ def select_messages(
             "queue_id",
             "message_id",
             (is_parking_topic(topic) & F.col("due_ms").isNotNull()).alias("is_parked"),
+            F.col("queue_offset").isNull().alias("is_oversized"),
             "group",
             "original_topic",
             (F.concat(F.lit(RETRY_PREFIX), "group") if group_only else target).alias("target"),
         )
     )
+    if has_oversized and group_only:
+        selected = _with_claim_per_group(snapshot, selected, claim)
+    return selected.drop("is_oversized")
 
 
-def _with_oversized(snapshot: Snapshot, messages: DataFrame, matched: DataFrame, where: str) -> DataFrame:
+def _with_claim_per_group(snapshot: Snapshot, selected: DataFrame, claim: str) -> DataFrame:
+    """Add the group to the claims of oversized dead letters, because several groups can share one log row.
+
+    Release 0.2 redrove such a row to one group under the plain claim. That group keeps it, and is not served twice.
+    """
+    done = (
+        snapshot.read(COMMITLOG)
+        .where(F.col("claim") == claim)
+        .select("source_offset", F.col("topic").alias("target"), F.lit(True).alias("has_plain_claim"))
+    )
+    of_group = F.concat_ws(GROUP_SEPARATOR, "claim", "group")
+    needs_group = F.col("is_oversized") & F.col("has_plain_claim").isNull()
+    return (
+        selected.join(done, ["source_offset", "target"], "left")
+        .withColumn("claim", F.when(needs_group, of_group).otherwise(F.col("claim")))
+        .drop("has_plain_claim")
+    )
+
+
+def _with_oversized(
+    snapshot: Snapshot, messages: DataFrame, matched: DataFrame, where: str, group_only: bool
+) -> DataFrame:
     """Extend a redrive's selection with dead letters that were too large to copy to their dead-letter topic.
 
-    The predicate is evaluated as if they were in that topic. No message is selected twice.
+    The predicate is evaluated as if they were in that topic. A message is selected once, or with `group_only` once per
+    group that failed on it.
     """
     failures = oversized_failures(snapshot).selectExpr(
         "source_offset AS physical_offset", "`group` AS failed_group", "failed_ms"
@@ -102,9 +135,33 @@ def _with_oversized(snapshot: Snapshot, messages: DataFrame, matched: DataFrame,
         .where("failed_ms >= store_timestamp")
         .selectExpr(*(f"{OVERSIZED_COLUMNS.get(name, name)} AS {name}" for name in messages.columns))
         .where(F.expr(where))
-        .dropDuplicates(["physical_offset"])
+        .dropDuplicates(["physical_offset", "topic"] if group_only else ["physical_offset"])
     )
-    return matched.join(dead.select("physical_offset"), "physical_offset", "left_anti").unionByName(dead)
+    is_replaced = F.col("physical_offset") == F.col("dead_offset")
+    if group_only:  # a group can fail on another group's dead letter, which remains that group's too
+        is_replaced &= ~F.col("topic").startswith(DEAD_LETTER_PREFIX) | (
+            F.col("topic") == F.col("dead_topic")
+        )
+    places = dead.selectExpr("physical_offset AS dead_offset", "topic AS dead_topic")
+    return matched.join(places, is_replaced, "left_anti").unionByName(dead)
+
+
+def count_redriven_before(snapshot: Snapshot, rows: DataFrame) -> int:
+    """Count the selected messages that this redrive has yet to append, and that another one sent to the same consumers."""
+    earlier = (
+        snapshot.read(COMMITLOG)
+        .where(F.col("purpose") == REDRIVE)
+        .select(F.col("source_offset").alias("earlier_source"), F.col("topic").alias("earlier_target"))
+    )
+    target, earlier_target, original = F.col("target"), F.col("earlier_target"), F.col("original_topic")
+    # A group reads both the original topic and its retry topic.
+    reaches_same_group = (
+        (target == earlier_target)
+        | ((target == original) & earlier_target.startswith(RETRY_PREFIX))
+        | ((earlier_target == original) & target.startswith(RETRY_PREFIX))
+    )
+    is_repeated = (F.col("source_offset") == F.col("earlier_source")) & reaches_same_group
+    return unclaimed(snapshot, rows.join(earlier, is_repeated, "left_semi")).count()
 
 
 def still_parked(snapshot: Snapshot, rows: DataFrame) -> DataFrame:

@@ -115,6 +115,11 @@ LEFT JOIN (
 
 _DEAD_GROUP = f"substring(topic, {len(DEAD_LETTER_PREFIX) + 1})"
 
+# Several groups can share the row of an oversized dead letter, so a redrive to another group's retry topic does not count.
+_LAST_REDRIVE = f"""array_max(filter(redrives, redrive ->
+        NOT (oversized AND startswith(redrive.target, '{RETRY_PREFIX}')
+             AND redrive.target <> concat('{RETRY_PREFIX}', {_DEAD_GROUP}))))"""
+
 # The condition on `segment` lets Spark skip the second scan of the log if there is no oversized dead letter.
 DEAD_LETTERS = View(
     "dead_letters",
@@ -141,16 +146,16 @@ SELECT
     {original_topic_sql(_DEAD_GROUP)} AS original_topic,
     coalesce({_ORIGINAL_ID}, IF(oversized, message_id, NULL)) AS original_message_id,
     dead.*,
-    redriven_offset IS NOT NULL AS redriven,
-    {timestamp_sql("redriven_ms")} AS redriven_time,
-    redriven_to
+    {_LAST_REDRIVE} IS NOT NULL AS redriven,
+    {timestamp_sql(f"{_LAST_REDRIVE}.stored_ms")} AS redriven_time,
+    {_LAST_REDRIVE}.target AS redriven_to
 FROM dead
 LEFT JOIN (
-    SELECT source_offset AS redriven_offset, max(store_timestamp) AS redriven_ms,
-           max_by(topic, physical_offset) AS redriven_to
+    SELECT source_offset AS redriven_offset,
+           collect_list(struct(physical_offset, store_timestamp AS stored_ms, topic AS target)) AS redrives
     FROM {{commitlog}} AS log
     WHERE purpose = 'redrive'
     GROUP BY source_offset
-) AS redrive ON redriven_offset = physical_offset
+) AS redriven_rows ON redriven_offset = physical_offset
 """,
 )

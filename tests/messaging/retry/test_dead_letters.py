@@ -2,11 +2,14 @@
 
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from commitlake.pipelines.messaging.retry import redrive_operation
+from commitlake.pipelines.messaging.retry.redrive import plan_redrive
 from commitlake.pipelines.storage.views.retries import original_topic, original_topic_sql
 from tests.harness import DISCARDED, START_MS, StoreHarness, raw
 from tests.messaging.consume.listeners import Listeners
@@ -85,6 +88,44 @@ def test_full_properties_make_a_dead_letter_in_place(harness: Callable[..., Stor
     assert store.job("redrive", START_MS, *DEAD, "--group-only").result["skipped"] == 1
     assert store.job("redrive", START_MS, *DEAD).result["redriven"] == 1
     assert [(row.topic, row.properties) for row in store.rows()] == [("T", source.properties)] * 2
+
+
+def shared_oversized(store):
+    """Let groups a, b and c fail on a message that has room for a redrive's properties, but not for a retry's."""
+    store.append({"properties": raw(big="x" * 32_730)})
+    for group in "abc":
+        request = store.input({"physical_offset": 0})
+        assert store.job("send_back", START_MS, "--group", group, "--input", request).result["oversized"] == 1
+
+
+@pytest.mark.slow
+def test_oversized_message_is_redriven_to_each_group(harness, monkeypatch):
+    store = harness()
+    shared_oversized(store)
+    monkeypatch.setattr(redrive_operation, "plan_redrive", partial(plan_redrive, limit=1))
+    every = ("redrive", START_MS, "--where", "topic LIKE '%DLQ%'", "--group-only")
+    assert store.job(*every, "--limit", 1).result["redriven"] == 1
+    dead = store.store.dead_letters.select("group", "redriven", "redriven_to")
+    assert sorted(dead.collect()) == [("a", True, "%RETRY%a"), ("b", False, None), ("c", False, None)]
+    runs = [store.job(*every) for _ in range(2)]
+    assert [(run.result["redriven"], run.result["already"], run.stderr) for run in runs] == [
+        (2, 1, ""),
+        (0, 3, ""),
+    ]
+    assert [row.topic for row in store.rows()] == ["T", "%RETRY%a", "%RETRY%b", "%RETRY%c"]
+    store.assert_log_invariants()
+    other = store.job("redrive", START_MS, "--where", "topic = '%DLQ%b'", "--dry-run")
+    assert "1 message that another command has already redriven" in other.stderr
+
+
+@pytest.mark.slow
+def test_redrive_of_release_0_2_is_completed(harness):
+    store = harness()
+    shared_oversized(store)
+    lineage = {"source_offset": 0, "origin_offset": 0, "purpose": "redrive", "claim": "redrive:old"}
+    store.append({"topic": "%RETRY%b", **lineage})
+    store.job("redrive", START_MS, "--where", "topic LIKE '%DLQ%'", "--group-only", "--redrive-id", "old")
+    assert [row.topic for row in store.rows()] == ["T", "%RETRY%b", "%RETRY%a", "%RETRY%c"]
 
 
 @pytest.mark.slow
