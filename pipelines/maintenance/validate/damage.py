@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from pyspark.sql import DataFrame, Window
+from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
@@ -300,14 +300,14 @@ def _with_lost_ends(snapshot: Snapshot, bounds: DataFrame) -> DataFrame:
     """Raise the log and queue end offsets past all lost records, so that their offsets are not assigned again."""
     if not holes_of_log(snapshot):
         return bounds
-    as_of = F.max("append_seq").over(Window.partitionBy())  # one row per queue
-    both = bounds.join(lost_ends(snapshot), ["topic", "queue_id"], "full")
+    latest = bounds.agg(F.max("append_seq").alias("as_of"))
+    both = bounds.join(lost_ends(snapshot), ["topic", "queue_id"], "full").crossJoin(latest)
     return both.select(
         "topic",
         "queue_id",
         F.coalesce("min_offset", "lost_end").alias("min_offset"),
         F.greatest("next_offset", "lost_end").alias("next_offset"),
-        F.coalesce(as_of, F.lit(-1)).alias("append_seq"),
+        F.coalesce("as_of", F.lit(-1)).alias("append_seq"),
     )
 
 

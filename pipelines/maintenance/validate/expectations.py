@@ -49,8 +49,9 @@ class Validator:
 
         from commitlake.pipelines.maintenance.validate.expect_no_violation import ExpectNoViolation
 
-        # Its import sets a log level that reports every directory it creates.
-        logging.getLogger("great_expectations").setLevel(logging.ERROR)
+        # That module sets its own logger to INFO, and reports the temporary directory of every context.
+        for name in ("great_expectations", ProgressBarsConfig.__module__):
+            logging.getLogger(name).setLevel(logging.ERROR)
         self._gx, self._severity, self._expect = gx, FailureSeverity, ExpectNoViolation
         self._context = context = gx.get_context(mode="ephemeral")
         context.variables.progress_bars = ProgressBarsConfig(globally=False)
