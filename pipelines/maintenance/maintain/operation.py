@@ -148,6 +148,11 @@ def hours_kept(context: JobContext, retention_hours: int | None, force: bool) ->
             "retention is off because fileReservedTime is not set; use --retention-hours N to delete old segments"
         )
         return None
+    if "fileReservedTime" not in settings.given:
+        context.warn(
+            f"fileReservedTime is not set, so --force applies the default of {settings['fileReservedTime']} hours. "
+            "Choose the period with --retention-hours or `commitlake settings set fileReservedTime=HOURS`"
+        )
     if force or is_delete_hour(settings, context.now_ms):
         return int(settings["fileReservedTime"])
     context.info(

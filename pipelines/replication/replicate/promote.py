@@ -13,7 +13,10 @@ If two slaves are promoted concurrently and both name the old master, the second
 from dataclasses import asdict, replace
 from functools import partial
 
+from pyspark.sql import functions as F
+
 from commitlake.pipelines.errors import BadInput, describe_failure
+from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.maintenance.recovery.cut import cut_damaged_append
 from commitlake.pipelines.reading.query.replicas import open_replica
 from commitlake.pipelines.replication.replicate.acks import demotion_writes
@@ -23,6 +26,7 @@ from commitlake.pipelines.replication.replicate.master import Master
 from commitlake.pipelines.replication.replicate.truncate import finish_truncation
 from commitlake.pipelines.storage.log.one_row import diverging_record, last_row
 from commitlake.pipelines.storage.provisioning.create import make_table
+from commitlake.pipelines.storage.rocketmq.names import RESERVED_GROUP_PREFIX
 from commitlake.pipelines.storage.rocketmq.settings import SETTINGS
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.context import JobContext
@@ -51,7 +55,7 @@ from commitlake.pipelines.storage.store.role import (
 from commitlake.pipelines.storage.store.small_tables import whole_table_write, write_if_changed
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
-from commitlake.schemas import CUT_ROWS, CUTS, EPOCHS, REPLICAS, STORE_SETTINGS
+from commitlake.schemas import CONSUMER_OFFSETS, CUT_ROWS, CUTS, EPOCHS, REPLICAS, STORE_SETTINGS
 
 
 def promote_slave(context: JobContext, epoch: int | None, old: StoreTables | None) -> Epoch:
@@ -148,6 +152,34 @@ def _depose(context: JobContext, old: StoreTables, broker_id: int) -> None:
             f"the old master at {old.uri} has {ends - begins} bytes from byte {begins} on that were not replicated. They "
             "will move to its cut_rows table when it replicates from this store; put those messages again here"
         )
+    try:
+        repeated = _unreplicated_consumption(context.store.snapshot(), old.snapshot())
+    except Exception as failure:  # damage in the old master must not stop a failover
+        if context.is_interruption(failure):
+            raise
+        context.warn(
+            f"the consumer offsets of the old master cannot be compared: {describe_failure(failure)}"
+        )
+        return
+    for group, messages in repeated:
+        context.warn(
+            f"group {group} will consume up to {plural(messages, 'message')} again, because its latest offsets were not "
+            "replicated"
+        )
+
+
+def _unreplicated_consumption(new: Snapshot, old: Snapshot) -> list[tuple[str, int]]:
+    """Count, per group, how far the old master's consumer offsets are ahead of the new master's."""
+    replicated = new.read(CONSUMER_OFFSETS).select(
+        *CONSUMER_OFFSETS.key, F.col("next_offset").alias("replicated")
+    )
+    ahead = (
+        old.read(CONSUMER_OFFSETS)
+        .join(replicated, list(CONSUMER_OFFSETS.key), "left")
+        .select("group", (F.col("next_offset") - F.coalesce("replicated", F.lit(0))).alias("messages"))
+        .where((F.col("messages") > 0) & ~F.col("group").startswith(RESERVED_GROUP_PREFIX))
+    )
+    return sorted((group, messages) for group, messages in ahead.groupBy("group").sum("messages").collect())
 
 
 def _old_master(snapshot: Snapshot) -> str | None:
@@ -165,6 +197,10 @@ def _warn_of_old_master(context: JobContext, before: Snapshot) -> None:
             f"the old master{f' at {uri}' if uri else ''} is not fenced: it still accepts messages, which will be "
             f"truncated later. As soon as it is reachable, run `commitlake replicate --store {uri or 'OLD'} "
             f"--master {context.store.uri}`"
+        )
+        context.warn(
+            "messages that the old master accepted after the last replication are missing here, and messages consumed "
+            "since then will be delivered again"
         )
 
 
