@@ -21,7 +21,7 @@ from commitlake.pipelines.maintenance.recovery.cut import commit_log_deletion, i
 from commitlake.pipelines.maintenance.retention.losses import GroupLosses, describe_losses, group_losses
 from commitlake.pipelines.maintenance.retention.pending import count_pending, next_pending, plan_rolls
 from commitlake.pipelines.maintenance.retention.policy import HOUR_MS, ExpiryCandidates, expiring
-from commitlake.pipelines.messaging.delay.revive import unread_revive_ranges
+from commitlake.pipelines.messaging.delay.revive import has_pop_checkpoints
 from commitlake.pipelines.storage.dispatch.entries import consume_queue_entries
 from commitlake.pipelines.storage.dispatch.layout import arranged
 from commitlake.pipelines.storage.dispatch.runs import file_groups, joined_runs
@@ -130,7 +130,7 @@ def _report_losses(
     for warning in describe_losses(losses, dry_run):
         context.warn(warning)
     # A mirror's broker, or a slave's master, revives its own messages.
-    if segments and not (is_mirror(snapshot) or is_slave(snapshot)) and unread_revive_ranges(snapshot):
+    if segments and not (is_mirror(snapshot) or is_slave(snapshot)) and has_pop_checkpoints(snapshot):
         context.warn(
             "imported POP checkpoints have not been processed, and retention does not keep their unacknowledged messages. "
             "Run `commitlake deliver` before `maintain` to revive them"

@@ -16,6 +16,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.log.claims import unclaimed
 from commitlake.pipelines.storage.log.copies import MAX_COPIES_PER_APPEND, copies_of, plan_copies
+from commitlake.pipelines.storage.log.park import parked_rows
 from commitlake.pipelines.storage.metadata.group_offsets import plan_advance_offsets
 from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_make_topics
 from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX, REVIVE_GROUP, REVIVE_PREFIX, TIMER_TOPIC
@@ -26,6 +27,7 @@ from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX, in_deleted_
 from commitlake.pipelines.storage.store.log_offsets import Queue, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.views.read import ViewReader
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS
 
 REVIVE = "revive"
@@ -107,6 +109,17 @@ def unread_revive_ranges(snapshot: Snapshot) -> dict[Queue, range]:
     # Unlike other groups, the revive group commits the last processed offset rather than the next one.
     starts = {(row.topic, row.queue_id): row.next_offset + 1 for row in rows}
     return {queue: offsets for queue, end in ends.items() if (offsets := range(starts.get(queue, 0), end))}
+
+
+def has_pop_checkpoints(snapshot: Snapshot) -> bool:
+    """Return whether POP checkpoints await processing, in a revive queue or still in the timer."""
+    if unread_revive_ranges(snapshot):
+        return True
+    is_for_revive = F.col("real_topic").startswith(REVIVE_PREFIX)
+    if parked_rows(snapshot, is_for_revive).isEmpty():  # cheaper than the view
+        return False
+    pending = ViewReader(snapshot).frame("scheduled_messages")
+    return not pending.where(is_for_revive & (F.col("tags") == "ck")).isEmpty()
 
 
 def _property(name: str) -> Column:
