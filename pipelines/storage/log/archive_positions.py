@@ -53,7 +53,7 @@ Positions = Mapping[UpstreamQueue, ArchivePosition]
 
 def read_archive_positions(snapshot: Snapshot) -> Positions:
     """Return the position of every archived queue. Call it before the snapshot reads the log."""
-    if snapshot.version(ARCHIVE_POSITIONS) < 0:  # archive creates the table before its first append
+    if snapshot.is_empty(ARCHIVE_POSITIONS):  # archive records a queue before its first append
         return {}
     tables = (ARCHIVE_POSITIONS, QUEUE_BOUNDS, COMMITLOG)
     return snapshot.cached("archive positions", tables, lambda: _read_positions(snapshot))
@@ -95,7 +95,7 @@ def reconciled(checkpoint: Positions, in_log: Positions, log_start: int) -> Posi
 
 
 def _checkpoint(snapshot: Snapshot) -> dict[UpstreamQueue, ArchivePosition]:
-    saved = [] if snapshot.version(ARCHIVE_POSITIONS) < 0 else snapshot.rows(ARCHIVE_POSITIONS)
+    saved = [] if snapshot.is_empty(ARCHIVE_POSITIONS) else snapshot.rows(ARCHIVE_POSITIONS)
     return {position.queue: position for position in (ArchivePosition(*row) for row in saved)}
 
 
