@@ -82,10 +82,11 @@ def charset_error_sql(body: str, charset: str) -> str:
 
 def marked_sql(text: str, options: BodyOptions) -> str:
     """Return SQL that rewrites each number and boolean of a JSON text as a marked string. Invalid JSON stays invalid."""
+    # C programs often send a string's terminator too. TRIM alone would index every character of every body.
+    text = f"IF(endswith({text}, chr(0)), TRIM(TRAILING chr(0) FROM {text}), {text})"
     if options.unquoted_keys:
         text = replaced(text, _NEXT_UNQUOTED_KEY, '$1"$2"')
-    # C programs often send a string's terminator too.
-    return replaced(f"TRIM(TRAILING chr(0) FROM {text})", _NEXT_LITERAL, f'$1"{MARK}$2"')
+    return replaced(text, _NEXT_LITERAL, f'$1"{MARK}$2"')
 
 
 def unmarked_sql(value: str) -> str:

@@ -62,7 +62,7 @@ def convert_value(options: BodyOptions, slot: Slot) -> Scalar:
         case t.FloatType() | t.DoubleType():
             return _floating_point(slot, options)
         case t.DecimalType():
-            return _decimal(slot, options)
+            return _decimal(slot, target.scale, options)
         case t.BinaryType():
             return _typed(slot, f"try_to_binary({raw}, 'base64')")
         case t.DateType():
@@ -114,7 +114,7 @@ def _floating_point(slot: Slot, options: BodyOptions) -> Scalar:
     return _typed(slot, sql, *checks)
 
 
-def _decimal(slot: Slot, options: BodyOptions) -> Scalar:
+def _decimal(slot: Slot, scale: int, options: BodyOptions) -> Scalar:
     raw, name = slot.raw, slot.target.simpleString()
     typed = _typed(slot, f"try_cast(IF({matches(raw, _DECIMAL)}, replace({raw}, '{MARK}'), NULL) AS {name})")
     checks = [
@@ -124,7 +124,8 @@ def _decimal(slot: Slot, options: BodyOptions) -> Scalar:
     ]
     checks += typed.checks
     if not options.allow_rounding:
-        is_rounded = f"{_digits(raw)} != {_digits(f'STRING({slot.value})')}"
+        may_be_rounded = matches(raw, f"[eE]|[.][0-9]{{{scale + 1}}}")
+        is_rounded = f"{may_be_rounded} AND {_digits(raw)} != {_digits(f'STRING({slot.value})')}"
         checks.append(Check(is_rounded, f"has more decimal places than {name}; {ROUNDING_ADVICE}", raw))
     return Scalar(typed.sql, checks)
 
