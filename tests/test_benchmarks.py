@@ -32,6 +32,7 @@ SMALL = {
     "lookups": "--messages 2000 --rounds 1",
     "search": "--messages 2000 --rounds 1",
     "topic_queries": "--messages 2000 --rounds 1",
+    "decoding": "--messages 1000 --rounds 1",
     "materialize": "--messages 2000 --new 100 --rounds 1",
     "import_store": "--megabytes 1 --segment-megabytes 1 --rounds 1",
     "put_messages": "--messages 2000 --rounds 1 --warm-ups 1",
