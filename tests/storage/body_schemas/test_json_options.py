@@ -90,8 +90,10 @@ def test_incomplete_times_are_not_guessed(spark):
     assert_decodes(spark, history, expected)
 
 
-def test_java_options_in_any_session(spark):
+def test_java_options_in_any_session(spark, request):
     session = cloned(spark)
+    # The clone stays the active session, which parses the next test's DDL.
+    request.addfinalizer(lambda: session.conf.unset("spark.sql.timestampType"))
     for name, value in {**UNUSUAL, "spark.sql.timestampType": "TIMESTAMP_NTZ"}.items():
         session.conf.set(name, value)
     options = {
