@@ -9,6 +9,7 @@ from commitlake.schemas.consumer_offsets import CONSUMER_OFFSETS
 from commitlake.schemas.cut_rows import CUT_ROWS
 from commitlake.schemas.cuts import CUTS
 from commitlake.schemas.epochs import EPOCHS
+from commitlake.schemas.erasures import ERASURES
 from commitlake.schemas.failures import FAILURES
 from commitlake.schemas.filter_classes import FILTER_CLASSES
 from commitlake.schemas.floors import FLOORS
@@ -63,6 +64,7 @@ TABLES = (
     PUBLISH_POSITIONS,
     BODY_SCHEMAS,
     MATERIALIZED_TABLES,
+    ERASURES,
 )
 TABLES_BY_NAME = {table.name: table for table in TABLES}
 
@@ -77,6 +79,7 @@ __all__ = [
     "CUT_ROWS",
     "DERIVED",
     "EPOCHS",
+    "ERASURES",
     "FAILURES",
     "FILTER_CLASSES",
     "FLOORS",

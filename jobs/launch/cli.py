@@ -28,6 +28,7 @@ COMMAND_GROUPS = {
     "Query": ("tail", "query", "sql", "materialize", "register", "shell"),
     "Monitor": ("validate", "report", "metrics"),
     "Live cluster": ("archive", "publish"),
+    "Erase": ("erase",),
     "Migrate and replicate": ("import_store", "export_store", "backup", "replicate", "promote"),
     "Deploy": ("submit", "package", "install_dags", "install_jars"),
 }

@@ -24,6 +24,7 @@ EXAMPLES = {
     "materialize": "materialize --store demo/store --topic OrderTopic --to demo/orders",
     "register": "register --store demo/store --database orders",
     "maintain": "maintain --store demo/store --dry-run",
+    "erase": "erase --store demo/store --where \"array_contains(keys, 'order-9001')\" --reason 'ticket 4711' --dry-run",
     "backup": "backup --store demo/store --to demo/backup",
     "replicate": "replicate --store demo/slave --master demo/store",
     "promote": "promote --store demo/slave --old-master demo/store",

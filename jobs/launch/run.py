@@ -27,7 +27,7 @@ from commitlake.pipelines.storage.store.plan import Plan, ResultT
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 
 # These evaluate the user's own expressions or display times, so the profile's SQL dialect and time zone apply.
-USE_PROFILE_DIALECT = ("consume", "query", "redrive", "shell", "sql", "tail", "validate")
+USE_PROFILE_DIALECT = ("consume", "erase", "query", "redrive", "shell", "sql", "tail", "validate")
 
 
 @dataclass

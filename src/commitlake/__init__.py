@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from commitlake.pipelines.errors import CommitConflictError as CommitConflictError
     from commitlake.pipelines.errors import StoreError as StoreError
     from commitlake.pipelines.errors import TableMissingError as TableMissingError
+    from commitlake.pipelines.maintenance.erase.operation import EraseResult as EraseResult
     from commitlake.pipelines.maintenance.maintain.operation import MaintainResult as MaintainResult
     from commitlake.pipelines.maintenance.recovery.backup import BackupResult as BackupResult
     from commitlake.pipelines.maintenance.validate.operation import ValidateResult as ValidateResult
@@ -114,6 +115,7 @@ _MODULE_OF = {
     "InferSchemaResult": "pipelines.storage.body_schemas.inference",
     "ListGroupsResult": "pipelines.storage.metadata.operation",
     "SettingsResult": "pipelines.storage.provisioning.change_settings",
+    "EraseResult": "pipelines.maintenance.erase.operation",
     "MaintainResult": "pipelines.maintenance.maintain.operation",
     "ValidateResult": "pipelines.maintenance.validate.operation",
     "DoctorResult": "pipelines.monitoring.doctor.operation",

@@ -15,6 +15,7 @@ from commitlake.pipelines.brokers.archive.staging import ChunkPlace, PulledRange
 from commitlake.pipelines.brokers.archive.survey import QueueState
 from commitlake.pipelines.brokers.remoting.routes import RemoteQueue
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.maintenance.erase.incoming import redact_copies
 from commitlake.pipelines.messaging.produce.put_topics import PutTopics
 from commitlake.pipelines.storage.log.append import append_writes, head_after, log_rows
 from commitlake.pipelines.storage.log.archive_positions import (
@@ -106,7 +107,7 @@ def plan_append(snapshot: Snapshot, staged: StagedRanges, seen: Positions, now_m
     }
     placed = staged.rows(placement.places, settings.segment_bytes)
     rows = log_rows(placed, columns, placement.head, F.col("append_id"), settings.segment_bytes)
-    writes = append_writes(snapshot, rows, placement.planned, placement.head)
+    writes = append_writes(snapshot, redact_copies(snapshot, rows), placement.planned, placement.head)
     return Plan((*writes, *positions_writes(snapshot, positions, may_lose=True)), result)
 
 

@@ -24,6 +24,7 @@ from commitlake.pipelines.brokers.remoting.pulling import PullRange
 from commitlake.pipelines.brokers.remoting.routes import RemoteQueue
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.maintenance.erase.incoming import record_imported
 from commitlake.pipelines.messaging.consume.options import conflict, expect_number, parse_names
 from commitlake.pipelines.storage.log.archive_positions import Positions, read_archive_positions
 from commitlake.pipelines.storage.metadata.permissions import expect_store_writable
@@ -232,6 +233,7 @@ class _ArchiveRun:
         self._count_lost({each.queue: each.lost for each in result["applied"]})
         if appended := sum(len(sizes) for each in result["applied"] for sizes in each.chunks.values()):
             self._archived += appended
+            record_imported(context, is_export=False)
             context.info(f"archived {plural(self._archived, 'message')}")
 
     def _count_lost(self, by_queue: Mapping[RemoteQueue, int]) -> None:

@@ -19,6 +19,7 @@ from commitlake.pipelines.brokers.broker_files.recovery import first_record
 from commitlake.pipelines.brokers.broker_files.rows import SegmentSplit, piece_rows
 from commitlake.pipelines.brokers.broker_files.survey import fit_on_driver
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.maintenance.erase.incoming import redact_copies
 from commitlake.pipelines.storage.log.append import append_columns, head_after
 from commitlake.pipelines.storage.log.one_row import last_row
 from commitlake.pipelines.storage.log.whole_import import can_import
@@ -157,6 +158,7 @@ def plan_import(snapshot: Snapshot, broker: BrokerStore, append_bytes: int) -> P
     rows = read_rows(
         snapshot.store.spark, log.directory, following.pieces, waits(snapshot.store.settings)
     ).withColumns(append_columns(after.append_seq, append_id))
+    rows = redact_copies(snapshot, rows)
     result: ImportedRange = {"to_offset": following.to_offset, "segments": following.segments, "head": after}
     result["bounds_version"] = snapshot.version(QUEUE_BOUNDS)
     return Plan(
@@ -312,7 +314,10 @@ def expect_continuation(snapshot: Snapshot, head: LogOffsets, log: BrokerLog) ->
         _expect_same_broker(snapshot, last, log)
     elif last.physical_offset >= log.start_offset:
         expected = (last.size_bytes, last.body_crc, last.queue_id, last.queue_offset, last.store_timestamp)
-        if log.record_at(last.physical_offset) != expected:
+        found = log.record_at(last.physical_offset)
+        if found is not None and last.body_crc is None:  # erased here, but not on the broker
+            expected = (expected[0], found[1], *expected[2:])
+        if found != expected:
             raise _diverged(
                 f"the store's last row, at {last.physical_offset}, differs from the broker's record there"
             )

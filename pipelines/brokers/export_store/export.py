@@ -40,8 +40,10 @@ from commitlake.pipelines.brokers.export_store.settled import ResumeOffsets, rea
 from commitlake.pipelines.brokers.export_store.timer import write_timer
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.maintenance.recovery.backup import REFER_TO_LOG
-from commitlake.pipelines.storage.log.one_row import last_row
+from commitlake.pipelines.storage.log.one_row import is_same_record, last_row
+from commitlake.pipelines.storage.log.redactions import last_redaction, may_have_redactions
 from commitlake.pipelines.storage.log.whole_import import expect_exportable
+from commitlake.pipelines.storage.rocketmq.redaction import is_redacted
 from commitlake.pipelines.storage.store.floors import deleted_topics
 from commitlake.pipelines.storage.store.holes import holes_of_log, lost_at
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
@@ -174,6 +176,13 @@ class Export:
     def trimmed(self) -> TrimmedRecords:
         """The records that are exported without some properties, because they exceed a broker's limit."""
         return trimmed_records(self._snapshot)
+
+    @property
+    def blank_records(self) -> int:
+        """The number of records that are exported without content, because they were erased or expired early."""
+        if not may_have_redactions(self._snapshot):
+            return 0
+        return self._snapshot.read(COMMITLOG).where(is_redacted()).count()
 
     @property
     def size(self) -> int:
@@ -319,9 +328,11 @@ class Export:
     def _can_update(self, note: ExportManifest) -> bool:
         """Return whether the earlier export described by `note` can be extended instead of rewritten.
 
-        It must be rewritten if it lacks a segment, or if its consume queue files are outdated because retention has
-        deleted segments, a topic was deleted, or the queue file size has changed.
+        It must be rewritten if it lacks a segment or predates an erasure, or if its consume queue files are outdated
+        because retention has deleted segments, a topic was deleted, or the queue file size has changed.
         """
+        if note.append_seq < last_redaction(self._snapshot):
+            return False
         if note.deleted_topics != deleted_topics(self._snapshot):
             return False
         if note.queue_file_bytes not in (0, self._queue_file_bytes):
@@ -347,7 +358,8 @@ class Export:
             return
         end = max(note.end_offset, note.under_way_to)
         found = self._last_record(end)
-        if found and found != note.last_record and lost_at(self._snapshot, note.last_record[0]) is None:
+        differs = found and not is_same_record(found, note.last_record)
+        if differs and lost_at(self._snapshot, note.last_record[0]) is None:
             raise BadInput(
                 f"The last record in {self.to.uri}, before byte {end}, differs from the store's, so the store was restored "
                 "to an earlier state and appended to. Export into an empty directory.",

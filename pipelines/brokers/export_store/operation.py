@@ -113,6 +113,11 @@ def _export_broker_directory(context: JobContext, to: str) -> ExportStoreResult:
             f"{exported.settled.again} messages that this store has delivered or settled follow a pending message in "
             "their queue. A broker tracks one offset per queue, so it will process them again."
         )
+    if blank := export.blank_records:
+        context.warn(
+            f"{blank} erased or expired messages were exported as records with a body of zeros, because a broker's log "
+            "and queues must be contiguous. A broker delivers them to consumers that have not passed them."
+        )
     trimmed = export.trimmed
     if trimmed.count:
         context.warn(

@@ -2,6 +2,7 @@
 
 import ipaddress
 import struct
+import zlib
 
 import numpy as np
 import numpy.typing as npt
@@ -9,10 +10,18 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from commitlake.pipelines.errors import StoreError
-from commitlake.pipelines.storage.rocketmq.properties import LONGEST
+from commitlake.pipelines.storage.rocketmq.properties import LONGEST, PROPERTY_END
 from commitlake.pipelines.storage.rocketmq.record import BLANK_BYTES
+from commitlake.pipelines.storage.rocketmq.redaction import (
+    ERASED_MARK,
+    EXPIRED_MARK,
+    RECORD_CRC,
+    ROCKETMQ_BITS,
+)
+from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 
 V1_MAGIC, V2_MAGIC, BLANK_MAGIC = 0xDAA320A7, 0xDAA320AB, 0xCBD43194
+_CRC_DIGITS = 10
 
 # The log columns that a record contains.
 COLUMNS = (
@@ -118,6 +127,29 @@ def record_bytes(rows: pa.RecordBatch) -> pa.BinaryArray:
             code="EXPORT_RECORD_INVALID",
         )
     return records
+
+
+def with_record_crcs(rows: pa.RecordBatch) -> pa.RecordBatch:
+    """Recompute the whole-record checksum of redacted rows that have one, for a broker with forceVerifyPropCRC."""
+    flags, cleared = _longs(rows.column("sys_flag")), f"{RECORD_CRC}{'0' * _CRC_DIGITS}{PROPERTY_END}"
+    is_redacted = (flags >= EXPIRED_MARK) & (flags <= ERASED_MARK | ROCKETMQ_BITS)
+    if not is_redacted.any():
+        return rows
+    properties = rows.column("properties")
+    is_stale = pc.and_(pa.array(is_redacted), pc.ends_with(properties, cleared))
+    stale = rows.filter(is_stale)
+    if not stale.num_rows:
+        return rows
+    checked = []
+    for record, text in zip(
+        record_bytes(stale).to_pylist(), stale.column("properties").to_pylist(), strict=True
+    ):
+        digits = f"{zlib.crc32(record[: -len(cleared)]) & INT_MAX:0{_CRC_DIGITS}d}"[
+            ::-1
+        ]  # least significant first
+        checked.append(f"{text[: -len(cleared)]}{RECORD_CRC}{digits}{PROPERTY_END}")
+    replaced = pc.replace_with_mask(properties, is_stale, pa.array(checked, properties.type))
+    return rows.set_column(rows.schema.get_field_index("properties"), "properties", replaced)
 
 
 def blank_record(free_bytes: int) -> bytes:

@@ -18,7 +18,12 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.brokers.broker_files.directory import resolved
 from commitlake.pipelines.brokers.export_store.directory import ExportDirectory
 from commitlake.pipelines.brokers.export_store.long_properties import with_properties_trimmed
-from commitlake.pipelines.brokers.export_store.record_bytes import COLUMNS, blank_record, record_bytes
+from commitlake.pipelines.brokers.export_store.record_bytes import (
+    COLUMNS,
+    blank_record,
+    record_bytes,
+    with_record_crcs,
+)
 from commitlake.pipelines.engine.spark_internals.hadoop_s3 import S3Options, s3_options
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.storage.rocketmq.record import ENTRY_HEADER_BYTES
@@ -137,7 +142,7 @@ class _Records:
             batch.column("physical_offset")[last].as_py() + batch.column("size_bytes")[last].as_py()
         )
         self.messages += batch.num_rows
-        records = record_bytes(with_properties_trimmed(batch))
+        records = record_bytes(with_record_crcs(with_properties_trimmed(batch)))
         begin, end = (pa_offset.as_py() for pa_offset in _ends_of(records))
         yield memoryview(records.buffers()[2])[begin:end]
 

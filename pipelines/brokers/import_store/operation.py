@@ -7,7 +7,7 @@ from commitlake.pipelines.brokers.broker_files import losses
 from commitlake.pipelines.brokers.broker_files.broker_config import BrokerConfig
 from commitlake.pipelines.brokers.broker_files.broker_log import BrokerLog
 from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
-from commitlake.pipelines.brokers.broker_files.export_note import SETTINGS_FILE, read_export_note
+from commitlake.pipelines.brokers.broker_files.export_note import NOTE, SETTINGS_FILE, read_export_note
 from commitlake.pipelines.brokers.broker_files.import_log import (
     APPEND_BYTES,
     BrokerStore,
@@ -26,6 +26,7 @@ from commitlake.pipelines.brokers.import_store.deletions import plan_record_dele
 from commitlake.pipelines.brokers.import_store.gaps import plan_gap
 from commitlake.pipelines.brokers.import_store.role import MIRROR_OF, expect_not_promoted, plan_mirror_of
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.maintenance.erase.incoming import record_imported
 from commitlake.pipelines.storage.dispatch.operation import dispatch
 from commitlake.pipelines.storage.metadata.group_offsets import plan_advance_offsets
 from commitlake.pipelines.storage.metadata.ignored import describe_ignored
@@ -158,6 +159,7 @@ class BrokerImport:
         if not is_following:
             self._warn(losses.unclean_stop(self.directory, valid))
         messages, segments = self._import(broker)
+        record_imported(context, is_export=self.directory.exists(NOTE))
         self._warn(losses.log_warnings(broker, context.store.settings, invalid_names))
         if self._needs_dispatch:
             dispatch(context)

@@ -1,6 +1,7 @@
-"""Replace a Delta table's data files with rearranged ones, committed as an OPTIMIZE with `dataChange=false`.
+"""Replace chosen data files of a Delta table, either with rearranged ones or with changed ones.
 
-Delta's own OPTIMIZE cannot sort rows, and its public overwrite rejects append-only tables even if no row changes.
+Delta's own OPTIMIZE cannot sort rows, and its public overwrite rejects append-only tables even if no row changes. Its
+UPDATE mixes the rows of several files, and copies the statistics of the old ones into the new commit.
 """
 
 import json
@@ -9,10 +10,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
+from urllib.parse import unquote
 
 from pyspark.sql import DataFrame, SparkSession
 
-from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
+from commitlake.pipelines.engine.spark_internals.delta_log import DeltaSnapshot, TableLog
 from commitlake.pipelines.engine.spark_internals.sessions import make_active
 from commitlake.pipelines.errors import StoreError
 
@@ -27,6 +29,11 @@ class AddAction:
     def stats(self) -> Mapping[str, Any]:
         """The file's row count and column ranges. Empty if its writer collected none."""
         return dict(json.loads(self.fields.get("stats") or "{}"))
+
+    @property
+    def base_name(self) -> str:
+        """The file's name without its directories."""
+        return _base_name(self.fields["path"])
 
 
 class RewriteTransaction:
@@ -45,6 +52,20 @@ class RewriteTransaction:
     def files(self) -> list[AddAction]:
         """List the table's data files. Collects a few kilobytes per file."""
         return self._parsed(self._transaction.snapshot().allFiles().collectAsList())
+
+    @property
+    def snapshot(self) -> DeltaSnapshot:
+        """The table version on which the transaction is based."""
+        return DeltaSnapshot(self._table, self._transaction.snapshot())
+
+    def removed_files(self) -> dict[str, int | None]:
+        """Return the size in bytes of each file that a commit removed within the table's retention, by base name."""
+        removed = self._parsed(self._transaction.snapshot().tombstones().collectAsList())
+        return {each.base_name: each.fields.get("size") for each in removed}
+
+    def read_version(self, app_id: str) -> int:
+        """Return an application's transaction version, or -1. The commit conflicts if another writer changes it."""
+        return int(self._transaction.txnVersion(app_id))
 
     def read(self, spark: SparkSession, files: Sequence[AddAction]) -> DataFrame:
         """Return the rows of `files`. `spark` must be the calling thread's active session."""
@@ -82,6 +103,28 @@ class RewriteTransaction:
         )
         self._transaction.commit(self._seq(actions), optimize)
 
+    def commit_redaction(
+        self, old: Sequence[AddAction], new: Sequence[AddAction], versions: Mapping[str, int]
+    ) -> None:
+        """Replace the `old` files with `new` ones that have other rows, and set the transaction `versions` by application.
+
+        The commit does not repeat the statistics of the old files, which may quote the changed values.
+        """
+        now_ms = time.time_ns() // 1_000_000
+        transactions = (
+            {"appId": name, "version": each, "lastUpdated": now_ms} for name, each in versions.items()
+        )
+        actions = [
+            *(self._java_action(file.fields) for file in new),
+            *(
+                self._java_action({**file.fields, "stats": None}).removeWithTimestamp(now_ms, True)
+                for file in old
+            ),
+            *(self._delta.actions.Action.fromJson(json.dumps({"txn": each})) for each in transactions),
+        ]
+        manual_update = getattr(getattr(self._delta, "DeltaOperations$ManualUpdate$"), "MODULE$")
+        self._transaction.commit(self._seq(actions), manual_update)
+
     def _parsed(self, actions: Any) -> list[AddAction]:
         text = self._delta.util.JsonUtils.mapper().writeValueAsString(actions)
         return [AddAction(fields) for fields in json.loads(text)]
@@ -91,6 +134,10 @@ class RewriteTransaction:
 
     def _seq(self, values: list[Any]) -> Any:
         return self._java.PythonUtils.toSeq(values)
+
+
+def _base_name(path: str) -> str:
+    return unquote(path).rpartition("/")[2]
 
 
 def _row_count(files: Sequence[AddAction]) -> int | None:

@@ -9,30 +9,30 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from urllib.parse import unquote
 
 from pyspark.sql import SparkSession
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.conflicts import is_conflict
 from commitlake.pipelines.engine.spark_internals.delta_rewrite import AddAction, RewriteTransaction
-from commitlake.pipelines.engine.spark_internals.sessions import cloned
-from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
+from commitlake.pipelines.storage.log.sorted_files import (
+    ROW_GROUP_BYTES,
+    SORT_COLUMNS,
+    SORTED_TAG,
+    sorted_file_session,
+)
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.lock import under_lock
+from commitlake.pipelines.storage.store.old_files import delete_files
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.threads import spark_thread_pool
 from commitlake.schemas import COMMITLOG
 
 # Log bytes per file. One task sorts this much, and a broker export holds it in memory to restore the log's order.
 FILE_BYTES = 256 * 1024**2
-# Uncompressed bytes per row group. A topic query reads about one row group of other topics per file.
-ROW_GROUP_BYTES = 4 * 1024**2
 # Files written per core between commits, which bounds the work lost to an interruption or a conflict.
 FILES_PER_CORE = 8
-
-SORT_COLUMNS = ("topic", "physical_offset")
-# Marks compacted files in the Delta log, so that later runs skip them.
-SORTED_TAG = "commitlake.sortedBy"
 
 
 @dataclass(frozen=True)
@@ -115,7 +115,7 @@ def _rewrite(
 ) -> int:
     """Write one sorted file per range and commit them. Return the number of files replaced, or 0 after a conflict."""
     store = context.store
-    session = _writer_session(store)
+    session = sorted_file_session(store, ROW_GROUP_BYTES)
     old, new = _sources(ranges), []
     with spark_thread_pool(session, session.sparkContext.defaultParallelism) as pool:
         for written in pool.map(partial(_write_sorted, session, transaction), ranges):
@@ -128,12 +128,21 @@ def _rewrite(
     except Exception as failure:
         if not is_conflict(failure):
             raise
+        _discard(store, new)
         context.info(
             f"compaction of segments {ranges[0].segment} to {ranges[-1].segment} conflicted with another job; "
             "the next run tries again"
         )
         return 0
     return len(old)
+
+
+def _discard(store: StoreTables, written: Sequence[AddAction]) -> None:
+    """Delete the files of a commit that conflicted, because the other writer may have been an erasure."""
+    state = RewriteTransaction(store.spark, store.delta(COMMITLOG))
+    committed = {*(file.base_name for file in state.files()), *state.removed_files()}
+    names = (unquote(file.fields["path"]) for file in written if file.base_name not in committed)
+    delete_files(store.spark, store.path(COMMITLOG), names)
 
 
 def _write_sorted(
@@ -143,33 +152,3 @@ def _write_sorted(
     rows = transaction.read(session, target.sources)
     in_range = rows.where(F.col("physical_offset").between(target.start, target.end - 1))
     return transaction.write(in_range.coalesce(1).sortWithinPartitions(*SORT_COLUMNS))
-
-
-def _writer_session(store: StoreTables) -> SparkSession:
-    """Return a copy of the store's session with the Parquet settings for compacted files."""
-    settings = {
-        # Parquet counts finished pages at their compressed size. If no page fills up before its row group does, the row
-        # group limit applies to uncompressed bytes.
-        "parquet.block.size": ROW_GROUP_BYTES,
-        "parquet.page.size": 2 * (ROW_GROUP_BYTES + min(store.settings.max_record_bytes, FILE_BYTES // 4)),
-        "parquet.page.row.count.limit": INT_MAX,
-        "parquet.page.size.row.check.min": 1,
-        "parquet.page.size.row.check.max": 1,
-        # The topics' offset ranges overlap, so a lookup by offset needs a Bloom filter to find its row group.
-        "parquet.bloom.filter.enabled#physical_offset": "true",
-        "parquet.bloom.filter.fpp#physical_offset": 0.001,
-        "parquet.bloom.filter.adaptive.enabled": "true",
-        "parquet.bloom.filter.max.bytes": 64 * 1024,
-        **{
-            f"parquet.enable.dictionary#{name}": "false" for name in ("physical_offset", "body", "properties")
-        },
-        # Every query reads the footer, and these long values would dominate it.
-        **{f"parquet.column.statistics.enabled#{name}": "false" for name in ("body", "properties")},
-        # With 0, Delta would sort the rows again, by segment only.
-        "spark.sql.maxConcurrentOutputFileWriters": 2,
-        "spark.sql.files.maxRecordsPerFile": 0,
-    }
-    session = cloned(store.spark)
-    for name, value in settings.items():
-        session.conf.set(name, str(value))
-    return session

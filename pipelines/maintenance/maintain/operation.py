@@ -6,12 +6,14 @@ from functools import partial
 
 from commitlake.pipelines.engine.spark_internals.delta_log import is_delta_table
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.maintenance.erase.operation import resume_erasures
 from commitlake.pipelines.maintenance.maintain.compact_log import compact_log
 from commitlake.pipelines.maintenance.maintain.targets import maintain_targets
 from commitlake.pipelines.maintenance.maintain.upkeep import checkpoint, compact_table, small_files, vacuum
 from commitlake.pipelines.maintenance.retention.expire import expire, would_expire
-from commitlake.pipelines.maintenance.retention.losses import GroupLosses
+from commitlake.pipelines.maintenance.retention.losses import GroupLosses, added_losses
 from commitlake.pipelines.maintenance.retention.policy import HOUR_MS, is_delete_hour
+from commitlake.pipelines.maintenance.retention.topics import TopicExpiry, expire_topics
 from commitlake.pipelines.storage.dispatch.runs import mergeable, plan_merge, runs_of
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.floors import read_floors
@@ -35,6 +37,8 @@ class MaintainResult(OperationResult):
         bytes_freed: Bytes removed by VACUUM.
         group_losses: For each affected consumer group, the `unread` messages, unread `retries` and `dead_letters` that
             retention deleted. None if no group lost any.
+        messages_expired: Messages that expired before their segments, by `topicReservedTime`. None if there were none.
+        erasures_completed: Erasures whose last files were deleted. None if there were none.
     """
 
     segments_expired: int
@@ -42,6 +46,8 @@ class MaintainResult(OperationResult):
     files_compacted: int
     bytes_freed: int
     group_losses: GroupLosses | None = field(default=None, metadata=OMIT_IF_NONE)
+    messages_expired: int | None = field(default=None, metadata=OMIT_IF_NONE)
+    erasures_completed: int | None = field(default=None, metadata=OMIT_IF_NONE)
 
 
 def maintain(
@@ -57,6 +63,8 @@ def maintain(
 
     Retention re-appends pending messages, then deletes whole segments, oldest first. It does not wait for lagging
     consumer groups, but warns about their losses. Safe to run concurrently with other jobs; an interrupted run resumes.
+    It also expires single topics if `topicExpiryEnable` is set, finishes interrupted erasures, and completes those that
+    are seven days old.
 
     Args:
         retention_hours: Delete segments older than this now. Default: apply `fileReservedTime`, if it is set, during
@@ -82,8 +90,11 @@ def maintain(
             f"maintenance skipped: deleteWhen is {store.settings['deleteWhen']} o'clock ({store.settings['timeZone']})"
         )
         return MaintainResult(0, 0, 0, 0)
+    completed = 0 if dry_run else resume_erasures(context).completed
     hours = hours_kept(context, retention_hours, force)
     expired = would_expire(context, hours) if dry_run else expire(context, hours)
+    is_time = force or retention_hours is not None or is_delete_hour(store.settings, context.now_ms)
+    early = expire_topics(context, dry_run, expired.log_start) if is_time else TopicExpiry()
     compacted, freed = compact_log(context, dry_run), 0
     tables = [table for table in TABLES if is_delta_table(context.spark, store.path(table))]
     with context.progress("maintaining", len(tables), "tables") as advance:
@@ -104,7 +115,10 @@ def maintain(
     if dry_run:
         context.info("dry run: nothing was changed")
     context.wrote = context.wrote or (compacted + freed > 0 and not dry_run)
-    return MaintainResult(expired.segments, expired.rolled, compacted, freed, expired.losses or None)
+    losses = added_losses(expired.losses, early.losses) or None
+    return MaintainResult(
+        expired.segments, expired.rolled, compacted, freed, losses, early.messages or None, completed or None
+    )
 
 
 def _forget_replica(context: JobContext, replica_id: str, dry_run: bool) -> None:

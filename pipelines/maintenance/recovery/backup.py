@@ -6,7 +6,7 @@ topics, settings and the ingestion journal. The backup is therefore crash-consis
 local store is pinned under its lock, which gives a single point in time.
 
 Data files are copied before the Delta logs that refer to them. The log of `store_settings` comes last, so an incomplete
-backup cannot be opened as a store.
+backup cannot be opened as a store. Just before it, a backup of a store with erasures drops the files of earlier runs.
 """
 
 import json
@@ -16,11 +16,18 @@ from dataclasses import asdict, dataclass
 from typing import Any
 from urllib.parse import unquote
 
-from commitlake.pipelines.engine.spark_internals.delta_log import has_commit
+from commitlake.pipelines.engine.spark_internals.delta_log import TableLog, has_commit
 from commitlake.pipelines.engine.spark_internals.files import copy_file, hadoop_path, length_of, read_text
 from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.lock import under_lock
+from commitlake.pipelines.storage.store.old_files import (
+    REDACTION_APP_ID,
+    data_files,
+    delete_files,
+    redacted_version,
+    truncate_history,
+)
 from commitlake.pipelines.storage.store.result import OperationResult
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import BACKUP_FILE, StoreTables, absolute
@@ -28,9 +35,11 @@ from commitlake.schemas import (
     COMMITLOG,
     CONSUMER_OFFSETS,
     DERIVED,
+    ERASURES,
     IN_FLIGHT,
     PROGRESS,
     QUEUE_BOUNDS,
+    REJECTED_MESSAGES,
     STORE_SETTINGS,
     TABLES,
     TABLES_BY_NAME,
@@ -38,7 +47,7 @@ from commitlake.schemas import (
 )
 
 # Tables that refer to commit log rows. Pinning them before the log ensures that the backup has those rows.
-REFER_TO_LOG = (PROGRESS, *DERIVED, CONSUMER_OFFSETS, IN_FLIGHT, QUEUE_BOUNDS)
+REFER_TO_LOG = (ERASURES, PROGRESS, *DERIVED, CONSUMER_OFFSETS, IN_FLIGHT, QUEUE_BOUNDS)
 # Copying is I/O-bound, so this does not depend on the number of cores.
 COPY_THREADS = 8
 
@@ -144,9 +153,25 @@ class Backup:
             self._write_manifest("copying")
             self.store.remove(f"{self.to}/{STORE_SETTINGS.name}/_delta_log")
             for table in sorted(self._present, key=lambda table: table == STORE_SETTINGS):
+                if table == STORE_SETTINGS and not self._snapshot.is_empty(ERASURES):
+                    self._delete_history()
                 self._copy_all(pool, list(self._log_files(table)), copied, lambda _: None)
         self._write_manifest("complete")
         return copied
+
+    def _delete_history(self) -> None:
+        """Delete the destination's files that the pinned versions do not need, because they may hold erased data."""
+        spark, needed = self.store.spark, {file.name for file in self.data}
+        for table in self._present:
+            names = (f"{table.name}/{file.name}" for file in data_files(spark, f"{self.to}/{table.name}"))
+            delete_files(spark, self.to, [name for name in names if name not in needed])
+        if self._snapshot.application_version(REJECTED_MESSAGES, REDACTION_APP_ID) >= 0:
+            path = f"{self.to}/{REJECTED_MESSAGES.name}"
+            # If the redaction's commit was not copied, it precedes the checkpoint.
+            oldest = max(
+                redacted_version(TableLog(spark, path)), self._snapshot.checkpoint_version(REJECTED_MESSAGES)
+            )
+            truncate_history(spark, path, oldest)
 
     def _copy_all(
         self,

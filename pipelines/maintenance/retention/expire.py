@@ -58,11 +58,16 @@ FAILURE_MARGIN_MS = 24 * HOUR_MS
 
 @dataclass(frozen=True)
 class ExpiryOutcome:
-    """The counts of a retention run: segments deleted, pending messages re-appended, and messages each group lost."""
+    """The counts of a retention run: segments deleted, pending messages re-appended, and messages each group lost.
+
+    Attributes:
+        log_start: In a dry run, the offset below which it has counted messages as deleted.
+    """
 
     segments: int
     rolled: int
     losses: GroupLosses
+    log_start: int = 0
 
 
 def expire(context: JobContext, retention_hours: int | None) -> ExpiryOutcome:
@@ -106,7 +111,10 @@ def would_expire(context: JobContext, retention_hours: int | None) -> ExpiryOutc
         context.info(found.kept_by)
     if segments:
         context.info(_describe_deletion(snapshot, max(segments)))
-    return ExpiryOutcome(len(segments), rolled, _report_losses(context, snapshot, segments, dry_run=True))
+    log_start = max(segments) + snapshot.store.settings.segment_bytes if segments else 0
+    return ExpiryOutcome(
+        len(segments), rolled, _report_losses(context, snapshot, segments, dry_run=True), log_start
+    )
 
 
 def _describe_deletion(snapshot: Snapshot, last_segment: int) -> str:

@@ -2,12 +2,14 @@
 
 from collections.abc import Iterator, Mapping
 
+from pyspark.sql import Column
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.rocketmq.names import RESERVED_GROUP_PREFIX, RETRY_PREFIX
 from commitlake.pipelines.storage.rocketmq.queue_slots import next_in_queue
+from commitlake.pipelines.storage.rocketmq.redaction import is_erased, is_expired_early
 from commitlake.pipelines.storage.store.floors import in_deleted_queue
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import read_view
@@ -24,17 +26,24 @@ GroupLosses = Mapping[str, Mapping[str, int]]
 
 
 def group_losses(snapshot: Snapshot, last_segment: int) -> GroupLosses:
-    """Count each group's unread messages, retries and dead letters in the segments up to and including `last_segment`.
+    """Count each group's unread messages, retries and dead letters in the segments up to and including `last_segment`."""
+    return losses_where(snapshot, F.col("segment") <= last_segment)
 
-    Unread messages are counted like consumer lag, before any subscription filter. Redriven dead letters do not count.
+
+def losses_where(snapshot: Snapshot, expires: Column) -> GroupLosses:
+    """Count each group's losses among the log rows that match `expires`, which are the oldest ones of their queues.
+
+    Unread messages are counted like consumer lag, before any subscription filter. Erased messages, those that have expired
+    already and redriven dead letters do not count.
     """
-    expires = F.col("segment") <= last_segment
+    erased = F.collect_list(F.when(is_erased(), F.col("queue_offset"))).alias("erased")
     queues = (
         snapshot.read(COMMITLOG)
-        .where(expires & has_queue_entry() & ~in_deleted_queue(snapshot))
+        .where(expires & has_queue_entry() & ~in_deleted_queue(snapshot) & ~is_expired_early())
         .groupBy("topic", "queue_id")
-        .agg(F.min("queue_offset").alias("start"), F.max(next_in_queue()).alias("end"))
+        .agg(F.min("queue_offset").alias("start"), F.max(next_in_queue()).alias("end"), erased)
     )
+    first = F.greatest("start", "next_offset")
     unread = (
         read_view(snapshot, "consumer_progress")
         # System groups hold a broker's bookkeeping positions, not unread messages.
@@ -43,7 +52,9 @@ def group_losses(snapshot: Snapshot, last_segment: int) -> GroupLosses:
         .select(
             "group",
             F.when(F.col("topic").startswith(RETRY_PREFIX), "retries").otherwise("unread").alias("kind"),
-            (F.col("end") - F.greatest("start", "next_offset")).alias("messages"),
+            (F.col("end") - first - F.size(F.filter("erased", lambda offset: offset >= first))).alias(
+                "messages"
+            ),
         )
     )
     dead_letters = (
@@ -56,6 +67,19 @@ def group_losses(snapshot: Snapshot, last_segment: int) -> GroupLosses:
     for group, kind, messages in sorted(totals.collect()):  # at most three rows per group
         losses.setdefault(group, dict.fromkeys(NOUNS, 0))[kind] = messages
     return losses
+
+
+def added_losses(*parts: GroupLosses) -> GroupLosses:
+    """Add up the losses of several deletions.
+
+    >>> added_losses({"g": {"unread": 1}}, {"g": {"unread": 2, "retries": 1}})
+    {'g': {'unread': 3, 'retries': 1, 'dead_letters': 0}}
+    """
+    groups = sorted({group for part in parts for group in part})
+    return {
+        group: {kind: sum(part.get(group, {}).get(kind, 0) for part in parts) for kind in NOUNS}
+        for group in groups
+    }
 
 
 def describe_losses(losses: GroupLosses, dry_run: bool) -> Iterator[str]:

@@ -34,6 +34,7 @@ from commitlake.pipelines.storage.log.park import parked_rows
 from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import LONGEST, without
 from commitlake.pipelines.storage.rocketmq.record import property_pair
+from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.progress import seen_by
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -137,12 +138,12 @@ def _expires(snapshot: Snapshot, log_start: int) -> Column:
 
 
 def _in_log(snapshot: Snapshot, rows: DataFrame, spans: Sequence[Span]) -> DataFrame:
-    """Drop candidates whose message is no longer in the commit log. Only the offset ranges in `spans` are searched.
+    """Drop candidates whose message is erased or no longer in the log. Only the offset ranges in `spans` are searched.
 
     A derived table that is ahead of the log lists records that cannot be re-appended. A batch of only such rows would
     stop the re-appending early, and retention would delete the remaining pending messages.
     """
-    log = snapshot.read(COMMITLOG).where(in_spans("physical_offset", spans))
+    log = snapshot.read(COMMITLOG).where(in_spans("physical_offset", spans) & has_content())
     return rows.join(
         log.select(F.col("physical_offset").alias("source_offset")), "source_offset", "left_semi"
     )

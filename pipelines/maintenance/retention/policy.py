@@ -70,7 +70,7 @@ def expiring(snapshot: Snapshot, now_ms: int, retention_hours: int) -> ExpiryCan
     """
     *older, last = segments_of(snapshot) or [SegmentSummary(0, 0, 0)]
     followed = min(last_derived_append(snapshot, table) for table in DERIVED)
-    acked = _acked(snapshot)
+    acked = lowest_acked(snapshot)
     old = [each for each in older if each.stored_ms <= now_ms - retention_hours * HOUR_MS]
     needed = _first_kept_for_a_topic(snapshot, now_ms, old) if old else None
     unknown = _first_unreplicated_claim(snapshot, acked, old) if old and acked is not None else None
@@ -156,7 +156,7 @@ def _first_unreplicated_claim(
     return None if first is None else first["first"]
 
 
-def _acked(snapshot: Snapshot) -> int | None:
+def lowest_acked(snapshot: Snapshot) -> int | None:
     """Return the lowest offset acknowledged by a slave, or None if there is none.
 
     A slave that registered but never acknowledged is ignored, because its first run may have failed permanently.

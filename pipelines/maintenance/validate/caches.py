@@ -40,7 +40,7 @@ def queue_bounds(snapshot: Snapshot, scope: Scope, settings: Settings) -> Invari
     """Check the cached start and end offset of each queue (`queue_bounds`) against the commit log."""
     as_of = read_unverified_log_offsets(snapshot).bounds_append_seq
     rows = scope.of(snapshot.read(COMMITLOG)).where(F.col("append_seq") <= as_of)
-    computed = bounds_of(rows, in_deleted_queue(snapshot)).withColumnsRenamed(
+    computed = bounds_of(rows, in_deleted_queue(snapshot), skips_redacted=True).withColumnsRenamed(
         {"min_offset": "first", "next_offset": "end"}
     )
     known = snapshot.read(QUEUE_BOUNDS)
@@ -162,7 +162,9 @@ def plan_bounds(snapshot: Snapshot, settings: Settings) -> Plan:
     }
     computed = {
         (row.topic, row.queue_id): (row.min_offset, row.next_offset)
-        for row in bounds_of(snapshot.read(COMMITLOG), in_deleted_queue(snapshot)).collect()
+        for row in bounds_of(
+            snapshot.read(COMMITLOG), in_deleted_queue(snapshot), skips_redacted=True
+        ).collect()
     }
     if holes_of_log(snapshot):  # one row per affected queue
         for row in lost_ends(snapshot).collect():

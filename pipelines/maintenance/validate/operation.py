@@ -11,6 +11,7 @@ from pyspark.sql import DataFrame
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.maintenance.recovery.damaged import DamagedTable, damaged_tables, is_a_store
+from commitlake.pipelines.maintenance.validate import erasures
 from commitlake.pipelines.maintenance.validate.content import (
     content_check,
     failed_messages,
@@ -42,7 +43,7 @@ from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, PYTHON_ONLY, OperationResult
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.read_only_sql import sql_errors
-from commitlake.schemas import REJECTED_MESSAGES
+from commitlake.schemas import ERASURES, REJECTED_MESSAGES
 
 MAX_INVARIANTS_IN_SUMMARY = 3
 
@@ -116,8 +117,8 @@ def validate(
     Violations are returned rather than raised: check the result's `failure`.
 
     Args:
-        suite: Suites to run: `log`, `queues`, `index`, `parked`, `lineage`, `caches`, `offsets`, `settings` or
-            `targets`. Default: all, the last only if the store has materialized tables.
+        suite: Suites to run: `log`, `queues`, `index`, `parked`, `lineage`, `caches`, `offsets`, `settings`,
+            `targets` or `erasures`. Default: all, the last two only if the store has materialized tables or erasures.
         fail_on: Lowest severity that fails the validation: `critical`, `warning` or `info`.
         since_append_seq: Check segments written after this append. Default: after the last validated append.
         full: Check the whole log, including segments validated earlier.
@@ -176,7 +177,7 @@ def _expect_choice(option: str, value: str | None, choices: type[StrEnum]) -> No
 def _validate_store(
     context: JobContext,
     names: Sequence[str],
-    includes_targets: bool,
+    is_default: bool,
     after: int | None,
     repair: bool,
     cut_damaged: bool,
@@ -195,8 +196,10 @@ def _validate_store(
     if dry_run:
         return ValidateResult(0, 0, damaged_files=0)
     make_tables(context.store)  # a store of an earlier format lacks some
-    if includes_targets and own_registrations(context.store.snapshot()):
+    if is_default and own_registrations(context.store.snapshot()):
         names = [*names, TARGETS]
+    if is_default and not context.store.snapshot().is_empty(ERASURES):
+        names = [*names, erasures.SUITE]
     suites = {name: [invariant.description for invariant in ALL_SUITES[name].invariants] for name in names}
     scopes, validator = scopes_of(context.store.snapshot(), suites, after), Validator()
     findings = _run_suites(context, validator, scopes, context.run_id)

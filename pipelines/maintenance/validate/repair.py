@@ -3,6 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from commitlake.pipelines.maintenance.erase.proof import erase_again
 from commitlake.pipelines.maintenance.recovery.cut import cut_damaged_append, set_append_only
 from commitlake.pipelines.maintenance.validate.appends import APPEND_ONLY, PLANNED
 from commitlake.pipelines.maintenance.validate.caches import (
@@ -13,6 +14,7 @@ from commitlake.pipelines.maintenance.validate.caches import (
     plan_bounds,
     plan_progress_reset,
 )
+from commitlake.pipelines.maintenance.validate.erasures import ERASED
 from commitlake.pipelines.maintenance.validate.expectations import Finding
 from commitlake.pipelines.maintenance.validate.validation import DERIVED_INVARIANTS
 from commitlake.pipelines.storage.store.context import JobContext
@@ -45,10 +47,13 @@ def repair_broken(context: JobContext, findings: Sequence[Finding], dispatch: Ca
         context.commit(plan_progress_reset)
         dispatch()
         context.info("progress: reset the watermarks that were ahead of the log")
+    if ERASED in broken:
+        erase_again(context)
+        context.info("erasures: applied the completed erasures again")
     if broken & DERIVED_INVARIANTS:
         dispatch(rebuild=True)
         context.info("consume_queue, message_index, parked, claims: rebuilt from the log")
-    fixable = broken & ({AS_OF, ENDS, BEGINS, AHEAD, PLANNED, APPEND_ONLY} | DERIVED_INVARIANTS)
+    fixable = broken & ({AS_OF, ENDS, BEGINS, AHEAD, PLANNED, APPEND_ONLY, ERASED} | DERIVED_INVARIANTS)
     if broken - fixable:
         context.info(
             "some violations are in the log, consumer offsets, settings or targets, which --repair does not modify"

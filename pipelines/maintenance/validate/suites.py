@@ -4,7 +4,15 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.maintenance.validate import appends, caches, lineage, records, state, targets
+from commitlake.pipelines.maintenance.validate import (
+    appends,
+    caches,
+    erasures,
+    lineage,
+    records,
+    state,
+    targets,
+)
 from commitlake.pipelines.maintenance.validate.derived import derived_checks, derived_invariants
 from commitlake.pipelines.maintenance.validate.invariant import Invariant, InvariantCheck
 from commitlake.pipelines.maintenance.validate.scope import Scope
@@ -75,7 +83,7 @@ SUITES: Mapping[str, Suite] = {
     ),
 }
 
-# Run by default only if the store has materialized tables.
+# Run by default only if the store has materialized tables or erasures, respectively.
 TARGETS = "targets"
 ALL_SUITES: Mapping[str, Suite] = {
     **SUITES,
@@ -83,6 +91,11 @@ ALL_SUITES: Mapping[str, Suite] = {
         "materialized tables match the log",
         (lambda snapshot, scope, _: targets.target_rows_match(snapshot),),
         (targets.COMPARABLE, targets.MATCHES),
+    ),
+    erasures.SUITE: Suite(
+        "completed erasures have left no data",
+        (lambda snapshot, scope, _: erasures.completed_erasures(snapshot),),
+        (erasures.ERASED,),
     ),
 }
 

@@ -25,6 +25,7 @@ from commitlake.pipelines.storage.log.claims import (
     joined_spans,
     spans_of_offsets,
 )
+from commitlake.pipelines.storage.log.redactions import after_redactions
 from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.progress import followed_rows
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -128,6 +129,7 @@ def fetch_batch(
             before committing its offsets. None for a broadcasting client, which does not read retries.
         home: A snapshot of the master, which has the newest retries. Needed only if `snapshot` is of a slave.
     """
+    snapshot = after_redactions(snapshot)
     entries = _in_ranges(followed_rows(snapshot, CONSUME_QUEUE), ranges)
     log = snapshot.read_in_tasks(COMMITLOG).where(has_content())
     if selection.has_codes:

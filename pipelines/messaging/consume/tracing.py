@@ -8,8 +8,10 @@ from commitlake.pipelines.messaging.consume.outcomes import BatchOutcome
 from commitlake.pipelines.messaging.produce.put_traces import put_traces
 from commitlake.pipelines.messaging.produce.trace import traces_of_consumption
 from commitlake.pipelines.storage.log.append_ids import TRACE_PREFIX
+from commitlake.pipelines.storage.log.redactions import without_erased
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.views.read import as_messages
+from commitlake.schemas import ERASURES
 
 
 def trace_deliveries(
@@ -25,6 +27,8 @@ def trace_deliveries(
     delivered = batch.rows.join(
         F.broadcast(spark.createDataFrame(outcome.delivered.combine_chunks())), POSITIONS.names, "left_semi"
     )
+    if not (newest := context.store.snapshot()).is_empty(ERASURES):  # a trace quotes its message's keys
+        delivered = without_erased(delivered, newest.read(ERASURES))
     failed = outcome.failed.select(["source_offset", "return_type"]).rename_columns(
         ["physical_offset", "return_type"]
     )

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NotRequired, TypedDict
 
-from pyspark.sql import DataFrame
+from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.catalyst import runtime_literal
@@ -26,6 +26,7 @@ from commitlake.pipelines.storage.log.whole_import import expect_whole_import
 from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.properties import without
 from commitlake.pipelines.storage.rocketmq.record import body_crc
+from commitlake.pipelines.storage.rocketmq.redaction import is_redacted
 from commitlake.pipelines.storage.store.log_offsets import EMPTY_HEAD, LogOffsets, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -248,25 +249,35 @@ class Put:
         expected, found = self._content(planned), self._content(there)
         if found[0] < expected[0] and _begins_the_log(snapshot, there):
             expected = self._content(planned.orderBy(F.desc("physical_offset")).limit(found[0]))
-        if found != expected:
+        if found != expected and not self._differs_only_by_erasure(planned, there):
             raise BadInput(
                 f"Batch id {self.batch_id} was already used with a different input or different options. Nothing was "
                 "written. Use a new id for a new input, or repeat the put with its original options.",
                 code="BATCH_ID_REUSED",
             )
 
+    def _differs_only_by_erasure(self, planned: DataFrame, there: DataFrame) -> bool:
+        """Return whether some of the batch's messages were erased, and the input has all the others."""
+        if there.where(is_redacted()).isEmpty() or there.count() != planned.count():
+            return False
+        row_hash = self._row_hash()
+        return there.where(~is_redacted()).select(row_hash).exceptAll(planned.select(row_hash)).isEmpty()
+
     def _content(self, rows: DataFrame) -> tuple:
-        """Return the row count and checksum of log rows, ignoring values that are assigned at append time."""
+        """Return the row count and checksum of log rows."""
+        found = rows.agg(F.count("*"), F.sum(self._row_hash().cast("decimal(38,0)"))).first()
+        assert found is not None
+        return tuple(found)
+
+    def _row_hash(self) -> Column:
+        """Hash a log row, ignoring values that are assigned at append time."""
         topic, size = F.col("topic"), F.col("size_bytes")
         own = F.regexp_replace("properties", "UNIQ_KEY\x01[0-9A-F]{32}\x02\\z", "")
         if may_divert(self.counted.source):
             real_topic, _ = target_queue(F.col("properties"))
             topic, size = F.when(is_parking_topic(topic), real_topic).otherwise(topic), F.lit(0)
             own = without(F.col("properties"), *PARKING_PROPERTIES)
-        row_hash = F.xxhash64(topic, size, "body_crc", "flag", own)
-        found = rows.agg(F.count("*"), F.sum(row_hash.cast("decimal(38,0)"))).first()
-        assert found is not None
-        return tuple(found)
+        return F.xxhash64(topic, size, "body_crc", "flag", own)
 
 
 def _begins_the_log(snapshot: Snapshot, rows: DataFrame) -> bool:

@@ -10,6 +10,7 @@ from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.produce.counted_input import CountedInput
 from commitlake.pipelines.storage.log.count import CountedSplit
 from commitlake.pipelines.storage.log.place import input_row
+from commitlake.pipelines.storage.rocketmq.redaction import ERASED_TEXT
 from commitlake.pipelines.storage.store.log_offsets import EMPTY_HEAD
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -96,7 +97,8 @@ def plan_quarantine(snapshot: Snapshot, counted: CountedInput, batch_id: str) ->
     if quarantined.isEmpty():
         return Plan((snapshot.append(REJECTED_MESSAGES, rows),))
     known = quarantined.select("arrival", F.col("raw").alias("known_raw"))
-    if not rows.join(known, "arrival").where(~F.col("raw").eqNullSafe(F.col("known_raw"))).isEmpty():
+    is_known = F.col("raw").eqNullSafe(F.col("known_raw")) | F.col("known_raw").eqNullSafe(ERASED_TEXT)
+    if not rows.join(known, "arrival").where(~is_known).isEmpty():
         raise BadInput(
             f"Batch id {batch_id} already quarantined rows of a different input; nothing was written. "
             "Use a new batch id for this input.",

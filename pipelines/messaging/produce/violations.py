@@ -30,6 +30,7 @@ from commitlake.pipelines.storage.rocketmq.names import (
 )
 from commitlake.pipelines.storage.rocketmq.properties import RESERVED_PROPERTIES, property_value
 from commitlake.pipelines.storage.rocketmq.record import BLANK_BYTES
+from commitlake.pipelines.storage.rocketmq.redaction import is_redacted
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.times import EPOCH_SECONDS
 
@@ -381,6 +382,7 @@ def _sys_flag_violations() -> list[Column]:
             flag.bitwiseAND(INNER_BATCH) != 0,
             F.lit("sys_flag has the inner batch bit (0x80); use the batch column instead"),
         ),
+        F.when(is_redacted(), F.lit("sys_flag marks the message as erased or expired; leave such rows out")),
         F.when(
             (flag < 0) | (flag.bitwiseAND(COMPRESSION_BITS) > ZLIB),
             F.format_string("sys_flag is %d; its compression type (0x700) must be 0 to 3", flag),

@@ -8,6 +8,7 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.log.claims import in_spans, spans_of_offsets
+from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Write
@@ -35,7 +36,7 @@ def failure_writes(snapshot: Snapshot, group: str, failures: pa.Table, now_ms: i
             return ()
     origins = (
         snapshot.read(COMMITLOG)
-        .where(in_spans("physical_offset", spans))
+        .where(in_spans("physical_offset", spans) & has_content())  # an error may quote an erased message
         .select(
             F.col("physical_offset").alias("source_offset"),
             F.coalesce("origin_offset", "physical_offset").alias("origin_offset"),

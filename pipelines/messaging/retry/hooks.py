@@ -12,6 +12,7 @@ from commitlake.pipelines.messaging.retry.send_back import DROPPED, RETRY
 from commitlake.pipelines.storage.log.claims import in_spans, spans_of_offsets
 from commitlake.pipelines.storage.log.message import Message, message_columns, messages_of
 from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX
+from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.retries import original_topic
 from commitlake.schemas import COMMITLOG
@@ -74,6 +75,7 @@ def notify_sent_back(snapshot: Snapshot, group: str, outcomes: pa.Table, hook: A
     rows = (
         snapshot.read_in_tasks(COMMITLOG)
         .where(in_spans("physical_offset", spans_of_offsets(outcomes.column("source_offset").to_numpy())))
+        .where(has_content())
         .join(F.broadcast(sent), "physical_offset")
         .select(*message_columns(store.settings["maxUnpackedBytes"]), "outcome", "error")
     )

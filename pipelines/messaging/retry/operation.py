@@ -146,6 +146,9 @@ def commit_send_backs(
     """
 
     def plan(snapshot: Snapshot, from_order: int | None) -> Plan:
+        snapshot.version(
+            FAILURES
+        )  # pinned before the log, so that a concurrent erasure makes this plan conflict
         return plan_send_back(snapshot, failures(snapshot), group, context.now_ms, append_id, from_order)
 
     def report(result: Mapping[str, Any]) -> None:

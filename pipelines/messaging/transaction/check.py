@@ -29,6 +29,7 @@ from commitlake.pipelines.storage.log.park import immunity_seconds, parked_messa
 from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC, HALF_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value, without
 from commitlake.pipelines.storage.rocketmq.record import property_pair
+from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.progress import ClockProgress, seen_by, seen_write
@@ -95,7 +96,7 @@ def plan_check(
         return Plan((), nothing)
     details = (
         snapshot.read(COMMITLOG)
-        .where(in_spans("physical_offset", spans))
+        .where(in_spans("physical_offset", spans) & has_content())
         .select(
             F.col("physical_offset").alias("source_offset"),
             "queue_offset",

@@ -36,6 +36,7 @@ from commitlake.pipelines.storage.rocketmq.flags import (
 )
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, OP_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value
+from commitlake.pipelines.storage.rocketmq.redaction import is_redacted
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.rocketmq.times import FARTHEST_MS
 from commitlake.pipelines.storage.store.plan import Plan
@@ -83,6 +84,7 @@ def ends_of(snapshot: Snapshot, requests: DataFrame, now_ms: int) -> DataFrame:
             ),
         ),
         missing_message(),  # the remaining checks need the message's row
+        F.when(is_redacted(), "it was erased or has expired"),
         F.when(
             F.col("topic") != HALF_TOPIC,
             F.format_string("it is in topic %s and is not a half message", "topic"),

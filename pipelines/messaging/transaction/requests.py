@@ -30,6 +30,7 @@ from commitlake.pipelines.storage.log.append_ids import is_put_by
 from commitlake.pipelines.storage.rocketmq.message_ids import OFFSET_DIGITS, message_id, offset_in_id
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value
+from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import COMMITLOG
@@ -175,6 +176,7 @@ def open_halves_of(snapshot: Snapshot, batch_id: str) -> DataFrame:
     its records.
     """
     put = snapshot.read_in_tasks(COMMITLOG).where(is_put_by(batch_id) & (F.col("topic") == HALF_TOPIC))
+    put = put.where(has_content())
     is_end = F.col("purpose").isin(COMMIT, ROLLBACK, DISCARD)
     ended = settling_claims(snapshot).where(is_end).select(F.col("origin_offset").alias("physical_offset"))
     return put.join(ended, "physical_offset", "left_anti")

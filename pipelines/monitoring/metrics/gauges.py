@@ -24,6 +24,10 @@ GAUGES: Mapping[str, tuple[str, tuple[str, ...]]] = {
         ("target", "topic"),
     ),
     "archive_lag_messages": ("Messages of a cluster that awaited archiving at its last run.", ("topic",)),
+    "oldest_incomplete_erasure_age_seconds": (
+        "Age of the oldest erasure whose data a file still holds, or 0.",
+        (),
+    ),
     "job_last_success_timestamp_seconds": (
         "End of the last recorded successful run. Runs that write nothing are not recorded.",
         ("job_name",),
@@ -70,6 +74,7 @@ def _samples(store: StoreReadings) -> Iterator[tuple]:
     yield "oldest_overdue_message_age_seconds", age_seconds(store.scheduled)
     yield "open_transactions", store.transactions.messages
     yield "oldest_open_transaction_age_seconds", age_seconds(store.transactions)
+    yield "oldest_incomplete_erasure_age_seconds", age_seconds(store.erasures)
     yield "metrics_timestamp_seconds", store.read_ms / 1000
     yield from (("consumer_lag_messages", *row) for row in store.consumer_lag)
     yield from (("dead_letters", *row) for row in store.dead_letters)

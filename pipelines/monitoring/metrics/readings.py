@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pyspark.sql import Row
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.maintenance.erase.journal import COMPLETE, read_erasures
 from commitlake.pipelines.reading.materialize.status import backlog, target_statuses
 from commitlake.pipelines.reading.query.queues import coverage_if_behind
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
@@ -41,6 +42,7 @@ class StoreReadings:
         jobs: Rows of (job, status, end time of the latest such run in epoch seconds).
         targets: Rows of (URI, topic, the messages that this materialized table has yet to process).
         archive_lag: Rows of (topic, number of upstream messages that await archiving).
+        erasures: The number of incomplete erasures, and the time at which the oldest was requested.
     """
 
     read_ms: int
@@ -53,6 +55,7 @@ class StoreReadings:
     jobs: Sequence[tuple]
     targets: Sequence[tuple[str, str, Backlog]] = ()
     archive_lag: Sequence[tuple] = ()
+    erasures: Backlog = Backlog()
 
 
 def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
@@ -71,6 +74,7 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
     archive_lag = Counter[str]()
     for position in read_archive_positions(snapshot).values():
         archive_lag[position.topic] += position.lag
+    incomplete = [each.requested_ms for each in read_erasures(snapshot) if each.state != COMPLETE]
     return StoreReadings(
         read_ms=now_ms,
         log_end_offset=read_unverified_log_offsets(snapshot).next_offset,
@@ -84,6 +88,7 @@ def take_readings(snapshot: Snapshot, now_ms: int) -> StoreReadings:
             (each.uri, each.topic, Backlog(*backlog(snapshot, each))) for each in target_statuses(snapshot)
         ],
         archive_lag=[(topic, lag) for topic, lag in archive_lag.items() if topic],
+        erasures=Backlog(len(incomplete), min(incomplete, default=None)),
     )
 
 

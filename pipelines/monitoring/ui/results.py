@@ -15,6 +15,7 @@ from commitlake.pipelines.reading.query.lookup import key_hash, messages_at_offs
 from commitlake.pipelines.reading.query.queues import coverage_if_behind, expect_topic
 from commitlake.pipelines.storage.dispatch.entries import message_index_entries
 from commitlake.pipelines.storage.rocketmq.message_ids import is_message_id, offset_of_id
+from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.rocketmq.upstream import upstream_message_id
 from commitlake.pipelines.storage.store.progress import followed_rows
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -53,7 +54,7 @@ def find_messages(snapshot: Snapshot, request: SearchRequest) -> ResultPage:
         candidates = _index_entries(snapshot, [request.key], request.topic)
         matches = (F.col("unique_key") == request.key) | F.array_contains("keys", request.key)
     else:
-        candidates, matches = snapshot.read(COMMITLOG), F.lit(True)
+        candidates, matches = snapshot.read(COMMITLOG).where(has_content()), F.lit(True)
     newest = _restrict(candidates, request).select("physical_offset").orderBy(F.desc("physical_offset"))
     offsets = [row.physical_offset for row in newest.limit(PAGE_SIZE + 1).collect()]
     if not offsets:

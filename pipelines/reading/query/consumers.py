@@ -4,11 +4,11 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.storage.rocketmq.names import retry_topic
-from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
 from commitlake.pipelines.storage.rocketmq.times import timestamp_sql
 from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.views.groups import ERASED_IN_QUEUES_SQL, LAG_SQL
 from commitlake.pipelines.storage.views.read import read_view
-from commitlake.schemas import CONSUMER_OFFSETS, IN_FLIGHT, SUBSCRIPTIONS
+from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, ERASURES, IN_FLIGHT, SUBSCRIPTIONS
 
 
 def consumer_status(snapshot: Snapshot, group: str) -> DataFrame:
@@ -33,15 +33,17 @@ def consumer_status(snapshot: Snapshot, group: str) -> DataFrame:
     )
     # The group's filter does not apply to retries (docs/rocketmq/consume-filter-ha.md 2.1).
     is_retry = F.col("topic") == retry_topic(group)
-    behind = F.try_subtract(F.coalesce("max_offset", F.lit(0)), F.col("next_offset"))
-    # An imported offset can exceed the queue's end offset.
-    lag = F.greatest(F.coalesce(behind, F.lit(LONG_MAX)), F.lit(0))
+    erased = snapshot.store.spark.sql(
+        ERASED_IN_QUEUES_SQL, commitlog=snapshot.read(COMMITLOG), erasures=snapshot.read(ERASURES)
+    ).toDF(*queue, "erased")
+    lag = F.when(F.col("max_offset").isNotNull(), F.expr(LAG_SQL)).otherwise(0)
     return (
         snapshot.read(CONSUMER_OFFSETS)
         .where(F.col("group") == group)
         .join(ends, queue, "left")
         .join(subscriptions.select("topic", "expression_type", "expression"), "topic", "left")
         .join(waiting, queue, "left")
+        .join(erased, queue, "left")
         .select(
             "group",
             "client_id",

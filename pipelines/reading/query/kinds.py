@@ -31,6 +31,11 @@ from commitlake.pipelines.reading.query.offset_by_time import Boundary, messages
 from commitlake.pipelines.reading.query.pull import DEFAULT_MESSAGES, pull
 from commitlake.pipelines.reading.query.queues import expect_topic, is_up_to_date, was_up_to_date
 from commitlake.pipelines.reading.query.replicas import election
+from commitlake.pipelines.storage.log.redactions import (
+    describe_redaction,
+    redaction_in_queue,
+    redaction_of_id,
+)
 from commitlake.pipelines.storage.rocketmq.message_ids import is_message_id
 from commitlake.pipelines.storage.store.holes import lost_at, lost_in_queue
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -142,9 +147,9 @@ def _flag(name: str) -> str:
 def _by_id(snapshot: Snapshot, request: QueryRequest) -> LookupResult:
     (message_id,) = request.need("key")
     answer = message_by_id(snapshot, message_id)
-    return (
-        answer if request.topic is None else LookupResult(answer.rows.where(F.col("topic") == request.topic))
-    )
+    if request.topic is not None:
+        answer = LookupResult(answer.rows.where(F.col("topic") == request.topic))
+    return _with_remark(answer, redaction_of_id(snapshot, message_id))
 
 
 def _by_key(snapshot: Snapshot, request: QueryRequest) -> LookupResult:
@@ -178,10 +183,12 @@ def _keys(snapshot: Snapshot, request: QueryRequest) -> DataFrame:
 def _by_offset(snapshot: Snapshot, request: QueryRequest) -> LookupResult:
     (offset,) = request.need("offset")
     if request.topic is None and request.queue_id is None:
-        return _with_remark(LookupResult(messages_at_offset(snapshot, offset)), lost_at(snapshot, offset))
+        gone = lost_at(snapshot, offset) or describe_redaction(snapshot, F.col("physical_offset") == offset)
+        return _with_remark(LookupResult(messages_at_offset(snapshot, offset)), gone)
     topic, queue_id = request.need("topic", "queue_id")
     answer = message_at(snapshot, topic, queue_id, offset)
-    return _with_remark(answer, lost_in_queue(snapshot, topic, queue_id, offset, offset + 1))
+    queue = (snapshot, topic, queue_id, offset, offset + 1)
+    return _with_remark(answer, lost_in_queue(*queue) or redaction_in_queue(*queue))
 
 
 def _with_remark(answer: LookupResult, remark: str | None) -> LookupResult:
@@ -249,7 +256,8 @@ def _trace(snapshot: Snapshot, request: QueryRequest) -> LookupResult:
         by_id = message_by_id(snapshot, key).rows
         if not by_id.isEmpty():
             return copies_of(snapshot, with_imported_history(snapshot, by_id))
-    return copies_of(snapshot, rows_with_key(snapshot, key, request.topic))
+    answer = copies_of(snapshot, rows_with_key(snapshot, key, request.topic))
+    return _with_remark(answer, redaction_of_id(snapshot, key))
 
 
 def _first_not_none(*given: int | None) -> int:

@@ -9,6 +9,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.reading.query.lookup import few_rows, messages_at_offsets, messages_of
 from commitlake.pipelines.reading.query.queues import QueueState, expect_topic, read_queue
+from commitlake.pipelines.storage.log.redactions import redaction_in_queue
 from commitlake.pipelines.storage.metadata.permissions import reading_violation
 from commitlake.pipelines.storage.rocketmq.settings import CONSUME_QUEUE_UNIT_BYTES
 from commitlake.pipelines.storage.store.holes import lost_in_queue
@@ -26,7 +27,7 @@ def pull(snapshot: Snapshot, topic: str, queue_id: int, offset: int, max_message
     """Fetch up to `max_messages` messages from `offset`, with a broker's `pull_status` and `next_offset`.
 
     Unlike a broker, this does not stop at a queue file boundary or a byte limit. An unreadable topic gives the status
-    NO_PERMISSION with `response_code` and `remark`. If messages in the range were lost, `remark` names them and the cause.
+    NO_PERMISSION with `response_code` and `remark`. If messages in the range were lost or erased, `remark` says so.
     """
     if max_messages < 1:
         raise BadInput(f"--max is {max_messages}; expected at least 1", code="INVALID_OPTION")
@@ -58,6 +59,7 @@ def pull(snapshot: Snapshot, topic: str, queue_id: int, offset: int, max_message
     # Offsets without an entry were lost, or belong to a batch record that spans several offsets.
     has_gaps = counts.found < next_offset - offset
     lost = lost_in_queue(snapshot, topic, queue_id, offset, next_offset) if has_gaps else None
+    lost = lost or redaction_in_queue(snapshot, topic, queue_id, offset, next_offset)
     return _answer(rows, queue, "FOUND" if counts.kept else "MESSAGE_WAS_REMOVING", next_offset, lost)
 
 

@@ -2,7 +2,7 @@
 
 Delta reads a snapshot, then the files of each later append. It ignores compaction, so row order within files does not
 matter. It also keeps reading deleted files until VACUUM removes them, so every micro-batch checks its messages against the
-current log start offset and the recorded truncations.
+current start offsets and the recorded truncations and erasures.
 """
 
 import logging
@@ -15,13 +15,15 @@ from commitlake.pipelines.reading.filter.sql92 import sql92_condition
 from commitlake.pipelines.reading.filter.tags import TagFilter
 from commitlake.pipelines.reading.query.queues import expect_topic
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
+from commitlake.pipelines.storage.log.redactions import expiring_topic_hours, without_erased
+from commitlake.pipelines.storage.rocketmq.redaction import is_erased
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 from commitlake.pipelines.storage.store.connect import is_connect
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.bodies import with_decompressed_text
 from commitlake.pipelines.storage.views.read import as_messages
-from commitlake.schemas import COMMITLOG, CUTS, QUEUE_BOUNDS
+from commitlake.schemas import COMMITLOG, CUTS, ERASURES, QUEUE_BOUNDS
 from commitlake.schemas.queue_bounds import LOG_BOUNDS_QUEUE, LOG_TOPIC
 
 log = logging.getLogger(__name__)
@@ -54,7 +56,7 @@ def stream_topic(
         )
     appended = (
         store.spark.readStream.format("delta")
-        # Retention and truncation commits contain no new messages, although a truncation may rewrite old ones.
+        # Retention, truncation and erasure commits contain no new messages, although they may rewrite old ones.
         .option("skipChangeCommits", True)
         # Delta's default of 1,000 files would split a backlog into micro-batches that are not in log order.
         .option("maxFilesPerTrigger", max_files_per_trigger or INT_MAX)
@@ -63,19 +65,31 @@ def stream_topic(
             (F.col("topic") == topic) & has_queue_entry() & (F.col("physical_offset") >= (from_offset or 0))
         )
     )
-    messages = _fail_on_deleted(as_messages(appended).where(matches), store)
+    messages = _fail_on_deleted(
+        as_messages(_without_erased(appended, store, topic)).where(matches), store, topic
+    )
     return with_decompressed_text(messages, snapshot.store.settings["maxUnpackedBytes"])
 
 
-def _fail_on_deleted(messages: DataFrame, store: StoreTables) -> DataFrame:
+def _without_erased(appended: DataFrame, store: StoreTables, topic: str) -> DataFrame:
+    """Drop the messages that were erased after their append, whose original files the stream still reads."""
+    # The static side must exist now to be read again for each micro-batch. An older store gets `erasures` only later.
+    listed = store.read(ERASURES) if store.has_table(ERASURES) else store.read(COMMITLOG).where(is_erased())
+    return without_erased(appended, listed.where(F.col("topic") == topic))
+
+
+def _fail_on_deleted(messages: DataFrame, store: StoreTables, topic: str) -> DataFrame:
     """Fail any micro-batch that contains a message which retention or truncation has since removed from the log.
 
     Spark reads the static side of a join again for each micro-batch, so this also sees deletions while the query runs.
     """
-    log_start = (
-        store.read(QUEUE_BOUNDS)
-        .where((F.col("topic") == LOG_TOPIC) & (F.col("queue_id") == LOG_BOUNDS_QUEUE))
-        .agg(F.max("min_offset").alias("log_start"))
+    is_log = (F.col("topic") == LOG_TOPIC) & (F.col("queue_id") == LOG_BOUNDS_QUEUE)
+    expires_early = (F.col("topic") == topic) & F.lit(topic in expiring_topic_hours(store.settings))
+    log_start = store.read(QUEUE_BOUNDS).agg(
+        F.max(F.when(is_log, F.col("min_offset"))).alias("log_start"),
+        F.map_from_entries(F.collect_list(F.when(expires_early, F.struct("queue_id", "min_offset")))).alias(
+            "queue_starts"
+        ),
     )
     truncations = store.read(CUTS).agg(
         F.collect_list(F.struct("append_seq", "physical_offset")).alias("truncations")
@@ -97,11 +111,14 @@ def _fail_on_deleted(messages: DataFrame, store: StoreTables) -> DataFrame:
         "it. The table cut_rows has the removed messages. To continue, use a new checkpoint and set from_offset",
         offset,
     )
-    problem = F.when(offset < F.col("log_start"), expired).when(is_truncated, truncated)
+    is_expired = (offset < F.col("log_start")) | (
+        F.col("queue_offset") < F.col("queue_starts")[F.col("queue_id")]
+    )
+    problem = F.when(is_expired, expired).when(is_truncated, truncated)
     return (
         messages.crossJoin(F.broadcast(log_start.crossJoin(truncations)))
         .where(F.assert_true(problem.isNull(), problem).isNull())
-        .drop("log_start", "truncations")
+        .drop("log_start", "queue_starts", "truncations")
     )
 
 

@@ -16,10 +16,12 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.maintenance.erase.incoming import redact_listed
 from commitlake.pipelines.replication.replicate.master import Master
 from commitlake.pipelines.storage.log.append import append_columns, head_after
 from commitlake.pipelines.storage.log.copies import record_bytes
 from commitlake.pipelines.storage.log.one_row import last_row
+from commitlake.pipelines.storage.log.redactions import may_have_redactions
 from commitlake.pipelines.storage.rocketmq.flags import INNER_BATCH
 from commitlake.pipelines.storage.rocketmq.queue_slots import has_queue_slot
 from commitlake.pipelines.storage.rocketmq.record import body_crc
@@ -157,8 +159,8 @@ def plan_copy(
     after = _head_after(head, found)
     if part.is_last:
         _expect_no_lost_end(found.end_offset, master)
-        after = _with_master_bounds(after, master)
-    rows = copied_rows(part.rows, after.append_seq)
+        after = _with_master_bounds(snapshot, after, master)
+    rows = redact_listed(snapshot, copied_rows(part.rows, after.append_seq), found.first_offset)
     planned = PlannedContents(found.rows, found.first_offset, found.last_offset, after.next_offset)
     append = snapshot.append(COMMITLOG, rows, planned=planned)
     result: CopyStep = {"copied": found.rows, "reached": after.next_offset, "more": not part.is_last}
@@ -360,7 +362,7 @@ def _head_after(head: LogOffsets, found: BatchSummary) -> LogOffsets:
     return replace(after, bounds_append_seq=after.append_seq)
 
 
-def _with_master_bounds(head: LogOffsets, master: Master) -> LogOffsets:
+def _with_master_bounds(snapshot: Snapshot, head: LogOffsets, master: Master) -> LogOffsets:
     """Give a caught-up slave the master's start and end offsets where the copied records do not imply them.
 
     This applies to queues without records, and to a log that ends with segment padding.
@@ -374,7 +376,8 @@ def _with_master_bounds(head: LogOffsets, master: Master) -> LogOffsets:
     least = {
         queue: head.min_queue_offsets.get(queue, next_offset) for queue, next_offset in following.items()
     }
-    if head.min_offset == masters.min_offset:
+    # Each replica expires single topics itself, as it does segments.
+    if head.min_offset == masters.min_offset and not may_have_redactions(snapshot):
         least = {**least, **masters.min_queue_offsets}
     return replace(
         head,
@@ -396,7 +399,7 @@ def _plan_end(snapshot: Snapshot, head: LogOffsets, master: Master) -> Plan[Copy
         )
     _expect_no_lost_end(head.next_offset, master)
     _expect_ends_at_a_record(head.next_offset, master)
-    after = _with_master_bounds(head, master)
+    after = _with_master_bounds(snapshot, head, master)
     if replace(after, bounds_append_seq=head.bounds_append_seq) == head:
         return Plan((), result)
     write = bounds_write(snapshot, after)

@@ -20,6 +20,7 @@ from commitlake.pipelines.replication.replicate.copy_log import (
     plan_start,
     start_of,
 )
+from commitlake.pipelines.replication.replicate.erasures import exchange_erasures
 from commitlake.pipelines.replication.replicate.fence import plan_verified_fence
 from commitlake.pipelines.replication.replicate.join import expect_joins, plan_role, settings_of_slave
 from commitlake.pipelines.replication.replicate.journals import ingestion_writes, plan_failures
@@ -144,6 +145,7 @@ def follow(context: JobContext, joined: ReplicationLink, from_last_file: bool) -
     master = joined.master.reaching(read_unverified_log_offsets(slave.snapshot()).next_offset)
     follow_format(slave, master.store)
     truncated_from = _truncate_to_master(context, master, joined.cut_from)
+    exchange_erasures(context, master.store)
     part_bytes = copy_log.PART_BYTES
     start = start_of(slave.snapshot(), master, from_last_file)
     with spark_thread_pool(context.spark) as thread:

@@ -4,6 +4,7 @@ from dataclasses import dataclass, field
 
 from commitlake.pipelines.brokers.import_store.cutover import cut_over
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.replication.replicate.erasures import take_over_erasures
 from commitlake.pipelines.replication.replicate.follow import (
     ReplicationOptions,
     follow,
@@ -95,9 +96,10 @@ def promote(context: JobContext, *, epoch: int | None = None, old_master: str | 
         return PromoteResult(max(read_epochs(context.store.snapshot())).epoch, *cut_over(context))
     if epoch is not None and epoch < 1:
         raise BadInput(f"--epoch is {epoch}; expected 1 or more", code="INVALID_EPOCH")
-    started = promote_slave(
-        context, epoch, None if old_master is None else _open_old_master(context, old_master)
-    )
+    old = None if old_master is None else _open_old_master(context, old_master)
+    started = promote_slave(context, epoch, old)
+    if old is not None:
+        take_over_erasures(context, old)
     context.info("run `commitlake dispatch` to make the most recently copied messages consumable")
     return PromoteResult(started.epoch, started.start_offset)
 

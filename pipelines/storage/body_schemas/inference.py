@@ -21,6 +21,7 @@ from commitlake.pipelines.storage.body_schemas.proposal import propose
 from commitlake.pipelines.storage.body_schemas.shapes import Sample, summarize
 from commitlake.pipelines.storage.body_schemas.versions import SchemaVersion, read_histories
 from commitlake.pipelines.storage.metadata.topics import nearest, read_topics
+from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.result import OperationResult
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -114,7 +115,7 @@ def _recorded_options(snapshot: Snapshot, topic: str) -> dict[str, Any]:
 def _newest(snapshot: Snapshot, topic: str, count: int) -> tuple[DataFrame, int]:
     """Return a topic's newest log rows, with each uncompressed body as `payload`, and their number."""
     offset = F.col("physical_offset")
-    rows = snapshot.read(COMMITLOG).where(F.col("topic") == topic)
+    rows = snapshot.read(COMMITLOG).where((F.col("topic") == topic) & has_content())
     # Find where the sample starts first, so that no bodies are sorted.
     newest = rows.select(offset).orderBy(offset.desc()).limit(count)
     ((first_offset, found),) = newest.agg(F.min(offset), F.count("*")).collect()

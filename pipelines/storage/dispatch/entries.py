@@ -10,6 +10,7 @@ from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, PLAIN, ROLLED
 from commitlake.pipelines.storage.rocketmq.hashing import java_hash
 from commitlake.pipelines.storage.rocketmq.names import SCHEDULE_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value
+from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.rocketmq.times import clamp_time
 from commitlake.pipelines.storage.rocketmq.upstream import upstream_message_id
 from commitlake.schemas import CONSUME_QUEUE, MESSAGE_INDEX
@@ -58,7 +59,9 @@ def message_index_entries(log: DataFrame) -> DataFrame:
 
     Duplicate keys are kept, as in a broker's index (docs/rocketmq/store.md 5.2).
     """
-    return numbered_index_entries(log, upstream_message_id()).select(*MESSAGE_INDEX.names)
+    return numbered_index_entries(log, F.when(has_content(), upstream_message_id())).select(
+        *MESSAGE_INDEX.names
+    )
 
 
 def numbered_index_entries(log: DataFrame, *more_keys: Column) -> DataFrame:

@@ -26,7 +26,7 @@ from commitlake.pipelines.storage.dispatch.layout import (
     in_queue_order,
 )
 from commitlake.pipelines.storage.log.claims import claims_of
-from commitlake.pipelines.storage.log.park import parked_messages
+from commitlake.pipelines.storage.log.park import is_parked, parked_messages
 from commitlake.pipelines.storage.store.floors import in_deleted_queue
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, PlannedContents, Write
@@ -154,7 +154,7 @@ def survey(snapshot: Snapshot, log: DataFrame) -> NewRows:
     found = log.select(
         F.count_if(has_queue_entry() & ~in_deleted_queue(snapshot)).alias("entries"),
         F.count_if(is_indexed()).alias("indexed"),
-        F.count("due_ms").alias("parked"),
+        F.count_if(is_parked()).alias("parked"),
         F.count("claim").alias("claims"),
     ).collect()[0]
     return NewRows(found.entries, found.indexed, found.parked, found.claims)

@@ -1,10 +1,12 @@
 """Look up single log records by offset, to detect whether two logs have diverged."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from pyspark.sql import Column, Row
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
 from commitlake.pipelines.storage.store.holes import hole_at
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
@@ -25,13 +27,28 @@ RECORD_IDENTITY = (
 )
 
 
+def is_same_record(one: Sequence[Any] | None, other: Sequence[Any] | None) -> bool:
+    """Compare two records' RECORD_IDENTITY. A redacted record has no body CRC, and may be intact in another replica.
+
+    >>> record = [0, 99, "T", 0, 0, 1234, 5, "put"]
+    >>> is_same_record(record, [0, 99, "T", 0, 0, None, 5, "put"]), is_same_record(record, [0, 99, "T", 0, 0, 1, 5, "put"])
+    (True, False)
+    """
+    if one is None or other is None or len(one) != len(other):
+        return one is other
+    return all(
+        left == right or (name == "body_crc" and None in (left, right))
+        for name, left, right in zip(RECORD_IDENTITY, one, other, strict=False)
+    )
+
+
 def first_records_differ(snapshot: Snapshot, since: int, other: Snapshot) -> bool:
     """Return whether two logs differ in their first record at or after offset `since`.
 
     Offset ranges that either log has recorded as lost are skipped. If no record follows one, the logs count as equal.
     """
     own, others = _first_row(snapshot, since), _first_row(other, since)
-    while own != others:
+    while not is_same_record(own, others):
         lost = [
             hole.to_offset
             for row, log in ((own, other), (others, snapshot))
@@ -74,7 +91,7 @@ def diverging_record(snapshot: Snapshot, point: int, other: Snapshot) -> Row | N
         own = last_row(snapshot, hole.from_offset)
     if own is None or own.physical_offset < read_unverified_log_offsets(other).min_offset:
         return None
-    is_same = last_row(other, own.physical_offset + 1, own.physical_offset) == own
+    is_same = is_same_record(last_row(other, own.physical_offset + 1, own.physical_offset), own)
     return None if is_same else own
 
 
@@ -93,5 +110,6 @@ def _one_row(
     """Return the first (`min_by`) or last (`max_by`) record in [since, before)."""
     offset = F.col("physical_offset")
     rows = snapshot.read(COMMITLOG).where((offset >= since) & (offset < before))
+    rows = rows.withColumn("body_crc", F.when(has_content(), F.col("body_crc")))
     found = rows.agg(chosen(F.struct(*RECORD_IDENTITY), offset).alias("row")).first()
     return None if found is None else found.row

@@ -12,6 +12,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value, without
 from commitlake.pipelines.storage.rocketmq.record import property_pair
+from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.rocketmq.times import FARTHEST_MS, clamp_time
 from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -105,6 +106,11 @@ def target_queue(properties: Column) -> tuple[Column, Column]:
     return property_value(properties, "REAL_TOPIC"), property_value(properties, "REAL_QID").try_cast("int")
 
 
+def is_parked() -> Column:
+    """Match the log rows that `parked` lists. An erased one is never due."""
+    return F.col("due_ms").isNotNull() & has_content()
+
+
 def parked_messages(log: DataFrame) -> DataFrame:
     """Extract the scheduled and transactional messages from log rows, as rows of the due-time index `parked`."""
     properties = F.col("properties")
@@ -114,7 +120,7 @@ def parked_messages(log: DataFrame) -> DataFrame:
         .when(topic == TIMER_TOPIC, "timer")
         .when(topic == HALF_TOPIC, "half")
     )
-    parked = log.where(F.col("due_ms").isNotNull()).withColumns(
+    parked = log.where(is_parked()).withColumns(
         {
             "kind": kind,
             "origin_offset": F.coalesce("origin_offset", "physical_offset"),

@@ -36,7 +36,10 @@ def _unfinished(snapshot: Snapshot, lost_end: int) -> int | None:
             if is_without_rows and _is_hole_truncation_pending(snapshot, number, offset, lost_end)
             else None
         )
-    is_same = [copies[name].eqNullSafe(before[name]) for name in (*RECORD_IDENTITY, "append_seq")]
+    names = sorted(
+        {*RECORD_IDENTITY, "append_seq"} - {"body_crc"}
+    )  # an erasure changes it in one table at a time
+    is_same = [copies[name].eqNullSafe(before[name]) for name in names]
     if number == last:
         return offset if before.join(copies, is_same, "left_anti").isEmpty() else None
     return None if copies.join(before, is_same, "left_semi").isEmpty() else offset

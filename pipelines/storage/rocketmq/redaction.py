@@ -11,6 +11,11 @@ ROCKETMQ_BITS = 0xFFFF
 # Adjacent, so that one range covers both. Files with only expired rows stay below the range of the rarer erased ones.
 EXPIRED_MARK, ERASED_MARK = 0x4551_0000, 0x4552_0000
 
+# Replaces text that quoted an erased message, such as a listener's error.
+ERASED_TEXT = "(erased)"
+# Starts the property with a checksum of the whole record, ten digits long (docs/rocketmq/store.md 1.7).
+RECORD_CRC = "__CRC32#\x01"
+
 # Deterministic under any session settings, as views require. A damaged row without a sys_flag stays visible.
 HAS_CONTENT_SQL = (
     f"(sys_flag < {EXPIRED_MARK} OR sys_flag > {ERASED_MARK | ROCKETMQ_BITS} OR sys_flag IS NULL)"

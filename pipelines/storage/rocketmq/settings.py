@@ -106,6 +106,12 @@ SETTINGS: Mapping[str, Setting] = {
     "topicReservedTime": Setting(
         "", "Minimum retention in hours per topic, such as `orders:8760;audit:720`.", topic_hours_list
     ),
+    # Not a RocketMQ setting either.
+    "topicExpiryEnable": Setting(
+        False,
+        "Whether `maintain` also expires a topic's messages once they are older than its topicReservedTime.",
+        true_or_false,
+    ),
     "deleteWhen": Setting(
         "04",
         "Hours of the day, in timeZone, during which `maintain` deletes expired segments, such as `04;16`.",

@@ -7,7 +7,6 @@ from commitlake.pipelines.storage.store.commit_safety import expect_safe_commits
 from commitlake.pipelines.storage.store.format_version import (
     FORMAT_PROPERTY,
     FORMAT_VERSION,
-    supported_format,
 )
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.sql_text import delta_table
@@ -17,7 +16,7 @@ from commitlake.schemas import STORE_SETTINGS
 
 def current_format(store: StoreTables) -> int:
     """Read the store's format version. `StoreTables.format_version`, by contrast, is read once and cached."""
-    return supported_format(store.uri, store.snapshot().table_property(STORE_SETTINGS, FORMAT_PROPERTY))
+    return store.snapshot().format_version
 
 
 def require_format(store: StoreTables, version: int) -> bool:

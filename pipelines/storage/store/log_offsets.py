@@ -11,6 +11,7 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.errors import StoreError
 from commitlake.pipelines.storage.rocketmq.queue_slots import has_queue_slot, next_in_queue
+from commitlake.pipelines.storage.rocketmq.redaction import has_content
 from commitlake.pipelines.storage.rocketmq.times import LAST_MS
 from commitlake.pipelines.storage.store.floors import in_deleted_queue, read_floors
 from commitlake.pipelines.storage.store.holes import holes_of_log
@@ -178,18 +179,22 @@ def _read_head(snapshot: Snapshot) -> tuple[LogOffsets, int | None]:
     return _head(append_seq, bounds_append_seq, bounds), first
 
 
-def bounds_of(rows: DataFrame, deleted: Column | None = None) -> DataFrame:
+def bounds_of(rows: DataFrame, deleted: Column | None = None, skips_redacted: bool = False) -> DataFrame:
     """Compute the first and next offset of each queue, and of the log itself, from commit log rows.
 
-    Rows that match `deleted` count toward the log's offsets but not toward any queue's.
+    Rows that match `deleted` count toward the log's offsets but not toward any queue's. With `skips_redacted`, a queue
+    starts after any leading rows that were erased or have expired early.
 
     The result also holds the latest store timestamp, which is the minimum for future messages. Timestamps outside the years
     1970 to 9999 are ignored, because an imported record may hold any value.
     """
     in_queue = has_queue_slot() if deleted is None else has_queue_slot() & ~deleted
     by_queue = rows.where(in_queue).groupBy("topic", "queue_id")
+    first = F.min("queue_offset")
+    if skips_redacted:
+        first = F.coalesce(F.min(F.when(has_content(), F.col("queue_offset"))), F.max(next_in_queue()))
     queues = by_queue.agg(
-        F.min("queue_offset").alias("min_offset"),
+        first.alias("min_offset"),
         F.max(next_in_queue()).alias("next_offset"),
     )
     store_timestamp = F.col("store_timestamp")

@@ -77,6 +77,15 @@ class Snapshot:
             expect_not_expired(table, self.store.path(table), pinned)
         return number
 
+    def application_version(self, table: Table, application: str) -> int:
+        """Return the last Delta `txnVersion` of an application id other than the table's own; -1 if there is none."""
+        return self._pin(table).transaction_version(application)
+
+    @property
+    def format_version(self) -> int:
+        """The store's format version. Unlike `StoreTables.format_version`, it is not cached across snapshots."""
+        return supported_format(self.store.uri, self.table_property(STORE_SETTINGS, FORMAT_PROPERTY))
+
     def table_property(self, table: Table, name: str) -> str | None:
         """Return a table property such as `delta.appendOnly`, or None if it is not set."""
         return self._pin(table).table_property(name)

@@ -1,8 +1,26 @@
 """The view `consumer_progress`: the lag of each consumer group."""
 
+from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, PLAIN, TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.names import RETRY_PREFIX
+from commitlake.pipelines.storage.rocketmq.redaction import ERASED_MARK, ROCKETMQ_BITS
 from commitlake.pipelines.storage.views.retries import POP_RETRY_TOPICS_SQL
+from commitlake.pipelines.storage.views.topics import SLOTS_SQL
 from commitlake.pipelines.storage.views.view import View
+
+# The queue offsets of erased messages, one row per queue. The join lets Spark skip the log if nothing was erased.
+ERASED_IN_QUEUES_SQL = f"""
+    SELECT topic AS erased_topic, queue_id AS erased_queue_id,
+           collect_list(struct(queue_offset, {SLOTS_SQL} AS slots)) AS erased
+    FROM {{commitlog}} AS log
+    LEFT SEMI JOIN {{erasures}} AS listed ON listed.physical_offset = log.physical_offset
+    WHERE sys_flag BETWEEN {ERASED_MARK} AND {ERASED_MARK | ROCKETMQ_BITS}
+      AND sys_flag & {TRANSACTION_BITS} IN ({PLAIN}, {COMMITTED})
+    GROUP BY topic, queue_id
+"""
+# The messages from next_offset to max_offset that were not erased, over a left join with ERASED_IN_QUEUES_SQL.
+LAG_SQL = """greatest(coalesce(try_subtract(max_offset, next_offset), 9223372036854775807) - coalesce(aggregate(
+    filter(erased, one -> one.queue_offset >= next_offset AND one.queue_offset < max_offset),
+    0L, (total, one) -> total + one.slots), 0), 0)"""
 
 # As in a broker, a group with an offset for one queue of a topic is a consumer of all its read queues, and a queue without
 # an offset counts from 0. A group's non-empty retry queues count even before it has an offset for any of them. In
@@ -37,8 +55,9 @@ queues AS (
     ) AS positions
     GROUP BY `group`, topic, queue_id
 )
-SELECT queues.*, greatest(coalesce(try_subtract(max_offset, next_offset), 9223372036854775807), 0) AS lag
+SELECT queues.*, {LAG_SQL} AS lag
 FROM queues
+LEFT JOIN ({ERASED_IN_QUEUES_SQL}) AS gone ON erased_topic = queues.topic AND erased_queue_id = queues.queue_id
 LEFT ANTI JOIN {{topics}} AS config
     ON config.topic = queues.topic AND queue_id >= read_queue_nums AND NOT startswith(queues.topic, '{RETRY_PREFIX}')
 """,

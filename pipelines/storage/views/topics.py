@@ -6,6 +6,8 @@ from commitlake.pipelines.storage.views.messages import properties_sql
 from commitlake.pipelines.storage.views.view import View
 
 _INNER_NUM = properties_sql("log.properties") + "['INNER_NUM']"
+# The number of queue offsets that a row of `log` takes.
+SLOTS_SQL = f"IF(sys_flag & {INNER_BATCH} <> 0, greatest(try_cast({_INNER_NUM} AS SMALLINT), 1), 1)"
 
 # A queue ends at its first undispatched message, or else at its next offset (docs/rocketmq/store.md 7.1). The next offset
 # comes from queue_bounds and the later log rows, because entries expire and an inner batch has one entry for several
@@ -33,10 +35,7 @@ entries AS (
 recent AS (
     SELECT topic, queue_id,
            min(queue_offset) FILTER (WHERE append_seq > (SELECT append_seq FROM followed)) AS first_waiting,
-           max(try_add(
-               queue_offset,
-               IF(sys_flag & {INNER_BATCH} <> 0, greatest(try_cast({_INNER_NUM} AS SMALLINT), 1), 1)
-           )) AS next_offset
+           max(try_add(queue_offset, {SLOTS_SQL})) AS next_offset
     FROM {{commitlog}} AS log
     WHERE sys_flag & {TRANSACTION_BITS} IN ({PLAIN}, {COMMITTED})
       AND append_seq > least(

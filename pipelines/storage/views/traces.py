@@ -19,12 +19,22 @@ _LAYOUTS = {
 
 def _field(name: str, sql_type: str = "STRING") -> str:
     """Return SQL that extracts a named field from a trace record. NULL if it is absent or is Java's text `null`."""
+    return f"try_cast(nullif({_raw_field(name)}, 'null') AS {sql_type})"
+
+
+def _raw_field(name: str) -> str:
     positions = " ".join(
         f"WHEN '{record_type}' THEN {layout.split().index(name) + 1}"
         for record_type, layout in _LAYOUTS.items()
         if name in layout.split()
     )
-    return f"try_cast(nullif(get(parts, CASE get(parts, 0) {positions} END), 'null') AS {sql_type})"
+    return f"get(parts, CASE get(parts, 0) {positions} END)"
+
+
+def traced_ids_sql(body_text: str) -> str:
+    """Return SQL for the ids of the messages that the records in a trace body refer to, as an array."""
+    parts = f"transform(split({body_text}, chr(2)), record -> split(record, chr(1)))"
+    return f"transform({parts}, parts -> {_raw_field('id')})"
 
 
 MESSAGE_TRACES = View(

@@ -16,6 +16,7 @@ from commitlake.pipelines.brokers.archive.operation import archive
 from commitlake.pipelines.brokers.export_store.operation import export_store
 from commitlake.pipelines.brokers.import_store.operation import import_store
 from commitlake.pipelines.brokers.publish.operation import publish
+from commitlake.pipelines.maintenance.erase.operation import erase
 from commitlake.pipelines.maintenance.maintain.operation import maintain
 from commitlake.pipelines.maintenance.recovery.backup import backup
 from commitlake.pipelines.maintenance.validate.operation import validate
@@ -147,6 +148,7 @@ class Store(StoreTables):
     list_groups = OperationMethod(list_groups, job="topics")
     show_settings = OperationMethod(show_settings, job="settings")
     change_settings = OperationMethod(change_settings, job="settings")
+    erase = OperationMethod(erase)
     maintain = OperationMethod(maintain)
     validate = OperationMethod(validate)
     doctor = OperationMethod(doctor)

@@ -1,4 +1,6 @@
-"""Listeners for the erasure tests."""
+"""User code for the erasure tests."""
+
+from pyspark.sql import functions as F
 
 from commitlake import ConsumeStatus
 
@@ -11,3 +13,7 @@ def accept(message):
 def reject(message):
     """Fail with an error that quotes the body, as real listeners do."""
     raise ValueError(f"cannot process {message.body.decode()}")
+
+
+def tags_are_absent():
+    return {"has no tags": F.col("tags").isNull()}

@@ -18,6 +18,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.maintenance.validate import appends, caches, lineage, records, state
 from commitlake.pipelines.maintenance.validate.damage import FILES, LOST
+from commitlake.pipelines.maintenance.validate.erasures import ERASED
 from commitlake.pipelines.maintenance.validate.expectations import Finding
 from commitlake.pipelines.maintenance.validate.invariant import Invariant, at_least
 from commitlake.pipelines.maintenance.validate.scope import (
@@ -280,5 +281,5 @@ def test_docs_list_every_invariant() -> None:
     page = (PROJECT / "docs" / "validation.md").read_text(encoding="utf-8")
     row = r"^\| \w+ \| (.+?)(?: \(listed only where .+\))? \| (critical|warning|info) \|$"
     listed = re.findall(row, page, re.MULTILINE)
-    invariants = [*INVARIANTS, FILES, LOST]
+    invariants = [*INVARIANTS, FILES, LOST, ERASED]
     assert sorted(listed) == sorted((invariant.description, invariant.severity) for invariant in invariants)

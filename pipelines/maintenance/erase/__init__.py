@@ -1,0 +1,1 @@
+"""Erasure: overwrite messages in place, clean every table that quotes them, then delete the replaced files."""

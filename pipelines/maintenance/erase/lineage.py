@@ -1,0 +1,155 @@
+"""Find every log row that holds the same message as a given one, and the trace messages that quote it.
+
+Each row has a few *links*, and rows that share one are erased together. A re-append made by this store is linked by its
+`origin_offset`. A broker's has none, so imported and archived rows are linked by their unique key and the ids that they
+refer to.
+"""
+
+from pyspark.sql import Column, DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.maintenance.erase.records import is_bookkeeping
+from commitlake.pipelines.maintenance.erase.row_set import RowSet
+from commitlake.pipelines.storage.log.redactions import IDENTITY
+from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, COMPRESSED, TRANSACTION_BITS
+from commitlake.pipelines.storage.rocketmq.message_ids import message_id, message_id_sql
+from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC, TRACE_TOPIC
+from commitlake.pipelines.storage.rocketmq.properties import property_value
+from commitlake.pipelines.storage.rocketmq.queue_slots import slots_taken
+from commitlake.pipelines.storage.rocketmq.redaction import has_content, is_erased
+from commitlake.pipelines.storage.rocketmq.upstream import is_archived
+from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
+from commitlake.pipelines.storage.views.traces import traced_ids_sql
+
+# The unique keys that this store and RocketMQ's clients generate. Their hashes reveal nothing about a person.
+_GENERATED_KEY = r"\A[0-9A-F]{32,56}\z"
+
+
+def described(log: DataFrame) -> DataFrame:
+    """Reduce log rows to what an erasure needs to know about them. Reads no bodies.
+
+    `seeks` are the links that lead from a row to others, and `links` those of them that `erasures` may keep. `words` are
+    the row's keys.
+    """
+    unique_key = _property("UNIQ_KEY")
+    traced = _link("trace", F.coalesce(unique_key, F.when(has_content(), message_id())))
+    stored = (
+        _key_link(),
+        F.when(_is_from_a_broker() | unique_key.isNull() | unique_key.rlike(_GENERATED_KEY), traced),
+        # A later retry names either id as its ORIGIN_MESSAGE_ID.
+        F.when(_is_imported(), _link("id", message_id())),
+        F.when(_is_from_a_broker(), _link("id", unique_key)),
+    )
+    return log.select(
+        *IDENTITY,
+        "topic",
+        "queue_id",
+        "queue_offset",
+        F.coalesce("origin_offset", "physical_offset").alias("origin_offset"),
+        slots_taken().alias("messages"),
+        is_erased().alias("is_erased"),
+        F.array_compact(F.array(*_shared_links(), traced)).alias("seeks"),
+        F.array_compact(F.array(*stored)).alias("links"),
+        F.array_remove(F.split(F.concat_ws(" ", unique_key, _property("KEYS")), " "), "").alias("words"),
+    )
+
+
+def with_copies(log: DataFrame, seeds: RowSet, known_links: DataFrame | None = None) -> RowSet:
+    """Extend `seeds`, which are `described` rows, with the rows of `log` that are linked to them, transitively.
+
+    Args:
+        known_links: Further links to follow, in a column `link`.
+    """
+    found, followed = seeds, None
+    while True:
+        links = found.rows.select(F.explode("seeks").alias("link"))
+        links = (links if known_links is None else links.union(known_links)).distinct()
+        new = (links if followed is None else links.exceptAll(followed)).localCheckpoint()
+        if new.isEmpty():
+            return found
+        origins = RowSet.of(found.rows.select(F.col("origin_offset").alias("physical_offset")).distinct())
+        # An original that was put here has no link but its offset, so most of the log needs no parsing.
+        linked = described(origins.among(log).where(~is_bookkeeping())).unionByName(
+            described(_with_link(log, found.joinable(new)))
+        )
+        # A record that has expired on a master may come from its slave too, with its keys and so with more links.
+        fullest = F.max_by(F.struct(*linked.columns), F.size("seeks") + F.size("words")).alias("record")
+        merged = found.rows.unionByName(linked).groupBy(*IDENTITY).agg(fullest).select("record.*")
+        found, followed = RowSet.of(merged), links
+
+
+def offsets_with_link(log: DataFrame, links: DataFrame) -> DataFrame:
+    """Return the `physical_offset` of each row of `log` that has one of the `links`, possibly repeated."""
+    return _with_link(log, links).select("physical_offset")
+
+
+def _with_link(log: DataFrame, links: DataFrame) -> DataFrame:
+    """Return the log rows, without bodies, that have one of the `links`. A row appears once per matching link."""
+    topic = F.col("topic")
+    may_be_linked = (
+        F.col("origin_offset").isNotNull() | _is_from_a_broker() | topic.isin(TIMER_TOPIC, TRACE_TOPIC)
+    )
+    messages = log.where(may_be_linked).select(
+        "*", F.explode_outer(F.array_compact(F.array(*_shared_links()))).alias("link")
+    )
+    # A trace is erased with its message, but not the other way round. Its keys include the ids in a compressed body.
+    ids = F.when(F.expr(f"sys_flag & {COMPRESSED} = 0"), F.expr(traced_ids_sql("CAST(body AS STRING)")))
+    traces = log.where(topic == TRACE_TOPIC).select(
+        "*", F.explode(F.coalesce(ids, F.split(_property("KEYS"), " "))).alias("link")
+    )
+    rows = messages.unionByName(traces.withColumn("link", _link("trace", F.col("link")))).drop("body")
+    return rows.join(links, "link", "left_semi").where(~is_bookkeeping())
+
+
+def _shared_links() -> list[Column]:
+    """Return the links that a row shares with the other records of its message. Those that do not apply are null."""
+    unique_key, due_ms = _property("UNIQ_KEY"), F.col("due_ms")
+    is_commit = F.col("sys_flag").bitwiseAND(TRANSACTION_BITS) == COMMITTED
+    is_timer, cancels = F.col("topic") == TIMER_TOPIC, _property("TIMER_DEL_UNIQKEY")
+    content = F.concat_ws(" ", "born_host", "body_crc", _property("KEYS"), _property("TAGS"))
+    half_id = F.expr(message_id_sql("store_host", "prepared_transaction_offset"))
+    # An archived row has other offsets than on its broker, so these would name unrelated rows.
+    imported = (
+        F.when(is_commit & _property("REAL_TOPIC").isNotNull(), _link("id", half_id)),
+        _link("id", message_id()),
+    )
+    from_a_broker = (
+        _link("id", F.coalesce(_property("ORIGIN_MESSAGE_ID"), _property("DLQ_ORIGIN_MESSAGE_ID"))),
+        # A client that sends a message back itself gives it a new born timestamp.
+        _link("body", unique_key, F.col("body_crc")),
+        F.when(unique_key.isNull() & has_content(), _link("keyless", content, F.col("born_timestamp"))),
+        # Before RocketMQ 5.3.2, a cancellation named only the unique key.
+        F.when(is_timer, _link("timer", due_ms, F.coalesce(cancels, unique_key))),
+    )
+    # A cancellation quotes its message's unique key. Erasing only the cancellation would deliver the message after all.
+    cancellable = F.coalesce(cancels, F.concat(_property("REAL_TOPIC"), F.lit("+"), unique_key))
+    return [
+        _link("offset", F.coalesce("origin_offset", "physical_offset")),
+        F.when(is_timer, _link("timer", due_ms, cancellable)),
+        _key_link(),
+        *(F.when(_is_imported(), link) for link in imported),
+        *(F.when(_is_from_a_broker(), link) for link in from_a_broker),
+    ]
+
+
+def _key_link() -> Column:
+    """Link a broker's records of one message. The born timestamp tells apart messages that share a unique key."""
+    return F.when(_is_from_a_broker(), _link("key", _property("UNIQ_KEY"), F.col("born_timestamp")))
+
+
+def _link(kind: str, *values: Column) -> Column:
+    """Hash the values into a link of the given kind, or null if one of them is null."""
+    parts = [part for value in values for part in (F.lit("\x02"), value.cast("string"))]
+    return F.substring(F.sha2(F.concat(F.lit(kind), *parts), 256), 1, 32)
+
+
+def _property(name: str) -> Column:
+    return property_value(F.col("properties"), name)
+
+
+def _is_imported() -> Column:
+    return F.col("append_id").startswith(IMPORT_PREFIX)
+
+
+def _is_from_a_broker() -> Column:
+    return _is_imported() | is_archived()

@@ -1,0 +1,201 @@
+"""The erase operation: remove the content of selected messages from every file of a store."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.errors import BadInput, StoreError, describe_failure
+from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.maintenance.erase import journal
+from commitlake.pipelines.maintenance.erase.apply import ErasureProgress, advance_erasures
+from commitlake.pipelines.maintenance.erase.journal import (
+    COMPLETE,
+    GRACE_MS,
+    REDACTED,
+    Erasure,
+    read_erasures,
+)
+from commitlake.pipelines.maintenance.erase.reach import out_of_reach, unsearched_tables
+from commitlake.pipelines.maintenance.erase.selection import Predicate, Selection, select, slaves_may_differ
+from commitlake.pipelines.storage.provisioning.create import make_tables
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.format_upgrade import require_format
+from commitlake.pipelines.storage.store.format_version import EXTENDED_FORMAT
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
+from commitlake.pipelines.storage.store.replicas import read_slaves
+from commitlake.pipelines.storage.store.result import PYTHON_ONLY, OperationResult
+from commitlake.pipelines.storage.store.role import expect_master
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.times import format_time
+from commitlake.schemas import COMMITLOG, CUT_ROWS, MATERIALIZED_TABLES, PROGRESS, REJECTED_MESSAGES
+
+
+@dataclass(frozen=True)
+class EraseResult(OperationResult):
+    """The outcome of an erasure, or in a dry run the expected outcome.
+
+    Attributes:
+        matched: Log records that the predicate selected.
+        erased: Log records erased: the matches, their copies and their trace messages.
+        by_topic: Those records per topic, except copies that other jobs appended during the run.
+        cut_rows: Truncated records erased, including those of slaves.
+        rejected: Rejected input rows erased.
+        expired: Expired messages that were erased from materialized tables.
+        erasure_id: The id in the table `erasures`. None in a dry run, or if nothing was selected.
+        state: `complete` if no file of the store or its slaves holds the data, or `redacted` while old files do. It also
+            covers earlier erasures that were incomplete. None in a dry run, or if there was nothing to do.
+        files_rewritten: Data files of this store that were replaced.
+        bytes_rewritten: Their size.
+        waiting_for: Why `purge` could not complete the erasure.
+        out_of_reach: Places outside the store that may still hold the data.
+    """
+
+    matched: int
+    erased: int
+    by_topic: Mapping[str, int]
+    cut_rows: int
+    rejected: int
+    expired: int
+    erasure_id: str | None = None
+    state: str | None = None
+    files_rewritten: int = 0
+    bytes_rewritten: int = 0
+    waiting_for: tuple[str, ...] = field(default=(), metadata=PYTHON_ONLY)
+    out_of_reach: tuple[str, ...] = field(default=(), metadata=PYTHON_ONLY)
+
+
+def erase(
+    context: JobContext,
+    where: str,
+    reason: str,
+    *,
+    topic: str | None = None,
+    dry_run: bool = False,
+    purge: bool = False,
+) -> EraseResult:
+    """Irreversibly remove the bodies, keys, tags and user properties of the matching messages and of all their copies.
+
+    The records keep their offsets, and no reader returns them again. The files that held them are deleted by the first
+    `maintain` seven days later. Idempotent and safe to run concurrently with other jobs; an interrupted run resumes.
+
+    Args:
+        where: A SQL predicate over the view `messages`. It is not stored.
+        reason: Recorded in the table `erasures`, such as a ticket number. It should not name the person.
+        topic: Evaluate `where` over this topic's typed view instead.
+        dry_run: Report what would be erased, without writing.
+        purge: Delete the old files now, for all incomplete erasures and on slaves too. Time travel to them is lost, and
+            a stream that has not read them yet fails.
+
+    Raises:
+        BadInput: If the predicate is invalid, the reason is empty, or the store is a slave.
+        StoreError: If a slave that may hold further matches cannot be opened.
+    """
+    if not reason.strip():
+        raise BadInput(
+            "--reason is empty; expected a reference such as a ticket number", code="INVALID_OPTION"
+        )
+    store = context.store
+    expect_master(store.snapshot())
+    snapshot = store.snapshot()
+    snapshot.version(PROGRESS)  # pinned first, so that it is never ahead of the log
+    log_end = read_log_offsets(snapshot).next_offset
+    selection = select(snapshot, Predicate.parse(snapshot, where, topic), list(_slaves(context, snapshot)))
+    result = _summary(context, snapshot, selection)
+    if dry_run:
+        context.info("dry run: nothing was erased")
+        return result
+    now_ms = context.now_ms
+    if result.erased or result.cut_rows or result.rejected or result.expired:
+        make_tables(store)  # a store of an earlier format lacks some
+        require_format(store, EXTENDED_FORMAT)
+        erasure = Erasure.new(context.run_id, reason, now_ms, now_ms + (0 if purge else GRACE_MS), log_end)
+        found = {
+            COMMITLOG.name: selection.log.rows,
+            CUT_ROWS.name: selection.cut_rows,
+            REJECTED_MESSAGES.name: selection.rejected,
+            MATERIALIZED_TABLES.name: selection.materialized,
+        }
+        selected = {name: rows for name, rows in found.items() if rows is not None}
+        context.commit(partial(journal.plan_record, erasure=erasure, found=selected))
+        result = replace(result, erasure_id=erasure.erasure_id)
+    incomplete = [each.erasure_id for each in read_erasures(store.snapshot()) if each.state != COMPLETE]
+    if not incomplete:
+        return result
+    if purge:
+        context.commit(partial(journal.plan_purge_by, purge_ms=dict.fromkeys(incomplete, now_ms)))
+    progress = resume_erasures(context, purges_slaves=purge)
+    waiting = [each for each in read_erasures(store.snapshot()) if each.state != COMPLETE]
+    if waiting and not progress.obstacles:
+        due = format_time(max(each.purge_ms for each in waiting))
+        context.info(f"old files still hold the data; `maintain` deletes them from {due}, or use --purge")
+    return replace(
+        result,
+        erased=result.erased + progress.late_copies,
+        state=REDACTED if waiting else COMPLETE,
+        files_rewritten=progress.rewritten.files,
+        bytes_rewritten=progress.rewritten.size_bytes,
+        waiting_for=tuple(progress.obstacles),
+    )
+
+
+def resume_erasures(context: JobContext, *, purges_slaves: bool = False) -> ErasureProgress:
+    """Finish interrupted erasures, complete those whose time has come, and warn about any that has to wait."""
+    progress = advance_erasures(context.store, context.now_ms, purges_slaves=purges_slaves)
+    context.wrote = context.wrote or bool(progress.applied or progress.completed or progress.rewritten.files)
+    for obstacle in progress.obstacles:
+        context.warn(f"an erasure is not complete: {obstacle}")
+    return progress
+
+
+def _slaves(context: JobContext, master: Snapshot) -> Iterator[Snapshot]:
+    """Open the registered slaves. One that may hold messages of its own must be searched while we have the predicate."""
+    for replica in read_slaves(master).values():
+        try:
+            yield StoreTables.open(context.spark, replica.uri).snapshot()
+        except Exception as failure:
+            if context.is_interruption(failure):
+                raise
+            if slaves_may_differ(master):
+                raise StoreError(
+                    f"slave {replica.replica_id} may hold matching messages that this store no longer has, but cannot be "
+                    f"opened: {describe_failure(failure)}. Nothing was erased. Retry when it is back or, if it is "
+                    f"decommissioned, run `commitlake maintain --forget-replica {replica.replica_id}`",
+                    code="REPLICA_NOT_SEARCHED",
+                ) from failure
+
+
+def _summary(context: JobContext, snapshot: Snapshot, selection: Selection) -> EraseResult:
+    """Count the selected rows, and tell the user about side effects and about data that stays outside the store."""
+    records = selection.log.rows
+    batched = F.sum(F.when(F.col("messages") > 1, F.col("messages")))
+    topics = (
+        records.groupBy("topic").agg(F.count("*"), batched).orderBy("topic").collect()
+    )  # one row per topic
+    for name, _, messages in topics:
+        if messages:
+            context.warn(
+                f"{name} stores batches as single records, so the erasure covers {plural(messages, 'message')}"
+            )
+    elsewhere = tuple(out_of_reach(snapshot, records)) if topics else ()
+    for place in elsewhere:
+        context.info(f"out of reach: {place}")
+    unsearched = tuple(unsearched_tables(snapshot))
+    for place in unsearched:
+        context.warn(f"not searched: {place}")
+    cut_rows, rejected, expired = (
+        0 if rows is None else rows.count()
+        for rows in (selection.cut_rows, selection.rejected, selection.materialized)
+    )
+    by_topic = {name: count for name, count, _ in topics}
+    return EraseResult(
+        selection.matched,
+        selection.log.count,
+        by_topic,
+        cut_rows,
+        rejected,
+        expired,
+        out_of_reach=(*unsearched, *elsewhere),
+    )

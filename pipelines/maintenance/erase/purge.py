@@ -1,0 +1,163 @@
+"""Delete the files that still hold erased data although no current table version needs them.
+
+Unlike VACUUM with no retention, this keeps the replaced files that hold no such data, which lagging streams may need, and
+cannot delete a file that a concurrent writer goes on to commit.
+"""
+
+import hashlib
+import re
+import time
+import uuid
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import groupby
+
+from pyspark.sql import DataFrame, SparkSession
+
+from commitlake.pipelines.engine.spark_internals.conflicts import is_conflict
+from commitlake.pipelines.engine.spark_internals.delta_files import TableFiles
+from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
+from commitlake.pipelines.engine.spark_internals.delta_rewrite import RewriteTransaction
+from commitlake.pipelines.errors import CommitConflictError, StoreError
+from commitlake.pipelines.maintenance.recovery.damaged import QUARANTINE_DIRECTORY
+from commitlake.pipelines.storage.log.ingestions import read_journal
+from commitlake.pipelines.storage.store.commit import ATTEMPTS
+from commitlake.pipelines.storage.store.lock import under_lock
+from commitlake.pipelines.storage.store.old_files import (
+    FENCE_PROPERTY,
+    StoredFile,
+    data_files,
+    delete_files,
+    list_files,
+)
+from commitlake.pipelines.storage.store.sql_text import delta_table
+from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.uris import literal_path
+
+STAGING_DIRECTORY = "_staging"
+# Staged input that has not changed for this long belongs to no running job.
+ABANDONED_MS = 24 * 3_600_000
+
+# Given a plain scan of some files, returns the base names of those that hold erased data.
+FindFiles = Callable[[DataFrame], Sequence[str]]
+
+
+@dataclass(frozen=True)
+class UnusedFiles:
+    """The data files in a table's directory that its latest version does not have.
+
+    Attributes:
+        replaced: Intact files that a commit removed recently enough for time travel.
+        other: Files that were never committed, were removed long ago, or are damaged.
+    """
+
+    replaced: Sequence[StoredFile]
+    other: Sequence[StoredFile]
+
+    @classmethod
+    def among(cls, spark: SparkSession, path: str, listed: Sequence[StoredFile]) -> "UnusedFiles":
+        """Classify files that were listed earlier, so that one committed in between counts as used."""
+        state = RewriteTransaction(spark, TableLog(spark, path))
+        # Base names are unique and need no escaping, so a used file can never be mistaken for another.
+        used = {file.base_name for file in state.files()}
+        unused = [file for file in listed if _base_name(file) not in used]
+        sizes = state.removed_files() if unused else {}
+        replaced = [file for file in unused if sizes.get(_base_name(file)) == file.size_bytes]
+        return cls(replaced, sorted({*unused} - {*replaced}, key=lambda file: file.name))
+
+
+def files_holding(
+    spark: SparkSession, path: str, files: Sequence[StoredFile], find: FindFiles, skips_damaged: bool = False
+) -> list[StoredFile]:
+    """Return those of a table's files that hold erased data. `skips_damaged` ignores, for example, half-written ones."""
+    if not files:
+        return []
+    reader = spark.read.schema(TableLog(spark, path).newest().read(spark).schema).options(
+        basePath=path, ignoreMissingFiles=True, ignoreCorruptFiles=skips_damaged
+    )
+    found = set(find(reader.parquet(*(literal_path(f"{path}/{file.name}") for file in files))))
+    return [file for file in files if _base_name(file) in found]
+
+
+def expect_intact_log(spark: SparkSession, path: str) -> None:
+    """Raise StoreError if a table's Delta log is damaged. The files of a lost commit would look unused."""
+    for damage in TableFiles(spark, path).log_damage():
+        raise StoreError(
+            f"{path}/_delta_log/{damage.name} {damage.wrong}, so nothing more was erased or deleted. Run `commitlake "
+            "validate --repair`, then retry",
+            code="STORE_DAMAGED",
+        )
+
+
+def delete_old_files(spark: SparkSession, lock_uri: str, path: str, find: FindFiles) -> int:
+    """Delete a table's replaced files that hold erased data, and all its abandoned ones. Return their size in bytes.
+
+    An abandoned file, from a writer that crashed or lost a race, has messages at offsets that were never assigned, so
+    nothing can show that it is clean.
+    """
+    expect_intact_log(spark, path)
+    listed = data_files(spark, path)
+    if not listed:
+        return 0
+    unused = UnusedFiles.among(spark, path, listed)
+    if unused.other:
+        # Each listed file's writer began before the fence. It has either committed by now, or never will.
+        _fence(spark, lock_uri, path)
+        unused = UnusedFiles.among(spark, path, listed)
+    doomed = [*files_holding(spark, path, unused.replaced, find), *unused.other]
+    delete_files(spark, path, (file.name for file in doomed))
+    return sum(file.size_bytes for file in doomed)
+
+
+def _fence(spark: SparkSession, lock_uri: str, path: str) -> None:
+    change = f"ALTER TABLE {delta_table(path)} SET TBLPROPERTIES ('{FENCE_PROPERTY}' = '{uuid.uuid4().hex}')"
+    for _ in range(ATTEMPTS):
+        try:
+            under_lock(spark, lock_uri, lambda: spark.sql(change))
+        except Exception as failure:
+            if not is_conflict(failure):
+                raise
+        else:
+            return
+    raise CommitConflictError(
+        f"all {ATTEMPTS} attempts to fence {path} conflicted with another writer; it is safe to retry"
+    )
+
+
+def delete_quarantined(store: StoreTables, table_names: Sequence[str]) -> None:
+    """Delete what repairs have moved out of the given tables. Damaged files cannot be searched."""
+    directory = store.path_of(QUARANTINE_DIRECTORY)
+    folders = {file.name.partition("/")[0] for file in list_files(store.spark, directory, with_logs=True)}
+    delete_files(
+        store.spark, directory, (each for each in folders if re.sub(r"\.\d+$", "", each) in table_names)
+    )
+
+
+def delete_staged(store: StoreTables, before_ms: int) -> Iterator[str]:
+    """Delete input that was staged before the system time `before_ms` and then abandoned. Describe what has to stay."""
+    directory = store.path_of(STAGING_DIRECTORY)
+    files = sorted(list_files(store.spark, directory), key=lambda file: file.name)
+    for folder, inside in groupby(files, key=lambda file: file.name.partition("/")[0]):
+        times = [file.modified_ms for file in inside]
+        if min(times) > before_ms:
+            continue
+        if folder in _unfinished_batches(store):
+            yield f"{directory}/{folder} holds the input of an unfinished put. Repeat that put, then erase again"
+        elif time.time_ns() // 1_000_000 - max(times) < ABANDONED_MS:
+            yield f"{directory}/{folder} may hold the input of a running job. Wait for it, or delete the directory"
+        else:
+            delete_files(store.spark, directory, [folder])
+
+
+def _unfinished_batches(store: StoreTables) -> set[str]:
+    """Return the staging directories from which interrupted DataFrame puts would resume."""
+    batches = read_journal(store.snapshot()).batches.values()
+    return {
+        f"batch-{hashlib.sha256(batch.batch_id.encode()).hexdigest()[:32]}"
+        for batch in batches
+        if not batch.is_complete
+    }
+
+
+def _base_name(file: StoredFile) -> str:
+    return file.name.rpartition("/")[2]

@@ -1,0 +1,53 @@
+"""Name the places outside the store that may hold erased messages, which only the user can clean."""
+
+from collections.abc import Iterator
+
+from pyspark.sql import DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.maintenance.erase.selection import expired_rows, is_searchable
+from commitlake.pipelines.reading.materialize.registry import all_registrations, own_registrations
+from commitlake.pipelines.storage.rocketmq.upstream import is_archived
+from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import CONSUMER_OFFSETS, INGESTIONS, PUBLISH_POSITIONS
+
+MAX_NAMED = 10
+
+
+def out_of_reach(snapshot: Snapshot, records: DataFrame) -> Iterator[str]:
+    """Describe the inputs that the records came from, the groups that read them, and the copies that no store tracks."""
+    batches = records.select(F.regexp_replace("append_id", r":\d+-\d+$", "").alias("batch_id")).distinct()
+    inputs = snapshot.read(INGESTIONS).where(F.col("kind").isin("file", "delta")).join(batches, "batch_id")
+    offsets = snapshot.read(CONSUMER_OFFSETS).join(records, ["topic", "queue_id"])
+    if named := _names(inputs.select(F.substring_index("name", "#", 1))):
+        yield f"the inputs of the puts that stored them: {named}"
+    if not records.where(F.col("append_id").startswith(IMPORT_PREFIX)).isEmpty():
+        yield "the broker directory that they were imported from"
+    if not records.where(is_archived()).isEmpty():
+        yield "the cluster that they were archived from"
+    if not snapshot.is_empty(PUBLISH_POSITIONS):
+        yield "the clusters that `publish` sent them to"
+    if named := _names(offsets.where(F.col("queue_offset") < F.col("next_offset")).select("group")):
+        yield f"whatever these consumer groups did with them: {named}"
+    yield "backups and broker exports until their next run, row exports, reports and the sinks of streams"
+
+
+def unsearched_tables(snapshot: Snapshot) -> Iterator[str]:
+    """Describe the materialized tables in which matching rows may remain."""
+    for target, rows in expired_rows(snapshot):
+        if not is_searchable(target) and (count := rows.count()):
+            yield (
+                f"{target.uri} has {plural(count, 'row')} of expired messages, which --where cannot read because of its "
+                "--select. Delete the person's rows there with SQL, then VACUUM it"
+            )
+    for uri in sorted(
+        all_registrations(snapshot).keys() - {each.uri for each in own_registrations(snapshot)}
+    ):
+        yield f"{uri} was materialized before this store was moved or copied. Run `commitlake materialize --rebuild` for it"
+
+
+def _names(names: DataFrame) -> str:
+    found = [row[0] for row in names.toDF("name").distinct().orderBy("name").limit(MAX_NAMED + 1).collect()]
+    return ", ".join([*found[:MAX_NAMED], "and more"] if len(found) > MAX_NAMED else found)

@@ -1,0 +1,194 @@
+"""Expire a topic's messages before their segments, by redacting them and raising the start offsets of its queues.
+
+The start offsets move last, so the next run selects the same messages if this one is interrupted.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial, reduce
+
+from pyspark.sql import Column
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.engine.spark_internals.arrow import frame_of
+from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.maintenance.erase.purge import expect_intact_log
+from commitlake.pipelines.maintenance.erase.rewrite import apply_scrub
+from commitlake.pipelines.maintenance.erase.row_set import RowSet, RowsWhere
+from commitlake.pipelines.maintenance.erase.scrubs import key_scrub, log_scrub, queue_scrub
+from commitlake.pipelines.maintenance.retention.losses import GroupLosses, describe_losses, losses_where
+from commitlake.pipelines.maintenance.retention.policy import HOUR_MS, lowest_acked
+from commitlake.pipelines.reading.materialize.status import target_statuses
+from commitlake.pipelines.reading.query.queues import read_queues
+from commitlake.pipelines.storage.log.redactions import expiring_topic_hours
+from commitlake.pipelines.storage.rocketmq.redaction import EXPIRED_MARK, has_content
+from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
+from commitlake.pipelines.storage.store.context import JobContext
+from commitlake.pipelines.storage.store.format_upgrade import require_format
+from commitlake.pipelines.storage.store.format_version import EXTENDED_FORMAT
+from commitlake.pipelines.storage.store.log_offsets import Queue, bounds_write, read_log_offsets
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.progress import followed_by, followed_rows
+from commitlake.pipelines.storage.store.role import is_slave
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.views.read import ViewReader
+from commitlake.schemas import (
+    COMMITLOG,
+    CONSUME_QUEUE,
+    DERIVED,
+    MESSAGE_INDEX,
+    PARKED,
+    PROGRESS,
+    QUEUE_BOUNDS,
+)
+
+_RECORD = ("physical_offset", "store_timestamp")
+
+
+@dataclass(frozen=True)
+class TopicExpiry:
+    """The number of messages that expired before their segments, and how many of them each group had not read."""
+
+    messages: int = 0
+    losses: GroupLosses = field(default_factory=dict)
+
+
+def expire_topics(context: JobContext, dry_run: bool, log_start: int = 0) -> TopicExpiry:
+    """Expire the dispatched, replicated and materialized messages that are older than their topic's `topicReservedTime`.
+
+    Args:
+        log_start: A dry run does not count messages below this offset, because their segments would be deleted first.
+    """
+    store, snapshot = context.store, context.store.snapshot()
+    cutoffs = {
+        topic: context.now_ms - hours * HOUR_MS
+        for topic, hours in expiring_topic_hours(store.settings).items()
+    }
+    for table in (PROGRESS, *DERIVED, QUEUE_BOUNDS):
+        snapshot.version(table)  # pinned before the log, so that they are never ahead of it
+    if not cutoffs or any(followed_by(snapshot, table).append_seq < 0 for table in DERIVED):
+        return TopicExpiry()
+    acked = None if is_slave(snapshot) else lowest_acked(snapshot)
+    end = LONG_MAX if acked is None else acked
+    if end < read_log_offsets(snapshot).next_offset:
+        context.info(
+            f"no topic expires beyond byte {end}, which a slave has not replicated (see the replicas table)"
+        )
+    ends = dict.fromkeys(cutoffs, end)
+    for target in target_statuses(snapshot):
+        if target.topic in ends:
+            ends[target.topic] = min(ends[target.topic], target.next_offset)
+    expired, starts = _expired_in_queues(snapshot, cutoffs, ends)
+    counted = expired.condition & (F.col("physical_offset") >= log_start)
+    messages = snapshot.read(COMMITLOG).where(counted & has_content()).count() if starts else 0
+    losses = losses_where(snapshot, counted) if messages else {}
+    for warning in describe_losses(losses, dry_run):
+        context.warn(warning)
+    if messages:
+        context.info(
+            f"topicReservedTime {'would expire' if dry_run else 'expires'} {plural(messages, 'message')}"
+        )
+    if dry_run:
+        return TopicExpiry(messages, losses)
+    waited = _settled_records(snapshot, cutoffs, end)
+    scrubs = []
+    if waited.count:
+        # First, because only its delivery shows that an imported message is settled. `parked` lists what is left to do.
+        scrubs += [
+            log_scrub(waited, EXPIRED_MARK, _RECORD),
+            queue_scrub(waited),
+            key_scrub(waited, MESSAGE_INDEX),
+        ]
+        scrubs.append(key_scrub(waited, PARKED))
+    if starts:
+        scrubs += [log_scrub(expired, EXPIRED_MARK), queue_scrub(expired), key_scrub(expired, MESSAGE_INDEX)]
+    for scrub in scrubs:
+        require_format(store, EXTENDED_FORMAT)
+        expect_intact_log(store.spark, store.path(scrub.table))
+        apply_scrub(store, scrub)
+        context.wrote = True
+    if starts:
+        context.commit(partial(_plan_starts, starts=starts))
+    return TopicExpiry(messages, losses)
+
+
+def _expired_in_queues(
+    snapshot: Snapshot, cutoffs: Mapping[str, int], needed_from: Mapping[str, int]
+) -> tuple[RowsWhere, dict[Queue, int]]:
+    """Select each topic's messages up to the first that must stay, and return the queue start offsets that change."""
+    head, offset = read_log_offsets(snapshot), F.col("physical_offset")
+    queues = read_queues(snapshot, [queue for queue in head.next_queue_offsets if queue[0] in cutoffs])
+    if not queues:
+        return RowsWhere(F.lit(False)), {}
+    entries = followed_rows(snapshot, CONSUME_QUEUE).where(
+        F.col("topic").isin(*cutoffs) & (offset >= head.min_offset)
+    )
+    stays = (F.col("store_timestamp") > _per_topic(cutoffs)) | (offset >= _per_topic(needed_from))
+    limits = entries.groupBy("topic").agg(F.coalesce(F.min(F.when(stays, offset)), F.max(offset) + 1))
+    ends = {row[0]: row[1] for row in limits.collect()}  # one row per topic
+    if not ends:
+        return RowsWhere(F.lit(False)), {}
+    known = frame_of(
+        snapshot.store.spark,
+        [(*queue, state.min_offset) for queue, state in queues.items()],
+        "topic string, queue_id int, start long",
+    )
+    is_expired = offset < _per_topic(ends)
+    by_queue = (
+        entries.join(F.broadcast(known), ["topic", "queue_id"])
+        .where(F.col("queue_offset") >= F.col("start"))
+        .groupBy("topic", "queue_id")
+        .agg(F.min(F.when(is_expired, offset)), F.min(F.when(~is_expired, F.col("queue_offset"))))
+    )
+    starts, firsts = {}, dict[str, int]()
+    for topic, queue_id, first, start in by_queue.collect():  # one row per queue
+        if first is not None:
+            starts[topic, queue_id] = queues[topic, queue_id].max_offset if start is None else start
+            firsts[topic] = min(first, firsts.get(topic, first))
+    ranges = [
+        (F.col("topic") == topic) & offset.between(first, ends[topic] - 1) for topic, first in firsts.items()
+    ]
+    return RowsWhere(reduce(Column.__or__, ranges, F.lit(False))), starts
+
+
+def _settled_records(snapshot: Snapshot, cutoffs: Mapping[str, int], end: int) -> RowSet:
+    """Select the old records in which the topics' messages waited for their due time or transaction.
+
+    All records of a pending message stay. So does a cancellation until its message is old too.
+    """
+    cutoff = _per_topic(cutoffs, "real_topic")
+    parked = followed_rows(snapshot, PARKED).where(
+        F.col("real_topic").isin(*cutoffs)
+        & (F.col("physical_offset") < end)
+        & (F.col("cancels").isNull() | (F.col("due_ms") <= cutoff))
+    )
+    candidates = RowSet.of(parked.select("physical_offset", "origin_offset", cutoff.alias("cutoff_ms")))
+    if not candidates.count:
+        return candidates
+    reader, origin = (
+        ViewReader(snapshot),
+        F.coalesce("origin_offset", "physical_offset").alias("origin_offset"),
+    )
+    pending = (
+        reader.frame("scheduled_messages").select(origin).union(reader.frame("half_messages").select(origin))
+    )
+    records = snapshot.read(COMMITLOG).where(candidates.near()).select(*_RECORD)
+    old = records.join(candidates.joinable(candidates.rows), "physical_offset").where(
+        "store_timestamp <= cutoff_ms"
+    )
+    return RowSet.of(old.join(pending, "origin_offset", "left_anti").select(*_RECORD))
+
+
+def _per_topic(values: Mapping[str, int], column: str = "topic") -> Column:
+    pairs = (part for topic, value in values.items() for part in (F.lit(topic), F.lit(value).cast("long")))
+    return F.create_map(*pairs)[F.col(column)]
+
+
+def _plan_starts(snapshot: Snapshot, starts: Mapping[Queue, int]) -> Plan:
+    head = read_log_offsets(snapshot)
+    raised = {
+        queue: max(min(start, head.next_of(*queue)), head.min_queue_offsets.get(queue, 0))
+        for queue, start in starts.items()
+    }
+    later = replace(head, min_queue_offsets={**head.min_queue_offsets, **raised})
+    return Plan((replace(bounds_write(snapshot, later), may_lose=False),))

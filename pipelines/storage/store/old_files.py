@@ -1,0 +1,98 @@
+"""List and delete the files of a Delta table that its latest version does not need: replaced data and old commits."""
+
+import re
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+
+from pyspark.sql import SparkSession
+
+from commitlake.pipelines.engine.spark_internals.delta_log import TableLog
+from commitlake.pipelines.engine.spark_internals.files import hadoop_path
+from commitlake.pipelines.errors import StoreError
+
+# A commit that redacts rows also sets the Delta transaction version of this application id.
+REDACTION_APP_ID = "redaction"
+# Changing this table property makes every transaction in progress conflict, so that its files can be deleted.
+FENCE_PROPERTY = "commitlake.fence"
+
+_DELTA_LOG = "_delta_log"
+# Commits, checksums, checkpoints and their temporary files start with their version.
+_VERSIONED = re.compile(r"\.*(\d{20})\..*")
+_CHECKPOINT_HINT = "_last_checkpoint"
+
+
+@dataclass(frozen=True)
+class StoredFile:
+    """A file: its path relative to the listed directory, its size, and its modification time in epoch milliseconds."""
+
+    name: str
+    size_bytes: int
+    modified_ms: int
+
+
+def list_files(
+    spark: SparkSession, directory: str, with_logs: bool = False, prefix: str = ""
+) -> Iterator[StoredFile]:
+    """List a directory recursively, by default without the Delta logs below it. Yields nothing if it does not exist."""
+    path, files = hadoop_path(spark, directory)
+    if not files.exists(path):
+        return
+    for status in files.listStatus(path):
+        name = str(status.getPath().getName())
+        if not status.isDirectory():
+            yield StoredFile(prefix + name, int(status.getLen()), int(status.getModificationTime()))
+        elif with_logs or name != _DELTA_LOG:
+            yield from list_files(spark, f"{directory}/{name}", with_logs, f"{prefix}{name}/")
+
+
+def data_files(spark: SparkSession, table_path: str) -> list[StoredFile]:
+    """List the Parquet files in a table's directory, whether or not any version refers to them."""
+    return [file for file in list_files(spark, table_path) if file.name.endswith(".parquet")]
+
+
+def delete_files(spark: SparkSession, directory: str, names: Iterable[str]) -> None:
+    """Delete files by their relative paths. Raises StoreError if one still exists afterwards."""
+    for name in names:
+        path, files = hadoop_path(spark, f"{directory}/{name}")
+        # Most file systems report a failure only through the return value.
+        if not files.delete(path, True) and files.exists(path):
+            raise StoreError(
+                f"{directory}/{name} could not be deleted. Check its permissions, then retry",
+                code="DELETE_FAILED",
+            )
+
+
+def history_before(spark: SparkSession, table_path: str, version: int) -> list[str]:
+    """List the files in `_delta_log` that describe versions before `version`."""
+    names = (file.name for file in list_files(spark, f"{table_path}/{_DELTA_LOG}"))
+    return sorted(name for name in names if (match := _VERSIONED.fullmatch(name)) and int(match[1]) < version)
+
+
+def redacted_version(table: TableLog) -> int:
+    """Return the Delta version of the table's latest redaction, or -1 if its log has none."""
+    newest = table.newest()
+    number = newest.transaction_version(REDACTION_APP_ID)
+    commit = None if number < 0 else table.commit_numbered(REDACTION_APP_ID, number, newest.version)
+    return -1 if commit is None else commit.version
+
+
+def truncate_history(spark: SparkSession, table_path: str, version: int) -> None:
+    """Make `version` the table's oldest one, which removes the file statistics that earlier commits recorded.
+
+    This is Delta's own log cleanup, without the wait: a checkpoint replaces the earlier files. Idempotent.
+    """
+    earlier = history_before(spark, table_path, version)
+    if not earlier:
+        return
+    table, log = TableLog(spark, table_path), f"{table_path}/{_DELTA_LOG}"
+    names = [file.name for file in list_files(spark, log)]
+    checkpoints = [int(name[:20]) for name in names if name[:20].isdigit() and ".checkpoint." in name]
+    if version not in checkpoints:
+        oldest = table.at_version(version)
+        if oldest is not None:
+            oldest.write_checkpoint()
+        elif max(checkpoints, default=-1) < version:
+            table.update().write_checkpoint()
+    # The hint may name a checkpoint that is about to be deleted. Without it, Delta lists the log.
+    delete_files(spark, log, [_CHECKPOINT_HINT, *earlier])
+    table.update()

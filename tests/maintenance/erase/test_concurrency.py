@@ -1,0 +1,152 @@
+"""Erasure after a kill, during other jobs and across a failover."""
+
+from pathlib import Path
+
+import pytest
+
+from commitlake import BadInput, Store
+from commitlake.pipelines.maintenance.erase import apply, rewrite
+from commitlake.pipelines.maintenance.erase.purge import delete_old_files
+from commitlake.pipelines.maintenance.maintain import compact_log
+from commitlake.pipelines.messaging.delay.deliver import plan_deliver
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.schemas import COMMITLOG
+from tests.harness import START_MS, StoreHarness
+from tests.maintenance.erase.scan import REJECT, files_with
+from tests.races import killed_at
+from tests.reading.query.test_topic_stream import drain
+
+pytestmark = pytest.mark.slow
+
+MARKER = "zqalice"
+ALICE, BOB = ({"topic": "T", "queue_id": 0, "body": name, "keys": name} for name in (MARKER, "bob"))
+REQUEST = ("--where", f"body_text = '{MARKER}'", "--reason", "ticket 1")
+
+
+def test_killed_erasure_resumes_with_copies_made_meanwhile(harness, monkeypatch) -> None:
+    one = harness()
+    one.put(START_MS, {**ALICE, "delay_level": 1}, BOB)
+    with killed_at(monkeypatch, apply, "apply_scrub"):
+        one.job("erase", START_MS, *REQUEST, "--purge", exit_status=9)
+    assert one.deliver(START_MS + 5_000)["delivered"] == 1
+    one.job("dispatch", START_MS + 5_000)
+
+    assert one.job("maintain", START_MS + 5_000).result["erasures_completed"] == 2
+    assert files_with(MARKER, one.store.uri) == []
+    assert [row.body_text for row in one.store.messages.collect()] == ["bob"]
+
+
+def test_delivery_planned_before_the_erasure_is_dropped(harness) -> None:
+    one = harness()
+    one.put(START_MS, {**ALICE, "delay_level": 1}, {**BOB, "delay_level": 1})
+    erasures = []
+
+    def planner(snapshot):
+        plan = plan_deliver(snapshot, START_MS + 5_000, "run")
+        if not erasures:
+            erasures.append(one.job("erase", START_MS, *REQUEST))
+        return plan
+
+    committed = commit(one.store, planner)
+    assert (committed.lost_races, committed.result["delivered"]) == (1, 1)
+    assert [row.body_text for row in one.store.messages.where("topic = 'T'").collect()] == ["bob"]
+
+
+def test_purge_never_lets_deleted_files_be_committed(harness, monkeypatch) -> None:
+    """A purge runs between the write and the commit of a compaction, then of another erasure."""
+    one = harness()
+    one.put(START_MS, ALICE)
+    one.put(START_MS, BOB)
+    freed = []
+
+    def purge_first(module, name: str) -> None:
+        original = getattr(module, name)
+
+        def step(*arguments):
+            monkeypatch.setattr(module, name, original)
+            freed.append(
+                delete_old_files(one.store.spark, one.store.uri, one.store.path(COMMITLOG), lambda _: [])
+            )
+            return original(*arguments)
+
+        monkeypatch.setattr(module, name, step)
+
+    purge_first(compact_log, "under_lock")
+    one.job("maintain", START_MS)
+    purge_first(rewrite, "with_deletes_allowed")
+    result = one.job("erase", START_MS, *REQUEST).result
+    assert len(freed) == 2
+    assert all(freed)
+    assert one.bodies() == ["\0" * len(MARKER), "bob"]
+    assert result["files_rewritten"] == 1
+
+
+def test_stream_continues_and_skips_erased_messages(harness, tmp_path) -> None:
+    one, checkpoint = harness(), tmp_path / "checkpoint"
+    store = Store(one.store.spark, one.store.uri)
+    stream = store.stream("T")
+    one.put(START_MS, BOB)
+    assert drain(stream, checkpoint) == ["bob"]
+    one.put(START_MS, ALICE, {**BOB, "body": "unread"})
+    assert store.erase(where=REQUEST[1], reason="ticket 1").erased == 1
+    assert drain(stream, checkpoint) == ["unread"]
+
+    staged = Path(store.uri, "_staging", "running", "input")
+    staged.parent.mkdir(parents=True)
+    staged.write_text(MARKER)
+    one.put(START_MS, ALICE)
+    assert drain(stream, checkpoint) == [MARKER]
+    assert one.job("erase", START_MS, *REQUEST, "--purge", exit_status=1).result["state"] == "redacted"
+    staged.unlink()
+    assert store.erase(where=REQUEST[1], reason="ticket 1", purge=True).state == "complete"
+    assert files_with(MARKER, store.uri) == []
+    one.put(START_MS, {**BOB, "body": "later"})
+    assert drain(stream, checkpoint) == ["later"]
+
+
+def test_purge_reaches_a_former_masters_truncated_rows(harness, tmp_path) -> None:
+    old = harness()
+    new = StoreHarness(old.commitlake, StoreTables(old.store.spark, str(tmp_path / "new")), tmp_path)
+    old.put(START_MS, BOB, ALICE)
+    new.job("replicate", START_MS, "--master", old.store.uri)
+    old.put(START_MS, {**ALICE, "keys": "never replicated"}, {**BOB, "body": "cut"})
+    old.job("dispatch", START_MS)
+    old.job("consume", START_MS, "--group", "g", "--topic", "T", "--listener", REJECT)
+    new.job("promote", START_MS)
+    new.put(START_MS + 1, {**BOB, "body": "same offset"})
+    old.job("replicate", START_MS + 1, "--master", new.store.uri)
+    assert old.run("erase", START_MS, *REQUEST).result["error_code"] == "STORE_IS_SLAVE"
+
+    result = new.job("erase", START_MS + 2, *REQUEST, "--purge").result
+    assert (result["erased"], result["cut_rows"], result["state"]) == (1, 3, "complete")
+    for each in (old, new):
+        assert files_with(MARKER, each.store.uri) == []
+        assert sorted(row.body_text for row in each.store.messages.collect()) == ["bob", "same offset"]
+    assert old.store.cut_rows.where("CAST(body AS STRING) IN ('bob', 'cut')").count() == 3
+    assert old.job("replicate", START_MS + 3).result["truncated_from"] is None
+
+
+def test_typed_predicate_and_bad_requests(harness) -> None:
+    one = harness()
+    store = Store(one.store.spark, one.store.uri)
+    orders = [{"topic": "T", "queue_id": 0, "body": f'{{"customer": {number}}}'} for number in (1, 2)]
+    one.put(START_MS, *orders, {**orders[0], "delay_level": 1}, {**orders[0], "topic": "U"})
+    store.set_body_schema("T", "customer INT")
+
+    def selected(where: str, **options) -> dict:
+        return store.erase(where, "ticket 1", dry_run=True, **options).by_topic
+
+    assert selected("customer = 1", topic="T") == {"SCHEDULE_TOPIC_XXXX": 1, "T": 1}
+    # The delayed message is at offset 0 of a queue 0 too.
+    assert selected("topic = 'T' AND queue_id = 0 AND queue_offset = 0") == {"T": 1}
+    for where, reason, options, code in (
+        ("true", " ", {}, "INVALID_OPTION"),
+        ("customer = 1", "r", {}, "INVALID_PREDICATE"),
+        ("true", "r", {"topic": "U"}, "BODY_SCHEMA_NOT_FOUND"),
+        ("topic IN (SELECT topic FROM topics)", "r", {}, "INVALID_SQL"),
+    ):
+        with pytest.raises(BadInput) as raised:
+            store.erase(where, reason, **options)
+        assert raised.value.code == code
+    assert (store.erase("topic = 'none'", "r", purge=True).state, store.format_version) == (None, 3)
