@@ -46,13 +46,40 @@ class Evidence:
 
     @cached_property
     def history(self) -> list[Record]:
-        """Every distinct record that was ever in the log, by offset."""
-        distinct = {tuple(row.values()): row for seen in self.observations for row in seen.log}
+        """Every distinct record that was ever in the log, by offset. An observation precedes each erasure."""
+        rows = (row for seen in self.observations for row in seen.log if not _is_blank(row))
+        distinct = {tuple(row.values()): row for row in rows}
         return sorted(distinct.values(), key=lambda row: row["physical_offset"])
+
+    @cached_property
+    def erased(self) -> list[set[int]]:
+        """For each observation, the offsets of the records that earlier `erase` steps must have erased."""
+        found, known, offsets = [], {}, set()
+        for seen in self.observations:
+            numbers = {step["result"]["number"] for step in seen.steps if step["action"] == "erase"}
+            offsets = offsets | {offset for offset, number in known.items() if number in numbers}
+            known |= {row["physical_offset"]: _number(row) for row in seen.log if not _is_blank(row)}
+            found.append(offsets)
+        return found
+
+    def erased_ms(self, number: int, put_ms: int) -> float:
+        """Return when a message was erased, or infinity."""
+        steps = (step for seen in self.observations for step in seen.steps if step["action"] == "erase")
+        return _next_run([step["now_ms"] for step in steps if step["result"]["number"] == number], put_ms)
 
     def run_times_ms(self, action: str, group: str | None = None) -> list[int]:
         steps = (step for seen in self.observations for step in seen.steps)
         return [step["now_ms"] for step in steps if (step["action"], step["group"]) == (action, group)]
+
+
+def _is_blank(row: Record) -> bool:
+    return set(row["body"]) == {"\0"}
+
+
+def _number(row: Record) -> int | None:
+    """Return the number of a record's message. Transaction markers have none."""
+    parts = row["body"].split(":")
+    return int(parts[1]) if len(parts) == 4 else None
 
 
 def violations(planned: Sequence[PlannedMessage], evidence: Evidence) -> list[str]:
@@ -60,6 +87,7 @@ def violations(planned: Sequence[PlannedMessage], evidence: Evidence) -> list[st
     return [
         *_log_violations(evidence),
         *_retention_violations(evidence),
+        *_erasure_violations(evidence),
         *_message_violations(planned, evidence),
         *_call_violations(evidence),
         *_target_violations(evidence),
@@ -77,8 +105,22 @@ def _log_violations(evidence: Evidence) -> Iterator[str]:
     for queue, offsets in queues.items():
         if offsets != list(range(len(offsets))):
             yield f"gap: the offsets of queue {queue} are not consecutive"
-    if evidence.replica_log not in (None, evidence.history):
+    expected = [
+        {**row, "body": "\0" * len(row["body"])} if row["physical_offset"] in evidence.erased[-1] else row
+        for row in evidence.history
+    ]
+    if evidence.replica_log not in (None, expected):
         yield "replica: its log differs from the master's history"
+
+
+def _erasure_violations(evidence: Evidence) -> Iterator[str]:
+    for seen, erased in zip(evidence.observations, evidence.erased, strict=True):
+        for row in seen.log:
+            offset = row["physical_offset"]
+            if offset in erased and not _is_blank(row):
+                yield f"kept: the record at byte {offset} was not erased"
+            elif offset not in erased and _is_blank(row):
+                yield f"lost: the record at byte {offset} was erased without a request"
 
 
 def _retention_violations(evidence: Evidence) -> Iterator[str]:
@@ -115,6 +157,10 @@ def _message_violations(planned: Sequence[PlannedMessage], evidence: Evidence) -
         failed = math.inf if message.handling == "ok" else _next_run(consumptions, delivered)
         retried = _next_run(deliveries, failed)
         dead = _next_run(consumptions, retried) if message.handling == "poison" else math.inf
+        erased_ms = evidence.erased_ms(message.number, min(put_ms[body], default=0))
+        delivered, retried, dead = (
+            each if each < erased_ms else math.inf for each in (delivered, retried, dead)
+        )
         for stage, times, deadline_ms in (
             ("put", put_ms[body], due_ms),
             ("delivered", stored_ms[TOPIC, body], delivered),
@@ -143,7 +189,7 @@ def _call_violations(evidence: Evidence) -> Iterator[str]:
             (group, row["body"], row["reconsume_times"])
             for group in attempts
             for row in seen.log
-            if row["topic"] in (TOPIC, f"%RETRY%{group}")
+            if row["topic"] in (TOPIC, f"%RETRY%{group}") and not _is_blank(row)
         } - consumed
         calls = Counter((call["group"], call["body"], call["attempt"]) for call in seen.calls)
         for call in sorted(unread - calls.keys()):
@@ -157,10 +203,11 @@ def _call_violations(evidence: Evidence) -> Iterator[str]:
 
 
 def _target_violations(evidence: Evidence) -> Iterator[str]:
-    """Check that the targets reflect every message that was ever in the topic, including expired ones."""
+    """Check that the targets reflect every message that was ever in the topic, including expired ones, unless erased."""
     if evidence.targets is None:
         return
-    messages = [(row["physical_offset"], row["body"]) for row in evidence.history if row["topic"] == TOPIC]
+    kept = (row for row in evidence.history if row["physical_offset"] not in evidence.erased[-1])
+    messages = [(row["physical_offset"], row["body"]) for row in kept if row["topic"] == TOPIC]
     newest = {body.split(":")[1]: (offset, body) for offset, body in messages}
     current = [(offset, body) for offset, body in newest.values() if not body.endswith(":poison")]
     for name, expected in (("append", Counter(messages)), ("upsert", Counter(current))):

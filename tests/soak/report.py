@@ -51,6 +51,7 @@ def build_report(journal: Journal) -> dict[str, Any]:
         "listener_calls": len(calls),
         "dead_letters": sum(row["topic"].startswith("%DLQ%") for row in evidence.history),
         "records_expired": len(evidence.history) - len(observations[-1].log) if observations else 0,
+        "records_erased": len(evidence.erased[-1]) if observations else 0,
         "crashes": Counter(crash["kind"] for crash in journal.read("crashes")),
         "median_by_third": by_third,
         "violations": found,

@@ -6,7 +6,15 @@ from dataclasses import dataclass, replace
 from tests.soak.workload import MAIN_GROUP, MINUTE_MS, STAGE_MS, START_MS, SoakOptions, other_groups
 
 # The jobs that every cycle runs, with the approximate number of commits during which each can crash.
-JOB_COMMITS = {"put": 3, "run_cycle": 12, "consume": 5, "replicate": 6, "maintain": 8, "materialize": 2}
+JOB_COMMITS = {
+    "put": 3,
+    "run_cycle": 12,
+    "consume": 5,
+    "replicate": 6,
+    "maintain": 8,
+    "materialize": 2,
+    "erase": 3,
+}
 # Long enough for a crashed job's queue locks to expire, and for its transaction checks to be due again.
 RETRY_DELAY_MS = 4 * MINUTE_MS
 
@@ -61,7 +69,7 @@ def _steps(options: SoakOptions) -> Iterator[Step]:
         yield Step(cycle, "consume", consume_ms, MAIN_GROUP)
         yield from (
             Step(cycle, action, maintain_ms)
-            for action in ("observe", "materialize", "replicate", "maintain", "measure_heap")
+            for action in ("observe", "erase", "materialize", "replicate", "maintain", "measure_heap")
         )
         if cycle == options.cycles - 1:
             yield Step(cycle, "vacuum", later_ms)

@@ -67,6 +67,19 @@ def test_checker_detects_missing_retry() -> None:
     assert categories([cycle(log, 1), cycle(log, 0, day=1)], flaky) == {"lost"}
 
 
+def test_checker_detects_faults_in_erasures() -> None:
+    blank = [row | {"body": "\0" * len(TIMER.body)} for row in LOG]
+    step = {"action": "erase", "group": None, "now_ms": DUE_MS + 9, "result": {"number": TIMER.number}}
+
+    def erased(log: list[Any]) -> list[Observation]:
+        return [cycle(LOG, 1), Observation(log, [step], [])]
+
+    assert categories(erased(blank), replica_log=blank) == set()
+    assert categories(erased(blank), replica_log=LOG) == {"replica"}
+    assert categories(erased([PARKED, blank[1]])) == {"kept"}
+    assert categories([cycle(LOG, 1), Observation(blank, [], [])]) == {"lost"}
+
+
 def test_checker_detects_incomplete_replica() -> None:
     assert categories([cycle(LOG, 1)], replica_log=[PARKED]) == {"replica"}
 
@@ -89,7 +102,7 @@ def test_full_run_must_level_off(tmp_path: Path, last_growing_cycle: int, expect
     assert build_report(journal)["violations"][0].startswith("unfinished")
     for step in plan_steps(journal.options):
         size = min(step.cycle, last_growing_cycle) + 1
-        result = {"heap_mb": size, "files": size, "log": "none", "calls": 0}
+        result = {"heap_mb": size, "files": size, "log": "none", "calls": 0, "number": 0}
         journal.append("steps", **asdict(step), attempts=1, seconds=size, cpu_seconds=size, result=result)
     assert sum(found.startswith("growth") for found in build_report(journal)["violations"]) == expected
 
@@ -107,6 +120,7 @@ def check_short_soak(store: str, directory: Path, conf: dict[str, str]) -> None:
     assert report["violations"] == []
     assert (report["groups"], set(report["crashes"])) == (2, {"SIGKILL", "abort"})
     assert report["records_expired"] > 0
+    assert report["records_erased"] > 0
     assert report["dead_letters"] > 0
 
 

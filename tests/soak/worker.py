@@ -103,6 +103,12 @@ class Simulation:
         client = () if step.group == MAIN_GROUP else ("--clients=only", "--client-id=only")
         return self._command(step, "consume", f"--group={step.group}", f"--topic={TOPIC}", *listener, *client)
 
+    def erase(self, step: Step) -> Result:
+        """Erase every message so far that has one number. A later `maintain` completes the erasure."""
+        number = self.options.random(f"erase:{step.cycle}").randrange(15)
+        result = self._command(step, "erase", f"--where=body_text LIKE '%:{number}:%'", "--reason=soak")
+        return {**result, "number": number}
+
     def replicate(self, step: Step) -> Result:
         return self._command(step, "replicate", f"--master={self.store}", store=self.replica)
 
