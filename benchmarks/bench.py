@@ -53,6 +53,7 @@ SIZES: Mapping[str, str] = {
     "decoding": "--messages 1000000",
     "import_store": "--megabytes 463 --rounds 3 --warm-ups 3",
     "export_store": "--megabytes 463 --rounds 3 --warm-ups 3",
+    "erase": "--messages 2000000",
     "replicate": "--messages 2000000 --rounds 3",
     "live_cluster": "--messages 1000000 --rounds 3",
 }

@@ -27,6 +27,7 @@ SMALL = {
     "consume_threads": "--seconds 1",
     "import_groups": "--groups 3 --rounds 1",
     "dispatch": "--messages 2000 --rounds 1 --dispatches 2",
+    "erase": "--messages 2000",
     "export_store": "--megabytes 1 --segment-megabytes 1 --rounds 1",
     "live_cluster": "--messages 2000 --rounds 1 --warm-ups 0",
     "lookups": "--messages 2000 --rounds 1",
