@@ -204,7 +204,8 @@ def test_no_file_holds_the_marker_once_complete(run) -> None:
         store = StoreTables(run.one.store.spark, str(run.root / name))
         assert store.format_version == 4
         assert {row.state for row in store.erasures.collect()} == {"complete"}
-        assert store.rejected_messages.count() > 0
+        # The table is still readable without its old commits. It is not replicated.
+        assert store.rejected_messages.count() == (0 if name == "slave" else 11)
 
 
 def test_inputs_and_groups_are_named(run) -> None:
