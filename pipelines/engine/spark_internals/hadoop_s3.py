@@ -14,6 +14,12 @@ from commitlake.pipelines.engine.spark_internals.jvm import java_session
 from commitlake.pipelines.uris import S3_SCHEMES, expect_no_secret, scheme_of
 
 S3A_FILE_SYSTEM = "org.apache.hadoop.fs.s3a.S3AFileSystem"
+# Keys in fs.s3a.* settings, then the SDK's chain. Unlike Hadoop's default, it includes profiles, web identity and SSO.
+DEFAULT_PROVIDERS = (
+    "org.apache.hadoop.fs.s3a.TemporaryAWSCredentialsProvider",
+    "org.apache.hadoop.fs.s3a.SimpleAWSCredentialsProvider",
+    "software.amazon.awssdk.auth.credentials.DefaultCredentialsProvider",
+)
 # S3-compatible servers accept this signing region unless they are configured otherwise.
 DEFAULT_REGION = "us-east-1"
 # The recorded source of Hadoop settings that were derived from the AWS environment variables and files.

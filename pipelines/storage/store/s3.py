@@ -16,6 +16,7 @@ from commitlake.pipelines.engine.spark_internals.delta_log_stores import (
 from commitlake.pipelines.engine.spark_internals.hadoop_runtime import HadoopRuntime
 from commitlake.pipelines.engine.spark_internals.hadoop_s3 import (
     AWS_ENVIRONMENT,
+    DEFAULT_PROVIDERS,
     S3A_FILE_SYSTEM,
     endpoint_from_environment,
     region_from_environment,
@@ -39,12 +40,6 @@ AWS_SDK_MODULES = (
 )  # fmt: skip
 
 PROVIDER_SETTING = "fs.s3a.aws.credentials.provider"
-# Keys in fs.s3a.* settings, then the SDK's chain. Unlike Hadoop's default, it includes profiles, web identity and SSO.
-DEFAULT_PROVIDERS = (
-    "org.apache.hadoop.fs.s3a.TemporaryAWSCredentialsProvider",
-    "org.apache.hadoop.fs.s3a.SimpleAWSCredentialsProvider",
-    "software.amazon.awssdk.auth.credentials.DefaultCredentialsProvider",
-)
 
 _configuring = threading.Lock()
 
