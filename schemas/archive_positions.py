@@ -8,7 +8,7 @@ ARCHIVE_POSITIONS = Table(
     "A row with topic '' records that all topics are archived.",
     columns(
         ("topic", "string", "topic, without its namespace"),
-        ("broker_name", "string", "upstream broker"),
+        ("upstream_broker", "string", "name of the upstream broker"),
         ("queue_id", "int", "upstream queue"),
         ("first_offset", "long", "upstream offset at which archiving started"),
         ("next_offset", "long", "upstream offset of the next message to archive"),
@@ -19,6 +19,6 @@ ARCHIVE_POSITIONS = Table(
         ("append_id", "string", "append_id of that row, by which a truncation of the log is detected"),
         ("retired", "boolean", "the cluster no longer has the queue"),
     ),
-    key=("topic", "broker_name", "queue_id"),
+    key=("topic", "upstream_broker", "queue_id"),
     optional=True,
 )

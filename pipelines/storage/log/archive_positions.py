@@ -5,7 +5,7 @@ Each archived row names its upstream queue and offset, so a position commits ato
 """
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import astuple, dataclass, replace
 
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
@@ -24,7 +24,7 @@ UpstreamQueue = tuple[str, str, int]
 
 @dataclass(frozen=True)
 class ArchivePosition:
-    """A row of `archive_positions`."""
+    """A row of `archive_positions`, with its fields in the order of the columns."""
 
     topic: str
     broker_name: str
@@ -63,7 +63,7 @@ def positions_writes(snapshot: Snapshot, positions: Positions, may_lose: bool = 
     """Plan to checkpoint the positions, unless the table has them already."""
     if positions == _checkpoint(snapshot):
         return ()
-    rows = [asdict(positions[queue]) for queue in sorted(positions)]
+    rows = [astuple(positions[queue]) for queue in sorted(positions)]
     return (whole_table_write(snapshot, ARCHIVE_POSITIONS, rows, may_lose),)
 
 

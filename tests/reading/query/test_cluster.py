@@ -9,6 +9,8 @@ from commitlake.pipelines.errors import BadInput, StoreError
 from commitlake.pipelines.reading.query.catalog import broker_databases
 from commitlake.pipelines.reading.query.cluster import StoreCluster, broker_uris
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.pipelines.storage.views.read import BROKER_NAME
+from commitlake.schemas import TABLES
 from tests.conftest import run_job
 from tests.harness import START_MS, StoreHarness
 
@@ -34,6 +36,10 @@ def cluster(spark, store_template, tmp_path_factory):
 def run_on(cluster, *arguments):
     run = run_job([*arguments, "--cluster", str(cluster), "--output", "json"])
     return run, [json.loads(line) for line in run.lines]
+
+
+def test_no_table_has_the_column_that_a_cluster_adds():
+    assert [table.name for table in TABLES if BROKER_NAME in table.names] == []
 
 
 @pytest.mark.slow
