@@ -8,6 +8,7 @@ from pyspark.errors import StreamingQueryException
 
 from commitlake import BadInput, Store
 from commitlake.pipelines.maintenance.recovery.cut import commit_log_deletion, plan_record_cut
+from commitlake.pipelines.reading.query.stream import stream_topic
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.schemas import COMMITLOG
@@ -84,7 +85,7 @@ def test_retention_fails_only_a_stream_that_lags(harness, tmp_path, caplog):
     scenario.put(START_MS + DAY_MS, {"topic": "T", "body": "four"})
     assert drain(store.stream("T"), tmp_path / "current") == ["four"]
     assert drain(store.stream("T", from_offset=1), tmp_path / "new") == ["three", "four"]
-    assert [record.args for record in caplog.records if "streaming" in record.name] == [(1, 8192)]
+    assert [record.args for record in caplog.records if record.name == stream_topic.__module__] == [(1, 8192)]
 
 
 @pytest.mark.slow

@@ -79,9 +79,9 @@ def test_views_and_group_progress_honour_as_of(harness: Callable[..., StoreHarne
     def fail_on(offset: int) -> None:
         of_group = {"RETRY_TOPIC": "T", "ORIGIN_MESSAGE_ID": f"{offset}"}
         failed = [{"topic": f"%{kind}%g", "properties": raw(**of_group)} for kind in ("RETRY", "DLQ")]
-        at_work.append(
-            *failed, {"topic": TRACE_TOPIC, "body": b"SubAfter\x01request\x01key\x015\x01false\x02"}
-        )
+        archived = {"topic": "Archived", "append_id": f"archive {offset:032X} {START_MS} 0 {offset} broker-a"}
+        trace = {"topic": TRACE_TOPIC, "body": b"SubAfter\x01request\x01key\x015\x01false\x02"}
+        at_work.append(archived, *failed, trace)
 
     half = {"topic": "T", "transaction": True, "producer_group": "p"}
     at_work.put(START_MS, {"topic": "T", "queue_id": 0}, {"topic": "T", "delay_level": 1}, half)

@@ -5,6 +5,7 @@ import pytest
 from commitlake.pipelines.engine.spark_internals.sessions import cloned
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.views.read import VIEWS
+from tests.harness import START_MS
 
 UNUSUAL = {
     "spark.sql.ansi.enabled": "false",
@@ -21,8 +22,13 @@ def test_view_sql_has_no_setting_dependent_literals(name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", VIEWS)
-def test_rows_do_not_depend_on_session_settings(real_broker, name):
-    store = real_broker("4.9.7-plain").store
+def test_rows_do_not_depend_on_session_settings(real_broker, harness, name):
+    if name == "archived_messages":  # an imported store has none
+        scenario = harness()
+        scenario.append({"append_id": f"archive {'AB' * 16} {START_MS} 3 7 broker-a"})
+        store = scenario.store
+    else:
+        store = real_broker("4.9.7-plain").store
     session = cloned(store.spark)
     for setting, value in UNUSUAL.items():
         session.conf.set(setting, value)
