@@ -25,7 +25,7 @@ OPERATIONS = {
 }
 # A job's plan takes a few rows at a time, so that a kill finds some of them appended and others not.
 FOUR_AT_A_TIME = (
-    "import functools, commitlake.pipelines.{module} as job; "
+    "import functools, commitlake.pipelines.messaging.{module} as job; "
     "job.{plan} = functools.partial(job.{plan}, limit=4)"
 )
 
@@ -219,7 +219,7 @@ def test_killed_check_ends_each_transaction_once(
 # A run that sleeps between its plan and its commit, as a driver does whose machine is suspended.
 SLEEPS_AFTER_PLANNING = """
 import os, pathlib, signal
-import commitlake.pipelines.{module} as job
+import commitlake.pipelines.messaging.{module} as job
 plan, flag = job.{plan}, pathlib.Path({flag!r})
 def planned(*arguments, **more):
     made = plan(*arguments, **more)
