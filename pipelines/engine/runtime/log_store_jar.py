@@ -22,6 +22,11 @@ BUNDLED_JAR = "lib/commitlake-logstore.jar"
 COMPILE_CLASSPATH = (
     Artifact("io.delta", "delta-storage", "4.0.0"),
     Artifact("org.apache.hadoop", "hadoop-client-api", "3.4.1"),
+    Artifact("org.apache.hadoop", "hadoop-aws", "3.4.1"),
+    *(
+        Artifact("software.amazon.awssdk", name, "2.29.52")
+        for name in ("aws-core", "s3", "sdk-core", "utils")
+    ),
 )
 
 

@@ -3,7 +3,6 @@ package io.commitlake.storage;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import io.delta.storage.S3SingleDriverLogStore;
-import io.delta.storage.internal.S3LogStoreUtil;
 import java.io.ByteArrayOutputStream;
 import java.io.FileNotFoundException;
 import java.io.IOException;
@@ -15,6 +14,7 @@ import java.util.Arrays;
 import java.util.Collections;
 import java.util.Comparator;
 import java.util.Iterator;
+import java.util.List;
 import java.util.Map;
 import java.util.WeakHashMap;
 import java.util.concurrent.ThreadLocalRandom;
@@ -107,7 +107,7 @@ public class S3ConditionalLogStore extends S3SingleDriverLogStore {
         FileSystem fs = path.getFileSystem(conf);
         return listFromKey(fs, fs.makeQualified(path));
       } catch (LinkageError | UnsupportedOperationException unavailable) {
-        // The file system is not S3A, or Delta was built for another AWS SDK.
+        // The file system is not S3A, or is an incompatible release of it.
         listsFromKey = false;
       }
     }
@@ -116,11 +116,11 @@ public class S3ConditionalLogStore extends S3SingleDriverLogStore {
 
   private static Iterator<FileStatus> listFromKey(FileSystem fs, Path first) throws IOException {
     Path directory = first.getParent();
-    FileStatus[] listed = S3LogStoreUtil.s3ListFromArray(fs, first, directory);
-    if (listed.length == 0 && !fs.exists(directory)) {
+    List<FileStatus> listed = S3Listing.from(fs, first);
+    if (listed.isEmpty() && !fs.exists(directory)) {
       throw new FileNotFoundException(directory.toString());
     }
-    return Arrays.stream(listed)
+    return listed.stream()
         .filter(file -> directory.equals(file.getPath().getParent()))
         .filter(file -> file.getPath().getName().compareTo(first.getName()) >= 0)
         .sorted(Comparator.comparing(file -> file.getPath().getName()))

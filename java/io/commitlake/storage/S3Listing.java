@@ -1,0 +1,85 @@
+package io.commitlake.storage;
+
+import java.io.IOException;
+import java.lang.reflect.InvocationTargetException;
+import java.lang.reflect.Method;
+import java.util.ArrayList;
+import java.util.Arrays;
+import java.util.List;
+import org.apache.hadoop.fs.FileStatus;
+import org.apache.hadoop.fs.FileSystem;
+import org.apache.hadoop.fs.FilterFileSystem;
+import org.apache.hadoop.fs.Path;
+import org.apache.hadoop.fs.RemoteIterator;
+import org.apache.hadoop.fs.s3a.Constants;
+import org.apache.hadoop.fs.s3a.Listing;
+import org.apache.hadoop.fs.s3a.S3AFileSystem;
+import org.apache.hadoop.fs.s3a.S3AUtils;
+import org.apache.hadoop.fs.s3a.S3ListRequest;
+import software.amazon.awssdk.services.s3.model.ListObjectsV2Request;
+
+/**
+ * Lists a directory from a given key, which Hadoop's FileSystem API cannot do.
+ *
+ * <p>Delta has such a helper too, but it does not link against Hadoop 3.5.
+ */
+final class S3Listing {
+  private S3Listing() {}
+
+  /**
+   * Returns the files in the directory of {@code first} whose keys are not less than its key. A few
+   * earlier files and those of subdirectories may be included.
+   *
+   * @throws UnsupportedOperationException if the file system is not a compatible S3A
+   */
+  static List<FileStatus> from(FileSystem fs, Path first) throws IOException {
+    if (fs instanceof FilterFileSystem wrapper) {
+      return from(wrapper.getRawFileSystem(), first);
+    }
+    if (!(fs instanceof S3AFileSystem s3a)) {
+      throw new UnsupportedOperationException(fs.getClass().getName());
+    }
+    String key = s3a.pathToKey(first);
+    ListObjectsV2Request request =
+        ListObjectsV2Request.builder()
+            .bucket(s3a.getBucket())
+            .prefix(s3a.pathToKey(first.getParent()) + "/")
+            .startAfter(key.substring(0, key.length() - 1))
+            .maxKeys(
+                s3a.getConf().getInt(Constants.MAX_PAGING_KEYS, Constants.DEFAULT_MAX_PAGING_KEYS))
+            .build();
+    RemoteIterator<?> pages = list(s3a, first.getParent(), S3ListRequest.v2(request));
+    List<FileStatus> files = new ArrayList<>();
+    while (pages.hasNext()) {
+      files.add((FileStatus) pages.next());
+    }
+    return files;
+  }
+
+  private static RemoteIterator<?> list(S3AFileSystem s3a, Path directory, S3ListRequest request)
+      throws IOException {
+    // Hadoop 3.5 changed this public method's return type, so a direct call links against only one
+    // of the supported releases.
+    Method list =
+        Arrays.stream(Listing.class.getMethods())
+            .filter(method -> method.getName().equals("createFileStatusListingIterator"))
+            .findFirst()
+            .orElseThrow(UnsupportedOperationException::new);
+    try {
+      return (RemoteIterator<?>)
+          list.invoke(
+              s3a.getListing(),
+              directory,
+              request,
+              S3AUtils.ACCEPT_ALL,
+              new Listing.AcceptAllButSelfAndS3nDirs(directory),
+              s3a.getActiveAuditSpan());
+    } catch (InvocationTargetException failure) {
+      throw failure.getCause() instanceof IOException cause
+          ? cause
+          : new IOException(failure.getCause());
+    } catch (IllegalAccessException | IllegalArgumentException incompatible) {
+      throw new UnsupportedOperationException(incompatible);
+    }
+  }
+}
