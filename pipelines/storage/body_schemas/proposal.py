@@ -9,7 +9,7 @@ from pyspark.sql import types as t
 
 from commitlake.pipelines.storage.body_schemas.options import EpochUnit, flag
 from commitlake.pipelines.storage.body_schemas.parsing import is_usable_name
-from commitlake.pipelines.storage.body_schemas.shapes import MAX_KEYS, Sample, Shape
+from commitlake.pipelines.storage.body_schemas.shapes import MAX_KEYS, UTF8_OR_GBK, Sample, Shape
 
 _MAX_PRECISION = 38
 # Keys are data, such as SKUs, if there are this many and the average one is in less than this share of the objects.
@@ -53,10 +53,12 @@ def _detected_options(sample: Sample) -> dict[str, Any]:
     unframed = sample.root.kinds["object"] - sum(
         n for (name, _), n in sample.needs.items() if name == "framing"
     )
-    with_default = {"framing": unframed, "charset": sample.needs["charset", "utf-8"]}
+    # A body that may be either is weaker evidence of UTF-8 than a body that only GBK decodes is against it.
+    utf8 = sample.needs["charset", "utf-8"] + sample.needs["charset", UTF8_OR_GBK] / 2
+    with_default = {"framing": unframed, "charset": utf8}
     options: dict[str, Any] = {}
     for (name, value), count in sample.needs.most_common():
-        if count > with_default.get(name, 0):
+        if count > with_default.get(name, 0) and value != UTF8_OR_GBK:
             options.setdefault(name, value)
     return dict(sorted(options.items()))
 

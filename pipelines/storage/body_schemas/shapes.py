@@ -22,6 +22,8 @@ _EPOCH_RANGES = {
 }
 _LOCAL_TIME, _ZONED_TIME = re.compile(LOCAL_TIME), re.compile(ZONED_TIME)
 _DOUBLE_DIGITS = 17
+# The character set of a body that both decode.
+UTF8_OR_GBK = "utf-8 or gbk"
 
 
 @dataclass
@@ -180,7 +182,8 @@ def _decode(body: bytes, charset: str | None, needs: dict[str, Any]) -> str:
         needs["charset"] = "gbk"
         return text
     if charset is None and not body.isascii():
-        needs["charset"] = "utf-8"
+        # Some Chinese names in GBK happen to be valid UTF-8, but only as 2-byte sequences.
+        needs["charset"] = UTF8_OR_GBK if max(text) < "\u0800" else "utf-8"
     return text
 
 

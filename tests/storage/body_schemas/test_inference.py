@@ -99,6 +99,12 @@ def test_times_need_their_zone_and_unit():
     [
         (['{"a":"测试"}'.encode("gbk"), '{"a":"x"}'], {"charset": "gbk"}),
         (['{"a":"测试"}'.encode("gbk"), '{"a":"测试"}'], {}),
+        (
+            ['{"a":"张三"}'.encode("gbk"), '{"a":"郑伟"}'.encode("gbk")],
+            {"charset": "gbk"},
+        ),  # 郑伟 is valid UTF-8
+        (['{"a":"张三"}'.encode("gbk"), *['{"a":"Zürich"}'] * 3], {}),
+        (['{"a":"Zürich"}'], {}),
         (['{"a":"Zürich"}'.encode("latin-1"), '{"a":"x"}'], {}),
         (['{"a":{1:2}}', '{"a":{}}'], {"unquoted_keys": True}),
         ([b'\0\0\0\0\x07{"a":1}'], {"framing": "confluent"}),
