@@ -31,8 +31,8 @@ _WARNINGS = {
     Notice.COMPRESSED_WITHOUT_FLAG: "Found {} whose body looks compressed, but the input has no sys_flag column, so "
     "consumers receive the compressed bytes. To copy messages, select them from store.decompress(...) or `sql "
     "--decompress`, or include sys_flag. If the bytes are meant as they are, add sys_flag with the value 0.",
-    Notice.SPENT_REQUEST: "Found {} whose properties_raw has REAL_TOPIC, as after a delivery or commit, so the DELAY or "
-    "TRAN_MSG in it is not applied again. To hold such a copy back, use the delay_level or transaction column.",
+    Notice.SPENT_REQUEST: "Found {} whose properties_raw has DELAY or TRAN_MSG with REAL_TOPIC, as after a delivery or "
+    "commit, so it is not held back again. To hold such a copy back, use the delay_level or transaction column.",
 }
 
 

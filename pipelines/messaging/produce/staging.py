@@ -73,5 +73,5 @@ def staged_files(context: JobContext, directory: str, options: InputOptions) -> 
     by_partition = sorted(
         ((int(file.name.split("-")[1]), file) for file in listing.files), key=lambda pair: pair[0]
     )
-    files = tuple(replace(file, name=f"partition {partition}") for partition, file in by_partition)
+    files = tuple(replace(file, name=f"DataFrame partition {partition}") for partition, file in by_partition)
     return replace(listing, files=files)
