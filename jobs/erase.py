@@ -40,7 +40,9 @@ def erase(
 ) -> operation.EraseResult:
     """Irreversibly remove the content of the matching messages and of all their copies."""
     result = operation.erase(run, where, reason, topic=topic, dry_run=dry_run, purge=purge)
-    if purge and result.waiting_for:
+    if result.still_readable:
+        run.end_with(EXIT_FAILED, "a materialized table may still have the erased rows; see the warnings")
+    elif purge and result.waiting_for:
         run.end_with(
             EXIT_FAILED, "the messages are erased, but some files could not be purged; see the warnings"
         )

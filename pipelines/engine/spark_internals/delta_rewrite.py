@@ -63,6 +63,11 @@ class RewriteTransaction:
         removed = self._parsed(self._transaction.snapshot().tombstones().collectAsList())
         return {each.base_name: each.fields.get("size") for each in removed}
 
+    def removed_since(self, system_ms: int) -> set[str]:
+        """Return the base names of the files that commits have removed after the given time."""
+        removed = self._parsed(self._transaction.snapshot().tombstones().collectAsList())
+        return {each.base_name for each in removed if each.fields.get("deletionTimestamp", 0) > system_ms}
+
     def read_version(self, app_id: str) -> int:
         """Return an application's transaction version, or -1. The commit conflicts if another writer changes it."""
         return int(self._transaction.txnVersion(app_id))

@@ -19,18 +19,23 @@ from commitlake.pipelines.maintenance.erase import journal
 from commitlake.pipelines.maintenance.erase.erased_rows import ErasedRows
 from commitlake.pipelines.maintenance.erase.journal import (
     COMPLETE,
+    GRACE_MS,
     RECORDED,
     REDACTED,
     Erasure,
     read_erasures,
 )
 from commitlake.pipelines.maintenance.erase.lineage import described, with_copies
-from commitlake.pipelines.maintenance.erase.materialized import erase_from_targets
+from commitlake.pipelines.maintenance.erase.materialized import delete_from_targets, purge_targets
 from commitlake.pipelines.maintenance.erase.purge import (
+    IN_USE_MS,
+    WITH_REVEALING_STATISTICS,
+    delete_old_commits,
     delete_old_files,
     delete_quarantined,
     delete_staged,
     expect_intact_log,
+    in_use_warning,
 )
 from commitlake.pipelines.maintenance.erase.records import is_bookkeeping
 from commitlake.pipelines.maintenance.erase.rewrite import Rewritten, apply_scrub, files_with_hits
@@ -43,13 +48,12 @@ from commitlake.pipelines.storage.store.epochs import read_epochs
 from commitlake.pipelines.storage.store.format_upgrade import require_format
 from commitlake.pipelines.storage.store.format_version import EXTENDED_FORMAT
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
-from commitlake.pipelines.storage.store.old_files import redacted_version, truncate_history
 from commitlake.pipelines.storage.store.progress import followed_by
 from commitlake.pipelines.storage.store.replicas import read_slaves
 from commitlake.pipelines.storage.store.role import follows, is_slave
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
-from commitlake.schemas import COMMITLOG, CUT_ROWS, DERIVED, REJECTED_MESSAGES
+from commitlake.schemas import COMMITLOG, CUT_ROWS, DERIVED
 
 LATE_COPIES_REASON = "copies of erased messages"
 
@@ -63,6 +67,7 @@ class ErasureProgress:
         completed: Erasures that became complete.
         late_copies: Records that were appended or truncated during an erasure, and erased with it.
         obstacles: Why erasures whose time has come are not complete yet.
+        still_readable: Those of the obstacles that leave rows in a materialized table.
     """
 
     applied: int = 0
@@ -70,16 +75,24 @@ class ErasureProgress:
     late_copies: int = 0
     rewritten: Rewritten = field(default_factory=Rewritten)
     obstacles: list[str] = field(default_factory=list)
+    still_readable: list[str] = field(default_factory=list)
 
 
-def advance_erasures(store: StoreTables, now_ms: int, *, purges_slaves: bool = False) -> ErasureProgress:
+def advance_erasures(
+    store: StoreTables, now_ms: int, *, purges_slaves: bool = False, at_once: bool = False
+) -> ErasureProgress:
     """Apply the store's unapplied erasures, and complete those whose time has come. Reads only metadata if it has none.
 
     Args:
         purges_slaves: Also do this in each registered slave, instead of waiting for its next `replicate`.
+        at_once: Also delete files that running jobs may still read.
     """
     progress = ErasureProgress()
-    due = [each for each in read_erasures(store.snapshot()) if each.is_due(now_ms)]
+    incomplete = [each for each in read_erasures(store.snapshot()) if each.state != COMPLETE]
+    due = [each for each in incomplete if each.is_due(now_ms)]
+    if waiting := [each for each in incomplete if each not in due]:
+        progress.still_readable += delete_from_targets(store, ErasedRows(store, waiting), is_retry=True)
+        progress.obstacles += progress.still_readable
     if not due:
         return progress
     require_format(store, EXTENDED_FORMAT)
@@ -88,17 +101,38 @@ def advance_erasures(store: StoreTables, now_ms: int, *, purges_slaves: bool = F
     _clean_other_tables(store, erased, progress)
     ripe = [each for each in erased.erasures if each.purge_ms <= now_ms]
     purged = erased if len(ripe) == len(erased.erasures) else ErasedRows(store, ripe) if ripe else None
-    progress.obstacles += erase_from_targets(store, erased, purged)
+    failures = [each for each in delete_from_targets(store, erased) if each not in progress.still_readable]
+    progress.still_readable += failures
+    progress.obstacles += failures
     commit(store, lambda at: journal.plan_state(at, erased.erasures, [RECORDED], REDACTED, now_ms))
     if purged is None:
         return progress
-    progress.obstacles += _purge(store, purged)
+    in_use_from_ms = None if at_once else in_use_from(ripe, now_ms)
+    progress.obstacles += [
+        each for each in purge_targets(store, purged, in_use_from_ms) if each not in progress.obstacles
+    ]
+    progress.obstacles += _purge(store, purged, in_use_from_ms)
     if not is_slave(store.snapshot()):
         progress.obstacles += _wait_for_slaves(store, ripe, now_ms, purges_slaves)
     if not progress.obstacles:
         commit(store, lambda at: journal.plan_state(at, ripe, [REDACTED], COMPLETE, now_ms))
         progress.completed = len(ripe)
     return progress
+
+
+def in_use_from(ripe: Sequence[Erasure], now_ms: int) -> int | None:
+    """Return the system time after which replaced files must stay for running jobs, or None if `--purge` was given.
+
+    >>> waited = Erasure("id", REDACTED, "request 7", 0, 5, purge_ms=GRACE_MS, log_end_offset=0)
+    >>> in_use_from([waited], GRACE_MS) == GRACE_MS - IN_USE_MS + 5
+    True
+    >>> in_use_from([Erasure("id", REDACTED, "request 7", 0, 5, purge_ms=9, log_end_offset=0)], 9)
+    """
+    requests = [each for each in ripe if each.reason != LATE_COPIES_REASON]
+    if any(each.purge_ms < each.requested_ms + GRACE_MS for each in requests):
+        return None
+    # The two clocks differ only with --now.
+    return now_ms - IN_USE_MS + max(each.system_ms - each.requested_ms for each in requests or ripe)
 
 
 def copy_erasures(store: StoreTables, source: StoreTables) -> bool:
@@ -162,22 +196,26 @@ def _clean_other_tables(store: StoreTables, erased: ErasedRows, progress: Erasur
     snapshot = store.snapshot()
     if any(followed_by(snapshot, table).is_invalidated for table in DERIVED):
         commit(store, plan_dispatch)  # until they are rebuilt, they hold the keys of truncated records
-    for scrub in erased.other_scrubs():
+    scrubs = erased.other_scrubs()
+    # The predicate saw the messages that have expired since the first pass.
+    if any(each.state == RECORDED for each in erased.erasures):
+        scrubs = [*map(erased.with_expired, scrubs), *erased.expired_failures()]
+    for scrub in scrubs:
         expect_intact_log(store.spark, store.path(scrub.table))
-        progress.rewritten += apply_scrub(store, erased.with_expired(scrub))
+        progress.rewritten += apply_scrub(store, scrub)
 
 
-def _purge(store: StoreTables, erased: ErasedRows) -> list[str]:
+def _purge(store: StoreTables, erased: ErasedRows, in_use_from_ms: int | None) -> Iterator[str]:
     """Delete the store's files that hold the data, and describe those that cannot be deleted yet."""
     scrubs = [scrub for scrub in erased.old_file_scrubs() if store.has_table(scrub.table)]
     for scrub in scrubs:
-        delete_old_files(store.spark, store.uri, store.path(scrub.table), partial(files_with_hits, scrub))
-    # Only this table keeps statistics on text from messages.
-    truncate_history(
-        store.spark, store.path(REJECTED_MESSAGES), redacted_version(store.delta(REJECTED_MESSAGES))
-    )
+        table, find = scrub.table, partial(files_with_hits, scrub)
+        if delete_old_files(store.spark, store.uri, store.path(table), find, in_use_from_ms).in_use or (
+            table in WITH_REVEALING_STATISTICS and not delete_old_commits(store, table, in_use_from_ms)
+        ):
+            yield in_use_warning(table.name)
     delete_quarantined(store, [scrub.table.name for scrub in scrubs])
-    return list(delete_staged(store, erased.system_ms))
+    yield from delete_staged(store, erased.system_ms)
 
 
 def _wait_for_slaves(store: StoreTables, ripe: Sequence[Erasure], now_ms: int, purges: bool) -> Iterator[str]:
@@ -189,7 +227,7 @@ def _wait_for_slaves(store: StoreTables, ripe: Sequence[Erasure], now_ms: int, p
             slave = StoreTables.open(store.spark, replica.uri)
             if purges and follows(slave.snapshot(), store.uri):
                 copy_erasures(slave, store)
-                yield from advance_erasures(slave, now_ms).obstacles
+                yield from advance_erasures(slave, now_ms, at_once=True).obstacles
             complete = {each.erasure_id for each in read_erasures(slave.snapshot()) if each.state == COMPLETE}
         except Exception as failure:
             yield f"{named} could not be checked ({describe_failure(failure)}). {forget}"

@@ -9,7 +9,8 @@ from pyspark.sql import functions as F
 
 from commitlake.pipelines.maintenance.erase.journal import Erasure, rows_of
 from commitlake.pipelines.maintenance.erase.row_set import RowSet
-from commitlake.pipelines.maintenance.erase.scrubs import Scrub, log_scrub, scrubs_beside_log
+from commitlake.pipelines.maintenance.erase.scrubs import Scrub, failures_scrub, log_scrub, scrubs_beside_log
+from commitlake.pipelines.maintenance.erase.selection import has_expired_messages
 from commitlake.pipelines.storage.log.redactions import IDENTITY
 from commitlake.pipelines.storage.rocketmq.redaction import (
     ERASED_MARK,
@@ -73,6 +74,23 @@ class ErasedRows:
         """Extend a scrub to the keys of expired messages, which a large derived file keeps for a while after retention."""
         is_keyed = scrub.table in (MESSAGE_INDEX, PARKED) and self.expired_below > 0
         return scrub.or_where(F.col("physical_offset") < self.expired_below) if is_keyed else scrub
+
+    def expired_failures(self) -> list[Scrub]:
+        """Return the scrub, if any, of failure texts whose message has no record left that the predicate could see."""
+        snapshot, offset = self.store.snapshot(), F.col("physical_offset")
+        if (
+            not self.store.has_table(FAILURES)
+            or snapshot.is_empty(FAILURES)
+            or not has_expired_messages(snapshot)
+        ):
+            return []
+        log = snapshot.read(COMMITLOG)
+        failed = snapshot.read(FAILURES).select(F.col("origin_offset").alias("physical_offset")).distinct()
+        early = failed.join(log.where(is_expired_early()), "physical_offset", "left_semi")
+        copied = log.where(has_content()).select(F.col("origin_offset").alias("physical_offset"))
+        expired = failed.where(offset < self.expired_below).union(early)
+        unseen = RowSet.of(expired.join(copied.dropna(), "physical_offset", "left_anti"))
+        return [failures_scrub(unseen)] if unseen.count else []
 
     @cached_property
     def unreadable(self) -> RowSet:

@@ -1,6 +1,6 @@
 """Erase from the store's materialized tables. They keep the rows of expired messages, so they are searched too."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 from pyspark.sql import DataFrame
@@ -9,7 +9,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.spark_internals.delta_rewrite import RewriteTransaction
 from commitlake.pipelines.errors import describe_failure
 from commitlake.pipelines.maintenance.erase.erased_rows import ErasedRows
-from commitlake.pipelines.maintenance.erase.purge import delete_old_files
+from commitlake.pipelines.maintenance.erase.purge import delete_old_files, files_holding, in_use_warning
 from commitlake.pipelines.maintenance.erase.rewrite import FILE_NAME
 from commitlake.pipelines.maintenance.erase.row_set import RowSet
 from commitlake.pipelines.reading.materialize.columns import DATE, OFFSET
@@ -22,27 +22,54 @@ from commitlake.pipelines.uris import literal_path
 _FILE_ACTIONS = "add struct<path: string>, remove struct<path: string>"
 
 
-def erase_from_targets(store: StoreTables, erased: ErasedRows, ripe: ErasedRows | None) -> Iterator[str]:
-    """Delete the rows of `erased` and the old files of `ripe` from each target. Describe whatever had to stay."""
+def delete_from_targets(store: StoreTables, erased: ErasedRows, *, is_retry: bool = False) -> Iterator[str]:
+    """Delete the erased rows from each target, and describe the failures. A retry commits only where rows remain."""
+
+    def delete(target: Target, topic: str) -> Iterable[str]:
+        if (
+            not is_retry
+            or not erased.materialized.among(
+                target.rows.select(F.col(OFFSET).alias("physical_offset"))
+            ).isEmpty()
+        ):
+            delete_messages(store, target.uri, erased.materialized.rows)
+        return ()
+
+    return _in_each_target(store, delete)
+
+
+def purge_targets(store: StoreTables, erased: ErasedRows, in_use_from_ms: int | None) -> Iterator[str]:
+    """Delete each target's old files that hold the data. Describe whatever had to stay."""
+
+    def purge(target: Target, topic: str) -> Iterator[str]:
+        spark, named = store.spark, f"the materialized table {target.uri}"
+        find = partial(files_with_messages, erased.unreadable, erased.expired_below)
+        in_use = delete_old_files(spark, target.uri, target.uri, find, in_use_from_ms).in_use
+        # Their rows of expired messages were current when the predicate ran, so only the listed ones count.
+        if files_holding(spark, target.uri, in_use, partial(files_with_messages, erased.materialized, 0)):
+            yield in_use_warning(named)
+        is_affected = not erased.listed.rows.where(F.col("topic") == topic).isEmpty()
+        if is_affected and (column := _column_with_dropped_values(target)):
+            yield (
+                f"{named} is partitioned by {column}, so its Delta log names values that no row has any more. Delete "
+                "its directory, materialize it again, then repeat the erasure with --purge"
+            )
+
+    return _in_each_target(store, purge)
+
+
+def _in_each_target(store: StoreTables, step: Callable[[Target, str], Iterable[str]]) -> Iterator[str]:
+    """Run a step on each of the store's targets and its topic. Yield what it yields, or describe its failure."""
     for registration in own_registrations(store.snapshot()):
-        named = f"the materialized table {registration.uri}"
         try:
             target = Target(store.spark, registration.uri)
-            if not target.belongs_to(store.uri):
-                continue
-            delete_messages(store, target.uri, erased.materialized.rows)
-            if ripe is None:
-                continue
-            find = partial(files_with_messages, ripe.unreadable, ripe.expired_below)
-            delete_old_files(store.spark, target.uri, target.uri, find)
-            is_affected = not ripe.listed.rows.where(F.col("topic") == registration.topic).isEmpty()
-            if is_affected and (column := _column_with_dropped_values(target)):
-                yield (
-                    f"{named} is partitioned by {column}, so its Delta log names values that no row has any more. Delete "
-                    "its directory, materialize it again, then repeat the erasure with --purge"
-                )
+            if target.belongs_to(store.uri):
+                yield from step(target, registration.topic)
         except Exception as failure:
-            yield f"{named} could not be erased ({describe_failure(failure)}). Fix that, then run `erase --purge`"
+            yield (
+                f"the materialized table {registration.uri} could not be erased ({describe_failure(failure)}). Fix "
+                "that, then run `commitlake maintain`"
+            )
 
 
 def files_with_messages(messages: RowSet, below: int, rows: DataFrame) -> list[str]:

@@ -17,8 +17,14 @@ from commitlake.pipelines.maintenance.erase.journal import (
     Erasure,
     read_erasures,
 )
-from commitlake.pipelines.maintenance.erase.reach import out_of_reach, unsearched_tables
-from commitlake.pipelines.maintenance.erase.selection import Predicate, Selection, select, slaves_may_differ
+from commitlake.pipelines.maintenance.erase.reach import out_of_reach, unsearched
+from commitlake.pipelines.maintenance.erase.selection import (
+    Predicate,
+    Selection,
+    has_expired_messages,
+    select,
+    slaves_may_differ,
+)
 from commitlake.pipelines.storage.provisioning.create import make_tables
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.format_upgrade import require_format
@@ -44,12 +50,14 @@ class EraseResult(OperationResult):
         cut_rows: Truncated records erased, including those of slaves.
         rejected: Rejected input rows erased.
         expired: Expired messages that were erased from materialized tables.
-        erasure_id: The id in the table `erasures`. None in a dry run, or if nothing was selected.
+        erasure_id: The id in the table `erasures`. None in a dry run, or if nothing was selected and no
+            message has expired.
         state: `complete` if no file of the store or its slaves holds the data, or `redacted` while old files do. It also
             covers earlier erasures that were incomplete. None in a dry run, or if there was nothing to do.
         files_rewritten: Data files of this store that were replaced.
         bytes_rewritten: Their size.
         waiting_for: Why `purge` could not complete the erasure.
+        still_readable: The materialized tables from which the rows could not be deleted, each with the cause.
         out_of_reach: Places outside the store that may still hold the data.
     """
 
@@ -64,6 +72,7 @@ class EraseResult(OperationResult):
     files_rewritten: int = 0
     bytes_rewritten: int = 0
     waiting_for: tuple[str, ...] = field(default=(), metadata=PYTHON_ONLY)
+    still_readable: tuple[str, ...] = field(default=(), metadata=PYTHON_ONLY)
     out_of_reach: tuple[str, ...] = field(default=(), metadata=PYTHON_ONLY)
 
 
@@ -102,13 +111,16 @@ def erase(
     snapshot = store.snapshot()
     snapshot.version(PROGRESS)  # pinned first, so that it is never ahead of the log
     log_end = read_log_offsets(snapshot).next_offset
-    selection = select(snapshot, Predicate.parse(snapshot, where, topic), list(_slaves(context, snapshot)))
-    result = _summary(context, snapshot, selection)
+    predicate = Predicate.parse(snapshot, where, topic)
+    selection = select(snapshot, predicate, list(_slaves(context, snapshot)))
+    result = _summary(context, snapshot, predicate, selection)
     if dry_run:
         context.info("dry run: nothing was erased")
         return result
     now_ms = context.now_ms
-    if result.erased or result.cut_rows or result.rejected or result.expired:
+    has_matches = bool(result.erased or result.cut_rows or result.rejected or result.expired)
+    # The person's messages may have expired, and still be in replaced files and backups.
+    if has_matches or has_expired_messages(snapshot):
         make_tables(store)  # a store of an earlier format lacks some
         require_format(store, EXTENDED_FORMAT)
         erasure = Erasure.new(context.run_id, reason, now_ms, now_ms + (0 if purge else GRACE_MS), log_end)
@@ -119,6 +131,11 @@ def erase(
             MATERIALIZED_TABLES.name: selection.materialized,
         }
         selected = {name: rows for name, rows in found.items() if rows is not None}
+        if not has_matches:
+            selected = {COMMITLOG.name: context.spark.range(1)}  # one row that names no record
+            context.info(
+                "nothing matched, but an erasure is recorded to delete the old files of expired messages"
+            )
         context.commit(partial(journal.plan_record, erasure=erasure, found=selected))
         result = replace(result, erasure_id=erasure.erasure_id)
     incomplete = [each.erasure_id for each in read_erasures(store.snapshot()) if each.state != COMPLETE]
@@ -126,7 +143,7 @@ def erase(
         return result
     if purge:
         context.commit(partial(journal.plan_purge_by, purge_ms=dict.fromkeys(incomplete, now_ms)))
-    progress = resume_erasures(context, purges_slaves=purge)
+    progress = resume_erasures(context, purges_slaves=purge, at_once=purge)
     waiting = [each for each in read_erasures(store.snapshot()) if each.state != COMPLETE]
     if waiting and not progress.obstacles:
         due = format_time(max(each.purge_ms for each in waiting))
@@ -138,12 +155,15 @@ def erase(
         files_rewritten=progress.rewritten.files,
         bytes_rewritten=progress.rewritten.size_bytes,
         waiting_for=tuple(progress.obstacles),
+        still_readable=tuple(progress.still_readable),
     )
 
 
-def resume_erasures(context: JobContext, *, purges_slaves: bool = False) -> ErasureProgress:
+def resume_erasures(
+    context: JobContext, *, purges_slaves: bool = False, at_once: bool = False
+) -> ErasureProgress:
     """Finish interrupted erasures, complete those whose time has come, and warn about any that has to wait."""
-    progress = advance_erasures(context.store, context.now_ms, purges_slaves=purges_slaves)
+    progress = advance_erasures(context.store, context.now_ms, purges_slaves=purges_slaves, at_once=at_once)
     context.wrote = context.wrote or bool(progress.applied or progress.completed or progress.rewritten.files)
     for obstacle in progress.obstacles:
         context.warn(f"an erasure is not complete: {obstacle}")
@@ -167,7 +187,9 @@ def _slaves(context: JobContext, master: Snapshot) -> Iterator[Snapshot]:
                 ) from failure
 
 
-def _summary(context: JobContext, snapshot: Snapshot, selection: Selection) -> EraseResult:
+def _summary(
+    context: JobContext, snapshot: Snapshot, predicate: Predicate, selection: Selection
+) -> EraseResult:
     """Count the selected rows, and tell the user about side effects and about data that stays outside the store."""
     records = selection.log.rows
     batched = F.sum(F.when(F.col("messages") > 1, F.col("messages")))
@@ -182,8 +204,8 @@ def _summary(context: JobContext, snapshot: Snapshot, selection: Selection) -> E
     elsewhere = tuple(out_of_reach(snapshot, records)) if topics else ()
     for place in elsewhere:
         context.info(f"out of reach: {place}")
-    unsearched = tuple(unsearched_tables(snapshot))
-    for place in unsearched:
+    skipped = tuple(unsearched(snapshot, predicate))
+    for place in skipped:
         context.warn(f"not searched: {place}")
     cut_rows, rejected, expired = (
         0 if rows is None else rows.count()
@@ -197,5 +219,5 @@ def _summary(context: JobContext, snapshot: Snapshot, selection: Selection) -> E
         cut_rows,
         rejected,
         expired,
-        out_of_reach=(*unsearched, *elsewhere),
+        out_of_reach=(*skipped, *elsewhere),
     )

@@ -58,4 +58,4 @@ def erase_again(context: JobContext) -> None:
     )
     reopened = {each.erasure_id: context.now_ms for each in erasures if each.state == COMPLETE}
     context.commit(partial(journal.plan_purge_by, purge_ms=reopened))
-    resume_erasures(context)
+    resume_erasures(context, at_once=True)

@@ -28,15 +28,23 @@ from commitlake.pipelines.storage.store.old_files import (
     StoredFile,
     data_files,
     delete_files,
+    history_before,
     list_files,
+    redacted_version,
+    truncate_history,
 )
 from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.uris import literal_path
+from commitlake.schemas import MESSAGE_INDEX, REJECTED_MESSAGES, Table
 
 STAGING_DIRECTORY = "_staging"
 # Staged input that has not changed for this long belongs to no running job.
 ABANDONED_MS = 24 * 3_600_000
+# A job that is still running may read a file for this long after a commit replaced it.
+IN_USE_MS = 3_600_000
+# Their Delta logs keep the least and greatest text or key hash of each file.
+WITH_REVEALING_STATISTICS = (REJECTED_MESSAGES, MESSAGE_INDEX)
 
 # Given a plain scan of some files, returns the base names of those that hold erased data.
 FindFiles = Callable[[DataFrame], Sequence[str]]
@@ -66,6 +74,19 @@ class UnusedFiles:
         return cls(replaced, sorted({*unused} - {*replaced}, key=lambda file: file.name))
 
 
+@dataclass(frozen=True)
+class Purged:
+    """The files that were deleted, and those that hold erased data but may still be in use."""
+
+    deleted: Sequence[StoredFile] = ()
+    in_use: Sequence[StoredFile] = ()
+
+
+def in_use_warning(table: str) -> str:
+    """Explain that a table's old files have to stay for now."""
+    return f"{table} has files that were replaced within the last hour and may be in use. A later `maintain` deletes them"
+
+
 def files_holding(
     spark: SparkSession, path: str, files: Sequence[StoredFile], find: FindFiles, skips_damaged: bool = False
 ) -> list[StoredFile]:
@@ -89,8 +110,12 @@ def expect_intact_log(spark: SparkSession, path: str) -> None:
         )
 
 
-def delete_old_files(spark: SparkSession, lock_uri: str, path: str, find: FindFiles) -> int:
-    """Delete a table's replaced files that hold erased data, and all its abandoned ones. Return their size in bytes.
+def delete_old_files(
+    spark: SparkSession, lock_uri: str, path: str, find: FindFiles, in_use_from_ms: int | None = None
+) -> Purged:
+    """Delete a table's replaced files that hold erased data, and all its abandoned ones.
+
+    Files that were replaced after the system time `in_use_from_ms` stay, because a running job may still read them.
 
     An abandoned file, from a writer that crashed or lost a race, has messages at offsets that were never assigned, so
     nothing can show that it is clean.
@@ -98,15 +123,29 @@ def delete_old_files(spark: SparkSession, lock_uri: str, path: str, find: FindFi
     expect_intact_log(spark, path)
     listed = data_files(spark, path)
     if not listed:
-        return 0
+        return Purged()
     unused = UnusedFiles.among(spark, path, listed)
     if unused.other:
         # Each listed file's writer began before the fence. It has either committed by now, or never will.
         _fence(spark, lock_uri, path)
         unused = UnusedFiles.among(spark, path, listed)
-    doomed = [*files_holding(spark, path, unused.replaced, find), *unused.other]
+    holding, recent = files_holding(spark, path, unused.replaced, find), set[str]()
+    if holding and in_use_from_ms is not None:
+        recent = RewriteTransaction(spark, TableLog(spark, path)).removed_since(in_use_from_ms)
+    doomed = [*(file for file in holding if _base_name(file) not in recent), *unused.other]
     delete_files(spark, path, (file.name for file in doomed))
-    return sum(file.size_bytes for file in doomed)
+    return Purged(doomed, [file for file in holding if _base_name(file) in recent])
+
+
+def delete_old_commits(store: StoreTables, table: Table, in_use_from_ms: int | None) -> bool:
+    """Delete a table's commits before its latest redaction. Return False instead if that followed `in_use_from_ms`."""
+    path, version = store.path(table), redacted_version(store.delta(table))
+    if in_use_from_ms is not None and history_before(store.spark, path, version):
+        log = list_files(store.spark, f"{path}/_delta_log")
+        if any(file.name == f"{version:020}.json" and file.modified_ms > in_use_from_ms for file in log):
+            return False
+    truncate_history(store.spark, path, version)
+    return True
 
 
 def _fence(spark: SparkSession, lock_uri: str, path: str) -> None:

@@ -115,14 +115,14 @@ def scrubs_beside_log(records: RowSet, listed: RowSet, before_ms: int) -> list[S
         key_scrub(records, MESSAGE_INDEX),
         key_scrub(records, PARKED),
         log_scrub(listed, ERASED_MARK, table=CUT_ROWS),
-        _failures(records),
+        failures_scrub(records),
         _rejected_messages(records, listed),
         _validations(records),
         _job_runs(records, before_ms),
     ]
 
 
-def _failures(records: RowSet) -> Scrub:
+def failures_scrub(records: RowSet) -> Scrub:
     """A listener's exception may quote the message. The row stays, because it deduplicates send-backs."""
 
     def with_hits(rows: DataFrame) -> DataFrame:
@@ -177,9 +177,13 @@ def _job_runs(records: RowSet, before_ms: int) -> Scrub:
         found = records.with_hits(rows.withColumn("sent", sent), named="sent").drop("sent")
         return found.withColumn(IS_HIT, F.col(IS_HIT) | F.coalesce(has_errors, F.lit(False)))
 
-    without_errors = F.regexp_replace(result, _ERROR_TEXTS, '"errors": {}')
-    cleaned = F.regexp_replace(without_errors, _SENT_KEY, '"unique_key": null')
+    cleaned = F.regexp_replace(without_error_texts(result), _SENT_KEY, '"unique_key": null')
     return Scrub(JOB_RUNS, has_errors | has_key, with_hits, _setting(result=cleaned))
+
+
+def without_error_texts(result: Column) -> Column:
+    """Remove the exception texts from a job's JSON result."""
+    return F.regexp_replace(result, _ERROR_TEXTS, '"errors": {}')
 
 
 def _only_if(rows: DataFrame, condition: Column) -> DataFrame:

@@ -1,12 +1,13 @@
 """Evaluate the predicate of an erasure over the log, the truncated records and the rejected input rows."""
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import reduce
 
 from pyspark.errors import AnalysisException, ParseException
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
+from pyspark.sql.types import StructType
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.maintenance.erase.lineage import described, with_copies
@@ -61,16 +62,32 @@ _WORD_SEPARATORS = r"""[\s\p{Cntrl}"',;|=\\\[\]{}()]+"""
 
 @dataclass(frozen=True)
 class Predicate:
-    """A condition over the `messages` view or, with `history`, over a topic's typed view."""
+    """A condition over the `messages` view or, with `history`, over a topic's typed view.
+
+    Attributes:
+        is_by_content: Whether it names only columns that are the same in every record of a message. Otherwise it says
+            nothing about a message that has no record in its own topic.
+    """
 
     where: str
     history: SchemaHistory | None
+    is_by_content: bool = False
 
     @classmethod
     def parse(cls, snapshot: Snapshot, where: str, topic: str | None) -> "Predicate":
         """Raises BadInput if `where` has side effects or reads other tables, or if the topic has no body schema."""
         expect_predicate(snapshot.store.spark, "--where", where)
-        return cls(where, None if topic is None else TopicViews({STANDALONE: snapshot}).history(topic))
+        predicate = cls(where, None if topic is None else TopicViews({STANDALONE: snapshot}).history(topic))
+        columns = ViewReader(snapshot).with_payload("messages").schema
+        # A new frame, because a filter can still read the columns that `drop` or `select` has removed.
+        content = snapshot.store.spark.createDataFrame(
+            [], StructType([each for each in columns if each.name in _CONTENT_COLUMNS])
+        )
+        try:
+            predicate.matches(content.withColumn(_ROW_ID, F.struct("topic")))
+        except BadInput:
+            return predicate
+        return replace(predicate, is_by_content=True)
 
     def matches(self, messages: DataFrame) -> DataFrame:
         """Return the fields of _ROW_ID for the matching rows. `messages` has the view's columns, `payload` and _ROW_ID."""
@@ -92,6 +109,8 @@ class Predicate:
         have no record there, because it is not due yet or the record has expired.
         """
         stored = messages.withColumn(_ROW_ID, F.struct(*row_id))
+        if not self.is_by_content:
+            return self.matches(stored)
         topic, properties = F.col("topic"), F.col("properties")
         is_waiting = topic.isin(*_WAITING_TOPICS)
         target = F.when(is_waiting, properties["REAL_TOPIC"])
@@ -99,7 +118,6 @@ class Predicate:
             F.coalesce(properties["RETRY_TOPIC"], properties["DLQ_ORIGIN_TOPIC"])
         )
         elsewhere = stored.where(is_waiting | _is_of_a_group(topic)).withColumn("topic", own_topic)
-        # Their positions are not those in the topic, and a condition on one must not select another message.
         return self.matches(stored).union(self.matches(_content_only(elsewhere.where(topic.isNotNull()))))
 
 
@@ -157,8 +175,13 @@ def select(snapshot: Snapshot, predicate: Predicate, slaves: Sequence[Snapshot])
 
 def slaves_may_differ(master: Snapshot) -> bool:
     """Return whether a slave may hold messages that its master does not, because of retention or a failover."""
-    head = read_log_offsets(master)
-    return head.min_offset > 0 or any(head.min_queue_offsets.values()) or len(read_epochs(master)) > 1
+    return has_expired_messages(master) or len(read_epochs(master)) > 1
+
+
+def has_expired_messages(snapshot: Snapshot) -> bool:
+    """Return whether retention has removed messages from the log, which a predicate therefore cannot see."""
+    head = read_unverified_log_offsets(snapshot)
+    return head.min_offset > 0 or any(head.min_queue_offsets.values())
 
 
 def _has_older_messages(slave: Snapshot, master: Snapshot) -> bool:
@@ -179,9 +202,9 @@ def has_cut_rows(snapshot: Snapshot) -> bool:
 
 def expired_rows(snapshot: Snapshot) -> Iterator[tuple[Target, DataFrame]]:
     """Yield the store's materialized tables that may have rows of messages which its log has lost, with those rows."""
-    head = read_unverified_log_offsets(snapshot)
-    if head.min_offset == 0 and not any(head.min_queue_offsets.values()):
+    if not has_expired_messages(snapshot):
         return
+    head = read_unverified_log_offsets(snapshot)
     early = snapshot.read(COMMITLOG).where(is_expired_early()).select(F.col("physical_offset").alias(OFFSET))
     for target in owned_targets(snapshot):
         rows = target.rows.where(F.col(OFFSET) < head.min_offset)
@@ -238,7 +261,7 @@ def _rejected(snapshot: Snapshot, rejected: DataFrame, predicate: Predicate, era
         erased.joinable(erased.rows.select("physical_offset")), "physical_offset", "left_anti"
     )
     naming = naming.localCheckpoint()
-    matches = predicate.matches(_content_only(messages))
+    matches = predicate.matches(_content_only(messages).where(F.lit(predicate.is_by_content)))
     if naming.isEmpty():
         return matches
     shared = remaining.join(naming.select("key").distinct(), "key", "left_semi").select("key").distinct()

@@ -37,6 +37,7 @@ from commitlake.schemas import (
     DERIVED,
     ERASURES,
     IN_FLIGHT,
+    MESSAGE_INDEX,
     PROGRESS,
     QUEUE_BOUNDS,
     REJECTED_MESSAGES,
@@ -165,12 +166,12 @@ class Backup:
         for table in self._present:
             names = (f"{table.name}/{file.name}" for file in data_files(spark, f"{self.to}/{table.name}"))
             delete_files(spark, self.to, [name for name in names if name not in needed])
-        if self._snapshot.application_version(REJECTED_MESSAGES, REDACTION_APP_ID) >= 0:
-            path = f"{self.to}/{REJECTED_MESSAGES.name}"
+        for table in (REJECTED_MESSAGES, MESSAGE_INDEX):  # their statistics quote texts and key hashes
+            if table not in self._present or self._snapshot.application_version(table, REDACTION_APP_ID) < 0:
+                continue
+            path = f"{self.to}/{table.name}"
             # If the redaction's commit was not copied, it precedes the checkpoint.
-            oldest = max(
-                redacted_version(TableLog(spark, path)), self._snapshot.checkpoint_version(REJECTED_MESSAGES)
-            )
+            oldest = max(redacted_version(TableLog(spark, path)), self._snapshot.checkpoint_version(table))
             truncate_history(spark, path, oldest)
 
     def _copy_all(

@@ -5,10 +5,13 @@ import logging
 from typing import Any
 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
+from commitlake.pipelines.maintenance.erase.journal import read_erasures
+from commitlake.pipelines.maintenance.erase.scrubs import without_error_texts
 from commitlake.pipelines.monitoring.execution.failures import first_line
 from commitlake.pipelines.monitoring.execution.run import BaseRun
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import JOB_RUNS
 
 log = logging.getLogger("commitlake")
@@ -21,7 +24,15 @@ def record_run(run: BaseRun, started_ms: int, line: dict[str, Any]) -> None:
         result = json.dumps(line, ensure_ascii=False).encode(errors="replace").decode()
         row = (run.job, run.run_id, started_ms, line["seconds"], line["status"], result)
         rows = frame_of(run.spark, [row], JOB_RUNS.columns).coalesce(1)
-        commit(run.store, lambda snapshot: Plan((snapshot.append_unnumbered(JOB_RUNS, rows),)))
+
+        def plan(snapshot: Snapshot) -> Plan:
+            # An exception may quote a message that was erased while the job ran.
+            erasures = read_erasures(snapshot) if '"errors": {"' in result else ()
+            is_stale = any(each.system_ms >= started_ms for each in erasures)
+            kept = rows.withColumn("result", without_error_texts(rows["result"])) if is_stale else rows
+            return Plan((snapshot.append_unnumbered(JOB_RUNS, kept),))
+
+        commit(run.store, plan)
     except (Exception, KeyboardInterrupt) as failure:
         cause = "it was interrupted" if run.is_interruption(failure) else first_line(failure)
         log.warning("this run could not be recorded in job_runs: %s", cause)

@@ -1,6 +1,7 @@
 """Erasure after a kill, during other jobs and across a failover."""
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -9,6 +10,7 @@ from commitlake.pipelines.maintenance.erase import apply, rewrite
 from commitlake.pipelines.maintenance.erase.purge import delete_old_files
 from commitlake.pipelines.maintenance.maintain import compact_log
 from commitlake.pipelines.messaging.delay.deliver import plan_deliver
+from commitlake.pipelines.monitoring.execution.history import record_run
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG
@@ -66,7 +68,9 @@ def test_purge_never_lets_deleted_files_be_committed(harness, monkeypatch) -> No
         def step(*arguments):
             monkeypatch.setattr(module, name, original)
             freed.append(
-                delete_old_files(one.store.spark, one.store.uri, one.store.path(COMMITLOG), lambda _: [])
+                delete_old_files(
+                    one.store.spark, one.store.uri, one.store.path(COMMITLOG), lambda _: []
+                ).deleted
             )
             return original(*arguments)
 
@@ -80,6 +84,19 @@ def test_purge_never_lets_deleted_files_be_committed(harness, monkeypatch) -> No
     assert all(freed)
     assert one.bodies() == ["\0" * len(MARKER), "bob"]
     assert result["files_rewritten"] == 1
+
+    # A job that began before the erasure ends after it.
+    spark, log = one.store.spark, one.store.path(COMMITLOG)
+    run = SimpleNamespace(job="consume", run_id="late", spark=spark, store=one.store)
+    record_run(run, 0, {"seconds": 1.0, "status": "ok", "errors": {f"cannot process {MARKER}": 1}})
+    assert '"errors": {}' in one.store.job_runs.where("run_id = 'late'").first().result
+
+    def every_file(rows):
+        return [row[0] for row in rows.select("_metadata.file_name").collect()]
+
+    spared = delete_old_files(spark, one.store.uri, log, every_file, in_use_from_ms=0).in_use
+    assert spared
+    assert all(Path(log, file.name).exists() for file in spared)
 
 
 def test_stream_continues_and_skips_erased_messages(harness, tmp_path) -> None:
@@ -115,6 +132,7 @@ def test_purge_reaches_a_former_masters_truncated_rows(harness, tmp_path) -> Non
     old.job("consume", START_MS, "--group", "g", "--topic", "T", "--listener", REJECT)
     new.job("promote", START_MS)
     new.put(START_MS + 1, {**BOB, "body": "same offset"})
+    assert "any former master" in new.job("erase", START_MS + 1, *REQUEST, "--dry-run").stderr
     old.job("replicate", START_MS + 1, "--master", new.store.uri)
     assert old.run("erase", START_MS, *REQUEST).result["error_code"] == "STORE_IS_SLAVE"
 
@@ -140,6 +158,8 @@ def test_typed_predicate_and_bad_requests(harness) -> None:
     assert selected("customer = 1", topic="T") == {"SCHEDULE_TOPIC_XXXX": 1, "T": 1}
     # The delayed message is at offset 0 of a queue 0 too.
     assert selected("topic = 'T' AND queue_id = 0 AND queue_offset = 0") == {"T": 1}
+    assert selected("topic = 'T' AND queue_offset IS NULL") == {}
+    assert selected("customer = 1 AND coalesce(message.queue_offset, 0) = 0", topic="T") == {"T": 1}
     for where, reason, options, code in (
         ("true", " ", {}, "INVALID_OPTION"),
         ("customer = 1", "r", {}, "INVALID_PREDICATE"),

@@ -11,7 +11,9 @@ from types import SimpleNamespace
 import pytest
 
 from commitlake.pipelines.maintenance.erase.journal import GRACE_MS
+from commitlake.pipelines.storage.store.old_files import history_before, redacted_version
 from commitlake.pipelines.storage.store.store import StoreTables
+from commitlake.schemas import MESSAGE_INDEX
 from tests.conftest import run_job
 from tests.harness import HALF, SCHEDULE, START_MS, WHEEL, StoreHarness
 from tests.maintenance.erase.scan import ACCEPT, REJECT, files_with
@@ -206,6 +208,15 @@ def test_no_file_holds_the_marker_once_complete(run) -> None:
         assert {row.state for row in store.erasures.collect()} == {"complete"}
         # The table is still readable without its old commits. It is not replicated.
         assert store.rejected_messages.count() == (0 if name == "slave" else 11)
+
+
+def test_key_hashes_leave_the_delta_log(run) -> None:
+    for name in ("store", "slave", "backup"):
+        store = StoreTables(run.one.store.spark, str(run.root / name))
+        version = redacted_version(store.delta(MESSAGE_INDEX))
+        assert history_before(store.spark, store.path(MESSAGE_INDEX), version) == []
+        assert not Path(store.path(MESSAGE_INDEX), "_delta_log", f"{1:020}.json").exists()
+        assert store.message_index.count() > 0
 
 
 def test_inputs_and_groups_are_named(run) -> None:

@@ -5,6 +5,7 @@ import shutil
 import pytest
 
 from commitlake import Store
+from commitlake.pipelines.maintenance.erase import materialized
 from tests.harness import START_MS
 from tests.maintenance.erase.scan import files_with
 
@@ -15,7 +16,7 @@ LATER_MS = START_MS + 3 * 3_600_000
 REQUEST = ("--where", f"body_text = '{MARKER}'", "--reason", "ticket 1", "--purge")
 
 
-def test_rows_and_old_files_are_deleted(harness, tmp_path) -> None:
+def test_rows_and_old_files_are_deleted(harness, monkeypatch, tmp_path) -> None:
     one = harness(topicReservedTime="T:2", topicExpiryEnable="true")
     store, plain, named = Store(one.store.spark, one.store.uri), tmp_path / "plain", tmp_path / "named"
     messages = [{"topic": "T", "queue_id": 0, "body": name} for name in (MARKER, "bob")]
@@ -28,13 +29,20 @@ def test_rows_and_old_files_are_deleted(harness, tmp_path) -> None:
     assert one.job("maintain", LATER_MS, "--retention-hours", 1_000).result["messages_expired"] == 2
     store.materialize()
 
-    erased = one.job("erase", LATER_MS, *REQUEST, exit_status=1)
+    def refuse(*_):
+        raise OSError("read-only")
+
+    with monkeypatch.context() as patched:
+        patched.setattr(materialized, "delete_messages", refuse)
+        erased = one.job("erase", LATER_MS, *REQUEST[:-1], exit_status=1)
+    assert "could not be erased" in erased.stderr
     assert [erased.result[key] for key in ("erased", "expired", "state")] == [1, 1, "redacted"]
     assert "has 2 rows of expired messages" in erased.stderr
-    assert "is partitioned by name" in erased.stderr
+    one.job("maintain", LATER_MS)
     for target, column in ((plain, "body_text"), (named, "name")):
         rows = store.spark.read.format("delta").load(str(target)).select(column).collect()
         assert [row[0] for row in rows] == ["bob", "bob"]
+    assert "is partitioned by name" in one.job("erase", LATER_MS, *REQUEST, exit_status=1).stderr
     assert files_with(MARKER, plain) == files_with(MARKER, store.uri) == []
     assert all(name.startswith("_delta_log") for name in files_with(MARKER, named))
 

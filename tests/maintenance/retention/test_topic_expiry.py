@@ -7,7 +7,7 @@ from commitlake.pipelines.storage.log.redactions import expiring_topic_hours
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.harness import HALF, SCHEDULE, START_MS, StoreHarness
-from tests.maintenance.erase.scan import ACCEPT
+from tests.maintenance.erase.scan import ACCEPT, REJECT, files_with
 from tests.races import killed_at
 
 HOUR_MS = 3_600_000
@@ -71,3 +71,24 @@ def test_old_messages_expire_and_pending_ones_stay(harness, monkeypatch, tmp_pat
     slave.job(*MAINTAIN)
     slave.job("replicate", NOW_MS)
     assert state(slave.store) == expected
+
+
+@pytest.mark.slow
+def test_erasure_covers_expired_messages(harness) -> None:
+    one = harness(topicReservedTime="T:2", topicExpiryEnable="true")
+    rows = ({"topic": "T", "queue_id": 0, "body": "zqalice"}, {"topic": "U", "queue_id": 0, "body": "zqbob"})
+    one.job("put_messages", START_MS, "--input", one.input(*rows), "--trace")
+    one.job("dispatch", START_MS)
+    failing = ("--topic", "T", "--listener", REJECT, "--max-reconsume-times", 0)
+    one.job("consume", START_MS, "--group", "g", *failing)
+    # Leave the failure text without a record that holds its message.
+    one.job("settings", START_MS, "set", "topicReservedTime=T:2;%DLQ%g:2")
+    one.job("dispatch", START_MS)
+    assert one.job(*MAINTAIN).result["messages_expired"] == 2
+    assert "failures" in {name.partition("/")[0] for name in files_with("zqalice", one.store.uri)}
+
+    erased = one.job("erase", NOW_MS, "--where", "body_text = 'zqalice'", "--reason", "r", "--purge")
+    assert (erased.result["erased"], erased.result["state"]) == (0, "complete")
+    assert "the traces of expired messages" in erased.stderr
+    assert files_with("zqalice", one.store.uri) == []
+    assert [row.body_text for row in one.store.messages.where("topic = 'U'").collect()] == ["zqbob"]
