@@ -15,6 +15,8 @@ from pathlib import Path
 
 import pyspark
 
+from commitlake.pipelines.engine.runtime.resources import LAUNCHER_HOOK
+
 SWITCH = "COMMITLAKE_CLASS_ARCHIVE"
 CLASS_PATH = "spark.driver.extraClassPath"
 SPARK_HOME = Path(pyspark.__file__).parent
@@ -102,7 +104,8 @@ def _fingerprint(java: Path, class_path: list[Path]) -> str:
     files = [java, java.parent.parent / "lib" / "modules", *sorted((SPARK_HOME / "jars").resolve().iterdir())]
     for path in class_path:
         files += sorted(path.parent.glob("*.jar")) if path.name == "*" else [path]
-    digest = hashlib.sha256()
+    # The hook rewrites the class path.
+    digest = hashlib.sha256(LAUNCHER_HOOK.read_bytes())
     for file in filter(Path.exists, files):
         status = file.stat()
         digest.update(repr((str(file), status.st_size, int(status.st_mtime))).encode())

@@ -4,7 +4,7 @@ import os
 import re
 
 from commitlake.pipelines.engine.runtime.class_archive import ClassArchive
-from commitlake.pipelines.engine.runtime.resources import PROFILES
+from commitlake.pipelines.engine.runtime.resources import LAUNCHER_HOOK
 
 
 def launcher_variables(archive: ClassArchive | None) -> dict[str, str]:
@@ -14,7 +14,7 @@ def launcher_variables(archive: ClassArchive | None) -> dict[str, str]:
         # The JVM takes the last value of an option, so the user's own win.
         variables["SPARK_SUBMIT_OPTS"] = f"{options} {os.environ.get('SPARK_SUBMIT_OPTS', '')}".rstrip()
     # Bash expands the value of BASH_ENV as if it were in double quotes.
-    hook = re.sub(r"([$`\\])", r"\\\1", str(PROFILES / "launcher-hook.bash"))
+    hook = re.sub(r"([$`\\])", r"\\\1", str(LAUNCHER_HOOK))
     if os.environ.get("BASH_ENV") != hook:
         variables |= {"BASH_ENV": hook, "USER_BASH_ENV": os.environ.get("BASH_ENV", "")}
     return variables

@@ -29,3 +29,21 @@ def test_hook_keeps_the_users_option_and_bash_env(tmp_path, monkeypatch):
         text=True,
     )
     assert output.splitlines() == ["hello", str(own), "a b", VECTOR_MODULE]
+
+
+@pytest.mark.quick
+def test_hook_lists_each_jar_once_for_a_class_archive(tmp_path):
+    script, jars = tmp_path / "spark-class", tmp_path / "my jars"
+    script.write_text("""exec printf '%s\\n' "$@"\n""")
+    jars.mkdir()
+    for name in ("a.jar", "b.jar", "notes.txt"):
+        (jars / name).touch()
+
+    def class_path(*options):
+        command = ["bash", script, "-cp", f"conf:{jars}/b.jar:{jars}/*", *options]
+        return subprocess.check_output(
+            command, env=os.environ | launcher_variables(None), text=True
+        ).splitlines()[1]
+
+    assert class_path("-XX:SharedArchiveFile=x") == f"conf:{jars}/b.jar:{jars}/a.jar"
+    assert class_path() == f"conf:{jars}/b.jar:{jars}/*"
