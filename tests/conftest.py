@@ -43,11 +43,11 @@ os.environ[JAVA_OPTIONS] = "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=24
 
 
 # What a platform cannot do. Another test that is skipped in CI lacks what .ci/run should have prepared.
-SKIPS_OF_A_PLATFORM = ("the option is Linux's",)
+PLATFORM_SKIPS = ("the option is Linux's",)
 
 
 # A slow test takes as long as so many others.
-SLOW_IS = 15
+SLOW_WEIGHT = 15
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -62,7 +62,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         items[:] = shards.select(items, wanted)
     length = Counter[Path]()
     for item in items:
-        length[item.path] += SLOW_IS if item.get_closest_marker("slow") else 1
+        length[item.path] += SLOW_WEIGHT if item.get_closest_marker("slow") else 1
     items.sort(key=lambda item: (item.path.parent.name != "private_apis", -length[item.path]))
 
 
@@ -71,7 +71,7 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
     report = yield
     if os.environ.get("CI") == "true" and report.skipped and not hasattr(report, "wasxfail"):
         reason = str(report.longrepr[2] if isinstance(report.longrepr, tuple) else report.longrepr)
-        if not reason.endswith(SKIPS_OF_A_PLATFORM):
+        if not reason.endswith(PLATFORM_SKIPS):
             report.outcome, report.longrepr = "failed", f"skipped, which fails in CI: {reason}"
     return report
 
@@ -86,24 +86,24 @@ def spark() -> SparkSession:
 
 
 @pytest.fixture(scope="module")
-def users_engine(spark: SparkSession) -> Iterator[None]:
+def production_engine(spark: SparkSession) -> Iterator[None]:
     """The engine that users run: test.conf switches compiled code and plans that adapt off, for speed.
 
     What decides where messages lie, and that each goes once, is tested as it runs for users.
     """
-    with as_users_run(spark):
+    with production_settings(spark):
         yield
 
 
 @contextmanager
-def as_users_run(spark: SparkSession) -> Iterator[None]:
-    of_users, of_tests = read_settings(LOCAL_PROFILE), read_settings(TEST_SETTINGS_FILE)
-    switched_off = {name: value for name, value in of_tests.items() if name.startswith(ENGINE)}
+def production_settings(spark: SparkSession) -> Iterator[None]:
+    production, testing = read_settings(LOCAL_PROFILE), read_settings(TEST_SETTINGS_FILE)
+    switched_off = {name: value for name, value in testing.items() if name.startswith(ENGINE)}
     before = {name: spark.conf.get(name) for name in switched_off}
     for name in switched_off:
         spark.conf.unset(name)
-    of_spark = {name: spark.conf.get(name) for name in switched_off}
-    engine = {name: of_users.get(name, of_spark[name]) for name in switched_off}
+    spark_defaults = {name: spark.conf.get(name) for name in switched_off}
+    engine = {name: production.get(name, spark_defaults[name]) for name in switched_off}
     assert all(engine[name] != value for name, value in switched_off.items())
     for name, value in engine.items():
         spark.conf.set(name, value)
@@ -114,11 +114,11 @@ def as_users_run(spark: SparkSession) -> Iterator[None]:
 
 
 @pytest.fixture(scope="module")
-def engine_of_choice(request: pytest.FixtureRequest) -> None:
+def configured_engine(request: pytest.FixtureRequest) -> None:
     """The engine that users run where COMMITLAKE_TEST_ENGINE=users asks for it (`make test-engine`): compiling the plans
     of these modules' many small jobs takes several times as long as the jobs."""
     if os.environ.get("COMMITLAKE_TEST_ENGINE") == "users":
-        request.getfixturevalue("users_engine")
+        request.getfixturevalue("production_engine")
 
 
 MadeOnce = Callable[[str, Callable[[Path], object]], Path]
@@ -218,7 +218,7 @@ def golden_a(golden: Callable[[str], StoreTables]) -> StoreTables:
 
 
 @pytest.fixture(params=["on the driver", pytest.param("on executors", marks=pytest.mark.slow)])
-def short_or_long(request: pytest.FixtureRequest) -> Iterator[None]:
+def on_driver_and_executors(request: pytest.FixtureRequest) -> Iterator[None]:
     """Run a test twice: reading its input or broker log on the driver, and on the executors."""
     if request.param == "on the driver":
         yield
@@ -243,7 +243,7 @@ def imported_broker(
         arguments = ["--store", str(directory / "store"), "--from", str(golden_broker(name))]
         # A short log is read on the driver, a long one on executors: one of the two stores each.
         limit = {"a": survey.BYTES_ON_THE_DRIVER, "b": 0}[name]
-        with as_users_run(spark), patch.object(survey, "BYTES_ON_THE_DRIVER", limit):
+        with production_settings(spark), patch.object(survey, "BYTES_ON_THE_DRIVER", limit):
             run = run_job(["import_store", *arguments, "--broker-conf", str(conf)])
         assert run.exit_status == 0, run.stderr
         run.save(directory / "run.json")
@@ -263,7 +263,7 @@ def dispatched_broker(
 
     def make(name: str, directory: Path) -> None:
         shutil.copytree(imported_broker(name)[0], directory / "store")
-        with as_users_run(spark):
+        with production_settings(spark):
             run = run_job(["dispatch", "--store", str(directory / "store")])
         assert run.exit_status == 0, run.stderr
 

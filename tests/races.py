@@ -13,7 +13,7 @@ import commitlake.pipelines.storage.store.commit as module
 SECONDS = 60  # after which someone is not going to come
 
 
-def meet_before_saving(monkeypatch: pytest.MonkeyPatch, writers: int, table: str = "") -> None:
+def synchronize_saves(monkeypatch: pytest.MonkeyPatch, writers: int, table: str = "") -> None:
     """Make the first writes to a table wait for each other, after their conflict check and before saving."""
     barrier = threading.Barrier(writers)
     expect_no_conflict = module.expect_no_conflict

@@ -51,7 +51,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def seen_from_anywhere(word: str) -> str:
+def absolute_argument(word: str) -> str:
     """Make a path argument absolute, because the shared JVM has a different working directory."""
     return (
         str(Path.cwd() / word) if word == "store" or word.startswith("demo/") or Path(word).exists() else word
@@ -79,9 +79,7 @@ def typed(
         for beginning, does in (before or {}).items():
             if command.startswith(beginning):
                 does()
-        run = commitlake(
-            *[seen_from_anywhere((words or {}).get(word, word)) for word in shlex.split(command)]
-        )
+        run = commitlake(*[absolute_argument((words or {}).get(word, word)) for word in shlex.split(command)])
         assert run.exit_status == 0, f"{page}: {command}\n{run.stderr}"
         ran[command] = run
     return ran

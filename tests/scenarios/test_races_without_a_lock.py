@@ -19,7 +19,7 @@ from commitlake.pipelines.storage.dispatch.operation import dispatch
 from commitlake.pipelines.storage.metadata.topics import TopicConfig, plan_create_topic, read_topics
 from commitlake.pipelines.storage.store.commit import commit
 from tests.harness import START_MS, StoreHarness
-from tests.races import in_threads, meet_before_saving
+from tests.races import in_threads, synchronize_saves
 
 pytestmark = pytest.mark.slow
 
@@ -38,7 +38,7 @@ def test_concurrent_puts_both_append(store: StoreHarness, monkeypatch: pytest.Mo
     inputs = [
         store.input(*[{"topic": "T", "queue_id": 0, "body": f"{n}{row}"} for row in range(5)]) for n in "ab"
     ]
-    meet_before_saving(monkeypatch, 2, "commitlog")
+    synchronize_saves(monkeypatch, 2, "commitlog")
     results = in_threads(
         *[lambda path=path: put_messages(run(store, "put_messages"), str(path)).as_dict() for path in inputs]
     )
@@ -53,7 +53,7 @@ def test_concurrent_puts_of_one_input_append_it_once(
     store: StoreHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = str(store.input(*[{"topic": "T", "body": str(row)} for row in range(5)]))
-    meet_before_saving(monkeypatch, 2, "commitlog")
+    synchronize_saves(monkeypatch, 2, "commitlog")
     results = in_threads(
         *[lambda: put_messages(run(store, "put_messages"), path, batch_id="b").as_dict()] * 2
     )
@@ -65,7 +65,7 @@ def test_concurrent_dispatches_write_each_entry_once(
     store: StoreHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store.put(START_MS, *[{"topic": "T", "keys": f"k{row}"} for row in range(5)])
-    meet_before_saving(monkeypatch, 2, "consume_queue")
+    synchronize_saves(monkeypatch, 2, "consume_queue")
     in_threads(*[lambda: dispatch(run(store, "dispatch"))] * 2)
     entries, keys = store.store.consume_queue, store.store.message_index
     assert entries.count() == entries.select("physical_offset").distinct().count() == 5
@@ -76,7 +76,7 @@ def test_concurrent_delivers_deliver_each_message_once(
     store: StoreHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store.put(START_MS, *[{"topic": "T", "delay_level": 1 + row % 2} for row in range(6)])
-    meet_before_saving(monkeypatch, 2, "commitlog")
+    synchronize_saves(monkeypatch, 2, "commitlog")
     results = in_threads(*[lambda: deliver(run(store, "deliver", START_MS + 30_000))] * 2)
     assert sum(result.delivered for result in results) == 6
     assert sum(row.purpose == "deliver" for row in store.rows()) == 6
@@ -90,7 +90,7 @@ def test_group_members_commit_offsets_concurrently(
         reached = [OffsetAdvance(("T", queue), 10 + queue)]
         return lambda: commit(store.store, lambda at: plan_commit(at, "g", "", reached, START_MS))
 
-    meet_before_saving(monkeypatch, 2, "consumer_offsets")
+    synchronize_saves(monkeypatch, 2, "consumer_offsets")
     in_threads(reach(0), reach(1))
     offsets = read_offsets(store.store.snapshot(), "g")
     assert {queue: offset.next_offset for queue, offset in offsets.items()} == {("T", 0): 10, ("T", 1): 11}
@@ -100,6 +100,6 @@ def test_concurrently_created_topics_both_exist(store: StoreHarness, monkeypatch
     def make(name: str) -> Callable[[], Any]:
         return lambda: commit(store.store, lambda at: plan_create_topic(at, TopicConfig(name)))
 
-    meet_before_saving(monkeypatch, 2, "topics")
+    synchronize_saves(monkeypatch, 2, "topics")
     in_threads(make("A"), make("B"))
     assert {"A", "B"} <= set(read_topics(store.store.snapshot()))

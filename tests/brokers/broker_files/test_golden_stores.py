@@ -19,7 +19,7 @@ from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, FLOORS, JOB_RUNS, QU
 from tests.conftest import JobRun, run_job
 from tests.paths import DATA
 
-pytestmark = pytest.mark.usefixtures("users_engine")
+pytestmark = pytest.mark.usefixtures("production_engine")
 
 WRITTEN = (COMMITLOG, CONSUMER_OFFSETS, FLOORS, JOB_RUNS, QUEUE_BOUNDS, TOPICS)
 

@@ -26,7 +26,7 @@ SAID = (
 )  # fmt: skip
 
 
-@pytest.mark.usefixtures("short_or_long")
+@pytest.mark.usefixtures("on_driver_and_executors")
 def test_log_offsets_import_and_model_agree_on_batch_sizes(
     commitlake: Callable[..., JobRun], new_store: Callable[..., StoreTables], tmp_path: Path
 ):

@@ -15,6 +15,7 @@ from commitlake.pipelines.storage.store.store import StoreTables
 from tests.conftest import MadeOnce, run_job
 from tests.harness import START_MS, StoreHarness
 from tests.maintenance.validate.broken import SEGMENT_BYTES
+from tests.maintenance.validate.damaged_store import damaged, whole  # noqa: F401
 
 
 @pytest.fixture(scope="session")

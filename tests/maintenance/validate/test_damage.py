@@ -1,7 +1,6 @@
 """`validate` reports missing and damaged files, repairs what it can derive, and discards as little as possible."""
 
 import json
-import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -13,12 +12,11 @@ from pyspark.sql import SparkSession
 from commitlake.pipelines.engine.spark_internals.delta_files import forget_logs
 from commitlake.pipelines.maintenance.maintain.upkeep import compact_table
 from commitlake.pipelines.maintenance.recovery.damaged import damaged_tables
-from commitlake.pipelines.storage.log import append
-from commitlake.pipelines.storage.store.log_offsets import LogOffsets, read_log_offsets
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import COMMITLOG
-from tests.conftest import JobRun, run_job, write_jsonl
-from tests.harness import START_MS
+from tests.conftest import write_jsonl
+from tests.maintenance.validate.damaged_store import SEGMENT_BYTES, complaints, job, validate
 from tests.maintenance.validate.damages import (
     Damage,
     and_checksums_without_files,
@@ -33,72 +31,6 @@ from tests.maintenance.validate.damages import (
     lose_table,
 )
 from tests.storage.store.earlier_versions import forget_tables
-
-# A segment holds two appends: the third begins the second one.
-SEGMENT_BYTES = 2_500
-
-
-def job(store: Path, name: str, *arguments: Any, exit_status: int = 0) -> JobRun:
-    done = run_job(
-        [name, "--store", str(store), "--now", str(START_MS + 60_000), "--quiet", *map(str, arguments)]
-    )
-    assert done.exit_status == exit_status, done.stderr
-    for word in ("Exception", "Traceback", "org.apache", "java."):
-        assert word not in done.stderr, done.stderr
-    return done
-
-
-def findings(done: JobRun) -> dict[str, Any]:
-    told = {found["expectation"]: found for found in map(json.loads, done.lines)}
-    return {sentence: found["complaints"] for sentence, found in told.items() if found["broken"]}
-
-
-def validate(store: Path, *arguments: str, exit_status: int = 0) -> dict[str, Any]:
-    return findings(job(store, "validate", "--output", "json", *arguments, exit_status=exit_status))
-
-
-def complaints(store: Path, *arguments: str) -> list[str]:
-    """Return the file violations that `validate` reports. It checks nothing else if there are any."""
-    (said,) = validate(store, *arguments, exit_status=3).values()
-    return list(said)
-
-
-@pytest.fixture(scope="module")
-def whole(
-    spark: SparkSession, store_template: Callable[..., Path], tmp_path_factory: pytest.TempPathFactory
-) -> Path:
-    """Four dispatched and consumed appends of eight messages in two queues. The third append has its own file."""
-    directory = tmp_path_factory.mktemp("whole")
-    store = directory / "store"
-    shutil.copytree(store_template(mappedFileSizeCommitLog=str(SEGMENT_BYTES)), store)
-    for number in range(4):
-        rows = [
-            {"topic": "orders", "queue_id": row % 2, "keys": f"k{number}-{row}", "body": f"{number}-{row}"}
-            for row in range(8)
-        ]
-        source = write_jsonl(directory / f"{number}.jsonl", rows)
-        job(store, "put_messages", "--input", source)
-        if number == 1:
-            job(store, "reset_offsets", "--group", "g", "--topic", "orders", "--to-offset", 0)
-    job(store, "dispatch")
-    for queue_id in (0, 1):
-        reset = ("--group", "g", "--topic", "orders", "--queue-id", queue_id, "--to-offset", 3)
-        job(store, "reset_offsets", *reset)
-    log = StoreTables(spark, str(store)).delta(COMMITLOG)
-    log.update()
-    log.delta_log.checkpoint()
-    return store
-
-
-@pytest.fixture
-def damaged(spark: SparkSession, whole: Path, tmp_path: Path) -> Callable[..., Path]:
-    def copy_with(damage: Damage) -> Path:
-        store = tmp_path / "store [1]"  # which Spark could take for a pattern
-        shutil.copytree(whole, store)
-        damage(store)
-        return store
-
-    return copy_with
 
 
 def without_checkpoint(damage: Damage) -> Damage:
@@ -213,108 +145,6 @@ def test_derived_tables_are_rebuilt(
 
 
 @pytest.mark.slow
-def test_bounds_roll_back_without_moving_the_log_end(
-    spark: SparkSession, damaged: Callable[..., Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(append, "ROWS_BETWEEN_BOUNDS", 1)  # each append brings them up to the log's end
-
-    def lose_the_last(store: Path) -> None:
-        for body in "xy":
-            rows = [{"topic": "orders", "queue_id": 1, "body": body}]
-            job(store, "put_messages", "--input", write_jsonl(tmp_path / f"{body}.jsonl", rows))
-        heads.append(read_log_offsets(StoreTables(spark, str(store)).snapshot()))
-        forget_logs(spark)
-        lose_data("queue_bounds", -1)(store)
-
-    heads: list[LogOffsets] = []
-    store = damaged(lose_the_last)
-    assert "queue_bounds: the file" in complaints(store)[0]
-    assert validate(store, "--suite", "caches", "--repair") == {}
-    found = read_log_offsets(StoreTables(spark, str(store)).snapshot())
-    assert (found.next_offset, found.next_queue_offsets) == (
-        heads[0].next_offset,
-        heads[0].next_queue_offsets,
-    )
-    assert found.bounds_append_seq < heads[0].bounds_append_seq
-
-
-@pytest.mark.slow
-def test_bounds_never_roll_back_past_removed_messages(
-    spark: SparkSession, damaged: Callable[..., Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def put(store: Path, queue_id: int) -> None:
-        rows = [{"topic": "orders", "queue_id": queue_id, "body": "x"}]
-        job(store, "put_messages", "--input", write_jsonl(tmp_path / f"{queue_id}.jsonl", rows))
-
-    def lose_the_last_append(store: Path) -> None:
-        with monkeypatch.context() as patched:
-            patched.setattr(append, "ROWS_BETWEEN_BOUNDS", 1)
-            put(store, 0)
-        put(store, 1)
-        put(store, 2)  # a queue of its own
-        job(store, "dispatch")
-        forget_logs(spark)
-        lose_data("commitlog", -1)(store)
-
-    store = damaged(lose_the_last_append)
-    validate(store, "--cut-damaged")
-    head = read_log_offsets(StoreTables(spark, str(store)).snapshot())
-    assert head.next_of("orders", 2) == 1
-    forget_logs(spark)
-    lose_data("queue_bounds", -1)(store)
-    assert [*validate(store, "--suite", "caches", "--repair")] == ["no part of the log is lost"]
-    found = read_log_offsets(StoreTables(spark, str(store)).snapshot())
-    assert (found.next_offset, found.next_queue_offsets) == (head.next_offset, head.next_queue_offsets)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "index", [0, pytest.param(-1, marks=pytest.mark.nightly)], ids=["the first append", "the last append"]
-)
-def test_lost_bounds_are_rebuilt_when_a_lost_log_file_is_removed(
-    spark: SparkSession, whole: Path, damaged: Callable[..., Path], index: int
-) -> None:
-    def lose_both(store: Path) -> None:
-        lose_table("queue_bounds")(store)
-        lose_data("commitlog", index)(store)
-
-    store = damaged(lose_both)
-    validate(store, "--repair", exit_status=3)
-    assert not (store / "queue_bounds").exists()
-    would = validate(store, "--cut-damaged", "--dry-run", exit_status=3)
-    assert "8 messages are lost" in str(would["--cut-damaged would discard nothing"])
-    assert [*validate(store, "--repair", "--cut-damaged")] == ["no part of the log is lost"]
-    found, before = (read_log_offsets(StoreTables(spark, str(each)).snapshot()) for each in (store, whole))
-    kept = ("min_offset", "next_offset", "min_queue_offsets", "next_queue_offsets", "last_store_timestamp")
-    assert [getattr(found, name) for name in kept] == [getattr(before, name) for name in kept]
-    assert [*validate(store, "--full")] == ["no part of the log is lost"]
-
-
-@pytest.mark.slow
-def test_bounds_ahead_of_an_empty_log_are_repaired(
-    spark: SparkSession,
-    store_template: Callable[..., Path],
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    store, source = tmp_path / "store", tmp_path / "input.jsonl"
-    shutil.copytree(store_template(), store)
-    shutil.copytree(store / "commitlog", tmp_path / "before")
-    write_jsonl(source, [{"topic": "orders", "queue_id": 0, "body": "x"}])
-    monkeypatch.setattr(append, "ROWS_BETWEEN_BOUNDS", 1)
-    job(store, "put_messages", "--input", source)
-    shutil.rmtree(store / "commitlog")
-    shutil.copytree(tmp_path / "before", store / "commitlog")
-    forget_logs(spark)
-    assert "validate --store" in job(store, "put_messages", "--input", source, exit_status=1).stderr
-    assert validate(store, "--repair") == {}
-    job(store, "put_messages", "--input", source)
-    (row,) = StoreTables(spark, str(store)).commitlog.collect()
-    assert (row.physical_offset, row.queue_offset) == (0, 1)  # offset 0 may have been read
-    assert validate(store, "--full") == {}
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "damage",
     [lose_data("commitlog", 2), pytest.param(cut_data("commitlog", 2), marks=pytest.mark.nightly)],
@@ -338,23 +168,6 @@ def test_jobs_name_the_unreadable_file_and_write_nothing(
         assert "8 rows from byte" in said
         assert "validate --store" in said
     assert {table: commits(store, table) for table in before} == before
-
-
-@pytest.mark.slow
-def test_bounds_never_roll_back_past_expired_messages(
-    spark: SparkSession, damaged: Callable[..., Path]
-) -> None:
-    """Their queue offsets would otherwise be reused."""
-
-    def expire_and_lose(store: Path) -> None:
-        assert job(store, "maintain", "--retention-hours", 0, "--force").result["segments_expired"]
-        forget_logs(spark)
-        lose_data("queue_bounds", -1)(store)
-
-    store = damaged(expire_and_lose)
-    refused = job(store, "validate", "--repair", exit_status=1)
-    assert refused.result["error_code"] == "BACKUP_REQUIRED"
-    assert complaints(store)
 
 
 @pytest.mark.slow
@@ -493,22 +306,6 @@ def test_lost_state_table_is_recreated_only_on_request(
     assert complaints(store) == [told]
     assert validate(store, "--cut-damaged") == {}
     assert StoreTables(spark, str(store)).consumer_offsets.isEmpty()
-
-
-@pytest.mark.slow
-def test_lost_bounds_are_rebuilt_unless_messages_expired(
-    spark: SparkSession, whole: Path, damaged: Callable[..., Path]
-) -> None:
-    store = damaged(lose_table("queue_bounds"))
-    assert "queue_bounds: the table's directory is gone" in complaints(store)[0]
-    assert validate(store, "--suite", "caches", "--repair") == {}
-    found, before = (read_log_offsets(StoreTables(spark, str(each)).snapshot()) for each in (store, whole))
-    assert (found.next_offset, found.next_queue_offsets) == (before.next_offset, before.next_queue_offsets)
-    assert job(store, "maintain", "--retention-hours", 0, "--force").result["segments_expired"]
-    forget_logs(spark)
-    lose_table("queue_bounds")(store)
-    assert "have expired" in job(store, "validate", "--repair", exit_status=1).stderr
-    assert not (store / "queue_bounds").exists()
 
 
 @pytest.mark.slow

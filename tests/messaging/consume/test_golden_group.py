@@ -11,7 +11,7 @@ from tests.conftest import JobRun
 from tests.messaging.consume.listeners import Listeners
 from tests.reading.query.golden import cases
 
-pytestmark = pytest.mark.usefixtures("users_engine")
+pytestmark = pytest.mark.usefixtures("production_engine")
 
 FILTER = "amount > 500 AND region IN ('cn-hz','us-1') OR vip = TRUE"
 

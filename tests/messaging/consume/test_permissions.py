@@ -9,7 +9,7 @@ from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, SUBSCRIPTION_GROUPS,
 from tests.harness import START_MS, StoreHarness, raw
 from tests.messaging.consume.listeners import Listeners
 
-pytestmark = pytest.mark.usefixtures("engine_of_choice")
+pytestmark = pytest.mark.usefixtures("configured_engine")
 
 
 @pytest.fixture

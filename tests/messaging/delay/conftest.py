@@ -9,7 +9,7 @@ from commitlake.pipelines.messaging.delay import deliver
 
 
 @pytest.fixture(params=["few", "many"])
-def few_or_many(request: pytest.FixtureRequest) -> Iterator[None]:
+def both_claim_lookups(request: pytest.FixtureRequest) -> Iterator[None]:
     """Run a test with both claim lookups: the one for few due rows and the one for many."""
     with patch.object(
         deliver,

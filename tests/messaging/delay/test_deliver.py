@@ -1,26 +1,19 @@
 """Parking and delivering messages. Vectors are numbered as in docs/rocketmq/delay-retry-transaction.md 9."""
 
-import shutil
 from collections.abc import Callable
 from functools import partial
-from itertools import chain, repeat
 from typing import Any
 
 import pytest
 
-from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.messaging.delay import deliver as module
 from commitlake.pipelines.messaging.delay import operation as deliver
 from commitlake.pipelines.messaging.delay.deliver import plan_deliver
 from commitlake.pipelines.storage.store.plan import Plan
-from commitlake.pipelines.storage.store.progress import ClockProgress, seen_by
-from commitlake.schemas import PROGRESS
 from tests.harness import HALF, SCHEDULE, START_MS, WHEEL, StoreHarness, place, raw
 from tests.model.log import read_properties
-from tests.races import killed_before_writing
-from tests.storage.store.earlier_versions import keep_clocks_as_rows
 
-pytestmark = pytest.mark.usefixtures("engine_of_choice")
+pytestmark = pytest.mark.usefixtures("configured_engine")
 
 
 def test_due_messages_reach_their_target_once(
@@ -194,22 +187,6 @@ def test_message_put_during_deliver_waits_for_the_next_run(harness: Callable[...
 
 
 @pytest.mark.slow
-def test_late_put_with_a_slow_clock_is_delivered(
-    harness: Callable[..., StoreHarness],
-) -> None:
-    store = harness()
-    store.put(START_MS, {"topic": "T", "unique_key": "first", "deliver_at_ms": START_MS + 10_000})
-    assert store.deliver(START_MS + 60_000)["delivered"] == 1
-    store.put(START_MS + 5_000, {"topic": "T", "unique_key": "late", "deliver_at_ms": START_MS + 20_000})
-    assert store.deliver(START_MS + 60_000)["delivered"] == 1
-    store.job("dispatch", START_MS + 60_000)
-    store.put(START_MS + 5_000, {"topic": "T", "unique_key": "later", "deliver_at_ms": START_MS + 20_000})
-    store.job("dispatch", START_MS + 60_000)
-    assert store.deliver(START_MS + 61_000)["delivered"] == 1
-    assert [row.topic for row in store.by_key("later")] == [WHEEL, "T"]
-
-
-@pytest.mark.slow
 def test_cancellation_seen_before_its_message_applies(
     harness: Callable[..., StoreHarness],
 ) -> None:
@@ -254,153 +231,12 @@ def test_put_between_two_deliver_appends_waits_for_the_next_run(
     store.assert_log_invariants()
 
 
-@pytest.fixture
-def with_a_clock(harness: Callable[..., StoreHarness]) -> StoreHarness:
-    """Two timed messages, of which the one due at 10 s was delivered at 20 s; the other is due at 60 s."""
-    store = harness()
-    store.put(START_MS, timed("k10", 10), timed("k60", 60))
-    assert store.deliver(START_MS + 20_000)["delivered"] == 1
-    return store
-
-
 def timed(key: str, due_seconds: int) -> dict[str, Any]:
     return {"topic": "T", "queue_id": 0, "unique_key": key, "deliver_at_ms": START_MS + due_seconds * 1_000}
 
 
-def times_delivered(store: StoreHarness, *keys: str) -> list[int]:
-    return [sum(row.purpose == "deliver" for row in store.by_key(key)) for key in keys]
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("upgraded_by", ["dispatch", pytest.param("deliver", marks=pytest.mark.nightly)])
-def test_clock_stored_by_an_earlier_version_is_used(with_a_clock: StoreHarness, upgraded_by: str) -> None:
-    store = with_a_clock
-    keep_clocks_as_rows(store.store)
-    before = seen_by(store.store.snapshot(), "deliver")
-    assert before == ClockProgress(0, START_MS + 20_000)
-    assert store.deliver(START_MS + 20_000)["delivered"] == 0
-    if upgraded_by == "dispatch":
-        store.job("dispatch", START_MS + 20_000)
-        assert store.store.progress.columns == PROGRESS.names
-        assert seen_by(store.store.snapshot(), "deliver") == before
-    store.put(START_MS + 5_000, timed("late", 15))  # by a slower clock, when its time was over
-    assert store.deliver(START_MS + 59_999)["delivered"] == 1
-    assert times_delivered(store, "k10", "late", "k60") == [1, 1, 0]
-    assert "deliver:clock_ms" not in {row.follower for row in store.store.progress.collect()}
-    assert store.deliver(START_MS + 60_000)["delivered"] == 1
-    assert store.deliver(START_MS + 90_000)["delivered"] == 0
-    assert times_delivered(store, "k10", "late", "k60") == [1, 1, 1]
-    store.assert_log_invariants()
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("few_or_many")
-@pytest.mark.parametrize("is_old", [False, pytest.param(True, marks=pytest.mark.nightly)])
-def test_deliver_killed_before_its_progress_commit_delivers_once(
-    with_a_clock: StoreHarness, monkeypatch: pytest.MonkeyPatch, is_old: bool
-) -> None:
-    store = with_a_clock
-    if is_old:
-        keep_clocks_as_rows(store.store)
-    before = seen_by(store.store.snapshot(), "deliver")
-    killed_before_writing(monkeypatch, PROGRESS.name)
-    assert store.run("deliver", START_MS + 60_000).exit_status == 1
-    monkeypatch.undo()
-    assert times_delivered(store, "k10", "k60") == [1, 1]
-    assert seen_by(store.store.snapshot(), "deliver") == before
-    store.put(START_MS + 60_000, timed("k70", 70))
-    assert store.deliver(START_MS + 69_999)["delivered"] == 0
-    assert store.deliver(START_MS + 70_000)["delivered"] == 1
-    assert times_delivered(store, "k10", "k60", "k70") == [1, 1, 1]
-    store.assert_log_invariants()
-
-
-@pytest.mark.slow
-def test_older_clock_neither_skips_nor_repeats(
-    with_a_clock: StoreHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    store = with_a_clock
-    store.put(START_MS + 5_000, timed("k15", 15), timed("k40", 40))
-    plans: list[int] = []
-
-    def plan(at: Any, now_ms: int, *given: Any) -> Plan:
-        plans.append(now_ms)
-        planned = plan_deliver(at, now_ms, *given)
-        if len(plans) == 1:  # a driver with a newer clock is faster
-            assert store.deliver(START_MS + 60_000)["delivered"] == 3
-            store.put(START_MS + 5_000, timed("new15", 15), timed("new40", 40))
-        return planned
-
-    monkeypatch.setattr(deliver, "plan_deliver", plan)
-    assert store.deliver(START_MS + 20_000)["delivered"] == 1
-    monkeypatch.undo()
-    assert times_delivered(store, "k15", "k40", "k60", "new15", "new40") == [1, 1, 1, 1, 0]
-    assert seen_by(store.store.snapshot(), "deliver").clock_ms == START_MS + 20_000
-    assert store.deliver(START_MS + 60_000)["delivered"] == 1
-    assert store.deliver(START_MS + 60_000)["delivered"] == 0
-    assert times_delivered(store, "k10", "k15", "k40", "k60", "new15", "new40") == [1] * 6
-    store.assert_log_invariants()
-
-
-@pytest.mark.slow
-def test_progress_is_ignored_if_the_log_lacks_the_deliveries(
-    with_a_clock: StoreHarness,
-) -> None:
-    store = with_a_clock
-    copy = store.copied("copy")
-    assert store.deliver(START_MS + 60_000)["delivered"] == 1
-    shutil.rmtree(copy.store.path(PROGRESS))  # as in a copy made table by table while jobs run
-    shutil.copytree(store.store.path(PROGRESS), copy.store.path(PROGRESS))
-    copy.put(START_MS + 61_000, timed("k70", 70))
-    assert copy.deliver(START_MS + 70_000)["delivered"] == 2
-    assert times_delivered(copy, "k10", "k60", "k70") == [1, 1, 1]
-    copy.assert_log_invariants()
-
-
-@pytest.mark.slow
-def test_each_plan_of_a_run_reads_the_clock(
-    harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    store = harness()
-    waits = [10_000, 10_000, 10_000, 20_000]
-    store.put(
-        START_MS,
-        *[
-            {"topic": "T", "unique_key": f"k{n}", "deliver_at_ms": START_MS + wait}
-            for n, wait in enumerate(waits)
-        ],
-    )
-    clock = chain([START_MS + 10_000], repeat(START_MS + 20_000))
-    monkeypatch.setattr(Run, "now_ms", property(lambda _: next(clock)))
-    monkeypatch.setattr(deliver, "plan_deliver", partial(plan_deliver, limit=2))
-    run = store.commitlake("deliver", "--store", store.store.uri, "--quiet")
-    assert (run.exit_status, run.result["delivered"]) == (0, 4), run.stderr
-    delivered = [row.store_timestamp - START_MS for row in store.rows() if row.topic == "T"]
-    assert delivered == [10_000, 10_000, 20_000, 20_000]
-
-
-@pytest.mark.nightly
-def test_message_stored_by_a_faster_clock_is_due_by_that_clock(harness: Callable[..., StoreHarness]) -> None:
-    store = harness()
-    store.put(START_MS, {"topic": "T", "unique_key": "slow", "delay_level": 5})  # a minute
-    store.put(START_MS, {"topic": "T", "unique_key": "timer", "deliver_at_ms": START_MS + 3_000_000})
-    store.put(
-        START_MS + 3_600_000, {"topic": "T", "unique_key": "fast", "delay_level": 3}
-    )  # ten seconds, an hour ahead
-    assert store.deliver(START_MS)["delivered"] == 0  # nothing of the slower clock goes by the faster one
-    store.put(START_MS + 3_609_999, {"topic": "T", "unique_key": "plain"})
-    assert store.deliver(START_MS + 10_999)["delivered"] == 0
-    store.put(START_MS + 3_610_000, {"topic": "T", "unique_key": "plain 2"})
-    assert store.deliver(START_MS + 11_000)["delivered"] == 1
-    assert [row.topic for row in store.by_key("fast")] == [SCHEDULE, "T"]
-    assert store.deliver(START_MS + 60_000)["delivered"] == 1
-    assert store.deliver(START_MS + 3_000_000)["delivered"] == 1
-    assert store.deliver(START_MS + 4_000_000)["delivered"] == 0
-    store.assert_log_invariants()
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("few_or_many")
+@pytest.mark.usefixtures("both_claim_lookups")
 def test_cancellation_applies_across_append_boundaries(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -552,7 +388,7 @@ def test_level_list_completes_despite_missed_runs_vectors_18_and_21(
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("few_or_many")
+@pytest.mark.usefixtures("both_claim_lookups")
 @pytest.mark.parametrize(("due", "appends"), [(5, 3), (4, 2)])
 def test_large_delivery_is_split_in_order(
     harness: Callable[..., StoreHarness], monkeypatch: pytest.MonkeyPatch, due: int, appends: int

@@ -21,7 +21,7 @@ from tests.conftest import JobRun
 from tests.harness import DISCARDED, HALF, SCHEDULE, WHEEL
 from tests.model.log import read_properties
 
-pytestmark = pytest.mark.usefixtures("users_engine")
+pytestmark = pytest.mark.usefixtures("production_engine")
 
 SAME = (
     "topic", "queue_id", "flag", "sys_flag", "body", "size_bytes", "born_timestamp", "born_host", "store_host",

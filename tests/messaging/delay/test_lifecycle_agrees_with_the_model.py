@@ -106,7 +106,7 @@ class History:
             )
             with (
                 many,
-                few_an_append("commitlake.pipelines.messaging.delay.operation", "plan_deliver", limit),
+                limited_appends("commitlake.pipelines.messaging.delay.operation", "plan_deliver", limit),
                 overtaken("deliver", meanwhile),
             ):
                 delivered = self.store.deliver(clock)["delivered"]
@@ -115,7 +115,7 @@ class History:
             offsets = [row.physical_offset for row in chance.sample(plain, min(3, len(plain)))]
             self.note(f"send back at {clock - START_MS}, {limit} an append: {offsets}")
             path = self.store.input(*[{"physical_offset": offset} for offset in offsets])
-            with few_an_append("commitlake.pipelines.messaging.retry.operation", "plan_send_back", limit):
+            with limited_appends("commitlake.pipelines.messaging.retry.operation", "plan_send_back", limit):
                 self.store.job("send_back", clock, "--group", "g", "--input", path)
             model.send_back("g", offsets, clock)
         elif step == "end" and halves:
@@ -127,12 +127,12 @@ class History:
             asked = [
                 {"producer_group": "pg", "physical_offset": offset, "state": state} for offset, state in ends
             ]
-            with few_an_append("commitlake.pipelines.messaging.transaction.operation", "plan_end", limit):
+            with limited_appends("commitlake.pipelines.messaging.transaction.operation", "plan_end", limit):
                 self.store.job("end_transactions", clock, "--input", self.store.input(*asked))
             model.end(ends, clock)
         elif step == "check":
             self.note(f"check at {clock - START_MS}, {limit} an append")
-            with few_an_append("commitlake.pipelines.messaging.transaction.operation", "plan_check", limit):
+            with limited_appends("commitlake.pipelines.messaging.transaction.operation", "plan_check", limit):
                 self.store.job("check_transactions", clock, "--checker", "answers_of_random:by_key")
             model.check(clock, {key: word for n in range(self.number) for key, word in answer(f"k{n}")})
         elif step == "dispatch":
@@ -173,7 +173,7 @@ class History:
         return row
 
 
-def few_an_append(module: str, plan: str, limit: int | None) -> AbstractContextManager[Any]:
+def limited_appends(module: str, plan: str, limit: int | None) -> AbstractContextManager[Any]:
     """Make a job plan at most `limit` rows per append."""
     planner = getattr(importlib.import_module(module), plan)
     return nullcontext() if limit is None else patch(f"{module}.{plan}", partial(planner, limit=limit))

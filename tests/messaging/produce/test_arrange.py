@@ -46,7 +46,7 @@ def in_small_files(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(counted_input, "MAX_APPENDS_PER_FILE", 2**40)
 
 
-class CutShort(Exception):
+class PutInterrupted(Exception):
     """Interrupts a test's put."""
 
 
@@ -58,7 +58,7 @@ def dies_after(monkeypatch: pytest.MonkeyPatch, appends: int) -> None:
     ) -> put.BatchProgress:
         left.pop()
         if not left:
-            raise CutShort
+            raise PutInterrupted
         return go_on(self, placement, has_written_bounds)
 
     monkeypatch.setattr(put.BatchProgress, "after_append", dying)

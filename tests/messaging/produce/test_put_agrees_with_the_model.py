@@ -14,7 +14,7 @@ from tests.conftest import JobRun, write_jsonl
 from tests.model import producer
 from tests.model.log import Log
 
-pytestmark = pytest.mark.usefixtures("users_engine")
+pytestmark = pytest.mark.usefixtures("production_engine")
 
 STORE_HOST = "127.0.0.1:10911"
 QUEUES = {"orders": 4, "payments": 3, "%RETRY%audit": 1}
@@ -93,7 +93,7 @@ def make_topics(commitlake: Callable[..., JobRun], store: StoreTables) -> None:
             assert made.exit_status == 0, made.stderr
 
 
-@pytest.mark.usefixtures("short_or_long")
+@pytest.mark.usefixtures("on_driver_and_executors")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "segment_bytes"),
@@ -129,7 +129,7 @@ def test_random_batches_match_the_model(
     assert facts(store) == expected_facts(log)
 
 
-@pytest.mark.usefixtures("short_or_long")
+@pytest.mark.usefixtures("on_driver_and_executors")
 def test_files_are_put_in_name_order(
     commitlake: Callable[..., JobRun], new_store: Callable[..., StoreTables], tmp_path: Path
 ) -> None:

@@ -7,7 +7,7 @@ import pytest
 from tests.harness import START_MS, StoreHarness, lineage, place, raw
 from tests.model.log import read_properties
 
-pytestmark = pytest.mark.usefixtures("engine_of_choice")
+pytestmark = pytest.mark.usefixtures("configured_engine")
 
 
 @pytest.mark.slow

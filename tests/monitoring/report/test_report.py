@@ -28,7 +28,7 @@ NOW = START_MS + HOUR
 
 
 @pytest.fixture(scope="module")
-def told_store(spark, store_template, tmp_path_factory) -> StoreTables:
+def sample_store(spark, store_template, tmp_path_factory) -> StoreTables:
     """A read-only store that uses every feature of the report."""
     directory = tmp_path_factory.mktemp("told")
     shutil.copytree(store_template(), directory / "store")
@@ -81,8 +81,8 @@ def told_store(spark, store_template, tmp_path_factory) -> StoreTables:
 
 
 @pytest.fixture(scope="module")
-def told(told_store) -> Overview:
-    return overview(told_store.snapshot(), NOW)
+def told(sample_store) -> Overview:
+    return overview(sample_store.snapshot(), NOW)
 
 
 def section(told: Overview, anchor: str):
@@ -90,8 +90,8 @@ def section(told: Overview, anchor: str):
 
 
 @pytest.mark.slow
-def test_log_overview(told, told_store):
-    log = told_store.read(COMMITLOG)
+def test_log_overview(told, sample_store):
+    log = sample_store.read(COMMITLOG)
     tiles = {tile.label: tile.value for tile in section(told, "glance").tiles}
     last = log.orderBy(log.physical_offset.desc()).first()
     assert tiles["Messages"] == f"{log.count():,}"
@@ -146,18 +146,18 @@ def test_pending_messages_are_counted_by_due_time(told):
 
 
 @pytest.mark.slow
-def test_displayed_sql_reproduces_the_figures(told, told_store, commitlake):
+def test_displayed_sql_reproduces_the_figures(told, sample_store, commitlake):
     asked = section(told, "topics").queries[0]
-    run = commitlake("sql", "--store", told_store.uri, asked.sql, "--output", "json")
+    run = commitlake("sql", "--store", sample_store.uri, asked.sql, "--output", "json")
     assert [json.loads(line) for line in run.lines] == [
         dict(row) for row in section(told, "topics").tables[0].rows
     ]
 
 
 @pytest.mark.slow
-def test_job_writes_the_page(told_store, commitlake, tmp_path):
+def test_job_writes_the_page(sample_store, commitlake, tmp_path):
     out = tmp_path / "page.html"
-    run = commitlake("report", "--store", told_store.uri, "--out", out, "--now", NOW)
+    run = commitlake("report", "--store", sample_store.uri, "--out", out, "--now", NOW)
     assert run.exit_status == 0
     assert (run.result["out"], run.result["bytes"]) == (str(out), out.stat().st_size)
     assert NASTY in Read(out.read_text(encoding="utf-8")).text
@@ -165,12 +165,12 @@ def test_job_writes_the_page(told_store, commitlake, tmp_path):
 
 
 @pytest.mark.slow
-def test_latest_and_earlier_validations_are_shown(told_store, monkeypatch):
+def test_latest_and_earlier_validations_are_shown(sample_store, monkeypatch):
     columns = (
         "run_id string, checked_ms long, suite string, expectation string, severity string, "
         "from_append_seq long, to_append_seq long, checked long, broken long, complaints array<string>"
     )
-    rows = told_store.spark.createDataFrame(
+    rows = sample_store.spark.createDataFrame(
         [
             ("r1", START_MS, "log", "sizes", "critical", 0, 1, 10, 0, []),
             ("r2", NOW, "log", "sizes", "critical", 0, 2, 12, 7, [NASTY] * 7),
@@ -188,9 +188,9 @@ def test_latest_and_earlier_validations_are_shown(told_store, monkeypatch):
     )
     monkeypatch.setitem(TABLES_BY_NAME, "validations", table)
     rows.write.format("delta").mode("overwrite").option("overwriteSchema", "true").save(
-        told_store.path(table)
+        sample_store.path(table)
     )
-    found = run_queries(told_store.snapshot(), [upkeep.NEWEST_VALIDATION, upkeep.VALIDATION_HISTORY])
+    found = run_queries(sample_store.snapshot(), [upkeep.NEWEST_VALIDATION, upkeep.VALIDATION_HISTORY])
     quality = upkeep.quality(found, NOW)
     newest, before = quality.tables
     assert [(row["expectation"], row["broken"], len(row["complaints"])) for row in newest.rows] == [

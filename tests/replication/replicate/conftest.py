@@ -20,14 +20,14 @@ MadeAgain = Callable[[str, Callable[[StoreHarness, Path], StoreHarness]], Split]
 
 
 @pytest.fixture
-def made_again(
+def prebuilt_pair(
     spark: SparkSession,
     harness: Callable[..., StoreHarness],
     commitlake: Commitlake,
     tmp_path_factory: pytest.TempPathFactory,
     tmp_path: Path,
 ) -> MadeAgain:
-    """`made_again(name, make)`: a store, and another that `make` makes of it in a directory, as they were when it had.
+    """`prebuilt_pair(name, make)`: a store, and another that `make` makes of it in a directory, as they were when it had.
 
     They are made once, and lie at the same paths each time, by which they name each other.
     """
@@ -52,7 +52,7 @@ def made_again(
 
 
 @pytest.fixture
-def split(made_again: MadeAgain) -> Split:
+def split(prebuilt_pair: MadeAgain) -> Split:
     """An old master with two messages of its own, and the slave that was promoted meanwhile, with three."""
 
     def make(old: StoreHarness, directory: Path) -> StoreHarness:
@@ -63,11 +63,11 @@ def split(made_again: MadeAgain) -> Split:
         new.put(START_MS + 2, *[{"topic": "T", "queue_id": 0, "body": f"new-{n}"} for n in range(3)])
         return new
 
-    return made_again("split", make)
+    return prebuilt_pair("split", make)
 
 
 @pytest.fixture
-def lost_tail(made_again: MadeAgain) -> Split:
+def lost_tail(prebuilt_pair: MadeAgain) -> Split:
     """An old master that has lost its last message, which no slave had, and the slave that was promoted."""
 
     def make(old: StoreHarness, directory: Path) -> StoreHarness:
@@ -81,4 +81,4 @@ def lost_tail(made_again: MadeAgain) -> Split:
         new.put(START_MS + 1, {"topic": "T", "queue_id": 0, "body": "new0"})
         return new
 
-    return made_again("lost-tail", make)
+    return prebuilt_pair("lost-tail", make)

@@ -24,7 +24,7 @@ from tests.storage.store.test_planned import has_every_row_twice, written
 pytestmark = pytest.mark.slow
 
 
-def do_while_it_reads(monkeypatch: pytest.MonkeyPatch, do: Callable[[], object]) -> None:
+def during_consume(monkeypatch: pytest.MonkeyPatch, do: Callable[[], object]) -> None:
     """Call this once, after the next batch is delivered and before its offsets are committed."""
     call = ListenerDelivery.deliver
 
@@ -54,7 +54,7 @@ def test_consumer_racing_a_truncation_commits_no_truncated_offset(
         with monkeypatch.context() as killed:
             killed.setattr(truncate, "_plan_bounds", lambda *_: sys.exit(9))
             replicate(old.store.uri, new.store.uri, exit_status=9)
-    do_while_it_reads(monkeypatch, lambda: replicate(old.store.uri, new.store.uri))
+    during_consume(monkeypatch, lambda: replicate(old.store.uri, new.store.uri))
     # In order, the group waits at a message of the old master's.
     listener = listeners.name("never" if options else "accept")
     assert "truncated while group g" in old.job("consume", START_MS, *consume, listener, exit_status=1).stderr
@@ -84,7 +84,7 @@ def test_broadcasting_client_racing_a_truncation_commits_no_truncated_offset(
         "--listener",
         listeners.name("accept"),
     )
-    do_while_it_reads(monkeypatch, lambda: replicate(old.store.uri, new.store.uri))
+    during_consume(monkeypatch, lambda: replicate(old.store.uri, new.store.uri))
     assert "truncated while group g" in old.job(*consume, exit_status=1).stderr
     assert not offsets.exists()
     assert len(listeners.handed()) == 4
@@ -144,7 +144,7 @@ def test_truncation_beyond_the_consumed_range_changes_nothing(
             assert one.run("put_messages", START_MS, "--input", twice).exit_status == 1
         one.job("validate", START_MS, "--repair")
 
-    do_while_it_reads(monkeypatch, set_aside)
+    during_consume(monkeypatch, set_aside)
     consume = ("consume", START_MS, "--group", "g", "--topic", "T", "--listener", listeners.name("accept"))
     one.job(*consume)
     assert one.store.cuts.count() == 1

@@ -44,7 +44,7 @@ def give_up(harness: StoreHarness, body: str) -> None:
     harness.job("validate", START_MS, "--cut-damaged")
 
 
-def went_another_way(
+def diverged_pair(
     old: StoreHarness,
     directory: Path,
     own: list[dict[str, Any]],
@@ -165,7 +165,7 @@ def test_queue_end_stays_truncated_after_a_fence_conflict(
 ) -> None:
     old = harness()
     old.put(START_MS, message("a"))
-    new = went_another_way(old, tmp_path / "new", [message("lost"), message("own")], message("new"))
+    new = diverged_pair(old, tmp_path / "new", [message("lost"), message("own")], message("new"))
     fenced = fence_before(monkeypatch, "_plan_cut", old, new)
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 1
     assert fenced
@@ -178,7 +178,7 @@ def test_fully_lost_queue_continues_at_the_master_offset(
     old = harness()
     old.put(START_MS, message("a"))
     own = [message("own"), message("lost", "Q"), message("own too")]
-    new = went_another_way(old, tmp_path / "new", own, message("new", "Q"))
+    new = diverged_pair(old, tmp_path / "new", own, message("new", "Q"))
     assert replicate(old.store.uri, new.store.uri).result["copied"] == 1
     assert sorted(bytes(row.body).decode() for row in old.store.cut_rows.collect()) == ["own", "own too"]
     expect_one_log(old, new)
@@ -192,7 +192,7 @@ def test_master_decides_the_end_of_a_queue_with_losses_around_a_truncation(
     old.put(START_MS, message("a"))
     old.put(START_MS, message("shared", "Q"))
     lost = "shared", "own"
-    new = went_another_way(old, tmp_path / "new", [message("own", "Q")], message("new", "Q"), lost)
+    new = diverged_pair(old, tmp_path / "new", [message("own", "Q")], message("new", "Q"), lost)
     followed = replicate(old.store.uri, new.store.uri)
     assert followed.result["copied"] == 1
     assert "not an in-sync replica" in followed.stderr

@@ -16,7 +16,7 @@ from commitlake.pipelines.storage.body_schemas.options import BodyOptions
 from tests.storage.body_schemas.decoders import assert_decodes, decode_to_dicts, differences, history_of
 from tests.storage.body_schemas.samples import avro_record, avro_schema
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("users_engine")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("production_engine")]
 
 
 def encode(schema, record):

@@ -18,7 +18,7 @@ from tests.storage.body_schemas.samples import (
     protobuf_body,
 )
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("users_engine")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("production_engine")]
 
 
 def test_json(spark):

@@ -14,7 +14,7 @@ import pytest
 
 from tests.storage.body_schemas.decoders import ERROR, decode_to_dicts, differences, history_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("users_engine")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("production_engine")]
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 CHARACTERS = 'a0 "\\/{}[],:-.e?\n\0é测😀\ufffd'

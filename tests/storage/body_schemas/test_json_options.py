@@ -16,7 +16,7 @@ from commitlake.pipelines.storage.body_schemas.versions import InvalidSchemaErro
 from tests.storage.body_schemas.decoders import assert_decodes, decode, decode_to_dicts, history_of, typed
 from tests.storage.views.test_session_settings import UNUSUAL
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("users_engine")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("production_engine")]
 
 NOON = datetime(2026, 1, 31, 12, tzinfo=UTC)
 CHINESE = '{"name":"测试"}'

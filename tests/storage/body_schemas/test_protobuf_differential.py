@@ -14,7 +14,7 @@ from commitlake.pipelines.storage.body_schemas.operation import next_version
 from tests.storage.body_schemas.decoders import assert_decodes, decode, history_of
 from tests.storage.body_schemas.samples import descriptor_set, protobuf_body
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("users_engine")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("production_engine")]
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 RANGES = {

@@ -19,7 +19,7 @@ def decoded(text: str) -> dict[str, str]:
     return found
 
 
-def spark_says(
+def decoded_by_spark(
     spark: SparkSession, texts: list[str | None], name: str
 ) -> list[tuple[dict | None, str | None]]:
     rows = spark.createDataFrame(
@@ -51,11 +51,11 @@ def spark_says(
 )
 def test_property_lookup(spark: SparkSession, text: str, value: str | None) -> None:
     assert decoded(text).get("K") == value
-    assert spark_says(spark, [text], "K") == [(decoded(text), value)]
+    assert decoded_by_spark(spark, [text], "K") == [(decoded(text), value)]
 
 
 def test_empty_properties(spark: SparkSession) -> None:
-    assert spark_says(spark, [None], "K") == [(None, None)]
+    assert decoded_by_spark(spark, [None], "K") == [(None, None)]
 
 
 def test_random_property_strings_parse_like_the_model(spark: SparkSession) -> None:
@@ -64,7 +64,7 @@ def test_random_property_strings_parse_like_the_model(spark: SparkSession) -> No
         "".join(chance.choices("\x01\x02AKé", weights=(4, 3, 2, 4, 1), k=chance.randrange(24)))
         for _ in range(2_000)
     ]
-    assert spark_says(spark, texts, "K") == [
+    assert decoded_by_spark(spark, texts, "K") == [
         (decoded(text or ""), decoded(text or "").get("K")) for text in texts
     ]
 

@@ -18,7 +18,7 @@ from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.schemas import CONSUMER_OFFSETS, CUTS, EPOCHS, JOB_RUNS, PROGRESS, QUEUE_BOUNDS, Table
-from tests.races import in_threads, meet_before_saving
+from tests.races import in_threads, synchronize_saves
 
 
 def cut(store: StoreTables, append_seq: int) -> DataFrame:
@@ -255,7 +255,7 @@ def without_lock(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_simultaneous_writers_all_commit_without_a_lock(
     store: StoreTables, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    meet_before_saving(monkeypatch, 3)
+    synchronize_saves(monkeypatch, 3)
     in_threads(*[lambda: commit(store, next_cut(store))] * 3)
     assert sorted(row.append_seq for row in store.cuts.collect()) == [0, 1, 2]
 
@@ -388,7 +388,7 @@ def test_only_writers_of_one_group_conflict_without_a_lock(
 ) -> None:
     for group in set(groups):
         commit(store, replaced_offset(store, group))
-    meet_before_saving(monkeypatch, 2)
+    synchronize_saves(monkeypatch, 2)
     done = in_threads(*[partial(commit, store, replaced_offset(store, group, 2)) for group in groups])
     assert sum(each.lost_races for each in done) == lost_races
     assert sorted(row.group for row in store.consumer_offsets.collect()) == sorted(set(groups))

@@ -1,0 +1,252 @@
+"""Retention survives concurrent appends, kills and mismatched commits."""
+
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.maintenance.recovery.cut import commit_log_deletion, is_append_only
+from commitlake.pipelines.maintenance.retention import expire
+from commitlake.pipelines.maintenance.retention.expire import plan_delete_segments, plan_expiry
+from commitlake.pipelines.maintenance.validate.caches import plan_bounds
+from commitlake.pipelines.messaging.produce import counted_input, put, put_input
+from commitlake.pipelines.storage.dispatch.follow import plan_dispatch
+from commitlake.pipelines.storage.log import append
+from commitlake.pipelines.storage.store.commit import commit
+from commitlake.pipelines.storage.store.log_offsets import LogOffsets, bounds_write, read_log_offsets
+from commitlake.pipelines.storage.store.plan import Plan
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.store.sql_text import delta_table
+from commitlake.schemas import DERIVED, QUEUE_BOUNDS
+from tests.conftest import write_jsonl
+from tests.harness import START_MS, StoreHarness
+from tests.maintenance.retention.test_expire import (
+    FOUR,
+    HOUR,
+    SEGMENT,
+    SETTINGS,
+    assert_valid,
+    maintain,
+    messages,
+    old_store,
+)
+from tests.scenarios.processes import Moment, kill_at
+
+
+@pytest.mark.slow
+def test_bounds_restored_to_before_expiry_are_rejected(
+    harness: Callable[..., StoreHarness],
+) -> None:
+    """Otherwise the offsets of expired messages would be reused, and groups would skip new messages."""
+    one = harness(**SETTINGS)
+    one.put(START_MS, *[{"topic": "A", "queue_id": 0} for _ in range(5)])
+    empty = one.store.snapshot().version(QUEUE_BOUNDS)
+    commit(one.store, lambda at: Plan((bounds_write(at, read_log_offsets(at)),)))
+    early = one.store.snapshot().version(QUEUE_BOUNDS)
+    one.put(START_MS, *messages(28))
+    one.put(FOUR - HOUR, {"topic": "T", "queue_id": 0, "body": "young"})
+    one.job("dispatch", FOUR - HOUR)
+    assert maintain(one)["segments_expired"] > 1
+    late = one.store.snapshot().version(QUEUE_BOUNDS)
+    new = ("--input", one.input({"topic": "A", "queue_id": 0, "body": "new"}))
+    for version in (empty, early):
+        restore_bounds(one, version)
+        refused = one.job("put_messages", FOUR, *new, exit_status=1)
+        assert refused.result["error_code"] == "QUEUE_BOUNDS_STALE"
+        with pytest.raises(StoreError, match="has expired"):
+            plan_bounds(one.store.snapshot(), one.store.settings)
+    restore_bounds(one, late)
+    one.job("put_messages", FOUR, *new)
+    assert (one.rows()[-1].topic, one.rows()[-1].queue_offset) == ("A", 5)
+    one.job("dispatch", FOUR)
+    assert_valid(one, FOUR)
+
+
+def restore_bounds(one: StoreHarness, version: int) -> None:
+    one.store.spark.sql(
+        f"RESTORE TABLE {delta_table(one.store.path(QUEUE_BOUNDS))} TO VERSION AS OF {version}"
+    )
+
+
+@pytest.mark.slow
+def test_expiry_survives_an_append_before_each_commit(harness: Callable[..., StoreHarness]) -> None:
+    one = old_store(harness, {"topic": "T", "unique_key": "timer", "deliver_at_ms": FOUR + 1}, *messages(20))
+    put_by: list[str] = []
+
+    def beside(planner: Callable[[Snapshot], Plan], at: Snapshot) -> Plan:
+        plan = planner(at)
+        name = getattr(planner, "__name__", "expiry")
+        if name not in put_by:
+            put_by.append(name)
+            one.put(FOUR, {"topic": "T", "queue_id": 1, "body": name})
+            one.deliver(FOUR + 1_000)
+            commit(one.store, plan_dispatch)
+        return plan
+
+    real_commit, real_deletion = expire.commit_in_parts, expire.commit_log_deletion
+    with (
+        mock.patch.object(
+            expire,
+            "commit_in_parts",
+            lambda commits, plan, *rest: real_commit(
+                lambda planner: commits(partial(beside, planner)), plan, *rest
+            ),
+        ),
+        mock.patch.object(
+            expire, "commit_log_deletion", lambda store, plan: real_deletion(store, partial(beside, plan))
+        ),
+    ):
+        done = maintain(one)
+    assert put_by == ["expiry", "plan_delete_segments"]
+    # The timer was to be rolled, and was delivered first.
+    assert (done["rolled"], done["segments_expired"] > 1) == (0, True)
+    assert [body for body in one.bodies() if body in put_by] == put_by
+    assert [row.purpose for row in one.by_key("timer")] == ["deliver"]
+    one.job("dispatch", FOUR + 2_000)
+    assert_valid(one, FOUR + 3_000)
+
+
+@pytest.mark.slow
+def test_put_planned_before_expiry_keeps_the_new_log_start(
+    harness: Callable[..., StoreHarness], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each append of the put writes bounds from the log offsets that it read before counting."""
+    one = old_store(harness, *messages(20))
+    source = tmp_path / "files"
+    source.mkdir()
+    for file in range(3):
+        write_jsonl(source / f"{file}.jsonl", messages(2, body="b"))
+    monkeypatch.setattr(counted_input, "APPEND_BYTES", 1)
+    monkeypatch.setattr(counted_input, "MAX_APPENDS_PER_FILE", 2**40)
+    monkeypatch.setattr(append, "ROWS_BETWEEN_BOUNDS", 1)
+    begun: list[int] = []
+    heads_read: list[LogOffsets] = []
+
+    def put_counted(*counted: Any) -> dict[str, Any]:
+        commit(one.store, lambda at: plan_expiry(at, FOUR, 72, "run"))
+        begun.append(read_log_offsets(one.store.snapshot()).min_offset)
+        return go_on(*counted)
+
+    def read(at: Snapshot) -> LogOffsets:
+        heads_read.append(read_log_offsets(at))
+        return heads_read[-1]
+
+    go_on = put_input._put_counted
+    monkeypatch.setattr(put_input, "_put_counted", put_counted)
+    monkeypatch.setattr(put, "read_log_offsets", read)
+    assert one.job("put_messages", FOUR, "--input", source).result["appended"] == 6
+    assert len({row.append_seq for row in one.rows()}) == 5
+    head = read_log_offsets(one.store.snapshot())
+    assert (head.min_offset, head.bounds_append_seq) == (begun[0], head.append_seq)
+    assert begun[0] > 0
+    assert min(head.min_queue_offsets.values()) > 0
+    # When counting began, and after the expiry: what the put itself writes it knows.
+    assert [found.min_offset for found in heads_read] == [0, begun[0]]
+    maintain(one)
+    assert_valid(one, FOUR)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "step", ["commit_log_deletion", pytest.param("plan_delete_derived", marks=pytest.mark.nightly)]
+)
+def test_interrupted_expiry_is_finished_at_any_hour(harness: Callable[..., StoreHarness], step: str) -> None:
+    one = old_store(harness, *messages(20))
+    with mock.patch.object(expire, step, side_effect=RuntimeError("killed")):
+        one.job("maintain", FOUR, exit_status=1)
+    start = read_log_offsets(one.store.snapshot()).min_offset
+    assert start > 0
+    read = one.job(
+        "consume",
+        FOUR,
+        "--group",
+        "g",
+        "--topic",
+        "T",
+        "--listener",
+        "tests.messaging.consume.odd_listeners:ok",
+    )
+    left = one.store.commitlog.where(F.col("physical_offset") >= start).count()
+    assert read.result["consumed"] == left
+    one.put(FOUR + 1, {"topic": "T"})
+    one.job("dispatch", FOUR + 1, "--rebuild")
+    finished = maintain(one, FOUR + HOUR)
+    assert finished["segments_expired"] == (start // SEGMENT if step == "commit_log_deletion" else 0)
+    assert one.store.commitlog.count() == left + 1
+    for table in DERIVED:
+        assert one.store.read(table).where(F.col("segment") < start).isEmpty(), table.name
+    assert_valid(one, FOUR + HOUR)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("table", "moment", "altered"),
+    [
+        pytest.param("queue_bounds", Moment.DURING, 0, marks=pytest.mark.nightly),
+        ("commitlog", Moment.BEFORE, 1),
+        pytest.param("commitlog", Moment.AFTER, 1, marks=pytest.mark.nightly),
+        pytest.param("consume_queue", Moment.AFTER, 0, marks=pytest.mark.nightly),
+    ],
+    ids=[
+        "where the log begins is written",
+        "the log is open",
+        "rows have left the log",
+        "the queues have followed",
+    ],
+)
+def test_killed_maintain_recovers(
+    harness: Callable[..., StoreHarness], table: str, moment: Moment, altered: int
+) -> None:
+    one = old_store(
+        harness, {"topic": "T", "unique_key": "timer", "deliver_at_ms": FOUR + HOUR}, *messages(20)
+    )
+    one.put(FOUR, *messages(2))
+    one.job("dispatch", FOUR)
+    command = ("maintain", "--store", one.store.uri, "--now", FOUR)
+    # Its copy of the timer is its first append.
+    nth = 2 if table == "commitlog" else 1
+    kill_at(moment, Path(one.store.uri) / table, *command, with_jvm=True, nth=nth, altered=altered)
+    one.put(FOUR + 1, {"topic": "T"})
+    one.job("dispatch", FOUR + 1)
+    maintain(one, FOUR + 2)
+    assert is_append_only(one.store.snapshot())
+    assert len({row.segment for row in one.rows()}) < 4
+    assert one.deliver(FOUR + HOUR)["delivered"] == 1
+    one.job("dispatch", FOUR + HOUR)
+    assert_valid(one, FOUR + HOUR)
+
+
+@pytest.mark.slow
+def test_mismatched_append_stops_expiry(harness: Callable[..., StoreHarness]) -> None:
+    one = old_store(harness, *messages(20))
+    commit(one.store, lambda at: plan_expiry(at, FOUR, 72, "run"))
+    not_as_planned = RuntimeError("not as planned")
+    with (
+        mock.patch.object(expire, "expect_last_append_intact", side_effect=not_as_planned),
+        pytest.raises(RuntimeError, match="not as planned"),
+    ):
+        commit_log_deletion(one.store, plan_delete_segments)
+    assert len(one.rows()) == 21
+    assert is_append_only(one.store.snapshot())
+
+
+@pytest.mark.nightly
+def test_log_stream_continues_after_expiry(harness: Callable[..., StoreHarness], tmp_path: Path) -> None:
+    one = old_store(harness, *messages(20))
+
+    def follow() -> int:
+        stream = one.store.spark.readStream.format("delta").option("ignoreDeletes", True)
+        rows = stream.load(f"{one.store.uri}/commitlog").select("physical_offset").writeStream.format("delta")
+        started = rows.option("checkpointLocation", str(tmp_path / "at")).trigger(availableNow=True)
+        started.start(str(tmp_path / "rows")).awaitTermination()
+        return one.store.spark.read.format("delta").load(str(tmp_path / "rows")).count()
+
+    assert follow() == 21
+    maintain(one)
+    one.put(FOUR, {"topic": "T"})
+    assert follow() == 22
