@@ -1,4 +1,4 @@
-"""All benchmarks, one after the other, and a page with charts of their figures: what `make bench` starts.
+"""Run all benchmarks and chart their figures. This is `make bench`.
 
     .venv/bin/python benchmarks/bench.py [--only put_messages,dispatch] [--page-only]
 
@@ -78,7 +78,7 @@ def main() -> None:
 
 
 def measure(names: list[str]) -> list[str]:
-    """Run some benchmarks and add a line to the history; returns the names of those that failed."""
+    """Run the benchmarks and append their figures to the history. Returns the names of those that failed."""
     unknown = {*names} - {*SIZES}
     if unknown:
         raise SystemExit(f"{', '.join(sorted(unknown))}: expected some of {', '.join(SIZES)}")
@@ -102,7 +102,7 @@ def measure(names: list[str]) -> list[str]:
 
 
 def runs_before() -> list[Mapping[str, Any]]:
-    """The runs of the history, the oldest first. Raises SystemExit with the line that is none."""
+    """Return the recorded runs, oldest first. Raises SystemExit on an invalid line."""
     lines = HISTORY.read_text("utf-8").splitlines() if HISTORY.exists() else []
     runs = []
     for number, line in enumerate(lines, 1):
@@ -115,19 +115,19 @@ def runs_before() -> list[Mapping[str, Any]]:
 
 
 def commit() -> str:
-    """The commit that was measured, with a + where files were changed since."""
+    """Return the measured commit, with a + if the working tree has changes."""
     command = ["git", "describe", "--always", "--dirty=+", "--exclude=*"]
     return subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, check=False).stdout.strip()
 
 
 def machine() -> str:
-    """Cores, memory and processor: figures of unlike machines are not compared."""
+    """Describe the cores, memory and processor. Figures of different machines are not compared."""
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 1024**3
     return f"{os.cpu_count()} cores, {memory:.0f} GiB, {platform.machine()}"
 
 
 def draw(history: list[Mapping[str, Any]]) -> None:
-    """Write the page: for each figure, bars of the newest run beside what it is compared with, and a line of all runs."""
+    """Write the page: per figure, bars for the newest run and its baselines, and a line over all runs."""
     import altair as alt
 
     newest = history[-1]

@@ -1,4 +1,4 @@
-"""Bytes that a message takes, table by table and column by column, beside RocketMQ's files of the same messages.
+"""Compare the storage per message, by table and column, with RocketMQ's files for the same messages.
 
     .venv/bin/python benchmarks/bytes_kept.py [--messages 1000000]
 
@@ -31,7 +31,7 @@ SHOWN_FROM = 0.05
 
 
 def orders(spark: SparkSession, count: int) -> DataFrame:
-    """`count` orders: numbers and names that repeat and those that do not, as a shop's events have them."""
+    """Generate `count` orders with a realistic mix of repeated and unique values."""
     number = F.col("id")
 
     def chance(salt: int, below: int) -> Any:
@@ -73,7 +73,7 @@ def orders(spark: SparkSession, count: int) -> DataFrame:
 
 
 def by_column(files: list[Path]) -> Counter[str]:
-    """Compressed bytes of each column in some Parquet files, and what the files have beside columns."""
+    """Return the compressed bytes per column of the Parquet files, and their metadata overhead."""
     found = Counter[str]()
     for file in files:
         metadata = pq.read_metadata(file)

@@ -1,4 +1,4 @@
-"""How long a person waits: whole commands, from the key pressed to the prompt, beside a plain Spark session.
+"""Time whole commands as new processes, against a plain Spark session.
 
     .venv/bin/python benchmarks/commands.py [--rounds 5] [--only sql,deliver] [--optimizing] [--checkout]
 
@@ -123,7 +123,7 @@ def plain(table: str, is_optimizing: bool) -> None:
 
 
 def expect_done(command: list[str]) -> None:
-    """Run a process to its end. Raises SystemExit with what it said where it fails."""
+    """Run a process to completion. Raises SystemExit with its output if it fails."""
     done = subprocess.run(
         command, cwd=PROJECT, env={**os.environ, "PYTHONPATH": python_path()}, capture_output=True, text=True
     )

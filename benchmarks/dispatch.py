@@ -206,7 +206,7 @@ def bench_speed(spark: Any, work: Path, messages: int, is_hot: bool, rounds: int
 
 
 def seconds_of_jobs(spark: Any, since_ms: int) -> float:
-    """Seconds since then in which a Spark job has run; jobs side by side count once."""
+    """Return the seconds since then in which a Spark job was running. Concurrent jobs count once."""
     jobs = spark.sparkContext._jsc.sc().statusStore().jobsList(None)
     times = sorted(
         (job.submissionTime().get().getTime(), job.completionTime().get().getTime())

@@ -1,4 +1,4 @@
-"""The figures of a benchmark, kept for the page and the history when `make bench` runs it."""
+"""Record a benchmark's figures for the chart page and history of `make bench`."""
 
 import json
 import os
@@ -26,7 +26,7 @@ class Figure:
 
 
 def keep(name: str, value: float, unit: str, **beside: float) -> None:
-    """Keep a figure; names in `beside` are words joined by _. Run by hand, a benchmark keeps nothing."""
+    """Record a figure and its baselines, whose names use _ for spaces. Does nothing outside `make bench`."""
     if KEPT_IN in os.environ:
         compared = {other.replace("_", " "): round(found, 3) for other, found in beside.items()}
         with Path(os.environ[KEPT_IN]).open("a", encoding="utf-8") as lines:

@@ -1,9 +1,9 @@
-"""What grows with rows, topics, appends, segments and groups: each of these at three sizes, all else as it is.
+"""Measure scaling in rows, topics, appends, segments and groups, by varying one at a time over three sizes.
 
     .venv/bin/python benchmarks/growth.py [--only rows,topics] [--rounds 5] [--share 1]
 
-Figures are seconds of a session that has done the work before, medians of several rounds. The exponent is that of the size
-in the seconds from the smallest store to the largest: 0 is flat, 1 grows as the size does.
+Figures are median seconds in a warm session. The exponent describes the growth from the smallest store to the largest: 0 is
+constant and 1 is linear.
 """
 
 import argparse
@@ -77,7 +77,7 @@ def main() -> None:
 
 
 def build(spark: Any, path: Path, size: Size) -> Any:
-    """A store of a size, put and dispatched by the jobs' own code."""
+    """Build a store of this size with the real put and dispatch."""
     from commitlake.pipelines.messaging.consume.offsets import OffsetAdvance, plan_commit
     from commitlake.pipelines.storage.store.commit import commit
 
@@ -137,7 +137,7 @@ def topic_name(number: int) -> str:
 
 
 def measure(store: Any, size: Size, rounds: int) -> dict[str, float]:
-    """Figure -> its value in a store: seconds, files, bytes."""
+    """Return a store's measurements by name, in seconds, files or bytes."""
     from commitlake.jobs.launch.run import Run
     from commitlake.pipelines.messaging.consume.offsets import OffsetAdvance, plan_commit
     from commitlake.pipelines.messaging.delay.operation import deliver
@@ -182,7 +182,7 @@ def measure(store: Any, size: Size, rounds: int) -> dict[str, float]:
 
 
 def files_of(store: Path) -> dict[str, float]:
-    """The store's files, and the bytes of those with rows and of Delta's logs."""
+    """Return the store's file count, and the bytes of its data files and Delta logs."""
     files = [file for file in store.rglob("*") if file.is_file() and not file.name.startswith(".")]
     log = [file for file in files if file.parent.name == "_delta_log"]
     size = sum(file.stat().st_size for file in files) / 1_000_000
@@ -191,7 +191,7 @@ def files_of(store: Path) -> dict[str, float]:
 
 
 def show(axis: str, sizes: Sequence[int], found: Sequence[Mapping[str, float]]) -> None:
-    """Print a line a figure: its value at each size, and the exponent where there are several."""
+    """Print each figure at every size, with its growth exponent."""
     print(f"\n{axis:<24}" + "".join(f"{size:>12,}" for size in sizes) + "    exponent")
     grows = math.log(sizes[-1] / sizes[0]) or math.nan
     for name in found[0]:

@@ -1,11 +1,11 @@
-"""A store with a long past: up to 100,000 segments of a gigabyte, of which Delta's logs know and no file is there.
+"""Measure jobs on a store with up to 100,000 segments of 1 GB, which exist only as entries in the Delta logs.
 
     .venv/bin/python benchmarks/past.py [--segments 100,2000,40000,100000] [--rounds 5]
 
 The files of the past have the statistics that real ones would have: a file a segment in the log, sorted runs of 256 million
-rows in the consume queue and the key index. Only what is new is put, dispatched and read: what is measured is what jobs take
-to pass over the rest. A key is looked up in all sorted runs, so the files of the index are there, all one small file.
-Figures are those of growth.py.
+rows in the consume queue and the key index. Only new messages are put, dispatched and read,
+so the figures show the cost of skipping the history. A key lookup opens every sorted run, so the index files exist, as links
+to one small file. The figures are the same as in growth.py.
 """
 
 import argparse
@@ -95,7 +95,7 @@ def with_past(spark: Any, path: Path, segments: int, like: Any) -> Any:
 
 
 def template(store: Any, table: Any) -> dict[str, Any]:
-    """The action by which Delta's log adds a file of a table."""
+    """Return the Delta action that adds one of a table's files."""
     commits = sorted(Path(store.path(table), "_delta_log").glob("*.json"))
     actions = [json.loads(line) for commit in commits for line in commit.read_text().splitlines()]
     added: dict[str, Any] = [action["add"] for action in actions if "add" in action][-1]
@@ -105,7 +105,7 @@ def template(store: Any, table: Any) -> dict[str, Any]:
 def file_like(
     like: Mapping[str, Any], name: str, size: int, rows: int, **bounds: tuple[Any, Any]
 ) -> dict[str, Any]:
-    """A file with other statistics: column -> its least and its greatest value."""
+    """Return a copy of an add action with other statistics, given as column -> (minimum, maximum)."""
     stats = json.loads(like["stats"])
     nulls = {column: rows if count else 0 for column, count in stats["nullCount"].items()}
     stats |= {
@@ -166,7 +166,7 @@ def index_files(segments: int, rows: int, like: Mapping[str, Any]) -> Iterator[d
 
 
 def link_index(table: Path, files: Iterator[dict[str, Any]], like: Any) -> None:
-    """Have the files of an index be there, as names of a small one."""
+    """Create the index's files as links to one small file."""
     from commitlake.schemas import MESSAGE_INDEX
 
     (small, *_) = Path(like.path(MESSAGE_INDEX)).glob("*.parquet")
@@ -191,7 +191,7 @@ def run_files(segments: int, rows: int) -> Iterator[tuple[int, int, int, int, in
 
 
 def write_commit(table: Path, name: str, number: int, files: Iterator[dict[str, Any]]) -> None:
-    """Add files to a table's log that are not there, in a commit with a number."""
+    """Write a Delta commit that adds nonexistent files to a table."""
     log = table / "_delta_log"
     version = len(list(log.glob("*.json")))
     info = {"timestamp": NOW_MS, "operation": "WRITE", "operationParameters": {}, "txnId": "past"}

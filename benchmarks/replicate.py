@@ -1,4 +1,4 @@
-"""How fast a slave takes over its master's log: `replicate` against a plain Delta copy of the same rows.
+"""Compare `replicate` with a plain Delta copy of the same rows.
 
     .venv/bin/python benchmarks/replicate.py [--messages 1000000] [--rounds 3]
 

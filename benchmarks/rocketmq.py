@@ -24,7 +24,7 @@ UNITS = {"query by key": "queries/s", "log bytes a message": "bytes"}
 
 
 def measured(messages: int) -> dict[str, float]:
-    """The figures of one run in a new directory. Raises SystemExit where RocketMQ does not run."""
+    """Return the figures of one run in a new directory. Raises SystemExit if RocketMQ does not run."""
     with tempfile.TemporaryDirectory() as work:
         command = ["java", "-Xmx2g", "-cp", f"{JARS}/*", str(PROGRAM), f"{work}/store", str(messages)]
         run = subprocess.run(command, capture_output=True, text=True, check=False)

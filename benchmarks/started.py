@@ -1,9 +1,9 @@
-"""Large jobs as a user starts them: each a process of its own, less the time of a session that does nothing.
+"""Time large jobs as new processes, minus the start-up time of an idle session.
 
     .venv/bin/python benchmarks/started.py [--messages 2000000] [--rounds 3]
 
 Messages of 300 bytes in 20 topics of 8 queues: a put beside a plain Delta append of the finished rows, a dispatch, and one
-GROUP BY over the log. The other benchmarks time what a session does that has done it before.
+GROUP BY over the log. The other benchmarks use a warm session.
 """
 
 import argparse
