@@ -1,4 +1,4 @@
-"""Split the slow and nightly tests into a core set, which every CI run executes, and rotating shards."""
+"""Split the slow and nightly tests into a core set, which every CI run executes, and shards."""
 
 from collections import Counter
 
