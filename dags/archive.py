@@ -10,10 +10,11 @@ archived. If the log says that a queue was recreated, trigger one run with `--re
 """
 
 from datetime import timedelta
+from typing import Any
 
-from airflow.sdk import DAG
+from airflow.sdk import DAG, task
 
-from commitlake_jobs import EVERY_DAG, LOG_GREW, ROCKETMQ_PARAMS, SHARED_PARAMS, Job, given, text
+from commitlake_jobs import EVERY_DAG, LOG, LOG_GREW, ROCKETMQ_PARAMS, SHARED_PARAMS, Job, given, text
 
 TOPICS = given("archive_topics")
 
@@ -31,7 +32,7 @@ with DAG(
     },
     **EVERY_DAG,
 ):
-    Job(
+    archive = Job(
         job="archive",
         options={
             "--namesrv": given("namesrv"),
@@ -47,3 +48,20 @@ with DAG(
         retries=0,
         execution_timeout=timedelta(hours=12),
     )
+
+    @task(trigger_rule="one_failed", outlets=[LOG_GREW], retries=0)
+    def dispatch_partial_run(target: dict[str, str], ti: Any = None, outlet_events: Any = None) -> None:
+        """A failed task emits no event, so announce the messages of the brokers that were archived."""
+        if (ti.xcom_pull(task_ids="archive") or {}).get("archived"):
+            outlet_events[LOG_GREW].add(LOG, extra=target)
+
+    @task(retries=0)
+    def all_brokers_archived() -> None:
+        """Fail the run with the archive task. Airflow looks only at the last tasks."""
+
+    target = {
+        "store": given("store"),
+        "profile": given("profile", "spark-conf/local.conf"),
+        "connection": given("connection", "spark_default"),
+    }
+    archive >> [dispatch_partial_run(target), all_brokers_archived()]

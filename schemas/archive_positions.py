@@ -10,7 +10,7 @@ ARCHIVE_POSITIONS = Table(
         ("topic", "string", "topic, without its namespace"),
         ("upstream_broker", "string", "name of the upstream broker"),
         ("queue_id", "int", "upstream queue"),
-        ("first_offset", "long", "upstream offset at which archiving started"),
+        ("first_offset", "long", "upstream offset from which the log has the archived messages"),
         ("next_offset", "long", "upstream offset of the next message to archive"),
         ("end_offset", "long", "the upstream queue's end offset when it was last seen"),
         ("message_id", "string", "upstream id of the message before next_offset, if known"),

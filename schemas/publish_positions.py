@@ -13,7 +13,7 @@ PUBLISH_POSITIONS = Table(
         (
             "store_timestamp",
             "long",
-            "its store time, which tells it from a message at that offset after a truncation",
+            "latest store time of the sent messages; those appended after a truncation are later",
         ),
     ),
     key=("publish_id", "topic", "queue_id"),

@@ -47,6 +47,9 @@ class Publisher:
         for queue, each in sorted(progress.items()):
             for rejection in each.rejections[: max(REJECTIONS_LISTED - self.rejected, 0)]:
                 self.context.warn(f"skipped {rejection}")
+            if each.rejected and self.rejected + each.rejected > REJECTIONS_LISTED:
+                offsets = ", ".join(f"{a}" if a == b else f"{a}-{b}" for a, b in each.rejected_ranges)
+                self.context.warn(f"skipped the rejected offsets {offsets} of queue {queue[1]} of {queue[0]}")
             self.published += each.published
             self.rejected += each.rejected
             if each.failure is not None:

@@ -19,6 +19,8 @@ from commitlake.pipelines.reading.query.queues import awaiting_dispatch
 from commitlake.pipelines.storage.dispatch.operation import dispatch
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.upstream import is_archived
+from commitlake.pipelines.storage.store.progress import expect_intact
+from commitlake.schemas import CONSUME_QUEUE
 
 FETCH_MESSAGES = 500_000
 
@@ -81,7 +83,11 @@ def _relay_queues(
         if not (ranges := next_ranges(starts, position.ends, generations, FETCH_MESSAGES)):
             break
         # A new snapshot omits messages that were erased meanwhile. The commit below detects a truncation.
-        rows = fetch_batch(publisher.context.store.snapshot(), ranges, None, selection).rows
+        snapshot = publisher.context.store.snapshot()
+        expect_intact(
+            snapshot, CONSUME_QUEUE
+        )  # an invalid table reads as empty, which would skip the backlog
+        rows = fetch_batch(snapshot, ranges, None, selection).rows
         progress = publisher.send(outgoing_rows(rows.where(~is_there), F.lit(target), mark))
         stops = {queue: each.stopped_at for queue, each in progress.items() if each.stopped_at is not None}
         reached = {each.queue: stops.get(each.queue, each.to_offset) for each in ranges}

@@ -29,13 +29,14 @@ from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import read_view
 from commitlake.pipelines.storage.views.read_only_sql import expect_predicate
-from commitlake.schemas import COMMITLOG, PUBLISH_POSITIONS
+from commitlake.pipelines.storage.views.retries import GROUP_SQL, POP_RETRY_TOPICS_SQL, original_topic_sql
+from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, PUBLISH_POSITIONS, SUBSCRIPTION_GROUPS, TOPICS
 
 # Matches are counted per bucket of the log. Buckets are merged into windows, each of which is shuffled and sent at once.
 BUCKET_BYTES, WINDOW_MESSAGES = 16 * 1024**2, 500_000
 TARGETS_LISTED = 20
 
-# The physical offset and store timestamp of each queue's last sent message.
+# The physical offset of each queue's last sent message, and the latest store timestamp up to it.
 Positions = Mapping[Queue, tuple[int, int]]
 
 
@@ -130,8 +131,17 @@ class Replay:
             is_sent = (F.col("physical_offset") <= F.col("sent_to")) & (
                 F.col("store_timestamp") <= F.col("sent_ms")
             )
+        if self.to_topic is None:
+            pop_topics = snapshot.store.spark.sql(
+                POP_RETRY_TOPICS_SQL,
+                consumer_offsets=snapshot.read(CONSUMER_OFFSETS),
+                subscription_groups=snapshot.read(SUBSCRIPTION_GROUPS),
+                topics=snapshot.read(TOPICS),
+            )
+            matched = matched.join(F.broadcast(pop_topics), topic == F.col("pop_topic"), "left")
+            matched = matched.withColumn("group", F.expr(GROUP_SQL))
         is_failed = topic.startswith(DEAD_LETTER_PREFIX) | topic.startswith(RETRY_PREFIX)
-        own_topic = F.coalesce(F.when(is_failed, properties["RETRY_TOPIC"]), topic)
+        own_topic = F.coalesce(F.when(is_failed, F.expr(original_topic_sql("`group`"))), topic)
         state = (
             F.when(
                 topic.isin(*SEND_FORBIDDEN) | topic.startswith(SYSTEM_PREFIX) | ~has_queue_entry(), "internal"
@@ -156,12 +166,22 @@ class Replay:
     def _plan_positions(self, snapshot: Snapshot, sent: Positions) -> Plan:
         positions = dict(self._positions(snapshot))
         for queue, last in sent.items():
-            # A concurrent run may be ahead. After a truncation, only the time shows which message is later.
-            positions[queue] = max(last, positions.get(queue, last), key=lambda each: (each[1], each[0]))
+            positions[queue] = merged_position(positions.get(queue, last), last)
         rows = [(self.publish_id, *queue, *last) for queue, last in sorted(positions.items())]
         others = snapshot.read(PUBLISH_POSITIONS).where(F.col("publish_id") != self.publish_id)
         own = frame_of(snapshot.store.spark, rows, PUBLISH_POSITIONS.columns)
         return Plan((snapshot.replace(PUBLISH_POSITIONS, others.unionByName(own).coalesce(1)),))
+
+
+def merged_position(saved: tuple[int, int], sent: tuple[int, int]) -> tuple[int, int]:
+    """Combine two (physical offset, latest store time) positions of a queue.
+
+    A concurrent run may be ahead, and imported store times may go backwards. After a truncation, offsets do.
+
+    >>> merged_position((10, 105), (20, 100)), merged_position((20, 105), (10, 105)), merged_position((20, 105), (5, 900))
+    ((20, 105), (20, 105), (5, 900))
+    """
+    return sent if sent[1] > saved[1] else (max(saved[0], sent[0]), saved[1])
 
 
 def windows(buckets: Sequence[tuple[int, int, int]]) -> list[tuple[int, int]]:

@@ -75,7 +75,8 @@ class QueueProgress:
     Attributes:
         unconfirmed: Messages whose flush or replication the broker could not confirm.
         rejections: Descriptions of the first rejected messages that were skipped.
-        last: Physical offset and store timestamp of the last message that was sent or skipped.
+        rejected_ranges: The first and last queue offset of each run of skipped messages.
+        last: Physical offset of the last message that was sent or skipped, and the latest store timestamp up to it.
         stopped_at: Queue offset of the first message that was not, if any.
     """
 
@@ -83,6 +84,7 @@ class QueueProgress:
     rejected: int = 0
     unconfirmed: int = 0
     rejections: list[str] = field(default_factory=list)
+    rejected_ranges: list[tuple[int, int]] = field(default_factory=list)
     last: tuple[int, int] | None = None
     stopped_at: int | None = None
     failure: RemotingError | None = None
@@ -191,8 +193,14 @@ class _Sender:
                 progress.stopped_at, progress.failure = first.queue_offset, failure
                 return False
             progress.rejected += 1
+            offset, ranges = first.queue_offset, progress.rejected_ranges
+            ranges.append((ranges.pop()[0] if ranges and ranges[-1][1] == offset - 1 else offset, offset))
             progress.rejections = [*progress.rejections, text][:REJECTIONS_LISTED]
-        progress.last = batch[-1].physical_offset, batch[-1].store_timestamp
+        latest_ms = max(each.store_timestamp for each in batch)
+        progress.last = (
+            batch[-1].physical_offset,
+            max(latest_ms, progress.last[1] if progress.last else latest_ms),
+        )
         return True
 
     def _request(self, batch: Sequence[OutgoingMessage]) -> bool:

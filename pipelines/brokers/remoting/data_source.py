@@ -6,6 +6,7 @@
 Each queue is one partition. The source commits nothing to the cluster: a stream's offsets are in its checkpoint.
 """
 
+import warnings
 import zlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -112,8 +113,8 @@ class RocketmqBatchReader(DataSourceReader):
 class RocketmqStreamReader(DataSourceStreamReader):
     """Each micro-batch reads every queue up to its current end. Queues that appear later are read from their start.
 
-    An offset has the next offset of each queue in `queues`. If a query restarts while a broker is down, that broker's
-    queues move to `absent` until it returns.
+    An offset has the next offset of each queue in `queues`. If a query restarts while a broker is down or behind, that
+    broker's offsets are kept in `absent` until it returns. `slaves` lists the brokers that have no master.
     """
 
     def __init__(self, options: SourceOptions) -> None:
@@ -144,15 +145,33 @@ class RocketmqStreamReader(DataSourceStreamReader):
                     )
                 )
         self._ends |= {queue: each.end for queue, each in bounds.items()}
-        return {"queues": nested(self._ends), "absent": nested(self._absent)}
+        slaves = sorted({queue.broker_name for queue, each in bounds.items() if not each.is_master})
+        return {"queues": nested(self._ends), "absent": nested(self._absent), "slaves": slaves}
 
     def partitions(self, start: dict[str, Any], end: dict[str, Any]) -> Sequence[InputPartition]:
         ends = unnested(end["queues"])
-        starts = unnested(end["absent"]) | unnested(start.get("absent", {})) | unnested(start["queues"])
-        self._absent = {queue: offset for queue, offset in starts.items() if queue not in ends}
+        starts = unnested(start["queues"])
+        for queue, kept in unnested(start.get("absent", {})).items():
+            if queue not in starts or queue.broker_name in start.get("slaves", ()):
+                starts[queue] = max(kept, starts.get(queue, 0))
+        recorded = unnested(end["absent"])
+        starts |= recorded
+        self._absent = {
+            queue: offset
+            for queue, offset in starts.items()
+            if queue not in ends or (offset > ends[queue] and queue.broker_name in end.get("slaves", ()))
+        }
+        if brokers := sorted({queue.broker_name for queue in self._absent.keys() - recorded.keys()}):
+            warnings.warn(
+                f"the query restarted while {', '.join(brokers)} is down or served by a lagging slave. Unless it runs one "
+                "more micro-batch, which records these offsets, messages of that broker will be read again",
+                stacklevel=2,
+            )
         partitions = []
         with Client(self._options.access, self._options.group) as client:
             for queue, end_offset in sorted(ends.items()):
+                if queue in self._absent:
+                    continue
                 offset = starts.get(queue)
                 if offset is not None and offset > end_offset and not start.get("initial"):
                     self._options.accept_loss(
@@ -182,7 +201,7 @@ def _queue_bounds(
             reply = client.pull_one(queue, broker.address, known)
             # A slave may lag behind what its master has served.
             end = reply.max_offset if broker.is_master else max(reply.max_offset, known)
-            bounds[queue] = PullRange(queue, broker.address, reply.min_offset, end)
+            bounds[queue] = PullRange(queue, broker.address, reply.min_offset, end, broker.is_master)
     return bounds
 
 

@@ -34,6 +34,7 @@ class PullRange(NamedTuple):
     address: str
     start: int
     end: int
+    is_master: bool = True
 
 
 class Window(NamedTuple):

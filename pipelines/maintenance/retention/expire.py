@@ -187,7 +187,7 @@ def plan_expiry(snapshot: Snapshot, now_ms: int, retention_hours: int, run_id: s
         head, min_offset=found.log_start, min_queue_offsets=_queue_starts(snapshot, head, found.log_start)
     )
     # Unlike the cache update after an append, this write must be retried after a conflict.
-    checkpoints = (*checkpoint_writes(snapshot), *archive_checkpoint_writes(snapshot))
+    checkpoints = (*checkpoint_writes(snapshot), *archive_checkpoint_writes(snapshot, found.log_start))
     return Plan((*checkpoints, replace(bounds_write(snapshot, later), may_lose=False)), result)
 
 

@@ -67,10 +67,17 @@ def positions_writes(snapshot: Snapshot, positions: Positions, may_lose: bool = 
     return (whole_table_write(snapshot, ARCHIVE_POSITIONS, rows, may_lose),)
 
 
-def archive_checkpoint_writes(snapshot: Snapshot) -> tuple[Write, ...]:
-    """Plan to checkpoint the positions before retention deletes the rows that they derive from."""
+def archive_checkpoint_writes(snapshot: Snapshot, log_start: int) -> tuple[Write, ...]:
+    """Plan to checkpoint the positions before retention deletes the rows below `log_start`."""
     latest = Snapshot(snapshot.store)
-    return () if is_slave(snapshot) else positions_writes(latest, read_archive_positions(latest))
+    if is_slave(snapshot) or not (positions := dict(read_archive_positions(latest))):
+        return ()
+    # If a truncation later removes a queue's remaining rows, it must not rewind into those that expire now.
+    for last in _last_rows(latest.read(COMMITLOG).where(F.col("physical_offset") < log_start), -1):
+        saved = positions.get(last.queue)
+        if saved is not None and saved.first_offset < last.next_offset <= saved.next_offset:
+            positions[last.queue] = replace(saved, first_offset=last.next_offset)
+    return positions_writes(latest, positions)
 
 
 def reconciled(checkpoint: Positions, in_log: Positions, log_start: int) -> Positions:

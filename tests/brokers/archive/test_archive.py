@@ -177,6 +177,7 @@ def test_positions_survive_retention_and_failover(cluster, open_store, spark, tm
     store.dispatch()
     store.maintain(retention_hours=72, force=True, now_ms=START_MS + 9 * DAY_MS)
     assert bodies(store) == {}
+    assert store.archive_positions.where("first_offset = 1").count() == 1
     cluster.b.add("T", 0, "replicated")
     assert store.archive(cluster.address, "T").archived == 1
 

@@ -2,7 +2,8 @@
 
 import pytest
 
-from commitlake import PartialFailureError, Store
+from commitlake import PartialFailureError, Store, StoreError
+from commitlake.pipelines.brokers.publish import relay
 from commitlake.pipelines.brokers.publish.outgoing import PUBLISHED_BY
 from tests.harness import START_MS, raw
 
@@ -58,20 +59,20 @@ def test_relay_schedules_without_a_loop(cluster, harness, spark):
     store.archive(cluster.address, "T", now_ms=START_MS)
     scenario.put(START_MS, {"topic": "T", "body": "now"}, {"topic": "T", "body": "later", "delay_level": 1})
 
-    def relay(**more):
+    def run_relay(**more):
         return store.publish(cluster.address, group="relay", topic="T", **more)
 
-    first = relay()
+    first = run_relay()
     assert (first.published, first.skipped) == (1, 1)
     scenario.deliver(START_MS + 60_000)
     cluster.a.fault = lambda *_: (16,)
     with pytest.raises(PartialFailureError):
-        relay()
+        run_relay()
     cluster.a.fault = None
-    assert relay().published == 1
+    assert run_relay().published == 1
     assert not {"DELAY", "REAL_TOPIC", "REAL_QID"} & cluster.a.queues["T", 0][-1].property_map.keys()
     assert store.archive(cluster.address, "T").archived == 2
-    assert relay().published == 0
+    assert run_relay().published == 0
     assert cluster.a.bodies("T", 0) == ["upstream", "now", "later"]
     assert store.consumer_progress.where("`group` = 'relay' AND lag > 0").isEmpty()
 
@@ -100,3 +101,33 @@ def test_bad_input_sends_nothing(cluster, harness):
         run = scenario.job("publish", START_MS, "--namesrv", cluster.address, *more, exit_status=2)
         assert run.result["error_code"] == code
     assert cluster.a.requests == []
+
+
+def test_replay_finds_original_topics(cluster, harness, spark):
+    scenario = harness()
+    cluster.create("T", brokers="a")
+    scenario.append(
+        {"body": b"grpc", "topic": "%DLQ%g", "properties": raw(DLQ_ORIGIN_TOPIC="T")},
+        {"body": b"pop", "topic": "%DLQ%g", "properties": raw(RETRY_TOPIC="%RETRY%g_T")},
+        {"body": b"retry", "topic": "%RETRY%g+T"},
+    )
+    assert Store(spark, scenario.store.uri).publish(cluster.address, where="true").published == 3
+    assert sorted(cluster.a.bodies("T", 0)) == ["grpc", "pop", "retry"]
+
+
+def test_relay_stops_if_queues_become_invalid(cluster, harness, spark, monkeypatch):
+    scenario = harness()
+    store = Store(spark, scenario.store.uri)
+    cluster.create("T", brokers="a")
+    scenario.put(START_MS, {"topic": "T"})
+    next_ranges = relay.next_ranges
+
+    def after_external_delete(*given):
+        spark.sql(f"DELETE FROM delta.`{store.uri}/consume_queue`")
+        return next_ranges(*given)
+
+    monkeypatch.setattr(relay, "next_ranges", after_external_delete)
+    with pytest.raises(StoreError) as raised:
+        store.publish(cluster.address, group="relay", topic="T")
+    assert raised.value.code == "DERIVED_TABLE_INVALID"
+    assert store.consumer_offsets.where("next_offset > 0").isEmpty()

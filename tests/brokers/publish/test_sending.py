@@ -100,3 +100,13 @@ def test_rate_is_not_exceeded(rules):
     began = time.monotonic()
     assert send_messages(messages(*"m" * 20), replace(rules, rate=100))["T", 0].published == 20
     assert time.monotonic() - began >= 0.2
+
+
+def test_every_skipped_offset_is_recorded(rules):
+    progress = send_messages(messages("", "a", *[""] * 30), replace(rules, skip_rejected=True))["T", 0]
+    assert progress.rejected_ranges == [(0, 0), (2, 31)]
+
+
+def test_position_has_the_latest_store_time(rules):
+    first, second = messages("a", "b")
+    assert send_messages([first._replace(store_timestamp=9), second], rules)["T", 0].last == (100, 9)

@@ -152,7 +152,7 @@ class FakeCluster(FakeServer):
 
     def __init__(self):
         super().__init__()
-        self.a, self.b = FakeBroker(), FakeBroker()
+        self.a, self.b, self.slaves = FakeBroker(), FakeBroker(), set()
         self.brokers, self.advertised = {"broker-a": self.a, "broker-b": self.b}, {}
 
     def create(self, topic, queues=1, brokers="ab"):
@@ -170,7 +170,11 @@ class FakeCluster(FakeServer):
         }
         route = {
             "brokerDatas": [
-                {"brokerName": name, "cluster": "DefaultCluster", "brokerAddrs": {"0": addresses[name]}}
+                {
+                    "brokerName": name,
+                    "cluster": "DefaultCluster",
+                    "brokerAddrs": {int(name in self.slaves): addresses[name]},
+                }
                 for name in counts
             ],
             "queueDatas": [

@@ -116,10 +116,28 @@ def test_stream_keeps_position_of_absent_broker_across_restarts(options, cluster
     cluster.advertised["broker-b"] = None
     for _ in range(2):
         stream = Stream(options, stream.offset)
-        assert stream.next_batch() + stream.next_batch() == []
+        with pytest.warns(UserWarning, match="broker-b is down"):
+            assert stream.next_batch() == []
+        assert stream.next_batch() == []
     del cluster.advertised["broker-b"]
     cluster.b.add("T", 0, "b1")
     assert Stream(options, stream.offset).next_batch() == ["b1"]
+
+
+def test_stream_waits_for_a_lagging_slave(options, cluster):
+    stream = Stream(options)
+    stream.next_batch()
+    on_master = list(cluster.a.queues["T", 0])
+    cluster.slaves.add("broker-a")
+    del cluster.a.queues["T", 0][1:]
+    stream = Stream(options, stream.offset)
+    with pytest.warns(UserWarning, match="lagging slave"):
+        assert stream.next_batch() == []
+    assert stream.next_batch() == []
+    cluster.slaves.clear()
+    cluster.a.queues["T", 0] = on_master
+    cluster.a.add("T", 0, "a4")
+    assert Stream(options, stream.offset).next_batch() == ["a4"]
 
 
 def test_stream_fails_on_recreated_queue(options, cluster):
