@@ -176,14 +176,8 @@ def topics(
     _expect_applicable(text_options, action, TopicsAction.body_schema, TopicsAction.infer_schema)
     _expect_applicable(_given(sample=sample, out=out), action, TopicsAction.infer_schema)
     if action in (TopicsAction.list, TopicsAction.list_groups):
-        if name:
-            raise BadInput(
-                f"topics {action} takes no name, found {name}; omit it", code="CONFLICTING_OPTIONS"
-            )
-        return _list_topics(run, output) if action == TopicsAction.list else _list_groups(run, output)
-    if not name:
-        kind = "group" if action.endswith("-group") else "topic"
-        raise BadInput(f"{action} needs the name of a {kind}: topics {action} NAME", code="MISSING_OPTION")
+        return _list(run, action, name, output)
+    name = _required_name(action, name)
     match action:
         case TopicsAction.create:
             return operation.create_topic(run, name, **topic_options)
@@ -205,6 +199,19 @@ def topics(
             return operation.update_group(run, name, **group_options)
         case _:
             return operation.delete_group(run, name)
+
+
+def _list(run: Run, action: TopicsAction, name: str | None, output: Output) -> OperationResult:
+    if name:
+        raise BadInput(f"topics {action} takes no name, found {name}; omit it", code="CONFLICTING_OPTIONS")
+    return _list_topics(run, output) if action == TopicsAction.list else _list_groups(run, output)
+
+
+def _required_name(action: TopicsAction, name: str | None) -> str:
+    if not name:
+        kind = "group" if action.endswith("-group") else "topic"
+        raise BadInput(f"{action} needs the name of a {kind}: topics {action} NAME", code="MISSING_OPTION")
+    return name
 
 
 def _read_schema(run: Run, file: str | None) -> bytes:
