@@ -22,7 +22,7 @@ THREADS = 16
 
 @dataclass(frozen=True)
 class ArchiveRequest:
-    """What to archive.
+    """The topics and options of an archive run.
 
     Attributes:
         topics: Empty for all topics.

@@ -70,7 +70,7 @@ class SendRules:
 
 @dataclass
 class QueueProgress:
-    """What became of one queue's rows.
+    """The outcome of sending one queue's rows.
 
     Attributes:
         unconfirmed: Messages whose flush or replication the broker could not confirm.

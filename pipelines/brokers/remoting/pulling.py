@@ -53,7 +53,7 @@ class Window(NamedTuple):
 
 
 class MessageIdentity(NamedTuple):
-    """What tells a message from another one that later takes its queue offset."""
+    """Distinguishes a message from another one that later takes its queue offset."""
 
     message_id: str
     store_timestamp: int

@@ -60,7 +60,7 @@ LATE_COPIES_REASON = "copies of erased messages"
 
 @dataclass
 class ErasureProgress:
-    """What one call of `advance_erasures` did.
+    """The outcome of one call of `advance_erasures`.
 
     Attributes:
         applied: Erasures that were interrupted or new to this store, and are now redacted.

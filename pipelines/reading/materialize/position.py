@@ -1,4 +1,4 @@
-"""How far a target has processed the log, and where its next refresh starts."""
+"""The position of a target in the log, at which its next refresh starts."""
 
 import hashlib
 import json

@@ -48,7 +48,7 @@ Options = Mapping[str, str | Sequence[str] | None]
 
 @dataclass(frozen=True)
 class RefreshRequest:
-    """What the user asked of one target. `options` are the arguments of `Definition.with_options`."""
+    """A request to refresh one target. `options` are the arguments of `Definition.with_options`."""
 
     topic: str | None = None
     options: Options = field(default_factory=dict)
