@@ -155,12 +155,12 @@ class Job(SparkSubmitOperator):
 
     def execute(self, context: Any) -> dict[str, Any]:
         if not self.only_with:
-            raise AirflowSkipException("the param that this task needs is not set")
+            raise AirflowSkipException("The param that this task needs is not set.")
         expect_profile(self.properties_file, json.loads(self.profiles))
         if not self.store:
             raise AirflowFailException(
-                "no store; set the param `store`, or a default for all runs: airflow variables set commitlake "
-                """'{"store": "hdfs:///stores/orders"}'"""
+                "There is no store; set the param `store`, or a default for all runs: `airflow variables set commitlake "
+                """'{"store": "hdfs:///stores/orders"}'`."""
             )
         target = {"store": self.store, "profile": self.properties_file, "connection": self._conn_id}
         installation = locate()
@@ -274,8 +274,8 @@ def expect_profile(profile: str, allowed: Iterable[str]) -> None:
     own = [f"spark-conf/{file.name}" for file in sorted((locate().home / "spark-conf").glob("*.conf"))]
     if profile not in (*own, *allowed):
         raise AirflowFailException(
-            f"profile is {profile!r}; expected one of {', '.join([*own, *allowed])}. Allow others in the Variable: "
-            """'{"profile": "default.conf", "profiles": ["other.conf"]}'"""
+            f"The profile is {profile!r}; expected one of {', '.join([*own, *allowed])}. Allow others in the Variable: "
+            """'{"profile": "default.conf", "profiles": ["other.conf"]}'."""
         )
 
 

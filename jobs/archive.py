@@ -55,7 +55,7 @@ def archive(
     """Append the new messages of a running RocketMQ cluster's topics to the store."""
     if recover and every is not None:
         raise BadInput(
-            "--recover would hide later outages; run it once, without --every", code="CONFLICTING_OPTIONS"
+            "--recover would hide later outages; run it once, without --every.", code="CONFLICTING_OPTIONS"
         )
     step = partial(
         operation.archive,

@@ -39,7 +39,7 @@ def doctor(
     result = summarize(checks)
     if result.bad:
         run.end_with(
-            EXIT_FAILED, f"{result.bad} of {result.checked} checks failed; see the suggested fixes above"
+            EXIT_FAILED, f"{result.bad} of {result.checked} checks failed; see the suggested fixes above."
         )
     return result
 

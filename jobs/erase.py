@@ -41,10 +41,10 @@ def erase(
     """Irreversibly remove the content of the matching messages and of all their copies."""
     result = operation.erase(run, where, reason, topic=topic, dry_run=dry_run, purge=purge)
     if result.still_readable:
-        run.end_with(EXIT_FAILED, "a materialized table may still have the erased rows; see the warnings")
+        run.end_with(EXIT_FAILED, "A materialized table may still have the erased rows; see the warnings.")
     elif purge and result.waiting_for:
         run.end_with(
-            EXIT_FAILED, "the messages are erased, but some files could not be purged; see the warnings"
+            EXIT_FAILED, "The messages are erased, but some files could not be purged; see the warnings."
         )
     return result
 

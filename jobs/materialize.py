@@ -73,7 +73,7 @@ def materialize(
     """Write a topic to a plain Delta table with typed columns, and keep it up to date."""
     expect_interval(every, for_)
     if unregister and every is not None:
-        raise BadInput("--unregister takes only --to", code="CONFLICTING_OPTIONS")
+        raise BadInput("--unregister takes only --to.", code="CONFLICTING_OPTIONS")
     if to is not None and is_table_name(to) and not unregister:
         # The same catalog as for `register`.
         run.session_settings |= {"spark.sql.catalogImplementation": "hive", WAREHOUSE: "spark-warehouse"}

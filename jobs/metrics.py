@@ -32,7 +32,7 @@ def metrics(
     """Print lag, backlog and job metrics in the OpenMetrics format."""
     if alert_rules is not None:
         if out is not None:
-            raise BadInput("pass --alert-rules or --out, not both", code="CONFLICTING_OPTIONS")
+            raise BadInput("Pass --alert-rules or --out, not both.", code="CONFLICTING_OPTIONS")
         operation.write_alert_rules(alert_rules)
         return {"out": alert_rules}
     select_target(run, cluster)

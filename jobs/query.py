@@ -74,7 +74,7 @@ def query(
     """Look up messages by id, key, offset or time, or show queue and consumer status."""
     select_target(run, cluster)
     if value is not None and key is not None:
-        raise BadInput(f"the key is given twice: {value!r} and --key {key!r}", code="CONFLICTING_OPTIONS")
+        raise BadInput(f"The key is given twice: {value!r} and --key {key!r}.", code="CONFLICTING_OPTIONS")
     result = operation.query(
         run,
         kind,

@@ -37,7 +37,7 @@ def report(
     if watch:
         return _watch(run, out, replica, port, every)
     if out is None:
-        raise BadInput("report needs --out FILE, or --watch to serve it", code="MISSING_OPTION")
+        raise BadInput("report needs --out FILE, or --watch to serve it.", code="MISSING_OPTION")
     return operation.report(run, out, replica=replica)
 
 

@@ -123,7 +123,7 @@ def run_cycle(
 def _with_exit_status(run: Run, result: operation.CycleResult) -> operation.CycleResult:
     """Fail if a materialized table could not be refreshed, but keep the counts of the other steps."""
     if result.materialize is not None and result.materialize.errors:
-        run.end_with(EXIT_FAILED, f"a materialized table was not refreshed: {result.materialize.errors[0]}")
+        run.end_with(EXIT_FAILED, f"A materialized table was not refreshed: {result.materialize.errors[0]}")
     return result
 
 

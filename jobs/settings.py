@@ -43,7 +43,7 @@ def settings(
     """Show or change the settings of a store."""
     names = names or []
     if action == SettingsAction.set:
-        return change_settings(run, assigned(names, "a setting"), dry_run=dry_run)
+        return change_settings(run, assigned(names, "A setting"), dry_run=dry_run)
     if action == SettingsAction.unset:
         return change_settings(run, dict.fromkeys(names), dry_run=dry_run)
     result = show_settings(run)

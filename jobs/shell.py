@@ -55,7 +55,9 @@ def _lines(run: Run, file: Path | None) -> Iterator[str]:
         try:
             lines: Iterable[str] = file.read_text(encoding="utf-8").splitlines()
         except UnicodeDecodeError:
-            raise BadInput(f"{file} is not UTF-8 text; expected one command per line", code="USAGE") from None
+            raise BadInput(
+                f"{file} is not UTF-8 text; expected one command per line.", code="USAGE"
+            ) from None
     else:
         lines = _typed(run) if sys.stdin.isatty() else sys.stdin
     for line in map(str.strip, lines):
@@ -129,7 +131,7 @@ def _run_line(run: Run, line: str) -> int:
         arguments = arguments[1:]
     name = arguments[0].replace("-", "_") if arguments else ""
     if name in UNAVAILABLE:
-        print(f"error: {arguments[0]} needs its own process; run it outside the shell", file=sys.stderr)
+        print(f"error: {arguments[0]} needs its own process; run it outside the shell.", file=sys.stderr)
         return 2
     names_a_store = any(each.split("=")[0] in ("--store", "--cluster") for each in arguments)
     if run.store_uri and name in JOBS and not names_a_store:
@@ -139,7 +141,7 @@ def _run_line(run: Run, line: str) -> int:
     except SystemExit as leave:
         return int(leave.code or 0)
     except (BadInput, KeyboardInterrupt) as failure:
-        print(f"error: {str(failure) or 'interrupted'}", file=sys.stderr)
+        print(f"error: {str(failure) or 'The command was interrupted.'}", file=sys.stderr)
         return 1
     finally:
         run.interruptions = 0  # Ctrl-C ends the command, not the shell

@@ -84,9 +84,9 @@ def sql(
     file = None if out is None else expect_out_file(out)
     format = file_format(file, output) if file else output or "table"
     if format == "parquet" and not file:
-        raise BadInput("--output parquet needs --out FILE", code="MISSING_OPTION")
+        raise BadInput("--output parquet needs --out FILE.", code="MISSING_OPTION")
     if escape_formulas and format != "csv":
-        raise BadInput("--escape-formulas applies only to CSV output", code="CONFLICTING_OPTIONS")
+        raise BadInput("--escape-formulas applies only to CSV output.", code="CONFLICTING_OPTIONS")
     csv = CsvEncoder(file is not None if escape_formulas is None else escape_formulas)
     limit = min(limit or (sys.maxsize if file else DEFAULT_LIMITS[format]), sys.maxsize)
     rows = operation.sql(

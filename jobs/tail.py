@@ -54,7 +54,7 @@ def tail(
 ) -> dict[str, Any]:
     """Print the newest messages of a topic, without a listener or consumer group."""
     if not follow and (every, duration) != (None, None):
-        raise BadInput("--every and --for need --follow", code="CONFLICTING_OPTIONS")
+        raise BadInput("--every and --for need --follow.", code="CONFLICTING_OPTIONS")
     totals: dict[str, Any] = {"found": 0, "next_offset": None}
 
     def print_new() -> None:

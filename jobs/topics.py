@@ -12,7 +12,7 @@ from commitlake.jobs.launch.listings import list_groups, list_topics
 from commitlake.jobs.launch.output import Output
 from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.engine.spark_internals.files import read_bytes
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput, with_period
 from commitlake.pipelines.reading.query.out_file import expect_out_file
 from commitlake.pipelines.storage.body_schemas import operation as schemas
 from commitlake.pipelines.storage.body_schemas.inference import InferSchemaResult, infer_schema
@@ -203,28 +203,30 @@ def topics(
 
 def _list(run: Run, action: TopicsAction, name: str | None, output: Output) -> OperationResult:
     if name:
-        raise BadInput(f"topics {action} takes no name, found {name}; omit it", code="CONFLICTING_OPTIONS")
+        raise BadInput(f"topics {action} takes no name, found {name}; omit it.", code="CONFLICTING_OPTIONS")
     return _list_topics(run, output) if action == TopicsAction.list else _list_groups(run, output)
 
 
 def _required_name(action: TopicsAction, name: str | None) -> str:
     if not name:
         kind = "group" if action.endswith("-group") else "topic"
-        raise BadInput(f"{action} needs the name of a {kind}: topics {action} NAME", code="MISSING_OPTION")
+        raise BadInput(f"{action} needs the name of a {kind}: `topics {action} NAME`.", code="MISSING_OPTION")
     return name
 
 
 def _read_schema(run: Run, file: str | None) -> bytes:
     if file is None:
         raise BadInput(
-            "body-schema needs --schema FILE. To see recorded schemas, query the table body_schemas",
+            "body-schema needs --schema FILE. To see recorded schemas, query the table body_schemas.",
             code="MISSING_OPTION",
         )
     path = local_path(file)
     try:
         return read_bytes(run.spark, file) if path is None else Path(path).read_bytes()
     except OSError as failure:
-        raise BadInput(f"cannot read the --schema file: {failure}", code="PATH_NOT_FOUND") from failure
+        raise BadInput(
+            f"Cannot read the --schema file: {with_period(failure)}", code="PATH_NOT_FOUND"
+        ) from failure
 
 
 def _infer_schema(run: Run, topic: str, out: str | None, options: Mapping[str, Any]) -> InferSchemaResult:
@@ -260,7 +262,7 @@ def _expect_applicable(options: Mapping[str, Any], action: TopicsAction, *accept
         flags = ", ".join(f"--{option.replace('_', '-')}" for option in options)
         verb = "do" if len(accepting) > 1 else "does"
         raise BadInput(
-            f"{action} does not accept {flags}; only {' and '.join(accepting)} {verb}",
+            f"{action} does not accept {flags}; only {' and '.join(accepting)} {verb}.",
             code="CONFLICTING_OPTIONS",
         )
 

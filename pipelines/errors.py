@@ -34,6 +34,22 @@ class BadInput(StoreError):
     code = "BAD_INPUT"
 
 
+def capitalized(text: str) -> str:
+    """Upper-case the first letter of a phrase that starts an error message. Unlike `str.capitalize`, keep the rest."""
+    return text[:1].upper() + text[1:]
+
+
+def with_period(text: object) -> str:
+    """End text with a period unless it already ends a sentence, as another program's error text may or may not."""
+    stripped = str(text).rstrip()
+    return stripped if stripped.endswith((".", "?", "!")) else f"{stripped}."
+
+
+def as_sentence(phrase: str) -> str:
+    """Turn a phrase into an error message. It must not start with a case-sensitive name."""
+    return with_period(capitalized(phrase))
+
+
 def describe_failure(failure: BaseException) -> str:
     """Turn an exception from reading or parsing a file into a short phrase for an error message.
 

@@ -48,7 +48,7 @@ def parse_time(value: int | str | datetime, *, name: str, now_ms: int, zone: str
         if int(text) in EPOCH_SECONDS:
             raise BadInput(
                 f"{name} is {text}, which looks like epoch seconds; expected milliseconds. "
-                f"Use {text}000 or {format_time(int(text) * 1_000)}",
+                f"Use {text}000 or {format_time(int(text) * 1_000)} instead.",
                 code="TIME_IN_SECONDS",
             )
         return int(text)
@@ -65,7 +65,7 @@ def parse_time(value: int | str | datetime, *, name: str, now_ms: int, zone: str
     except ValueError:
         raise BadInput(
             f"{name} is {text!r}; expected a time such as 2026-11-21T07:20:58Z, now, -10m, "
-            "2026-11-21#07:20:58:000 or epoch milliseconds",
+            "2026-11-21#07:20:58:000 or epoch milliseconds.",
             code="INVALID_TIME",
         ) from None
     return _epoch_ms(parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC))
@@ -76,7 +76,7 @@ def parse_duration_ms(text: str, *, name: str) -> int:
     amounts = re.findall(_AMOUNT, text)
     if not re.fullmatch(f"(?:{_AMOUNT})+", text.strip()) or any(unit not in _UNIT_MS for _, unit in amounts):
         raise BadInput(
-            f"{name} is {text!r}; expected a duration with a unit, such as 500ms, 30s, 10m, 1h30m or 2d",
+            f"{name} is {text!r}; expected a duration with a unit, such as 500ms, 30s, 10m, 1h30m or 2d.",
             code="INVALID_DURATION",
         )
     return int(sum(Decimal(amount) * _UNIT_MS[unit] for amount, unit in amounts))

@@ -55,7 +55,7 @@ def expect_no_secret(uri: str) -> str:
     if _CREDENTIALS.match(uri):
         raise BadInput(
             f"{redact_uri(uri)} contains a password or a key, which would be recorded in tables and logs. Remove it "
-            "from the URI, and use Spark's spark.hadoop.fs.* settings or a credentials provider",
+            "from the URI, and use Spark's spark.hadoop.fs.* settings or a credentials provider.",
             code="CREDENTIALS_IN_URI",
         )
     return uri

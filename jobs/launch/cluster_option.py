@@ -23,9 +23,9 @@ def select_target(run: Run, cluster: str | None) -> None:
     if cluster is None:
         if not run.store_uri:
             raise BadInput(
-                "Missing option '--store'. Pass it, set COMMITLAKE_STORE or use --cluster", code="USAGE"
+                "Missing option '--store'. Pass it, set COMMITLAKE_STORE or use --cluster.", code="USAGE"
             )
     elif run.store_uri in ("", os.environ.get("COMMITLAKE_STORE")):
         run.store_uri = ""
     else:
-        raise BadInput("pass --store or --cluster, not both", code="CONFLICTING_OPTIONS")
+        raise BadInput("Pass --store or --cluster, not both.", code="CONFLICTING_OPTIONS")

@@ -18,6 +18,7 @@ from typer.core import TyperCommand, TyperOption
 
 from commitlake.jobs.launch.examples import epilog
 from commitlake.jobs.launch.printable import printable
+from commitlake.pipelines.errors import with_period
 from commitlake.pipelines.monitoring.execution.result_line import result_line
 
 JOBS_FOLDER = Path(__file__).resolve().parent.parent
@@ -64,7 +65,7 @@ def run_app(app: typer.Typer, job_name: Sequence[str], arguments: list[str]) -> 
     except typer.Exit as leave:
         raise SystemExit(leave.exit_code) from None
     except typer.exceptions.TyperException as wrong:
-        _fail(job_name, arguments, f"{printable(wrong.format_message())} See --help", "USAGE")
+        _fail(job_name, arguments, f"{printable(wrong.format_message())} See --help.", "USAGE")
         raise SystemExit(EXIT_BAD_INPUT) from None
     except KeyboardInterrupt:  # raised before typer handles it
         status = _INTERRUPTED
@@ -103,8 +104,8 @@ class Stderr(io.TextIOWrapper):
 def end_interrupted(job_name: Sequence[str], arguments: Sequence[str]) -> NoReturn:
     """Report a Ctrl-C that arrived while the command was starting or finishing, and exit with status 1."""
     before, after = (
-        "interrupted before it began; nothing was changed",
-        f"interrupted while finishing; {SAFE_TO_RETRY}",
+        "The command was interrupted before it began; nothing was changed.",
+        f"The command was interrupted while finishing; {SAFE_TO_RETRY}.",
     )
     _fail(job_name, arguments, after if has_begun.is_set() else before, "INTERRUPTED")
     raise SystemExit(EXIT_FAILED)
@@ -135,7 +136,7 @@ def _write_local_result(path: str | None, line: dict[str, Any]) -> None:
     try:
         Path(path).write_text(json.dumps(line, ensure_ascii=False) + "\n", encoding="utf-8")
     except OSError as failure:
-        print(f"error: the result could not be written to {path}: {failure}", file=sys.stderr)
+        print(f"error: The result could not be written to {path}: {with_period(failure)}", file=sys.stderr)
 
 
 def print_error(text: str, debug: bool) -> None:

@@ -29,7 +29,7 @@ from commitlake.jobs.launch.command_line import (
 from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.size_of_work import Workload
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
-from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.errors import BadInput, StoreError, with_period
 from commitlake.pipelines.monitoring.execution.failures import as_store_error, first_line
 from commitlake.pipelines.monitoring.execution.history import record_run
 from commitlake.pipelines.monitoring.execution.result_line import result_line
@@ -133,7 +133,7 @@ def _run(
     except (Exception, KeyboardInterrupt) as failure:
         # Checked first, because interrupted code may report an unreadable input instead.
         if run.is_interruption(failure):
-            error = StoreError(f"{run.job} was interrupted; {SAFE_TO_RETRY}", code="INTERRUPTED")
+            error = StoreError(f"{run.job} was interrupted; {SAFE_TO_RETRY}.", code="INTERRUPTED")
         else:
             error = as_store_error(run, failure)
             has_failed = not isinstance(error, BadInput)
@@ -149,7 +149,9 @@ def _run(
         except Exception as failure:
             exit_status = exit_status or EXIT_FAILED
             line["status"] = "failed"
-            print_error(f"the result could not be written to {result_path}: {first_line(failure)}", debug)
+            print_error(
+                with_period(f"The result could not be written to {result_path}: {first_line(failure)}"), debug
+            )
     # After a second Ctrl-C exit immediately instead of waiting for the commit lock.
     if run.interruptions < 2 and (run.wrote or (has_failed and run.store_uri)):
         record_run(run, started_ms, line)

@@ -27,8 +27,8 @@ class LivePage:
             listener = socket.create_server((LOOPBACK, port))
         except OSError as failure:
             raise BadInput(
-                f"cannot listen on {LOOPBACK}:{port} ({os.strerror(failure.errno or 0)}); choose another --port, "
-                "or omit it to use a free one",
+                f"Cannot listen on {LOOPBACK}:{port} ({os.strerror(failure.errno or 0)}); choose another --port, "
+                "or omit it to use a free one.",
                 code="PORT_UNAVAILABLE",
             ) from failure
         with listener:  # the server duplicates the socket

@@ -27,6 +27,6 @@ def assigned(assignments: Iterable[str], named: str) -> dict[str, str]:
     for assignment in assignments:
         name, equals, text = assignment.partition("=")
         if not equals or not name.strip():
-            raise BadInput(f'{named} is "{assignment}"; expected name=value', code="USAGE")
+            raise BadInput(f'{named} is "{assignment}"; expected `name=value`.', code="USAGE")
         texts[name.strip()] = text
     return texts

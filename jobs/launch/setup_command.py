@@ -14,7 +14,7 @@ from commitlake.jobs.launch.command_line import (
     result_line,
 )
 from commitlake.jobs.launch.printable import printable
-from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.errors import BadInput, StoreError, with_period
 
 
 def setup_command(function: Callable[..., dict[str, Any] | None]) -> Callable[..., None]:
@@ -31,7 +31,11 @@ def setup_command(function: Callable[..., dict[str, Any] | None]) -> Callable[..
         try:
             result = function(**options)
         except (StoreError, OSError) as failure:
-            error = failure if isinstance(failure, StoreError) else StoreError(failure, code="IO_ERROR")
+            error = (
+                failure
+                if isinstance(failure, StoreError)
+                else StoreError(with_period(failure), code="IO_ERROR")
+            )
             print(f"error: {printable(str(error))}", file=sys.stderr)
             report("failed", {"error_code": error.code})
             raise SystemExit(EXIT_BAD_INPUT if isinstance(failure, BadInput) else EXIT_FAILED) from None

@@ -15,7 +15,7 @@ def expect_interval(every: float | None, lasting: float | None) -> None:
     """Reject `--for` without `--every`."""
     if every is None and lasting is not None:
         raise BadInput(
-            "--for limits how long the command keeps repeating, and needs --every SECONDS", code="USAGE"
+            "--for limits how long the command keeps repeating, and needs --every SECONDS.", code="USAGE"
         )
 
 

@@ -41,8 +41,8 @@ def time_limit(spark: SparkSession, seconds: float | None) -> Iterator[None]:
     except Exception as failure:
         if was_stopped.is_set():
             raise StoreError(
-                f"the query took longer than {seconds:g} s and was stopped, so any printed rows are incomplete. "
-                "Narrow the query or raise --timeout",
+                f"The query took longer than {seconds:g} s and was stopped, so any printed rows are incomplete. "
+                "Narrow the query or raise --timeout.",
                 code="QUERY_TIMEOUT",
             ) from failure
         raise

@@ -58,19 +58,19 @@ def test_repeated_creation_with_other_settings_is_rejected(commitlake, store):
     ("arguments", "sentence"),
     [
         (["--set", "maxMesageSize=1"],
-         'setting "maxMesageSize" is not known; the nearest known name is maxMessageSize'),
-        (["--set", "maxMessageSize"], '--set is "maxMessageSize"; expected name=value'),
+         'The setting "maxMesageSize" is not known; the nearest known name is maxMessageSize'),
+        (["--set", "maxMessageSize"], '--set is "maxMessageSize"; expected `name=value`'),
         (["--set", "maxMessageSize=big"],
-         'setting maxMessageSize is "big"; expected a whole number from 1 to 2147483647'),
+         'The setting maxMessageSize is "big"; expected a whole number from 1 to 2147483647'),
         (["--set", "timeZone=ROC"],  # of Python's tables, and not of Java's
-         'setting timeZone is "ROC", which this Java version does not know. Update Java, or use an equivalent zone in a '
+         'The setting timeZone is "ROC", which this Java version does not know. Update Java, or use an equivalent zone in a '
          "form such as Europe/Berlin, UTC or +02:00"),
     ],
 )  # fmt: skip
 def test_invalid_setting_gives_a_clear_error(commitlake, tmp_path, arguments, sentence):
     run = commitlake("create_store", "--store", tmp_path / "store", *arguments)
     assert (run.exit_status, run.result["status"]) == (2, "failed")
-    assert run.stderr.strip() == f"error: {sentence}"
+    assert run.stderr.strip() == f"error: {sentence}."
     assert not (tmp_path / "store").exists()
 
 

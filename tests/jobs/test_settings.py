@@ -48,7 +48,7 @@ def test_settings_can_be_changed_until_messages_fix_them(commitlake, job):
     assert "is not known" in job("set", "maxMessageSiz=1", exit_status=2).stderr
     assert "is not known" in job("unset", "maxMessageSiz", exit_status=2).stderr
     assert job("set", exit_status=2).result["error_code"] == "INVALID_SETTING"
-    assert 'a setting is "maxMessageSize"' in job("set", "maxMessageSize", exit_status=2).stderr
+    assert 'A setting is "maxMessageSize"' in job("set", "maxMessageSize", exit_status=2).stderr
     job("set", "brokerRole=SYNC_MASTER", "brokerRole=ASYNC_MASTER")
     put = write_jsonl(Path(store.uri).parent / "one.jsonl", [{"topic": "T", "body": "b"}])
     assert commitlake("put_messages", "--store", store.uri, "--input", put).exit_status == 0

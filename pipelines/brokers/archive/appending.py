@@ -52,7 +52,7 @@ def plan_topics(snapshot: Snapshot, queues: Sequence[RemoteQueue]) -> Plan:
     settings, existing = snapshot.store.settings, read_topics(snapshot)
     counts = {queue.topic: queue.queue_id + 1 for queue in sorted(queues, key=lambda queue: queue.queue_id)}
     for violation in PutTopics(existing, settings, read_groups(snapshot)).violations(counts).values():
-        raise BadInput(f"the store cannot take the messages: {violation}", code="TOPIC_NOT_WRITABLE")
+        raise BadInput(f"The store cannot take the messages: {violation}.", code="TOPIC_NOT_WRITABLE")
     limit = settings["maxTopicQueueNums"]
     missing = [
         TopicConfig(topic, *[min(counts[topic], limit)] * 2) for topic in counts.keys() - existing.keys()

@@ -22,7 +22,7 @@ from commitlake.pipelines.brokers.remoting.client import Client
 from commitlake.pipelines.brokers.remoting.errors import RemotingError, raise_if_partial
 from commitlake.pipelines.brokers.remoting.pulling import PullRange
 from commitlake.pipelines.brokers.remoting.routes import RemoteQueue
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput, as_sentence
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.maintenance.erase.incoming import record_imported
 from commitlake.pipelines.messaging.consume.options import conflict, expect_number, parse_names
@@ -113,17 +113,17 @@ def archive(
 
 def _validate(topics: Sequence[str], all_topics: bool, group: str | None) -> None:
     if bool(topics) == all_topics:
-        raise conflict("expected either --topic or --all-topics")
+        raise conflict("Expected either --topic or --all-topics.")
     for topic in topics:
         if violation := topic_name_violation(topic):
-            raise BadInput(violation, code="INVALID_TOPIC")
+            raise BadInput(as_sentence(violation), code="INVALID_TOPIC")
         if topic in SEND_FORBIDDEN or topic.startswith(SYSTEM_PREFIX):
             raise BadInput(
-                f"{topic} is internal to the broker. Archive the topics that its messages are delivered to",
+                f"{topic} is internal to the broker. Archive the topics that its messages are delivered to.",
                 code="INVALID_TOPIC",
             )
     if group is not None and (violation := group_name_violation(group)):
-        raise BadInput(violation, code="INVALID_OPTION")
+        raise BadInput(as_sentence(violation), code="INVALID_OPTION")
 
 
 def fair_shares(backlogs: Mapping[RemoteQueue, int], messages: int) -> dict[RemoteQueue, int]:

@@ -48,7 +48,7 @@ from commitlake.pipelines.storage.rocketmq.upstream import ARCHIVE_WORD
 # Fewer messages do not justify another task and another file in the log.
 MESSAGES_PER_TASK = 10_000
 
-_LOST = "an executor lost its pulled messages. They were not written; it is safe to retry"
+_LOST = "An executor lost its pulled messages. They were not written; it is safe to retry."
 _DECODED = (
     "size_bytes",
     "flag",
@@ -221,8 +221,8 @@ def _pull_chunks(
             sizes = chunk["size_bytes"].to_numpy().copy()
             if sizes.max() > rules.segment_bytes - BLANK_BYTES:
                 raise RemotingError(
-                    f"the message at offset {records.queue_offset[sizes.argmax()]} of {wanted.queue} has {sizes.max():,} "
-                    "bytes and does not fit a segment. Archive it into a store with a larger mappedFileSizeCommitLog",
+                    f"The message at offset {records.queue_offset[sizes.argmax()]} of {wanted.queue} has {sizes.max():,} "
+                    "bytes and does not fit a segment. Archive it into a store with a larger mappedFileSizeCommitLog.",
                     code="RECORD_TOO_LARGE",
                 )
             pulled.chunks[name], pulled.append_id = sizes, chunk["append_id"][-1].as_py()

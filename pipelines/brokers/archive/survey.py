@@ -10,6 +10,7 @@ from commitlake.pipelines.brokers.remoting.client import Client, unregistered
 from commitlake.pipelines.brokers.remoting.errors import RemotingError
 from commitlake.pipelines.brokers.remoting.pulling import PullRange, identity_at, offset_at_time
 from commitlake.pipelines.brokers.remoting.routes import BrokerRoute, RemoteQueue, Route
+from commitlake.pipelines.errors import capitalized
 from commitlake.pipelines.storage.log.archive_positions import ArchivePosition, Positions
 from commitlake.pipelines.storage.rocketmq.names import FIXED_SYSTEM_TOPICS, RETRY_PREFIX, SYSTEM_PREFIX
 
@@ -183,9 +184,10 @@ def _locate(
             return QueueState(seen, position, address, lost=position.next_offset - seen.next_offset)
         if not recover:
             raise RemotingError(
-                f"{queue} {change}. The topic was recreated, the broker lost messages in a failover, or this is another "
+                f"{capitalized(str(queue))} {change}. The topic was recreated, the broker lost messages in "
+                "a failover, or this is another "
                 "cluster. To restart such queues, run once with --recover and --from first, last or the time of the "
-                "change. Archive another cluster into another store",
+                "change. Archive another cluster into another store.",
                 code="ROCKETMQ_QUEUE_CHANGED",
             )
         warning = f"{queue} {change}, so it restarts at --from"

@@ -26,7 +26,7 @@ from pyspark.sql.types import BooleanType, DataType, IntegerType, LongType, MapT
 
 from commitlake.pipelines.brokers.broker_files.directory import BrokerDirectory
 from commitlake.pipelines.brokers.broker_files.export_note import read_export_note
-from commitlake.pipelines.errors import BadInput, describe_failure
+from commitlake.pipelines.errors import BadInput, capitalized, describe_failure
 from commitlake.pipelines.storage.metadata.groups import QueueOfGroup, SubscriptionGroupConfig
 from commitlake.pipelines.storage.metadata.topics import TopicConfig, queue_count_violation
 from commitlake.pipelines.storage.rocketmq.fastjson import parse_fastjson
@@ -135,7 +135,7 @@ class BrokerConfig:
             violation = queue_count_violation(what, count, settings)
             if violation is not None:
                 raise BadInput(
-                    f"{violation}. Nothing was imported. Correct the broker's file, or raise the limit with "
+                    f"{capitalized(violation)}. Nothing was imported. Correct the broker's file, or raise the limit with "
                     "--set maxTopicQueueNums=N.",
                     code="TOO_MANY_QUEUES",
                 )
@@ -205,7 +205,7 @@ def _load(directory: BrokerDirectory, name: str, parse: Callable[[Any], Parsed])
             failures.append(f"{path} ({describe_failure(failure)})")
     if failures:
         raise BadInput(
-            f"cannot read {' nor '.join(failures)}; expected RocketMQ's JSON. Restore the file, or move it and its .bak "
+            f"Cannot read {' nor '.join(failures)}; expected RocketMQ's JSON. Restore the file, or move it and its .bak "
             "away to import without it.",
             code="BROKER_CONFIG_CORRUPT",
         )

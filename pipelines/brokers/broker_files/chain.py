@@ -208,7 +208,7 @@ class RecordChain:
         found = memoryview(self._file.read_buffer(expected))
         if len(found) < expected:
             raise StoreError(
-                f"segment {self._file_offset:020d} ends at byte {cursor + len(found)} of {self._file_bytes}: "
+                f"Segment {self._file_offset:020d} ends at byte {cursor + len(found)} of {self._file_bytes}: "
                 "it became shorter while it was read. This append was not written. Retry once the broker's "
                 "directory is completely copied.",
                 code="BROKER_FILE_CHANGED",

@@ -53,7 +53,9 @@ class BrokerDirectory:
         try:
             infos = files.get_file_info(selector)
         except NotADirectoryError as failure:
-            raise BadInput(f"{found_at} is a file; expected a directory", code="WRONG_FILE_TYPE") from failure
+            raise BadInput(
+                f"{found_at} is a file; expected a directory.", code="WRONG_FILE_TYPE"
+            ) from failure
         found = [
             FileEntry(info.base_name, info.size or 0, info.type == fs.FileType.Directory) for info in infos
         ]
@@ -76,12 +78,12 @@ class BrokerDirectory:
         except FileNotFoundError:
             return None
         except NotADirectoryError as failure:
-            raise BadInput(f"{base} is a file; expected a directory", code="WRONG_FILE_TYPE") from failure
+            raise BadInput(f"{base} is a file; expected a directory.", code="WRONG_FILE_TYPE") from failure
         except OSError as failure:
             if files.get_file_info(f"{base}/{path}").type != fs.FileType.Directory:
                 raise
             raise BadInput(
-                f"{base}/{path} is a directory; expected a file", code="WRONG_FILE_TYPE"
+                f"{base}/{path} is a directory; expected a file.", code="WRONG_FILE_TYPE"
             ) from failure
 
     def open(self, path: str) -> pa.NativeFile:
@@ -129,8 +131,8 @@ def _remote(uri: str, s3: S3Options | None) -> tuple[fs.FileSystem, str]:
         files, path = fs.FileSystem.from_uri(f"{scheme}{uri[len(parsed.scheme) :]}".rstrip("/"))
     except (pa.ArrowException, OSError) as failure:
         raise BadInput(
-            f"cannot read {uri}: {str(failure).splitlines()[0]}; expected a local path or a file:, hdfs:, s3a:, abfss: "
-            "or gs: directory that this machine has a client for",
+            f"Cannot read {uri}: {str(failure).splitlines()[0]}; expected a local path or a file:, hdfs:, s3a:, abfss: "
+            "or gs: directory that this machine has a client for.",
             code="UNSUPPORTED_FILE_SYSTEM",
         ) from failure
     return files, path.rstrip("/")

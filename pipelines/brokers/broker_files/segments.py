@@ -192,7 +192,7 @@ def _expect_each_once(files: list[_LogFile], paths: list[str]) -> None:
     for before, file in pairwise(files):
         if before.name == file.name:
             raise BadInput(
-                f"the log segment {file.name} is in two directories, {before.path} and {file.path}; expected it in one of "
+                f"The log segment {file.name} is in two directories, {before.path} and {file.path}; expected it in one of "
                 f"{', '.join(paths)}. Move one of the files away.",
                 code="UNEXPECTED_SEGMENT_FILE",
             )
@@ -201,19 +201,20 @@ def _expect_each_once(files: list[_LogFile], paths: list[str]) -> None:
 def _log_files(directory: BrokerDirectory, path: str) -> list[_LogFile]:
     if not directory.exists():
         raise BadInput(
-            f"there is no directory {directory.uri}; expected a broker's storePathRootDir",
+            f"There is no directory {directory.uri}; expected a broker's storePathRootDir.",
             code="BROKER_LOG_NOT_FOUND",
         )
     if not directory.exists(path):
         inside = [entry.name for entry in directory.entries("")]
         if inside and all(_NAME.fullmatch(name) for name in inside):
             raise BadInput(
-                f"{directory.uri} looks like a broker's {COMMITLOG} itself; expected storePathRootDir, its parent directory",
+                f"{directory.uri} looks like a broker's {COMMITLOG} itself; expected storePathRootDir, its "
+                "parent directory.",
                 code="BROKER_LOG_NOT_FOUND",
             )
         found = ", ".join(inside[:5]) or "nothing"
         raise BadInput(
-            f"{directory.uri} has no {COMMITLOG}/; expected a broker's storePathRootDir, found {found}",
+            f"{directory.uri} has no {COMMITLOG}/; expected a broker's storePathRootDir, found {found}.",
             code="BROKER_LOG_NOT_FOUND",
         )
     files = [
@@ -237,7 +238,8 @@ def _segment_bytes(files: Sequence[FileEntry], conf: Mapping[str, str]) -> int:
             return int(SETTINGS["mappedFileSizeCommitLog"].parse(given))
         except ValueError as expected:
             raise BadInput(
-                f'setting mappedFileSizeCommitLog is "{given}"; expected {expected}', code="INVALID_SETTING"
+                f'The setting mappedFileSizeCommitLog is "{given}"; expected {expected}.',
+                code="INVALID_SETTING",
             ) from None
     if not files:
         return int(SETTINGS["mappedFileSizeCommitLog"].default)

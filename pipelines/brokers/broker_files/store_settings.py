@@ -22,7 +22,7 @@ def read_conf_file(spark: SparkSession, path: str) -> dict[str, str]:
     parent, _, name = path.rpartition("/")
     content = BrokerDirectory.of(spark, parent or ("/" if path.startswith("/") else ".")).read(name)
     if content is None:
-        raise BadInput(f"there is no file {path}; expected a broker.conf", code="INVALID_BROKER_CONF")
+        raise BadInput(f"There is no file {path}; expected a broker.conf.", code="INVALID_BROKER_CONF")
     return read_broker_conf(spark, content.decode("utf-8", "replace"), path)
 
 
@@ -59,7 +59,7 @@ def settings_of(directory: BrokerDirectory, conf: Mapping[str, str]) -> dict[str
         settings["mappedFileSizeConsumeQueue"] = str(queue_bytes)
     elif checked.queue_file_bytes != queue_bytes:
         raise BadInput(
-            f"the broker's consume queue files have {queue_bytes} bytes, but mappedFileSizeConsumeQueue is "
+            f"The broker's consume queue files have {queue_bytes} bytes, but mappedFileSizeConsumeQueue is "
             f"{checked.queue_file_bytes}. A broker would not start either. Correct or remove the setting.",
             code="SEGMENT_SIZE_MISMATCH",
         )

@@ -110,7 +110,7 @@ def locked(spark: SparkSession, uri: str, lock: str = LOCK) -> Iterator[None]:
 
     def refuse() -> NoReturn:
         raise StoreError(
-            f"another export is writing to {uri}, or a broker is running on it (the file {lock} is locked). Nothing was "
+            f"Another export is writing to {uri}, or a broker is running on it (the file {lock} is locked). Nothing was "
             "written; retry when it has finished.",
             code="EXPORT_IN_USE",
         )

@@ -206,7 +206,7 @@ class Export:
         with locked(self._snapshot.store.spark, self.to.uri):
             if self.to.found.read(NOTE) != self._note_found:
                 raise StoreError(
-                    f"another export has written to {self.to.uri} concurrently. Nothing was written; it is safe to retry.",
+                    f"Another export has written to {self.to.uri} concurrently. Nothing was written; it is safe to retry.",
                     code="EXPORT_IN_USE",
                 )
             return self._write(advance)
@@ -279,7 +279,7 @@ class Export:
         ]
         if lost:
             raise BadInput(
-                f"the log has lost bytes {lost[0].from_offset} to {lost[0].to_offset} ({lost[0].reason}), and a broker "
+                f"The log has lost bytes {lost[0].from_offset} to {lost[0].to_offset} ({lost[0].reason}), and a broker "
                 f"stops reading at a gap. Nothing was written. Export the remaining messages with `commitlake export_store "
                 f"--store {self._snapshot.store.uri} --to DIR --format jsonl`.",
                 code="EXPORT_LOG_GAP",

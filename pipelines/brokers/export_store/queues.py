@@ -213,7 +213,7 @@ def _bounds(snapshot: Snapshot, head: LogOffsets, units: int) -> DataFrame:
             min_offset = min(head.min_queue_offsets.get((topic, queue_id), 0), next_offset)
             if next_offset - min_offset > most_entries or next_offset > LONG_MAX // UNIT_BYTES:
                 raise BadInput(
-                    f"queue {queue_id} of topic {topic} spans offsets {min_offset} to {next_offset}, more "
+                    f"Queue {queue_id} of topic {topic} spans offsets {min_offset} to {next_offset}, more "
                     "messages than the log has room for, so an imported record is corrupt. Export with --format jsonl or "
                     "parquet instead.",
                     code="EXPORT_RECORD_INVALID",

@@ -80,7 +80,7 @@ def record_bytes(rows: pa.RecordBatch) -> pa.BinaryArray:
     )
     for row in np.flatnonzero(properties_bytes > LONGEST)[:1]:
         raise StoreError(
-            f"the row at byte {rows.column('physical_offset')[row]} of the log has {properties_bytes[row]} bytes of "
+            f"The row at byte {rows.column('physical_offset')[row]} of the log has {properties_bytes[row]} bytes of "
             f"properties, but a broker reads at most {LONGEST} and would truncate its log there. Export with --format "
             "jsonl or parquet instead.",
             code="EXPORT_RECORD_INVALID",
@@ -122,7 +122,7 @@ def record_bytes(rows: pa.RecordBatch) -> pa.BinaryArray:
             )
         )
         raise StoreError(
-            f"the row at byte {offset} of the log has a size of {size} bytes but encodes to {made}, because the imported "
+            f"The row at byte {offset} of the log has a size of {size} bytes but encodes to {made}, because the imported "
             "record had text that is not UTF-8. It cannot be reconstructed; export with --format jsonl or parquet instead.",
             code="EXPORT_RECORD_INVALID",
         )

@@ -249,13 +249,13 @@ def gap(expected: int, found: int) -> StoreError:
     """Return the error for a gap in the log between two physical offsets."""
     if found - expected == ENTRY_HEADER_BYTES:
         return StoreError(
-            f"the record at byte {found} has the header of a DLedger entry before it, which a broker without DLedger cannot "
+            f"The record at byte {found} has the header of a DLedger entry before it, which a broker without DLedger cannot "
             "read. Export with --format jsonl or parquet and put the rows into a new store, which assigns new physical "
             "offsets.",
             code="EXPORT_DLEDGER_LOG",
         )
     return StoreError(
-        f"the log has no record from byte {expected} to {found}, and a broker stops reading at a gap. An import leaves such "
+        f"The log has no record from byte {expected} to {found}, and a broker stops reading at a gap. An import leaves such "
         "a gap when it skips corrupt data. Export with --format jsonl or parquet instead.",
         code="EXPORT_LOG_GAP",
     )

@@ -11,7 +11,7 @@ from commitlake.pipelines.brokers.publish.replay import Replay
 from commitlake.pipelines.brokers.publish.sending import SendRules
 from commitlake.pipelines.brokers.remoting.access import Endpoint, resolve_access
 from commitlake.pipelines.brokers.remoting.errors import raise_if_partial
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput, as_sentence
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.messaging.consume.operation import speculation_warning
 from commitlake.pipelines.messaging.consume.options import conflict, expect_number
@@ -80,9 +80,9 @@ def publish(
         StoreError: If no name server answers.
     """
     if (where is None) == (group is None) or (group is None) != (topic is None):
-        raise conflict("expected either --where, or --group with --topic")
+        raise conflict("Expected either --where, or --group with --topic.")
     if where is None and (dry_run or publish_id is not None):
-        raise conflict("--dry-run and --publish-id need --where")
+        raise conflict("--dry-run and --publish-id need --where.")
     _validate(to_topic or topic, publish_id)
     expect_number("--rate", rate, 0.1)
     access = resolve_access(namesrv)
@@ -117,13 +117,13 @@ def publish(
 
 def _validate(target: str | None, publish_id: str | None) -> None:
     if target is not None and (violation := topic_name_violation(target)):
-        raise BadInput(violation, code="INVALID_TOPIC")
+        raise BadInput(as_sentence(violation), code="INVALID_TOPIC")
     if target in SEND_FORBIDDEN:
         raise BadInput(
-            f"{target} is internal to brokers; expected a topic that producers use", code="INVALID_TOPIC"
+            f"{target} is internal to brokers; expected a topic that producers use.", code="INVALID_TOPIC"
         )
     if publish_id is not None and not re.fullmatch(r"[\w.:@/+-]{1,200}", publish_id):
         raise BadInput(
-            f"--publish-id is {publish_id!r}; expected 1 to 200 letters, digits and _ . : @ / + -",
+            f"--publish-id is {publish_id!r}; expected 1 to 200 letters, digits and _ . : @ / + -.",
             code="INVALID_OPTION",
         )

@@ -36,7 +36,7 @@ class Publisher:
         for topic, route in routes.items():
             if not route.write_queues:
                 raise BadInput(
-                    f"the cluster's topic {topic} has no writable queue. Check its permission and its master brokers",
+                    f"The cluster's topic {topic} has no writable queue. Check its permission and its master brokers.",
                     code="TOPIC_NOT_WRITABLE",
                 )
         self.rules = replace(self.rules, routes=routes)

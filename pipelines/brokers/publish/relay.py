@@ -32,7 +32,7 @@ def relay(publisher: Publisher, group: str, topic: str, to_topic: str | None) ->
     membership = join(snapshot, group, SubscriptionOptions(topic), False, context.now_ms)
     if membership.class_filters:
         raise conflict(
-            f"group {group} has a class filter, which publish does not apply. Subscribe with tags or SQL92"
+            f"Group {group} has a class filter, which publish does not apply. Subscribe with tags or SQL92."
         )
     publisher.find_routes([to_topic or topic])
     if awaiting_dispatch(snapshot, {topic}):

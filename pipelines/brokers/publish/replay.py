@@ -119,7 +119,7 @@ class Replay:
         except (AnalysisException, ParseException) as failure:
             raise BadInput(
                 f"--where is not a valid predicate over the view messages: {str(failure).splitlines()[0]} "
-                f"(columns: {', '.join(messages.columns)})",
+                f"(columns: {', '.join(messages.columns)}).",
                 code="INVALID_PREDICATE",
             ) from failure
         topic, properties, is_sent = F.col("topic"), F.col("properties"), F.lit(False)

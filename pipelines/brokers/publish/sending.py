@@ -24,6 +24,7 @@ from commitlake.pipelines.brokers.remoting.errors import RemotingError, patientl
 from commitlake.pipelines.brokers.remoting.frames import MAX_FRAME_BYTES
 from commitlake.pipelines.brokers.remoting.routes import Route
 from commitlake.pipelines.engine.spark_internals.partitioning import repartition_by_id
+from commitlake.pipelines.errors import capitalized
 from commitlake.pipelines.storage.rocketmq.compression import unpacked
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED, COMPRESSION_BITS, INNER_BATCH
 from commitlake.pipelines.storage.rocketmq.properties import LONGEST
@@ -185,9 +186,10 @@ class _Sender:
                 middle = len(batch) // 2
                 return self._send(batch[:middle], progress) and self._send(batch[middle:], progress)
             if failure.code == _REJECTED:
-                text = f"the message at offset {first.queue_offset} of queue {first.queue_id} of {first.topic}: {failure}"
+                cause = str(failure).removesuffix(".")
+                text = f"the message at offset {first.queue_offset} of queue {first.queue_id} of {first.topic}: {cause}"
                 failure = RemotingError(
-                    f"{text}, or pass --skip-rejected to go on without it", code=_REJECTED
+                    f"{capitalized(text)}, or pass --skip-rejected to go on without it.", code=_REJECTED
                 )
             if failure.code != _REJECTED or not self._rules.skip_rejected:
                 progress.stopped_at, progress.failure = first.queue_offset, failure
@@ -236,9 +238,9 @@ class _Sender:
 def _expect_sendable(message: OutgoingMessage) -> None:
     """Reject what a broker would answer with an internal error, or by closing the connection."""
     if not message.body:
-        raise RemotingError("its body is empty, which brokers do not accept. Exclude it", code=_REJECTED)
+        raise RemotingError("Its body is empty, which brokers do not accept. Exclude it.", code=_REJECTED)
     if len(message.properties) + len(_WAIT) > LONGEST:
-        raise RemotingError(f"its properties exceed {LONGEST:,} bytes. Exclude it", code=_REJECTED)
+        raise RemotingError(f"Its properties exceed {LONGEST:,} bytes. Exclude it.", code=_REJECTED)
 
 
 def _inner_batch(message: OutgoingMessage) -> bytes:
@@ -246,5 +248,5 @@ def _inner_batch(message: OutgoingMessage) -> bytes:
         return unpacked(message.body, message.sys_flag, MAX_FRAME_BYTES)
     except (ValueError, OSError, zlib.error) as failure:
         raise RemotingError(
-            f"its batch cannot be decompressed: {failure}. Exclude it", code=_REJECTED
+            f"Its batch cannot be decompressed: {failure}. Exclude it.", code=_REJECTED
         ) from failure

@@ -39,7 +39,7 @@ class Keys:
         if not (values[0] and values[1]):
             raise BadInput(
                 f"{SECRET_KEY if values[0] else ACCESS_KEY} is not set; expected both {ACCESS_KEY} and {SECRET_KEY}, "
-                "or neither",
+                "or neither.",
                 code="ROCKETMQ_KEYS_INCOMPLETE",
             )
         return cls(*values)
@@ -128,12 +128,13 @@ def resolve_access(endpoint: str | Sequence[str] | Endpoint) -> Access:
     if not addresses or not all(map(host_and_port, addresses)):
         shown = "a value with credentials" if "@" in listed else repr(listed)
         raise BadInput(
-            f"namesrv is {shown}; expected HOST:PORT, or several separated by semicolons",
+            f"namesrv is {shown}; expected HOST:PORT, or several separated by semicolons.",
             code="INVALID_OPTION",
         )
     if not re.fullmatch(r"[|\w-]*", endpoint.namespace or "", re.ASCII):
         raise BadInput(
-            f"namespace is {endpoint.namespace!r}; expected letters, digits and | - _", code="INVALID_OPTION"
+            f"The namespace is {endpoint.namespace!r}; expected letters, digits and | - _.",
+            code="INVALID_OPTION",
         )
     has_tls = endpoint.tls or endpoint.tls_server_name
     tls_ca = _read_certificates(endpoint.tls_ca) if endpoint.tls_ca else "" if has_tls else None
@@ -173,7 +174,7 @@ def _read_certificates(path: str | os.PathLike[str]) -> str:
         tls_context(found)
     except (OSError, ValueError, TypeError) as failure:
         raise BadInput(
-            f"the TLS authority file {path} cannot be used: {describe_failure(failure)}; expected a PEM file",
+            f"The TLS authority file {path} cannot be used: {describe_failure(failure)}; expected a PEM file.",
             code="INVALID_OPTION",
         ) from failure
     return found

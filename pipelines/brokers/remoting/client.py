@@ -10,7 +10,7 @@ from commitlake.pipelines.brokers.remoting.connection import Connection
 from commitlake.pipelines.brokers.remoting.errors import RemotingError, invalid_reply
 from commitlake.pipelines.brokers.remoting.frames import Frame
 from commitlake.pipelines.brokers.remoting.routes import RemoteQueue, Route, parse_route, parse_topics
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput, capitalized
 from commitlake.pipelines.storage.rocketmq.names import DEFAULT_TOPIC
 
 # Request codes.
@@ -61,7 +61,7 @@ def parse_pull(reply: Frame) -> PullReply:
 def unregistered(queue: RemoteQueue, advice: str) -> RemotingError:
     """Build the error for a known queue whose broker is missing from the topic's route."""
     return RemotingError(
-        f"broker {queue.broker_name} is unreachable: the name server no longer lists it for {queue.topic}. {advice}",
+        f"Broker {queue.broker_name} is unreachable: the name server no longer lists it for {queue.topic}. {advice}.",
         code="ROCKETMQ_UNREACHABLE",
     )
 
@@ -96,8 +96,8 @@ class Client:
         """Return a topic's route. Raises BadInput if the topic does not exist."""
         if (route := self.find_route(topic)) is None:
             raise BadInput(
-                f"the cluster at {self._name_servers[0]} has no topic {self._access.qualified(topic)}. Check the name "
-                "and namespace, and that the topic's brokers are running",
+                f"The cluster at {self._name_servers[0]} has no topic {self._access.qualified(topic)}. Check the name "
+                "and namespace, and that the topic's brokers are running.",
                 code="ROCKETMQ_TOPIC_NOT_FOUND",
             )
         return route
@@ -155,7 +155,7 @@ class Client:
             if not (reply := self.finish_pull(connection, queue)).is_reset:
                 return reply
         raise RemotingError(
-            f"{connection.server} keeps resetting the offset of group {self._group}. Use a clustering group",
+            f"{capitalized(connection.server)} keeps resetting the offset of group {self._group}. Use a clustering group.",
             code="ROCKETMQ_REFUSED",
         )
 
@@ -228,7 +228,7 @@ class Client:
                 self._name_servers.sort(key=address.__eq__)  # ask it last next time
         if missing is not None:
             return missing
-        raise RemotingError("; ".join(map(str, failures)), code=failures[0].code)
+        raise RemotingError(" ".join(map(str, failures)), code=failures[0].code)
 
     def _refusal(self, connection: Connection, action: str, reply: Frame) -> RemotingError:
         keys = self._access.keys
@@ -260,6 +260,7 @@ class Client:
                 "Connect to a name server; through a proxy, name each topic",
             )
         return RemotingError(
-            f"{connection.server} refused to {action}: {remark[:_REMARK_CHARS].rstrip('. ')} (code {reply.code}). {advice}",
+            f"{capitalized(connection.server)} refused to {action}: {remark[:_REMARK_CHARS].rstrip('. ')} "
+            f"(code {reply.code}). {advice}.",
             code=code,
         )

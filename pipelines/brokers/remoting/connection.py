@@ -17,6 +17,7 @@ from commitlake.pipelines.brokers.remoting.frames import (
     encode_request,
     frame_lengths,
 )
+from commitlake.pipelines.errors import capitalized
 
 CONNECT_SECONDS = 5.0
 # The limit for sending a request, and for receiving its whole reply.
@@ -114,21 +115,22 @@ class Connection:
         was_connected = self._socket is not None
         self.close()
         if isinstance(failure, RemotingError):
-            return RemotingError(f"{self.server}: {failure}", code=failure.code)
+            return RemotingError(f"{capitalized(self.server)}: {failure}", code=failure.code)
         if isinstance(failure, ssl.SSLCertVerificationError):
             return RemotingError(
-                f"the certificate of {self.server} is not trusted: {failure.verify_message.rstrip('.')}. Pass its "
-                "authority with --tls-ca, or the name that it was issued for with --tls-server-name",
+                f"The certificate of {self.server} is not trusted: {failure.verify_message.rstrip('.')}. Pass its "
+                "authority with --tls-ca, or the name that it was issued for with --tls-server-name.",
                 code="ROCKETMQ_TLS_FAILED",
             )
         if isinstance(failure, ssl.SSLError) and not was_connected:
             return RemotingError(
-                f"the TLS handshake with {self.server} failed: {failure.reason}. Check that the server has TLS enabled",
+                f"The TLS handshake with {self.server} failed: {failure.reason}. Check that the server has TLS enabled.",
                 code="ROCKETMQ_TLS_FAILED",
             )
         reason = getattr(failure, "strerror", None) or str(failure)
         if isinstance(failure, TimeoutError):
             reason = f"no answer within {REQUEST_SECONDS if was_connected else CONNECT_SECONDS:g} s"
         return RemotingError(
-            f"{self.server} is unreachable: {reason}. {self._advice}", code="ROCKETMQ_UNREACHABLE"
+            f"{capitalized(self.server)} is unreachable: {reason}. {self._advice}.",
+            code="ROCKETMQ_UNREACHABLE",
         )

@@ -217,7 +217,9 @@ def _resolve(
             found = (
                 f"it ends at {bounds[queue].end}" if queue in bounds else "it is not a queue of these topics"
             )
-            raise BadInput(f"the options name offset {offset} of {queue}, but {found}", code="INVALID_OPTION")
+            raise BadInput(
+                f"The options name offset {offset} of {queue}, but {found}.", code="INVALID_OPTION"
+            )
     return {
         queue: min(listed.get(queue, each.start if rule == FIRST else each.end), each.end)
         for queue, each in bounds.items()
@@ -297,8 +299,8 @@ def _payloads(queue: RemoteQueue, records: RecordFields) -> pa.Array | list[byte
             payloads.append(unpacked(body, int(sys_flag), MAX_FRAME_BYTES))
         except (ValueError, OSError, zlib.error) as failure:
             raise StoreError(
-                f"the body at offset {offset} of {queue} cannot be decompressed: {failure}. Start after it with "
-                "startingOffsets",
+                f"The body at offset {offset} of {queue} cannot be decompressed: {failure}. Start after it with "
+                "startingOffsets.",
                 code="ROCKETMQ_CORRUPT",
             ) from failure
     return payloads

@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 
 from tenacity import Retrying, retry_if_exception, wait_exponential
 
-from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.errors import StoreError, capitalized
 
 T = TypeVar("T")
 
@@ -53,7 +53,7 @@ def raise_if_partial(summary: str, failures: Mapping[Any, RemotingError], result
 def invalid_reply(found: str) -> RemotingError:
     """Build the error for data that does not follow the protocol."""
     return RemotingError(
-        f"{found}; expected RocketMQ's remoting protocol. Check the port, and whether it needs TLS",
+        f"{capitalized(found)}; expected RocketMQ's remoting protocol. Check the port, and whether it needs TLS.",
         code="ROCKETMQ_INVALID_REPLY",
     )
 

@@ -56,8 +56,8 @@ def frame_lengths(prefix: bytes) -> tuple[int, int]:
     """Return the lengths of a frame's header and body from its first PREFIX_BYTES, before anything is allocated."""
     if prefix[3:] == _HTTP2_SETTINGS:
         raise RemotingError(
-            "the port speaks gRPC; expected the remoting protocol. Use a name server (port 9876 by default) or the "
-            "proxy's remoting port (8080)",
+            "The port speaks gRPC; expected the remoting protocol. Use a name server (port 9876 by default) or the "
+            "proxy's remoting port (8080).",
             code="ROCKETMQ_GRPC_PORT",
         )
     length, typed_length = _TWO_INTS.unpack(prefix)

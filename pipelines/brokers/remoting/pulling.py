@@ -16,6 +16,7 @@ from commitlake.pipelines.brokers.remoting.connection import Connection
 from commitlake.pipelines.brokers.remoting.errors import RemotingError, invalid_reply
 from commitlake.pipelines.brokers.remoting.pulled_records import message_ids, parse_records, selected
 from commitlake.pipelines.brokers.remoting.routes import RemoteQueue
+from commitlake.pipelines.errors import capitalized
 
 CONNECTIONS = 8
 # A window is the part of a range that is held in memory. Each connection reads a contiguous slice of it.
@@ -86,7 +87,7 @@ def pull_range(client: Client, wanted: PullRange, skip_corrupt: bool = False) ->
                 end = int(records.queue_offset[corrupt])
                 yield Window(selected(records, slice(corrupt)), end, end - offset - corrupt, max_offset)
                 raise RemotingError(
-                    f"the body at offset {end} of {wanted.queue} does not match its CRC",
+                    f"The body at offset {end} of {wanted.queue} does not match its CRC.",
                     code="ROCKETMQ_CORRUPT",
                 )
             records = selected(records, np.arange(len(records.starts)) != corrupt)
@@ -140,8 +141,9 @@ def _advance(part: _Slice, reply: PullReply, queue: RemoteQueue) -> None:
         offset = reply.next_offset
     elif reply.max_offset <= offset:
         raise RemotingError(
-            f"{queue} ends at offset {reply.max_offset}; expected messages up to {part.end}. It was recreated or "
-            "truncated while it was read. Run this again",
+            f"{capitalized(str(queue))} ends at offset {reply.max_offset}; expected messages up to "
+            f"{part.end}. It was recreated or "
+            "truncated while it was read. Run this again.",
             code="ROCKETMQ_QUEUE_CHANGED",
         )
     elif reply.min_offset > offset:
@@ -152,8 +154,9 @@ def _advance(part: _Slice, reply: PullReply, queue: RemoteQueue) -> None:
     part.offset = max(offset, part.offset)
     if part.stalls >= MAX_STALLS:
         raise RemotingError(
-            f"{part.connection.server} returns no message at offset {part.offset} of {queue} (code {reply.code}), "
-            f"although the queue ends at {reply.max_offset}. Check the broker's log",
+            f"{capitalized(part.connection.server)} returns no message at offset {part.offset} of {queue} "
+            f"(code {reply.code}), "
+            f"although the queue ends at {reply.max_offset}. Check the broker's log.",
             code="ROCKETMQ_BUSY",
         )
 

@@ -82,7 +82,7 @@ def parse_route(topic: str, body: bytes) -> Route:
         raise invalid_reply(f"the route of {topic} is malformed") from None
     if is_static:
         raise RemotingError(
-            f"{topic} is a static topic, whose logical queues are not supported. Use an ordinary topic",
+            f"{topic} is a static topic, whose logical queues are not supported. Use an ordinary topic.",
             code="ROCKETMQ_UNSUPPORTED",
         )
     return Route(topic, brokers)

@@ -15,7 +15,7 @@ from commitlake.pipelines.brokers.remoting.access import (
     resolve_access,
 )
 from commitlake.pipelines.brokers.remoting.routes import RemoteQueue
-from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.errors import BadInput, StoreError, capitalized
 from commitlake.pipelines.times import parse_time
 
 FIRST, LAST = "first", "last"
@@ -52,7 +52,7 @@ class SourceOptions:
             if "key" in name or "token" in name:
                 similar = [f"Keys are read from {ACCESS_KEY} and {SECRET_KEY}."]
             raise _invalid(
-                " ".join([f"there is no option {name}; expected one of {', '.join(NAMES)}.", *similar])
+                " ".join([f"There is no option {name}; expected one of {', '.join(NAMES)}.", *similar])
             )
         given = {names[name.lower()]: value for name, value in options.items()}
         topics = [
@@ -60,10 +60,10 @@ class SourceOptions:
         ]
         if not topics or "namesrv" not in given:
             raise _invalid(
-                'expected the options namesrv and topic, as in .option("namesrv", "HOST:PORT").load("TOPIC")'
+                'Expected the options namesrv and topic, as in .option("namesrv", "HOST:PORT").load("TOPIC").'
             )
         if is_stream and given.keys() & {"endingOffsets", "endingTime"}:
-            raise _invalid("a stream has no end; remove endingOffsets and endingTime, or use spark.read")
+            raise _invalid("A stream has no end; remove endingOffsets and endingTime, or use spark.read.")
         endpoint = Endpoint(
             given["namesrv"],
             given.get("namespace"),
@@ -75,7 +75,7 @@ class SourceOptions:
         now_ms = time.time_ns() // 1_000_000
         start = _boundary(given, "starting", FIRST, now_ms)
         if is_stream and isinstance(start, int) and start > now_ms:
-            raise _invalid(f"startingTime is {given['startingTime']!r}; expected a past time for a stream")
+            raise _invalid(f"startingTime is {given['startingTime']!r}; expected a past time for a stream.")
         return cls(
             resolve_access(endpoint),
             tuple(dict.fromkeys(topics)),
@@ -89,7 +89,7 @@ class SourceOptions:
         """Warn that messages are missing, or raise StoreError unless `failOnDataLoss` is false."""
         if not self.allows_loss:
             raise StoreError(
-                f"{description}. Set the option failOnDataLoss to false to read on regardless",
+                f"{capitalized(description)}. Set the option failOnDataLoss to false to read on regardless.",
                 code="ROCKETMQ_DATA_LOSS",
             )
         warnings.warn(description, stacklevel=2)
@@ -121,7 +121,7 @@ def _boundary(given: Mapping[str, str], side: str, default: str, now_ms: int) ->
     offsets, moment = given.get(f"{side}Offsets"), given.get(f"{side}Time")
     if moment is not None:
         if offsets is not None:
-            raise BadInput(f"{side}Offsets and {side}Time cannot be combined", code="CONFLICTING_OPTIONS")
+            raise BadInput(f"{side}Offsets and {side}Time cannot be combined.", code="CONFLICTING_OPTIONS")
         return parse_time(moment, name=f"{side}Time", now_ms=now_ms)
     if offsets is None or offsets.lower() in _WORDS:
         return _WORDS[(offsets or default).lower()]
@@ -132,14 +132,14 @@ def _boundary(given: Mapping[str, str], side: str, default: str, now_ms: int) ->
     except (ValueError, AttributeError):
         pass
     raise _invalid(
-        f'{side}Offsets is {offsets!r}; expected first, last, or JSON such as {{"Orders": {{"broker-a": {{"0": 7}}}}}}'
+        f'{side}Offsets is {offsets!r}; expected first, last, or JSON such as {{"Orders": {{"broker-a": {{"0": 7}}}}}}.'
     )
 
 
 def _flag(given: Mapping[str, str], name: str, default: bool) -> bool:
     value = given.get(name, str(default)).lower()
     if value not in ("true", "false"):
-        raise _invalid(f"{name} is {given[name]!r}; expected true or false")
+        raise _invalid(f"{name} is {given[name]!r}; expected true or false.")
     return value == "true"
 
 

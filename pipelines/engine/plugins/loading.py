@@ -122,7 +122,7 @@ def _resolve(option: str, target: Any, others: str = "") -> Any:
         return target
     module_name, colon, name = target.partition(":")
     if not colon:
-        raise BadInput(f"{option} is {target!r}; expected {others}MODULE:NAME", code="USER_CODE_INVALID")
+        raise BadInput(f"{option} is {target!r}; expected {others}MODULE:NAME.", code="USER_CODE_INVALID")
     try:
         module = importlib.import_module(module_name)
     except Exception as failure:

@@ -111,8 +111,8 @@ def _build_locked(archive: ClassArchive, workload: Sequence[str]) -> None:
     except (OSError, subprocess.SubprocessError) as failure:
         archive.failure_marker.write_text(f"{failure}\n")
         raise StoreError(
-            f"this Java could not build a class archive; see {archive.log}. Commands work without one, but start more "
-            "slowly",
+            f"This Java could not build a class archive; see {archive.log}. Commands work without one, but start more "
+            "slowly.",
             code="CLASS_ARCHIVE_FAILED",
         ) from failure
     finally:

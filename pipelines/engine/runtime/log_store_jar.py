@@ -15,7 +15,7 @@ from pathlib import Path
 
 from commitlake.pipelines.engine.runtime.maven import Artifact, add_to_cache, fetch_jars, jar_cache
 from commitlake.pipelines.engine.runtime.resources import JAVA_SOURCES
-from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.errors import StoreError, with_period
 
 BUNDLED_JAR = "lib/commitlake-logstore.jar"
 # The oldest supported APIs, so that one jar runs on every supported engine.
@@ -65,7 +65,8 @@ def _compile(javac: str, sources: list[Path]) -> bytes:
         compiler = subprocess.run([javac, *options, *sources], capture_output=True, text=True)
         if compiler.returncode:
             raise StoreError(
-                f"{javac} could not compile the S3 log store, which needs JDK 17 or later: {compiler.stderr.strip()}",
+                f"{javac} could not compile the S3 log store, which needs JDK 17 or later: "
+                f"{with_period(compiler.stderr.strip())}",
                 code="LOG_STORE_BUILD_FAILED",
             )
         for path in sorted(Path(classes).rglob("*.class")):

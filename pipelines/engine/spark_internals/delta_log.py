@@ -421,7 +421,7 @@ def history_expired(path: str, timestamp_ms: int, oldest_ms: int) -> BadInput:
     """Build the error for a time-travel read before the oldest retained version."""
     return BadInput(
         f"{path} cannot be read as of {timestamp_ms}: its oldest retained version is from {oldest_ms} (epoch "
-        "milliseconds). Choose a later time",
+        "milliseconds). Choose a later time.",
         code="AS_OF_TOO_EARLY",
     )
 

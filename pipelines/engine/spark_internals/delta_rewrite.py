@@ -94,7 +94,7 @@ class RewriteTransaction:
         if None not in (before, after) and before != after:
             raise StoreError(
                 f"Compaction of {self._table.path} wrote {after} rows, but the files to replace should have {before}. "
-                "The original files were kept; run `commitlake validate --full` to check them",
+                "The original files were kept; run `commitlake validate --full` to check them.",
                 code="COMMIT_MISMATCH",
             )
         now_ms = time.time_ns() // 1_000_000

@@ -34,7 +34,7 @@ def hadoop_path(spark: SparkSession, path: str) -> tuple[Any, Any]:
         if "ClassNotFoundException" in str(failure):
             raise BadInput(
                 f"{path!r} cannot be read: {innermost_text(failure)}. Add the Hadoop connector for this file system to "
-                "the Spark session. For s3a:, setting spark.commitlake.s3.autoConfigure=true does that",
+                "the Spark session. For s3a:, setting spark.commitlake.s3.autoConfigure=true does that.",
                 code="CONNECTOR_MISSING",
             ) from failure
         if "UnsupportedFileSystemException" not in str(failure):
@@ -44,7 +44,7 @@ def hadoop_path(spark: SparkSession, path: str) -> tuple[Any, Any]:
 
 def _invalid_path(path: str, reason: str) -> BadInput:
     return BadInput(
-        f"{path!r} cannot be read: {reason}; expected a local path or a URI such as hdfs:, s3a:, abfss: or gs:",
+        f"{path!r} cannot be read: {reason}; expected a local path or a URI such as hdfs:, s3a:, abfss: or gs:.",
         code="INVALID_PATH",
     )
 
@@ -53,7 +53,7 @@ def existing_path(spark: SparkSession, path: str, expected: str) -> tuple[Any, A
     """Like `hadoop_path`, but raise BadInput if the path does not exist. `expected` describes it in the message."""
     target, files = hadoop_path(spark, path)
     if not files.exists(target):
-        raise BadInput(f"there is nothing at {path}; expected {expected}", code="PATH_NOT_FOUND")
+        raise BadInput(f"There is nothing at {path}; expected {expected}.", code="PATH_NOT_FOUND")
     return target, files
 
 
@@ -105,7 +105,7 @@ def move_path(spark: SparkSession, source: str, target: str) -> None:
     # Most file systems report a failed rename only through the return value.
     if not files.rename(from_path, to_path):
         raise StoreError(
-            f"{source} could not be moved to {target}. Check that the source exists and that both locations are writable",
+            f"{source} could not be moved to {target}. Check that the source exists and that both locations are writable.",
             code="RENAME_FAILED",
         )
 

@@ -35,7 +35,7 @@ class HadoopRuntime:
         loader = self._conf.getClassLoader()
         if not is_java(loader, "org.apache.spark.util.MutableURLClassLoader"):
             raise StoreError(
-                f"this Spark application cannot load jars while it runs. Start it with --jars {','.join(map(str, jars))}",
+                f"This Spark application cannot load jars while it runs. Start it with `--jars {','.join(map(str, jars))}`.",
                 code="CONNECTOR_MISSING",
             )
         for jar in jars:

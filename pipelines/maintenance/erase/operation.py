@@ -104,7 +104,7 @@ def erase(
     """
     if not reason.strip():
         raise BadInput(
-            "--reason is empty; expected a reference such as a ticket number", code="INVALID_OPTION"
+            "--reason is empty; expected a reference such as a ticket number.", code="INVALID_OPTION"
         )
     store = context.store
     expect_master(store.snapshot())
@@ -180,9 +180,9 @@ def _slaves(context: JobContext, master: Snapshot) -> Iterator[Snapshot]:
                 raise
             if slaves_may_differ(master):
                 raise StoreError(
-                    f"slave {replica.replica_id} may hold matching messages that this store no longer has, but cannot be "
+                    f"Slave {replica.replica_id} may hold matching messages that this store no longer has, but cannot be "
                     f"opened: {describe_failure(failure)}. Nothing was erased. Retry when it is back or, if it is "
-                    f"decommissioned, run `commitlake maintain --forget-replica {replica.replica_id}`",
+                    f"decommissioned, run `commitlake maintain --forget-replica {replica.replica_id}`.",
                     code="REPLICA_NOT_SEARCHED",
                 ) from failure
 

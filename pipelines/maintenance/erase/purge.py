@@ -105,7 +105,7 @@ def expect_intact_log(spark: SparkSession, path: str) -> None:
     for damage in TableFiles(spark, path).log_damage():
         raise StoreError(
             f"{path}/_delta_log/{damage.name} {damage.wrong}, so nothing more was erased or deleted. Run `commitlake "
-            "validate --repair`, then retry",
+            "validate --repair`, then retry.",
             code="STORE_DAMAGED",
         )
 
@@ -159,7 +159,7 @@ def _fence(spark: SparkSession, lock_uri: str, path: str) -> None:
         else:
             return
     raise CommitConflictError(
-        f"all {ATTEMPTS} attempts to fence {path} conflicted with another writer; it is safe to retry"
+        f"All {ATTEMPTS} attempts to fence {path} conflicted with another writer; it is safe to retry."
     )
 
 

@@ -78,7 +78,7 @@ def apply_scrub(store: StoreTables, scrub: Scrub) -> Rewritten:
             if is_undisturbed:
                 return total
     raise CommitConflictError(
-        f"all {ATTEMPTS} attempts to rewrite {scrub.table.name} conflicted with another writer; it is safe to retry"
+        f"All {ATTEMPTS} attempts to rewrite {scrub.table.name} conflicted with another writer; it is safe to retry."
     )
 
 
@@ -119,7 +119,7 @@ def _named(transaction: RewriteTransaction, names: Sequence[str]) -> list[AddAct
     wanted = set(names)
     files = [file for file in transaction.files() if file.base_name in wanted]
     if len(files) < len(wanted):
-        raise CommitConflictError("another job replaced a file that holds erased rows")
+        raise CommitConflictError("Another job replaced a file that holds erased rows.")
     return files
 
 
@@ -135,8 +135,8 @@ def _write_cleaned(
     counts: list[Any] = [each.stats.get("numRecords") for each in (file, *written)]
     if None not in counts and counts[0] != sum(counts[1:]):
         raise StoreError(
-            f"redacting {file.base_name} of commitlog wrote {sum(counts[1:])} rows, but the file should have "
-            f"{counts[0]}. It was kept; run `commitlake validate --full` to check it",
+            f"Redacting {file.base_name} of commitlog wrote {sum(counts[1:])} rows, but the file should have "
+            f"{counts[0]}. It was kept; run `commitlake validate --full` to check it.",
             code="COMMIT_MISMATCH",
         )
     return [AddAction({**each.fields, "tags": {SORTED_TAG: ",".join(scrub.order)}}) for each in written]
@@ -151,13 +151,13 @@ def _commit(
     if scrub.table is COMMITLOG:
         # Only the log's last commit is ever verified, so this one would hide a damaged append.
         if read_log_offsets(store.snapshot()).append_seq != found:
-            raise CommitConflictError("another job appended to the log")
+            raise CommitConflictError("Another job appended to the log.")
         if old and transaction.snapshot.table_property(APPEND_ONLY) == "true":
-            raise CommitConflictError("another job made the log append-only again")
+            raise CommitConflictError("Another job made the log append-only again.")
     versions = {_app_id(scrub): found + 1}
     if old:
         if transaction.snapshot.table_property(FENCE_PROPERTY) != fence:
-            raise CommitConflictError("another job purged the table's uncommitted files")
+            raise CommitConflictError("Another job purged the table's uncommitted files.")
         _named(transaction, [file.base_name for file in old])
         versions[REDACTION_APP_ID] = found + 1
     transaction.commit_redaction(old, new, versions)

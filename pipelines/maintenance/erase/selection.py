@@ -98,7 +98,8 @@ class Predicate:
         except (AnalysisException, ParseException) as failure:
             columns = ", ".join(name for name in rows.columns if name != _ROW_ID)
             raise BadInput(
-                f"--where is not a valid predicate: {as_bad_input(failure)} (columns: {columns}). Nothing was erased",
+                f"--where is not a valid predicate: {str(as_bad_input(failure)).removesuffix('.')} "
+                f"(columns: {columns}). Nothing was erased.",
                 code="INVALID_PREDICATE",
             ) from failure
 

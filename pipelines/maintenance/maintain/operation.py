@@ -79,7 +79,7 @@ def maintain(
         BadInput: If `retention_hours` is negative, the replica is unknown, or the clock is over 31 days ahead.
     """
     if retention_hours is not None and retention_hours < 0:
-        raise BadInput(f"--retention-hours is {retention_hours}; expected 0 or more", code="INVALID_OPTION")
+        raise BadInput(f"--retention-hours is {retention_hours}; expected 0 or more.", code="INVALID_OPTION")
     store = context.store
     if not force:
         _expect_plausible_clock(context)
@@ -127,7 +127,7 @@ def _forget_replica(context: JobContext, replica_id: str, dry_run: bool) -> None
     slaves = read_slaves(snapshot)
     if replica_id not in slaves:
         raise BadInput(
-            f"--forget-replica: no slave has the id {replica_id}; registered slaves: {', '.join(sorted(slaves)) or 'none'}",
+            f"--forget-replica: no slave has the id {replica_id}; registered slaves: {', '.join(sorted(slaves)) or 'none'}.",
             code="REPLICA_NOT_FOUND",
         )
     if not dry_run:
@@ -143,7 +143,7 @@ def _expect_plausible_clock(context: JobContext) -> None:
     if now_ms - system_ms > MAX_CLOCK_AHEAD_MS:
         raise BadInput(
             f"--now is {now_ms}, more than 31 days ahead of the system clock ({system_ms}), so retention could delete "
-            "recent messages. Nothing was changed; correct --now, or add --force if it is intended",
+            "recent messages. Nothing was changed; correct --now, or add --force if it is intended.",
             code="CLOCK_AHEAD",
         )
 

@@ -18,7 +18,7 @@ from urllib.parse import unquote
 
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog, has_commit
 from commitlake.pipelines.engine.spark_internals.files import copy_file, hadoop_path, length_of, read_text
-from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.errors import BadInput, StoreError, with_period
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.lock import under_lock
 from commitlake.pipelines.storage.store.old_files import (
@@ -198,11 +198,12 @@ class Backup:
             found = length_of(spark, target)
         except Exception as failure:
             raise StoreError(
-                f"{file.name} could not be copied to {self.to}: {failure}", code="BACKUP_COPY_FAILED"
+                f"{file.name} could not be copied to {self.to}: {with_period(failure)}",
+                code="BACKUP_COPY_FAILED",
             ) from failure
         if found != file.size:
             raise StoreError(
-                f"{file.name} has {found} bytes in {self.to}, expected {file.size}. The backup is incomplete; run it again",
+                f"{file.name} has {found} bytes in {self.to}, expected {file.size}. The backup is incomplete; run it again.",
                 code="BACKUP_COPY_FAILED",
             )
         return True
@@ -227,7 +228,7 @@ class Backup:
         source, target = self.store.uri, self.to
         if f"{target}/".startswith(f"{source}/") or f"{source}/".startswith(f"{target}/"):
             raise BadInput(
-                f"the backup destination {target} overlaps the store at {source}; choose a separate directory",
+                f"The backup destination {target} overlaps the store at {source}; choose a separate directory.",
                 code="BACKUP_OVERLAPS_STORE",
             )
 
@@ -247,7 +248,7 @@ class Backup:
             return {name: PinnedVersion(**pinned) for name, pinned in recorded["tables"].items()}
         if files.exists(directory) and not self._has_only_data_files():
             raise BadInput(
-                f"{self.to} is not empty and holds no backup; choose an empty directory",
+                f"{self.to} is not empty and holds no backup; choose an empty directory.",
                 code="BACKUP_DESTINATION_NOT_EMPTY",
             )
         return None
@@ -276,14 +277,14 @@ class Backup:
             now = self.tables.get(name)
             if now is None or now.id != before.id:
                 raise BadInput(
-                    f"{self.to} holds a backup of another store; choose an empty directory",
+                    f"{self.to} holds a backup of another store; choose an empty directory.",
                     code="BACKUP_OF_ANOTHER_STORE",
                 )
         for table in self._present:
             if self._has_diverged(table, self.before.get(table.name)):
                 raise BadInput(
-                    f"table {table.name} in {self.to} has diverged from the store: the backup was written to, or the "
-                    "store was restored to an earlier state. Back up to an empty directory",
+                    f"Table {table.name} in {self.to} has diverged from the store: the backup was written to, or the "
+                    "store was restored to an earlier state. Back up to an empty directory.",
                     code="BACKUP_DIVERGED",
                 )
 
@@ -323,7 +324,7 @@ def _data_files(snapshot: Snapshot, table: Table) -> Iterator[BackupFile]:
         name = unquote(row.path)
         if name.startswith("/") or "://" in name:
             raise StoreError(
-                f"{table.name} cannot be backed up because it refers to a file outside its directory: {name}",
+                f"{table.name} cannot be backed up because it refers to a file outside its directory: {name!r}.",
                 code="EXTERNAL_DATA_FILE",
             )
         yield BackupFile(f"{table.name}/{name}", row["size"])

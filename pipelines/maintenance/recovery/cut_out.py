@@ -329,5 +329,5 @@ def _remove_files(store: StoreTables, files: Sequence[DataFile]) -> None:
         ):
             return
     raise CommitConflictError(
-        f"all {ATTEMPTS} attempts to remove the damaged files conflicted with another writer; it is safe to retry"
+        f"All {ATTEMPTS} attempts to remove the damaged files conflicted with another writer; it is safe to retry."
     )

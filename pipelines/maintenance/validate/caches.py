@@ -150,7 +150,7 @@ def plan_bounds(snapshot: Snapshot, settings: Settings) -> Plan:
     if offset is not None:
         raise StoreError(
             f"{pending_truncation_message(offset)}. queue_bounds was not recomputed; rerun the interrupted "
-            "`commitlake replicate` or `promote` first",
+            "`commitlake replicate` or `promote` first.",
             code="TRUNCATION_INCOMPLETE",
         )
     # Recomputing from an incomplete log would lower the end offsets and erase the evidence of the loss.

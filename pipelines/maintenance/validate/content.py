@@ -8,7 +8,7 @@ from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.plugins.loading import describe_exception, load_driver_function
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput, with_period
 from commitlake.pipelines.maintenance.validate.expectations import Validator
 from commitlake.pipelines.maintenance.validate.invariant import (
     Invariant,
@@ -51,7 +51,7 @@ def load_expectations(source: Callable[[], Any] | str) -> tuple[str, Any]:
         return name, function()
     except Exception as failure:
         raise BadInput(
-            f"{OPTION} {name} raised {describe_exception(failure)}",
+            f"{OPTION} {name} raised {with_period(describe_exception(failure))}",
             code="INVALID_EXPECTATIONS",
         ) from failure
 
@@ -83,13 +83,13 @@ def content_check(name: str, given: Any, messages: DataFrame, validator: Validat
     except AnalysisException as wrong:
         raise BadInput(
             f"{OPTION} {name}: Spark cannot evaluate the expectations: {str(wrong).splitlines()[0]} "
-            f"(columns: {', '.join(messages.columns)})",
+            f"(columns: {', '.join(messages.columns)}).",
             code="INVALID_EXPECTATIONS",
         ) from wrong
     except TypeError as wrong:
         raise BadInput(
             f"{OPTION} {name} returned {type(given).__name__}; expected a mapping from description to Column, or an "
-            f"ExpectationSuite: {wrong}",
+            f"ExpectationSuite: {with_period(wrong)}",
             code="INVALID_EXPECTATIONS",
         ) from wrong
 

@@ -328,7 +328,7 @@ def _expect_not_after(first: int, begins: int) -> None:
     if first > begins:
         raise StoreError(
             "queue_bounds cannot be rebuilt: messages newer than its last intact version have expired, so their queues' "
-            "end offsets are unknown. Restore the table from a backup",
+            "end offsets are unknown. Restore the table from a backup.",
             code="BACKUP_REQUIRED",
         )
 
@@ -359,7 +359,7 @@ def _discard_damaged(store: StoreTables, damaged: DamagedTable, is_dry_run: bool
     if before is None:
         raise StoreError(
             f"{table.name}: {', '.join(names)} cannot be discarded, because no earlier version of the table is intact. "
-            "Restore it from a backup",
+            "Restore it from a backup.",
             code="BACKUP_REQUIRED",
         )
     if not is_dry_run:
@@ -385,7 +385,8 @@ def _remove_files(store: StoreTables, table: Table, names: Sequence[str], applic
     store.expect_writable()
     if not under_lock(store.spark, store.uri, once):
         raise StoreError(
-            f"another job committed to {table.name} concurrently; it is safe to retry", code="COMMIT_CONFLICT"
+            f"Another job committed to {table.name} concurrently; it is safe to retry.",
+            code="COMMIT_CONFLICT",
         )
 
 

@@ -14,7 +14,7 @@ from typing import Any
 from pyspark.sql import Column, DataFrame, Window
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput, with_period
 from commitlake.pipelines.maintenance.validate.invariant import Invariant, InvariantCheck
 
 # Disable telemetry. Great Expectations reads this variable on import.
@@ -106,8 +106,8 @@ class Validator:
         configuration = expectation.configuration
         if not isinstance(expectation, about_rows) or configuration.kwargs.get("row_condition"):
             raise BadInput(
-                f"expectation {configuration.type} is not row-level; only column value expectations without a "
-                "row_condition are supported",
+                f"The expectation {configuration.type} is not row-level; only column value expectations without a "
+                "row_condition are supported.",
                 code="INVALID_EXPECTATIONS",
             )
         name = f"{expectation.map_metric}.condition"
@@ -120,7 +120,8 @@ class Validator:
             found: Column = validator.get_metric(metric)[0]
         except self._gx.exceptions.GreatExpectationsError as wrong:
             raise BadInput(
-                f"expectation {configuration.type} cannot be evaluated: {wrong}", code="INVALID_EXPECTATIONS"
+                f"The expectation {configuration.type} cannot be evaluated: {with_period(wrong)}",
+                code="INVALID_EXPECTATIONS",
             ) from wrong
         return found
 

@@ -159,7 +159,7 @@ def validate(
         (group is not None and not needs_group, "--group requires --failed-to retry or dead-letter"),
     ):
         if conflicts:
-            raise BadInput(message, code="CONFLICTING_OPTIONS")
+            raise BadInput(f"{message}.", code="CONFLICTING_OPTIONS")
     after = -1 if full else since_append_seq
     if expectations is not None:
         result = _validate_content(context, expectations, topic or "", after, failed_to, group or "")
@@ -171,7 +171,7 @@ def validate(
 
 def _expect_choice(option: str, value: str | None, choices: type[StrEnum]) -> None:
     if value is not None and value not in list(choices):
-        raise BadInput(f"{option} is {value!r}; expected one of {', '.join(choices)}", code="INVALID_OPTION")
+        raise BadInput(f"{option} is {value!r}; expected one of {', '.join(choices)}.", code="INVALID_OPTION")
 
 
 def _validate_store(

@@ -120,7 +120,7 @@ def scopes_of(
     last = snapshot.transaction_version(COMMITLOG)
     if after_append is not None and after_append > max(last, -1):
         raise BadInput(
-            f"--since-append-seq is {after_append}; the log's last append is {last}", code="INVALID_OPTION"
+            f"--since-append-seq is {after_append}; the log's last append is {last}.", code="INVALID_OPTION"
         )
     after = {
         name: validated_up_to(snapshot, name, expectations) if after_append is None else after_append

@@ -7,9 +7,8 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
-from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.maintenance.validate.invariant import Invariant, InvariantCheck, check, violation
-from commitlake.pipelines.storage.rocketmq.settings import Settings
+from commitlake.pipelines.storage.rocketmq.settings import Settings, setting_violation
 from commitlake.pipelines.storage.store.floors import in_deleted_queue
 from commitlake.pipelines.storage.store.log_offsets import bounds_of, read_unverified_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -113,22 +112,18 @@ def current_bounds(snapshot: Snapshot) -> DataFrame:
 
 def settings_given(snapshot: Snapshot) -> InvariantCheck:
     """Check the name and value of each row of `store_settings`."""
-    given = [(row.name, row.value, _fault(row.name, row.value)) for row in snapshot.rows(STORE_SETTINGS)]
+    given = [
+        (row.name, row.value, setting_violation(row.name, row.value)) for row in snapshot.rows(STORE_SETTINGS)
+    ]
     rows = frame_of(snapshot.store.spark, given, "name string, value string, fault string")
     return check("settings", rows, F.lit(0), {SETTING: F.col("fault")})
 
 
-def _fault(name: str, value: str) -> str | None:
-    try:
-        Settings.of({name: value})
-    except BadInput as wrong:
-        return str(wrong)
-    return None
-
-
 def usable_settings(given: Mapping[str, str]) -> Settings:
     """Return the valid settings only, so that one invalid value does not prevent the other checks."""
-    return Settings.of({name: value for name, value in given.items() if _fault(name, value) is None})
+    return Settings.of(
+        {name: value for name, value in given.items() if setting_violation(name, value) is None}
+    )
 
 
 def keys_of_state(snapshot: Snapshot) -> InvariantCheck:

@@ -106,5 +106,5 @@ def chosen_suites(names: Iterable[str]) -> list[str]:
     unknown = [name for name in requested if name not in ALL_SUITES]
     if unknown:
         listed = "; ".join(f"{name}: {suite.about}" for name, suite in ALL_SUITES.items())
-        raise BadInput(f"--suite is {unknown[0]!r}; expected one of {listed}", code="INVALID_OPTION")
+        raise BadInput(f"--suite is {unknown[0]!r}; expected one of {listed}.", code="INVALID_OPTION")
     return [name for name in ALL_SUITES if name in requested]

@@ -63,11 +63,11 @@ def allocate(
     if strategy == "CONFIG":
         if config is None:
             raise _invalid(
-                "Strategy CONFIG needs the config option; expected each client's queues, as {client: [broker:id, …]}"
+                "Strategy CONFIG needs the config option; expected each client's queues, as {client: [broker:id, …]}."
             )
         return {client: list(config.get(client, ())) for client in clients}
     known = ", ".join([*STRATEGIES, *NEARBY_STRATEGIES, "MACHINE_ROOM", "CONFIG"])
-    raise _invalid(f'"{strategy}" is not a valid strategy; expected one of {known}')
+    raise _invalid(f'"{strategy}" is not a valid strategy; expected one of {known}.')
 
 
 def _invalid(text: str) -> BadInput:
@@ -117,8 +117,8 @@ def _by_machine_room(
     """Share the queues of brokers in the given data centres (rooms) evenly. The first clients get the remainder."""
     if rooms is None or isinstance(rooms, str | Mapping):
         raise _invalid(
-            f"rooms is {rooms}, which is invalid for strategy MACHINE_ROOM; "
-            'expected the rooms to read from, as a list of data centres such as ["room1", …]'
+            f"The rooms option is {rooms}, which is invalid for strategy MACHINE_ROOM; "
+            'expected the rooms to read from, as a list of data centres such as ["room1", …].'
         )
     near = [queue for queue in queues if _room_in_name(queue) in rooms]
     each = len(near) // len(clients)
@@ -146,8 +146,8 @@ def _nearby(
     """Allocate the queues of each data centre (room) to the clients there, or to all clients if it has none."""
     if not isinstance(rooms, Mapping):
         raise _invalid(
-            f"rooms is {rooms}, which is invalid for strategy MACHINE_ROOM_NEARBY; "
-            f"expected the room of every broker and client, {{name: room}}"
+            f"The rooms option is {rooms}, which is invalid for strategy MACHINE_ROOM_NEARBY; "
+            f"expected the room of every broker and client, {{name: room}}."
         )
     queues_in, clients_in = defaultdict(list), defaultdict(list)
     for queue in queues:
@@ -168,7 +168,7 @@ def _room_of(kind: str, name: str, rooms: Mapping[str, str]) -> str:
     room = rooms.get(name)
     if not room:
         raise _invalid(
-            f'{kind} "{name}" has no room (data centre) assigned; add it to the rooms option, as {{"{name}": room}}'
+            f'The {kind} "{name}" has no room (data centre) assigned; add it to the rooms option, as {{"{name}": room}}.'
         )
     return room
 
@@ -177,7 +177,7 @@ def _parts(queue: str) -> tuple[str, int]:
     """Split "broker:id" into broker name and queue id. Raises BadInput for other text."""
     found = _QUEUE.fullmatch(queue)
     if found is None:
-        raise _invalid(f'"{queue}" is not a valid queue; expected "broker:id", as in "broker-a:0"')
+        raise _invalid(f'"{queue}" is not a valid queue; expected "broker:id", as in "broker-a:0".')
     return found[1], int(found[2])
 
 
@@ -194,7 +194,7 @@ def _check_names(kind: str, names: Collection[str]) -> None:
     for name, count in Counter(names).items():
         if count > 1 or not name:
             found = f'"{name}" {count} times' if name else "an empty one"
-            raise _invalid(f"Each {kind} needs a unique, non-empty name; found {found}")
+            raise _invalid(f"Each {kind} needs a unique, non-empty name; found {found}.")
 
 
 # Each of these allocates every queue to exactly one client.

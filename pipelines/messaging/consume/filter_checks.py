@@ -17,9 +17,9 @@ def expect_tags(snapshot: Snapshot, subscription: Subscription) -> None:
     for tag in TagFilter.parse(subscription.expression).resembling_sql92:
         if not _has_tag(snapshot, subscription.topic, tag):
             raise BadInput(
-                f"the filter {subscription.expression!r} looks like SQL92, but the default filter type is TAG and no "
+                f"The filter {subscription.expression!r} looks like SQL92, but the default filter type is TAG and no "
                 f"message of {subscription.topic} has the tag {tag!r}. Add --filter-type SQL92, or --filter-type TAG if "
-                "it is a tag",
+                "it is a tag.",
                 code="FILTER_TYPE_REQUIRED",
             )
 

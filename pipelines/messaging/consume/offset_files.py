@@ -98,7 +98,8 @@ def _local_file(path: str | Path) -> Path:
     found = _FILE_URI.fullmatch(text)
     if found is None:
         raise BadInput(
-            f"The offsets file must be local; expected a path or file:/…, found {text}", code="INVALID_PATH"
+            f"The offsets file must be local; expected a path or file:/…, found {text!r}.",
+            code="INVALID_PATH",
         )
     return Path(found[1])
 

@@ -8,7 +8,7 @@ from os import PathLike
 from pathlib import Path
 from typing import TypeVar
 
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput, with_period
 from commitlake.pipelines.storage.metadata.groups import SubscriptionGroupConfig
 from commitlake.pipelines.storage.rocketmq.settings import INT_MAX
 
@@ -235,14 +235,16 @@ def read_queue_config(config: str | PathLike[str] | QueueConfig | None) -> Queue
     try:
         given = config if isinstance(config, Mapping) else json.loads(Path(config).read_bytes())
     except (OSError, ValueError, RecursionError) as failure:
-        raise BadInput(f"--config {config} cannot be read: {failure}", code="INVALID_ALLOCATION") from failure
+        raise BadInput(
+            f"--config {config} cannot be read: {with_period(failure)}", code="INVALID_ALLOCATION"
+        ) from failure
     is_valid = isinstance(given, Mapping) and all(
         isinstance(queues, list | tuple) and all(isinstance(queue, str) for queue in queues)
         for queues in given.values()
     )
     if not is_valid:
         raise BadInput(
-            f'--config {config}: expected the queues of each client, {{"client": ["broker:0", …]}}',
+            f'--config {config}: expected the queues of each client, {{"client": ["broker:0", …]}}.',
             code="INVALID_ALLOCATION",
         )
     return given

@@ -73,7 +73,7 @@ def reset_offsets(
     snapshot = context.store.snapshot()
     expect_master(snapshot)
     if (violation := group_name_violation(group)) is not None:
-        raise BadInput(f"--group: {violation}", code="INVALID_OPTION")
+        raise BadInput(f"--group: {violation}.", code="INVALID_OPTION")
     if clone_from is not None:
         targets = _cloned(snapshot, clone_from, topic, queue_id)
     elif topic is None:
@@ -110,7 +110,7 @@ def _queues(snapshot: Snapshot, topic: str, queue_id: int | None) -> list[Queue]
     queues = queues_of(snapshot, topic)
     if queue_id is not None and queue_id >= len(queues):
         raise BadInput(
-            f"--queue-id is {queue_id}; topic {topic} has queues 0 to {len(queues) - 1}",
+            f"--queue-id is {queue_id}; topic {topic} has queues 0 to {len(queues) - 1}.",
             code="QUEUE_NOT_FOUND",
         )
     return queues if queue_id is None else [(topic, queue_id)]

@@ -80,11 +80,11 @@ def subscribe(
 def _read_class(topic: str, group: str, filter_class: str) -> UploadedClass:
     path, colon, class_name = filter_class.rpartition(":")
     if not colon or not class_name.isidentifier():
-        raise BadInput(f"--filter-class is {filter_class!r}; expected FILE:CLASS", code="INVALID_OPTION")
+        raise BadInput(f"--filter-class is {filter_class!r}; expected FILE:CLASS.", code="INVALID_OPTION")
     try:
         source = Path(path).read_text(encoding="utf-8-sig")
     except (OSError, UnicodeDecodeError) as failure:
         raise BadInput(
-            f"--filter-class {filter_class}: {path} cannot be read ({failure})", code="USER_CODE_NOT_FOUND"
+            f"--filter-class {filter_class}: {path} cannot be read ({failure}).", code="USER_CODE_NOT_FOUND"
         ) from failure
     return UploadedClass.of(topic, group, class_name, source)

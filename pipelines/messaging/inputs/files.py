@@ -15,7 +15,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.spark_internals.delta_log import TableLog, is_delta_table
 from commitlake.pipelines.engine.spark_internals.files import existing_path, hadoop_path
 from commitlake.pipelines.engine.spark_internals.jvm import innermost_text
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput, with_period
 from commitlake.pipelines.messaging.inputs.file_names import is_hidden, is_hidden_data, is_unfinished
 from commitlake.pipelines.messaging.inputs.options import InputOptions
 from commitlake.pipelines.uris import expect_no_secret, literal_path
@@ -255,7 +255,7 @@ def _glob(spark: SparkSession, system: Any, pattern: Any, given: str) -> Iterato
         if "Illegal file pattern" not in str(failure):
             raise
         raise BadInput(
-            f"{given} is neither an existing path nor a valid glob: {innermost_text(failure)}",
+            f"{given} is neither an existing path nor a valid glob: {with_period(innermost_text(failure))}",
             code="INVALID_OPTION",
         ) from failure
     root, prefix = pattern.toString(), _directory_prefix(base)

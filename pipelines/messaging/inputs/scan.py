@@ -18,7 +18,7 @@ from pyspark.sql.types import StringType, StructField, StructType
 from commitlake.pipelines.engine.spark_internals.files import hadoop_path
 from commitlake.pipelines.engine.spark_internals.jvm import innermost_text
 from commitlake.pipelines.engine.spark_internals.sessions import cloned
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput, with_period
 from commitlake.pipelines.messaging.inputs import limits
 from commitlake.pipelines.messaging.inputs.decoding import SAMPLE_SIZE
 from commitlake.pipelines.messaging.inputs.detection import PARQUET_MAGIC, compression_of
@@ -152,7 +152,7 @@ def read_range(spark: SparkSession, file: InputFile, start: int, length: int) ->
         ):
             raise
         raise BadInput(
-            f"Cannot read {file.name}: {innermost_text(failure)}", code="INPUT_UNREADABLE"
+            f"Cannot read {file.name}: {with_period(innermost_text(failure))}", code="INPUT_UNREADABLE"
         ) from failure
 
 

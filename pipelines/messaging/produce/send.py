@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput, with_period
 from commitlake.pipelines.messaging.produce.operation import put_messages
 from commitlake.pipelines.messaging.produce.put_input import InvalidRowsError
 from commitlake.pipelines.storage.log.park import target_queue
@@ -112,7 +112,9 @@ def send(
     try:
         put = put_messages(context, message, dispatch=True, force_clock=force_clock)
     except InvalidRowsError as failure:
-        raise BadInput(f"The message is invalid: {failure.reasons[0]}", code="INVALID_ROWS") from None
+        raise BadInput(
+            f"The message is invalid: {with_period(failure.reasons[0])}", code="INVALID_ROWS"
+        ) from None
     record = (
         context.store.snapshot().read(COMMITLOG).where(F.col("physical_offset") == F.lit(put.first_offset))
     )

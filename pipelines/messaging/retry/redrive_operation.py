@@ -144,7 +144,7 @@ def _validate(group_only: bool, to_topic: str | None, redrive_id: str | None, li
         raise BadInput("--group-only and --to-topic cannot be combined.", code="CONFLICTING_OPTIONS")
     if redrive_id is not None and not re.fullmatch(r"[\w.:@/+-]{1,200}", redrive_id):
         raise BadInput(
-            f"--redrive-id is {redrive_id!r}; expected 1 to 200 letters, digits and _ . : @ / + -",
+            f"--redrive-id is {redrive_id!r}; expected 1 to 200 letters, digits and _ . : @ / + -.",
             code="INVALID_OPTION",
         )
     if limit is not None and limit < 1:

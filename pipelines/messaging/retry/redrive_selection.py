@@ -56,7 +56,7 @@ def select_messages(
     except (AnalysisException, ParseException) as failure:
         raise BadInput(
             f"--where is not a valid predicate over the view messages: {str(failure).splitlines()[0]} "
-            f"(columns: {', '.join(messages.columns)})",
+            f"(columns: {', '.join(messages.columns)}).",
             code="INVALID_PREDICATE",
         ) from failure
     has_oversized = not snapshot.is_empty(FAILURES) and not oversized_failures(snapshot).isEmpty()

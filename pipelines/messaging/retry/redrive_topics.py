@@ -2,7 +2,7 @@
 
 from collections.abc import Set
 
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput, as_sentence, capitalized
 from commitlake.pipelines.storage.metadata.permissions import expect_store_writable
 from commitlake.pipelines.storage.metadata.topics import (
     TopicConfig,
@@ -33,7 +33,7 @@ def target_topics(snapshot: Snapshot, names: Set[str]) -> tuple[dict[str, TopicC
     missing = []
     for name in sorted(names - set(topics)):
         if (violation := topic_name_violation(name)) is not None:
-            raise BadInput(f"{violation}. {_REMEDY}", code="REDRIVE_TARGET_INVALID")
+            raise BadInput(f"{capitalized(violation)}. {_REMEDY}", code="REDRIVE_TARGET_INVALID")
         if name.startswith(RETRY_PREFIX):
             missing.append(TopicConfig(name, 1, 1))
         elif settings["autoCreateTopicEnable"]:
@@ -54,5 +54,5 @@ def target_topics(snapshot: Snapshot, names: Set[str]) -> tuple[dict[str, TopicC
                 code="TOPIC_NOT_WRITABLE",
             )
         if config.write_queue_nums < 1:
-            raise BadInput(no_queues_violation(config), code="TOPIC_NOT_WRITABLE")
+            raise BadInput(as_sentence(no_queues_violation(config)), code="TOPIC_NOT_WRITABLE")
     return targets, missing

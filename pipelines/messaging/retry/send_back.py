@@ -92,7 +92,7 @@ def _retries_violation(snapshot: Snapshot, group: SubscriptionGroupConfig) -> st
 
 def _denied(error: type[StoreError], group: SubscriptionGroupConfig, violation: str) -> StoreError:
     return error(
-        f"Failed messages of group {group.group} cannot be sent back: {violation}",
+        f"Failed messages of group {group.group} cannot be sent back: {violation}.",
         code="SEND_BACK_NOT_PERMITTED",
     )
 

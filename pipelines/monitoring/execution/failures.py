@@ -4,7 +4,7 @@ import re
 import traceback
 
 from commitlake.pipelines.engine.spark_internals.jvm import is_java_failure
-from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.errors import StoreError, with_period
 from commitlake.pipelines.maintenance.recovery.damaged import damaged_tables, describe_damage
 from commitlake.pipelines.monitoring.execution.run import BaseRun
 from commitlake.pipelines.storage.store.store import StoreTables
@@ -69,7 +69,7 @@ def as_store_error(run: BaseRun, failure: BaseException) -> StoreError:
     if isinstance(failure, StoreError):
         return failure
     if damage := _find_damage(run):
-        return StoreError(f"{run.job} failed: {damage}", code="STORE_DAMAGED")
+        return StoreError(f"{run.job} failed: {damage}.", code="STORE_DAMAGED")
     return classify(run.job, failure)
 
 
@@ -78,8 +78,8 @@ def classify(job: str, failure: BaseException) -> StoreError:
     text = f"{type(failure).__name__}: {_text(failure)}"
     for code, pattern, explanation in KNOWN_CAUSES:
         if found := re.search(f"^.*(?:{pattern}).*", text, re.MULTILINE):
-            return StoreError(f"{job} failed: {found[0].strip(' :.')[-400:]}. {explanation}", code=code)
-    return StoreError(f"{job} failed: {first_line(failure)}", code="UNEXPECTED_ERROR")
+            return StoreError(f"{job} failed: {found[0].strip(' :.')[-400:]}. {explanation}.", code=code)
+    return StoreError(f"{job} failed: {with_period(first_line(failure))}", code="UNEXPECTED_ERROR")
 
 
 def first_line(failure: BaseException) -> str:

@@ -68,7 +68,7 @@ class BaseRun(ABC):
         now_ms = parse_time(value, name=name, now_ms=system_time_ms(), zone=zone)
         if not FIRST_MS <= now_ms <= LAST_MS:
             raise BadInput(
-                f"{name} is {value}; expected epoch milliseconds of the years 1970 to 9999, such as {system_time_ms()}",
+                f"{name} is {value}; expected epoch milliseconds of the years 1970 to 9999, such as {system_time_ms()}.",
                 code="INVALID_TIME",
             )
         self.fixed_now_ms = now_ms

@@ -46,7 +46,7 @@ def serve_metrics(
         server, _ = start_http_server(port, host, registry_of(live.collect))
     except (OSError, OverflowError) as failure:
         raise BadInput(
-            f"cannot serve metrics on {host}:{port} ({failure}); choose another --metrics-port or --metrics-host",
+            f"Cannot serve metrics on {host}:{port} ({failure}); choose another --metrics-port or --metrics-host.",
             code="PORT_UNAVAILABLE",
         ) from failure
     try:

@@ -52,7 +52,7 @@ def message_details(snapshot: Snapshot, physical_offset: int) -> MessageDetails:
     message = _message_at(snapshot, physical_offset)
     if message is None:
         raise BadInput(
-            f"no message starts at physical offset {physical_offset}; it may have expired",
+            f"No message starts at physical offset {physical_offset}; it may have expired.",
             code="MESSAGE_NOT_FOUND",
         )
     origin = physical_offset if message.origin_offset is None else message.origin_offset

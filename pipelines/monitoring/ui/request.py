@@ -33,18 +33,19 @@ class SearchRequest:
         names = [field.name for field in fields(cls)]
         if unknown := sorted({*parameters} - {*names}):
             raise BadInput(
-                f"unknown search parameter {unknown[0]!r}; expected {', '.join(names)}", code="INVALID_OPTION"
+                f"Unknown search parameter {unknown[0]!r}; expected {', '.join(names)}.",
+                code="INVALID_OPTION",
             )
         given = {name: value.strip() for name, value in parameters.items() if value.strip()}
         if not given.keys() & {"key", "id", "topic"}:
-            raise BadInput("a search needs a key, a message id or a topic", code="MISSING_OPTION")
+            raise BadInput("A search needs a key, a message id or a topic.", code="MISSING_OPTION")
         if "key" in given and "id" in given:
-            raise BadInput("search by key or by message id, not both", code="CONFLICTING_OPTIONS")
-        begin = _time("the start time", given.get("begin"), now_ms, zone)
-        end = _time("the end time", given.get("end"), now_ms, zone)
+            raise BadInput("Search by key or by message id, not both.", code="CONFLICTING_OPTIONS")
+        begin = _time("The start time", given.get("begin"), now_ms, zone)
+        end = _time("The end time", given.get("end"), now_ms, zone)
         if begin is not None and end is not None and begin > end:
             raise BadInput(
-                f"the start time {format_time(begin)} is after the end time {format_time(end)}",
+                f"The start time {format_time(begin)} is after the end time {format_time(end)}.",
                 code="INVALID_TIME",
             )
         before = parse_offset("before", given["before"]) if "before" in given else None
@@ -55,7 +56,7 @@ def parse_offset(name: str, text: str) -> int:
     """Parse the query parameter `name` as a physical offset."""
     if not re.fullmatch(r"[0-9]{1,19}", text) or int(text) >= 2**63:
         raise BadInput(
-            f"the parameter {name} is {text!r}; expected a message's byte offset in the log",
+            f"The parameter {name} is {text!r}; expected a message's byte offset in the log.",
             code="INVALID_OPTION",
         )
     return int(text)
@@ -66,5 +67,5 @@ def _time(name: str, text: str | None, now_ms: int, zone: str) -> int | None:
         return None
     time_ms = parse_time(text, name=name, now_ms=now_ms, zone=zone)
     if abs(time_ms) >= 2**63:
-        raise BadInput(f"{name} is {text!r}, which does not fit a 64-bit timestamp", code="INVALID_TIME")
+        raise BadInput(f"{name} is {text!r}, which does not fit a 64-bit timestamp.", code="INVALID_TIME")
     return time_ms

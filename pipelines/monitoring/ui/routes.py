@@ -48,7 +48,7 @@ def search_routes(context: JobContext, searches: ActiveSearches, replica: str | 
         for name, values in request.args.lists():
             if len(values) > 1:
                 raise BadInput(
-                    f"the search parameter {name!r} is repeated; pass it once", code="INVALID_OPTION"
+                    f"The search parameter {name!r} is repeated; pass it once.", code="INVALID_OPTION"
                 )
         wanted = SearchRequest.parse(request.args, context.now_ms, snapshot.store.settings["timeZone"])
         results = find_messages(snapshot, wanted)
@@ -67,7 +67,7 @@ def search_routes(context: JobContext, searches: ActiveSearches, replica: str | 
 
     @routes.errorhandler(Exception)
     def failed(failure: Exception) -> Response:
-        error = failure if isinstance(failure, StoreError) else classify("the search", failure)
+        error = failure if isinstance(failure, StoreError) else classify("The search", failure)
         if isinstance(error, BadInput):
             status = 404 if error.code == "MESSAGE_NOT_FOUND" else 400
         else:

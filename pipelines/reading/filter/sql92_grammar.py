@@ -112,11 +112,11 @@ def read_tree(expression: str) -> Tree[Token]:
 def syntax_error(expression: str, start: int, expected: str, found: str = "") -> FilterSyntaxError:
     """Build the error for the unexpected text `found` at the zero-based position `start`."""
     if not found:
-        return FilterSyntaxError(f"expected {expected}; found the end")
+        return FilterSyntaxError(f"Expected {expected}; found the end.")
     lines = expression[:start].split("\n")
     line = f"line {len(lines)}, " if "\n" in expression else ""
     shown = found if len(found) <= FOUND_CHARS else found[:FOUND_CHARS] + "…"
-    return FilterSyntaxError(f'expected {expected}; found "{shown}" at {line}character {len(lines[-1]) + 1}')
+    return FilterSyntaxError(f'Expected {expected}; found "{shown}" at {line}character {len(lines[-1]) + 1}.')
 
 
 @cache

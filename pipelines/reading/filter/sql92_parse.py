@@ -14,7 +14,7 @@ MAX_DEPTH = 64
 # BETWEEN repeats its left operand, so nesting it there grows the tree exponentially. Ordinary filters stay below one.
 MAX_NODES_PER_CHAR = 4
 _TOO_DEEP = (
-    f"expected conditions nested at most {MAX_DEPTH} levels deep; found more: use fewer parentheses and NOTs"
+    f"Expected conditions nested at most {MAX_DEPTH} levels deep; found more: use fewer parentheses and NOTs."
 )
 SMALLEST_FLOAT, LARGEST_FLOAT = 4.9e-324, 1.7976931348623157e308
 
@@ -132,7 +132,7 @@ def _expect_within_limits(parsed: Node, max_nodes: int) -> None:
             raise FilterSyntaxError(_TOO_DEEP)
         if nodes > max_nodes:
             raise FilterSyntaxError(
-                "expected a property or a number before BETWEEN; found deeply nested BETWEEN conditions"
+                "Expected a property or a number before BETWEEN; found deeply nested BETWEEN conditions."
             )
         level = [part for node in level for part in _parts(node)]
 

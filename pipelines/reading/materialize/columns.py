@@ -82,8 +82,8 @@ def _portable_type(name: str, source: t.DataType, existing: t.DataType | None) -
     if isinstance(source, _PORTABLE):
         return source
     raise BadInput(
-        f"the field {name} has the type {source.simpleString()}, which other Delta readers cannot read. Cast it or "
-        "leave it out with --select",
+        f"The field {name} has the type {source.simpleString()}, which other Delta readers cannot read. Cast it or "
+        "leave it out with --select.",
         code="INVALID_TARGET_COLUMN",
     )
 

@@ -42,7 +42,7 @@ def row_counts(store: OpenStore, uri: str) -> DataFrame:
     log = for_topic(snapshot, read_unverified_log_offsets(snapshot), definition.topic)
     if (cut := pending_cut(snapshot, log, target)) is not None:
         raise StoreError(
-            f"{uri} has rows of messages that a truncation at byte {cut} removed. Run `commitlake materialize`",
+            f"{uri} has rows of messages that a truncation at byte {cut} removed. Run `commitlake materialize`.",
             code="TARGET_DIVERGED",
         )
     if target.position.has_started:

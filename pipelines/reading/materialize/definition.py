@@ -65,7 +65,7 @@ class Definition:
         if changed.delete_where and not changed.upsert_key:
             raise BadInput(
                 "--delete-where needs --upsert-key, which identifies the row to delete. To leave out messages, use "
-                "a WHERE clause in --select",
+                "a WHERE clause in --select.",
                 code="CONFLICTING_OPTIONS",
             )
         return changed
@@ -85,5 +85,5 @@ def _names(option: str, given: str | Sequence[str]) -> tuple[str, ...]:
     texts = [given] if isinstance(given, str) else given
     names = tuple(name.strip().lower() for text in texts for name in text.split(",") if name.strip())
     if len(set(names)) < len(names):
-        raise BadInput(f"{option} names a column twice: {', '.join(names)}", code="INVALID_OPTION")
+        raise BadInput(f"{option} names a column twice: {', '.join(names)}.", code="INVALID_OPTION")
     return names

@@ -47,7 +47,7 @@ def resolve(snapshot: Snapshot, to: str, *, use_catalog: bool = True) -> Locatio
     spark, known = snapshot.store.spark, all_registrations(snapshot).values()
     if not to.strip() or "`" in to:
         raise BadInput(
-            f"--to is {to!r}; expected a path or URI without backticks, or DATABASE.TABLE",
+            f"--to is {to!r}; expected a path or URI without backticks, or DATABASE.TABLE.",
             code="INVALID_PATH",
         )
     name = to.lower() if is_table_name(to) else None
@@ -65,7 +65,7 @@ def _table_location(spark: SparkSession, name: str) -> str:
     if not spark.catalog.databaseExists(f"`{database}`"):
         raise BadInput(
             f"--to {name} names a table, but the catalog has no database {database}. Create it first, or write "
-            f"./{name} if you mean a directory",
+            f"./{name} if you mean a directory.",
             code="DATABASE_NOT_FOUND",
         )
     if not spark.catalog.tableExists(_quoted(name)):
@@ -101,7 +101,7 @@ def expect_vacant(snapshot: Snapshot, target: Target) -> None:
         if is_same_directory(uri, other) or is_inside(uri, other) or is_inside(other, uri):
             raise BadInput(
                 f"{uri} overlaps {'the store' if other == store_uri else 'the target'} at {other}; choose a separate "
-                "directory",
+                "directory.",
                 code="TARGET_OVERLAPS",
             )
     directory, files = hadoop_path(target.spark, uri)
@@ -125,6 +125,6 @@ def make_directory(uri: str) -> None:
 def _foreign(to: str) -> BadInput:
     return BadInput(
         f"{to} holds data that `materialize` did not write, and it is never overwritten. Choose a new table or an empty "
-        "directory",
+        "directory.",
         code="TARGET_NOT_EMPTY",
     )

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.errors import BadInput, StoreError, with_period
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.reading.materialize.definition import Definition
 from commitlake.pipelines.reading.materialize.locations import (
@@ -116,13 +116,13 @@ def materialize(
     }
     changes_target = rebuild or take_over or any(value is not None for value in options.values())
     if to is None and (changes_target or unregister):
-        raise BadInput("these options apply to one target; name it with --to", code="MISSING_OPTION")
+        raise BadInput("These options apply to one target; name it with --to.", code="MISSING_OPTION")
     if unregister and changes_target:
-        raise BadInput("--unregister takes only --to", code="CONFLICTING_OPTIONS")
+        raise BadInput("--unregister takes only --to.", code="CONFLICTING_OPTIONS")
     if to is None:
         result = refresh_registered(context, topic)
         if topic is not None and not result.targets and not result.errors:
-            raise BadInput(f"topic {topic} has no target yet; name one with --to", code="MISSING_OPTION")
+            raise BadInput(f"Topic {topic} has no target yet; name one with --to.", code="MISSING_OPTION")
         result.expect_no_failure()
         return result
     if unregister:
@@ -155,7 +155,9 @@ def refresh_registered(context: JobContext, topic: str | None = None) -> Materia
 
 
 def _as_error(failure: Exception) -> StoreError:
-    error = StoreError(" ".join(str(failure).strip().splitlines()[:2]), code="TARGET_REFRESH_FAILED")
+    error = StoreError(
+        with_period(" ".join(str(failure).strip().splitlines()[:2])), code="TARGET_REFRESH_FAILED"
+    )
     error.__cause__ = failure
     return error
 
@@ -207,7 +209,7 @@ def _unregister(context: JobContext, to: str) -> MaterializeResult:
     uri, known = resolve(snapshot, to, use_catalog=False).uri, all_registrations(snapshot)
     if uri not in known:
         raise BadInput(
-            f"{to} is not registered; the store's targets are: {', '.join(known) or 'none'}",
+            f"{to} is not registered; the store's targets are: {', '.join(known) or 'none'}.",
             code="TARGET_NOT_FOUND",
         )
     context.commit(lambda latest: plan_unregister(latest, uri))

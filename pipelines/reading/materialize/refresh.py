@@ -91,19 +91,19 @@ def requested_definition(target: Target, store_uri: str, request: RefreshRequest
     stored = target.definition
     if stored is None:
         raise BadInput(
-            f"there is no materialized table at {target.uri}. Create it again with `commitlake materialize --topic "
-            "TOPIC --to URI` and its options, or remove it from the store with --unregister",
+            f"There is no materialized table at {target.uri}. Create it again with `commitlake materialize --topic "
+            "TOPIC --to URI` and its options, or remove it from the store with --unregister.",
             code="TARGET_NOT_FOUND",
         )
     if request.topic not in (None, stored.topic):
         raise BadInput(
-            f"{target.uri} holds topic {stored.topic}, not {request.topic}; choose another location",
+            f"{target.uri} holds topic {stored.topic}, not {request.topic}; choose another location.",
             code="TARGET_OF_ANOTHER_TOPIC",
         )
     if not request.take_over and not target.belongs_to(store_uri):
         raise BadInput(
             f"{target.uri} belongs to the store at {target.owner}. If this store replaces that one, after a failover, "
-            "restore or move, add --take-over; otherwise choose another location or --unregister it",
+            "restore or move, add --take-over; otherwise choose another location or --unregister it.",
             code="TARGET_OF_ANOTHER_STORE",
         )
     definition = stored.with_options(**request.options)  # type: ignore[arg-type]
@@ -111,7 +111,7 @@ def requested_definition(target: Target, store_uri: str, request: RefreshRequest
     if changed and target.position.has_started and not request.rebuild:
         raise BadInput(
             f"{target.uri} was created with a different {' and '.join(changed)}. Add --rebuild to apply the change, or "
-            "leave out the option to keep the stored value",
+            "leave out the option to keep the stored value.",
             code="TARGET_DEFINITION_CHANGED",
         )
     return definition
@@ -184,26 +184,26 @@ def expect_resumable(snapshot: Snapshot, log: LogOffsets, target: Target, cut: i
     offset = target.position.offset
     if operations := target.foreign_changes():
         raise StoreError(
-            f"another tool has changed the rows of {target.uri} ({operations[-1]}), so they no longer match its position. "
-            "Run with --rebuild",
+            f"Another tool has changed the rows of {target.uri} ({operations[-1]}), so they no longer match its position. "
+            "Run with --rebuild.",
             code="TARGET_MODIFIED",
         )
     if cut is None and not continues(snapshot, log, target.position):
         raise StoreError(
             f"{target.uri} was derived from a log that differs from this one before byte {offset}, as after a restore or "
-            "a failover that lost messages. Run with --rebuild to make it match this log",
+            "a failover that lost messages. Run with --rebuild to make it match this log.",
             code="TARGET_DIVERGED",
         )
     if target.position.body_schema not in schema_hashes(snapshot, target.topic or ""):
         raise StoreError(
-            f"topic {target.topic} has had its body schema recorded, replaced or deleted since {target.uri} was derived, "
-            "so old and new rows would differ in meaning. Run with --rebuild",
+            f"Topic {target.topic} has had its body schema recorded, replaced or deleted since {target.uri} was derived, "
+            "so old and new rows would differ in meaning. Run with --rebuild.",
             code="TARGET_SCHEMA_CHANGED",
         )
     if offset < log.min_offset:
         raise StoreError(
             f"{target.uri} ends at byte {offset}, but retention has deleted the log up to byte {log.min_offset}. To "
-            "continue without the messages in between, run with --rebuild",
+            "continue without the messages in between, run with --rebuild.",
             code="TARGET_BEHIND_RETENTION",
         )
 
@@ -225,7 +225,8 @@ def _rewind(
     problems = list(type_incompatibilities(target.rows.schema, schema))
     if problems and not is_rebuild:
         raise StoreError(
-            f"the columns of topic {definition.topic} no longer fit {target.uri}: {'; '.join(problems)}. Run with --rebuild",
+            f"The columns of topic {definition.topic} no longer fit {target.uri}: {'; '.join(problems)}. "
+            "Run with --rebuild.",
             code="TARGET_SCHEMA_CHANGED",
         )
     fits = only_adds_fields(target.rows.schema, schema) and (
@@ -240,7 +241,7 @@ def _rewind(
     if problems and surviving:
         raise BadInput(
             f"{target.uri} has rows of messages that have expired from the log, and they do not fit the new definition: "
-            f"{'; '.join(problems)}. Materialize to another location, or delete this table first",
+            f"{'; '.join(problems)}. Materialize to another location, or delete this table first.",
             code="TARGET_HAS_EXPIRED_ROWS",
         )
     kept = {file for file in surviving if fits and _is_below(file, "maxValues", bounds, if_unknown=False)}

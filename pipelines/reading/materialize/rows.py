@@ -127,7 +127,7 @@ def target_rows(
     own, source = shaped.schema.fields[: len(hidden)], t.StructType(shaped.schema.fields[len(hidden) :])
     if len({name.lower() for name in source.names}) < len(source):
         raise BadInput(
-            f"--select returns two columns with the same name: {', '.join(source.names)}. Rename one with AS",
+            f"--select returns two columns with the same name: {', '.join(source.names)}. Rename one with AS.",
             code="INVALID_TARGET_COLUMN",
         )
     schema = portable_schema(source, existing, RESERVED)
@@ -151,12 +151,12 @@ def _selected(messages: DataFrame, view: str, select: str, hidden: Sequence[str]
     spark = messages.sparkSession
     query = select if _SELECT_KEYWORD.match(select) else f"SELECT {select}\nFROM {view}"
     if {name.lower() for name in expect_query(spark, query)} != {view}:
-        raise BadInput(f"--select must read the view {view} and nothing else", code="INVALID_SELECT")
+        raise BadInput(f"--select must read the view {view} and nothing else.", code="INVALID_SELECT")
     refused = sorted(kind for kind in reads_of_query(spark, query).kinds if _ACROSS_MESSAGES.search(kind))
     if refused:
         raise BadInput(
             f"--select uses {', '.join(refused)}, but it must transform each message on its own. Use expressions, WHERE "
-            "and LATERAL VIEW here, and aggregate or join when you query the target",
+            "and LATERAL VIEW here, and aggregate or join when you query the target.",
             code="INVALID_SELECT",
         )
     keyword = _SELECT_KEYWORD.match(query)
@@ -168,8 +168,8 @@ def _selected(messages: DataFrame, view: str, select: str, hidden: Sequence[str]
             return moved(session.sql(f"SELECT {', '.join(hidden)}, {query[keyword.end() :]}"), spark)
     except BadInput as failure:
         raise BadInput(
-            "each row of --select must come from one message, so it cannot aggregate, and a subquery in FROM must "
-            f"return the column `{MESSAGE}`",
+            "Each row of --select must come from one message, so it cannot aggregate, and a subquery in FROM must "
+            f"return the column `{MESSAGE}`.",
             code="INVALID_SELECT",
         ) from failure
 
@@ -183,7 +183,7 @@ def named_columns(schema: t.StructType, option: str, names: Sequence[str]) -> li
             usable = ", ".join(field.name for field in schema if isinstance(field.dataType, t.AtomicType))
             raise BadInput(
                 f"{option}: {name} is {found}; expected one of {usable}. To use a nested field or an expression, make "
-                "it a column with --select",
+                "it a column with --select.",
                 code="INVALID_TARGET_COLUMN",
             )
     return [by_name[name].name for name in names]
@@ -194,7 +194,7 @@ def _partition_columns(schema: t.StructType, definition: Definition) -> list[str
     for name in names:
         if name in (OFFSET, VERSION, BODY_ERROR) or schema[name].dataType == t.BinaryType():
             raise BadInput(
-                f"--partition-by: {name} cannot be a partition column; choose one with few distinct values",
+                f"--partition-by: {name} cannot be a partition column; choose one with few distinct values.",
                 code="INVALID_TARGET_COLUMN",
             )
     return names

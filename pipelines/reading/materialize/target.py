@@ -174,7 +174,7 @@ class TargetChange:
                 raise
             self._delete_added()
             raise CommitConflictError(
-                f"another writer committed to {target.uri} first. It is safe to retry"
+                f"Another writer committed to {target.uri} first. It is safe to retry."
             ) from failure
 
     def _delete_added(self) -> None:

@@ -51,7 +51,7 @@ def register(
     """
     if not re.fullmatch(r"[A-Za-z0-9_]+", database):
         raise BadInput(
-            f"--database is {database!r}; expected letters, digits and underscores", code="INVALID_OPTION"
+            f"--database is {database!r}; expected letters, digits and underscores.", code="INVALID_OPTION"
         )
     stores = open_stores(context, cluster)
     if cluster is None:
@@ -128,7 +128,7 @@ def _create_database(spark: SparkSession, database: str, *, for_cluster: bool) -
     log = _in(database, COMMITLOG.name)
     if spark.catalog.tableExists(log) and (BROKER_NAME in spark.table(log).columns) != for_cluster:
         raise BadInput(
-            f"{database} is registered for {'a single store' if for_cluster else 'a cluster'}; choose another --database",
+            f"{database} is registered for {'a single store' if for_cluster else 'a cluster'}; choose another --database.",
             code="DATABASE_IN_USE",
         )
 
@@ -147,7 +147,7 @@ def _register_table(store: StoreTables, database: str, table: Table) -> None:
     registered, requested = _location(spark, name), _location(spark, delta_table(path))
     if registered != requested:
         raise BadInput(
-            f"{database}.{table.name} is registered for {registered}, not for {requested}; choose another --database",
+            f"{database}.{table.name} is registered for {registered}, not for {requested}; choose another --database.",
             code="DATABASE_IN_USE",
         )
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from pyspark.sql import DataFrame, SparkSession
 
-from commitlake.pipelines.errors import BadInput, StoreError, describe_failure
+from commitlake.pipelines.errors import BadInput, StoreError, capitalized, describe_failure
 from commitlake.pipelines.storage.body_schemas.topic_views import TopicViews
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.store import StoreTables
@@ -108,7 +108,7 @@ def _read_brokers(file: Path) -> Mapping[str, str]:
 
 def _invalid(problem: str) -> BadInput:
     return BadInput(
-        f'{problem}; expected a [brokers] table with one line per store, such as broker-a = "/stores/a"',
+        f'{capitalized(problem)}; expected a [brokers] table with one line per store, such as broker-a = "/stores/a".',
         code="INVALID_CLUSTER",
     )
 

@@ -100,17 +100,19 @@ class QueryRequest:
         for name in ("limit", "max"):
             if (getattr(self, name) or 0) < 0:
                 raise BadInput(
-                    f"{_flag(name)} is {getattr(self, name)}; expected 0 or more", code="INVALID_OPTION"
+                    f"{_flag(name)} is {getattr(self, name)}; expected 0 or more.", code="INVALID_OPTION"
                 )
         for name in ("queue_id", "offset", "timestamp", "begin", "end"):
             if not -(2**63) <= (getattr(self, name) or 0) < 2**63:
                 raise BadInput(
-                    f"{_flag(name)} is {getattr(self, name)}; expected a number of at most 64 bits",
+                    f"{_flag(name)} is {getattr(self, name)}; expected a number of at most 64 bits.",
                     code="INVALID_OPTION",
                 )
         accepted = ("kind", "limit", *_HANDLERS[self.kind][1])
         if unused := self._given(*(field.name for field in fields(self) if field.name not in accepted)):
-            raise BadInput(f"query {self.kind} does not take {', '.join(unused)}", code="CONFLICTING_OPTIONS")
+            raise BadInput(
+                f"query {self.kind} does not take {', '.join(unused)}.", code="CONFLICTING_OPTIONS"
+            )
 
     @property
     def row_limit(self) -> int | None:
@@ -124,14 +126,14 @@ class QueryRequest:
     def need(self, *names: str) -> list[Any]:
         """Return the values of required options. Raises BadInput if any is missing."""
         if missing := [_flag(name) for name in names if getattr(self, name) is None]:
-            raise BadInput(f"query {self.kind} needs {' and '.join(missing)}", code="MISSING_OPTION")
+            raise BadInput(f"query {self.kind} needs {' and '.join(missing)}.", code="MISSING_OPTION")
         return [getattr(self, name) for name in names]
 
     def expect_alone(self, name: str, *others: str) -> None:
         """Raise BadInput if the option `name` is combined with any of the options `others`."""
         if conflicting := self._given(*others):
             raise BadInput(
-                f"query {self.kind} takes {_flag(name)} or {conflicting[0]}, not both",
+                f"query {self.kind} takes {_flag(name)} or {conflicting[0]}, not both.",
                 code="CONFLICTING_OPTIONS",
             )
 

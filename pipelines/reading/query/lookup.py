@@ -51,7 +51,7 @@ def message_by_id(snapshot: Snapshot, message_id: str) -> LookupResult:
     if not is_message_id(message_id):
         raise BadInput(
             f"{message_id!r} is not a valid message id: expected 32 hex digits (34 from a gRPC client, 56 with "
-            "IPv6). Use by-unique-key for other unique keys",
+            "IPv6). Use by-unique-key for other unique keys.",
             code="INVALID_MESSAGE_ID",
         )
     found = messages_at_offset(snapshot, offset_of_id(text)).where(F.col("message_id") == text)

@@ -123,7 +123,7 @@ def query(
     kind = _choice(QueryKind, "kind", kind)
     if cluster is not None and kind in (QueryKind.pull, QueryKind.election):
         raise BadInput(
-            f"query {kind} applies to one broker; use --store, not --cluster", code="CONFLICTING_OPTIONS"
+            f"query {kind} applies to one broker; use --store, not --cluster.", code="CONFLICTING_OPTIONS"
         )
     stores = stores_to_read(context, cluster, replica)
     first = next(iter(stores.values()))
@@ -217,5 +217,5 @@ def _choice(choices: type[Choice], name: str, value: str) -> Choice:
         return choices(str(value).replace("_", "-"))
     except ValueError:
         raise BadInput(
-            f"{name} is {value!r}; expected one of {', '.join(choices)}", code="INVALID_OPTION"
+            f"{name} is {value!r}; expected one of {', '.join(choices)}.", code="INVALID_OPTION"
         ) from None

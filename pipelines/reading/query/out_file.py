@@ -13,7 +13,7 @@ import pyarrow.parquet as pq
 from pyspark.errors import PySparkTypeError, UnsupportedOperationException
 from pyspark.sql import DataFrame
 
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput, with_period
 from commitlake.pipelines.reading.query.encoding import CsvEncoder, json_lines, with_unique_names
 from commitlake.pipelines.uris import local_path
 
@@ -33,7 +33,7 @@ def expect_out_file(out: str | Path) -> Path:
         problem = f"--out is {out}, but there is no directory {path.absolute().parent}; create it first"
     else:
         return path
-    raise BadInput(problem, code="OUTPUT_NOT_WRITABLE")
+    raise BadInput(f"{problem}.", code="OUTPUT_NOT_WRITABLE")
 
 
 def file_format(out: Path, requested: str | None) -> str:
@@ -42,11 +42,12 @@ def file_format(out: Path, requested: str | None) -> str:
     chosen = requested or by_extension
     if chosen is None or chosen not in _FORMATS.values():
         raise BadInput(
-            f"cannot tell the format of {out}; use the extension .csv, .jsonl or .parquet, or --output csv, json or parquet",
+            f"Cannot tell the format of {out}; use the extension .csv, .jsonl or .parquet, or --output csv, "
+            "json or parquet.",
             code="INVALID_OPTION",
         )
     if by_extension not in (None, chosen):
-        raise BadInput(f"--output {chosen} contradicts the extension of {out}", code="CONFLICTING_OPTIONS")
+        raise BadInput(f"--output {chosen} contradicts the extension of {out}.", code="CONFLICTING_OPTIONS")
     return chosen
 
 
@@ -84,7 +85,8 @@ def _write_parquet(rows: DataFrame, file: BinaryIO, limit: int | None) -> tuple[
         writer = pq.ParquetWriter(file, schema, compression="zstd")
     except (PySparkTypeError, UnsupportedOperationException, pa.ArrowNotImplementedError) as failure:
         raise BadInput(
-            f"a column cannot be written as Parquet; cast it to STRING. {failure}", code="INVALID_SQL"
+            f"A column cannot be written as Parquet; cast it to STRING. {with_period(failure)}",
+            code="INVALID_SQL",
         ) from failure
     count = 0
     with writer:
@@ -112,6 +114,6 @@ def _replacing(out: Path) -> Iterator[BinaryIO]:
     except (ConnectionError, TimeoutError):
         raise  # from the connection to Spark, not from the file
     except OSError as failure:
-        raise BadInput(f"cannot write {out}: {failure.strerror}", code="OUTPUT_NOT_WRITABLE") from failure
+        raise BadInput(f"Cannot write {out}: {failure.strerror}.", code="OUTPUT_NOT_WRITABLE") from failure
     finally:
         temporary.unlink(missing_ok=True)

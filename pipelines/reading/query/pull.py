@@ -30,7 +30,7 @@ def pull(snapshot: Snapshot, topic: str, queue_id: int, offset: int, max_message
     NO_PERMISSION with `response_code` and `remark`. If messages in the range were lost or erased, `remark` says so.
     """
     if max_messages < 1:
-        raise BadInput(f"--max is {max_messages}; expected at least 1", code="INVALID_OPTION")
+        raise BadInput(f"--max is {max_messages}; expected at least 1.", code="INVALID_OPTION")
     expect_topic(snapshot, topic)
     nothing = as_messages(snapshot.read(COMMITLOG)).where(F.lit(False))
     forbidden = reading_violation(snapshot, topic)

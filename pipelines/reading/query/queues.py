@@ -158,8 +158,8 @@ def expect_topic(snapshot: Snapshot, topic: str, head: LogOffsets | None = None)
     if topic in known:
         return
     nearest = difflib.get_close_matches(topic, sorted(known), n=1, cutoff=0.5)
-    hint = f"did you mean {nearest[0]}?" if nearest else "list the topics with `commitlake topics list`"
-    raise BadInput(f"no topic {topic!r} in this store; {hint}", code="TOPIC_NOT_FOUND")
+    hint = f"did you mean {nearest[0]}?" if nearest else "list the topics with `commitlake topics list`."
+    raise BadInput(f"There is no topic {topic!r} in this store; {hint}", code="TOPIC_NOT_FOUND")
 
 
 def _expect_queue(snapshot: Snapshot, head: LogOffsets, topic: str, queue_id: int) -> None:
@@ -171,4 +171,4 @@ def _expect_queue(snapshot: Snapshot, head: LogOffsets, topic: str, queue_id: in
     if not 0 <= queue_id < queues:
         used = sorted(found for name, found in head.next_queue_offsets if name == topic)
         have = f"queues 0 to {queues - 1}" if queues else f"queues {', '.join(map(str, used)) or 'none'}"
-        raise BadInput(f"topic {topic} has {have}, not {queue_id}", code="QUEUE_NOT_FOUND")
+        raise BadInput(f"Topic {topic} has {have}, not {queue_id}.", code="QUEUE_NOT_FOUND")

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput, as_sentence
 from commitlake.pipelines.storage.log.one_row import diverging_record, last_row
 from commitlake.pipelines.storage.rocketmq.settings import LONG_MAX
 from commitlake.pipelines.storage.store.epochs import read_epochs
@@ -59,14 +59,14 @@ def master_store(store: StoreTables) -> StoreTables | None:
         newer = master_of(master.snapshot())
         if newer is not None and is_same_directory(newer, store.uri):
             raise BadInput(
-                f"the promotion of {store.uri} is incomplete: its old master {uri} already follows it. Finish it with "
-                f"`commitlake promote --store {store.uri} --old-master {uri}`, or omit --replica to read this store",
+                f"The promotion of {store.uri} is incomplete: its old master {uri} already follows it. Finish it with "
+                f"`commitlake promote --store {store.uri} --old-master {uri}`, or omit --replica to read this store.",
                 code="PROMOTION_INCOMPLETE",
             )
         of = f" of {newer}" if newer else ""
         raise BadInput(
             f"{uri}, the master of {store.uri}, is now a slave{of}. Follow the new master with "
-            f"`commitlake replicate --store {store.uri} --master {newer or 'URI'}`, or omit --replica to read this store",
+            f"`commitlake replicate --store {store.uri} --master {newer or 'URI'}`, or omit --replica to read this store.",
             code="MASTER_DEMOTED",
         )
     return master
@@ -82,20 +82,20 @@ def replica_by_id(store: StoreTables, replica_id: str) -> StoreTables:
         if (master := master_store(store)) is None:
             raise BadInput(
                 f"--replica is {replica_id}, which selects the master, but the master of {store.uri} cannot be reached "
-                f"({master_of(store.snapshot()) or 'its location is unknown'}); omit --replica to read this store",
+                f"({master_of(store.snapshot()) or 'its location is unknown'}); omit --replica to read this store.",
                 code="REPLICA_UNREACHABLE",
             )
         return master
     slaves = _known_slaves(store)
     if replica_id not in slaves:
         raise BadInput(
-            f"--replica is {replica_id}; expected master, auto or one of {', '.join(sorted(slaves)) or '(no slaves)'}",
+            f"--replica is {replica_id}; expected master, auto or one of {', '.join(sorted(slaves)) or '(no slaves)'}.",
             code="REPLICA_NOT_FOUND",
         )
     uri = slaves[replica_id].uri
     if (replica := open_replica(store.spark, uri)) is None:
         raise BadInput(
-            f"--replica is {replica_id}, but there is no store at {uri} any more; choose another replica",
+            f"--replica is {replica_id}, but there is no store at {uri} any more; choose another replica.",
             code="REPLICA_UNREACHABLE",
         )
     expect_follows(replica.snapshot(), _master_uri(store))
@@ -105,7 +105,7 @@ def replica_by_id(store: StoreTables, replica_id: str) -> StoreTables:
 def expect_follows(snapshot: Snapshot, master_uri: str) -> None:
     """Raise BadInput if the replica's log may have diverged from its master's."""
     if (reason := _divergence(snapshot, master_uri)) is not None:
-        raise BadInput(reason, code="REPLICA_DIVERGED")
+        raise BadInput(as_sentence(reason), code="REPLICA_DIVERGED")
 
 
 def _divergence(snapshot: Snapshot, master_uri: str) -> str | None:

@@ -130,34 +130,34 @@ def _filter_condition(expression: str | None, filter_type: str) -> Column:
         return tags.matches_tags(F.col("tags"))
     if filter_type.upper() != "SQL92":
         raise BadInput(
-            f"filter_type is {filter_type!r}; a stream accepts TAG or SQL92", code="INVALID_OPTION"
+            f"filter_type is {filter_type!r}; a stream accepts TAG or SQL92.", code="INVALID_OPTION"
         )
     if expression is None:
-        raise BadInput("filter_type SQL92 needs a filter, such as `amount > 100`", code="MISSING_OPTION")
+        raise BadInput("filter_type SQL92 needs a filter, such as `amount > 100`.", code="MISSING_OPTION")
     return sql92_condition(expression, F.col("properties"))
 
 
 def _expect_integer(name: str, value: int | None, minimum: int, maximum: int) -> None:
     if value is not None and (type(value) is not int or not minimum <= value <= maximum):
         raise BadInput(
-            f"{name} is {value!r}; expected an integer from {minimum} to {maximum:,}", code="INVALID_OPTION"
+            f"{name} is {value!r}; expected an integer from {minimum} to {maximum:,}.", code="INVALID_OPTION"
         )
 
 
 def _expect_streamable(store: StoreTables) -> None:
     if store.as_of_ms is not None:
         raise BadInput(
-            "a store opened with as_of is fixed at a past time and cannot be streamed; open the store without as_of",
+            "A store opened with as_of is fixed at a past time and cannot be streamed; open the store without as_of.",
             code="CONFLICTING_OPTIONS",
         )
     if is_connect(store.spark):
         raise BadInput(
-            "stream does not work over Spark Connect. Use spark-submit or commitlake.spark_session()",
+            "stream does not work over Spark Connect. Use spark-submit or commitlake.spark_session().",
             code="SPARK_CONNECT_UNSUPPORTED",
         )
     for name in _LOSSY_SETTINGS:
         if str(store.spark.conf.get(name)).strip().lower() == "true":
             raise BadInput(
-                f"{name} is true, so a stream would silently skip the messages of an unreadable file. Set it to false",
+                f"{name} is true, so a stream would silently skip the messages of an unreadable file. Set it to false.",
                 code="STREAM_SETTING_UNSAFE",
             )

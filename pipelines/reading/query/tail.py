@@ -52,7 +52,7 @@ def tail(context: JobContext, topic: str, *, count: int = 10, from_offset: int |
     """
     if not 0 <= count <= MAX_COUNT:
         raise BadInput(
-            f"the requested message count is {count}; expected 0 to {MAX_COUNT:,}", code="INVALID_OPTION"
+            f"The requested message count is {count}; expected 0 to {MAX_COUNT:,}.", code="INVALID_OPTION"
         )
     snapshot = context.store.snapshot()
     head = read_unverified_log_offsets(snapshot)

@@ -55,7 +55,7 @@ def _expect_valid(replica_id: str) -> None:
     if is_odd_number or replica_id in (MASTER, AUTO) or not replica_id.strip():
         raise BadInput(
             f"--replica-id is {replica_id!r}; expected a name, or a number from 1 without leading zeros. The ids 0, "
-            f"{MASTER} and {AUTO} are reserved",
+            f"{MASTER} and {AUTO} are reserved.",
             code="INVALID_REPLICA_ID",
         )
 
@@ -70,7 +70,7 @@ def _expect_of_no_other(snapshot: Snapshot, known: Mapping[str, Replica], replic
     ):
         return
     raise BadInput(
-        f"the replica id {replica_id} belongs to the store at {other.uri}; use another --replica-id for {uri}",
+        f"The replica id {replica_id} belongs to the store at {other.uri}; give {uri} another --replica-id.",
         code="REPLICA_ID_IN_USE",
     )
 

@@ -45,7 +45,7 @@ from commitlake.schemas.queue_bounds import LOG_TOPIC
 PART_BYTES = 1024 * 1024 * 1024
 
 # Prefix of the error that Spark raises for a corrupt record, used to recognize that failure on the driver.
-CORRUPT_RECORD = "the master's record at byte"
+CORRUPT_RECORD = "The master's record at byte"
 
 
 @dataclass(frozen=True)
@@ -290,8 +290,8 @@ def _expect_contiguous(head: LogOffsets, found: BatchSummary, master: Master) ->
     if holes:
         raise _lost(master, gap)
     raise StoreError(
-        f"the log of the master at {master.uri} {gap}. This batch was not copied; diagnose it with "
-        f"`commitlake validate --store {master.uri}`",
+        f"The log of the master at {master.uri} {gap}. This batch was not copied; diagnose it with "
+        f"`commitlake validate --store {master.uri}`.",
         code="MASTER_DAMAGED",
     )
 
@@ -307,18 +307,18 @@ def _expect_ends_at_a_record(end: int, master: Master) -> None:
     last = last_row(master.snapshot, master.end) if end < master.end else None
     if last is not None and last.physical_offset < end < last.physical_offset + last.size_bytes:
         raise StoreError(
-            f"the slave's log ends at byte {end}, inside the master's record at byte {last.physical_offset}, so the slave's "
+            f"The slave's log ends at byte {end}, inside the master's record at byte {last.physical_offset}, so the slave's "
             "queue_bounds table is wrong. Nothing was copied; run `commitlake validate --repair` on the slave, or give a "
-            "new directory for --store to create a fresh one",
+            "new directory for --store to create a fresh one.",
             code="STORE_DAMAGED",
         )
 
 
 def _lost(master: Master, what: str) -> StoreError:
     return StoreError(
-        f"the log of the master at {master.uri} {what}. Its holes table lists the records that `validate --cut-damaged` "
+        f"The log of the master at {master.uri} {what}. Its holes table lists the records that `validate --cut-damaged` "
         "discarded, and replication cannot skip them. This batch was not copied; seed a new slave with "
-        f"`commitlake backup --store {master.uri} --to NEW`",
+        f"`commitlake backup --store {master.uri} --to NEW`.",
         code="MASTER_LOG_HOLE",
     )
 
@@ -393,8 +393,8 @@ def _plan_end(snapshot: Snapshot, head: LogOffsets, master: Master) -> Plan[Copy
     result: CopyStep = {"copied": 0, "reached": head.next_offset, "more": False}
     if head.next_offset > master.end:
         raise BadInput(
-            f"the slave's log ends at byte {head.next_offset}, beyond the master's at {master.end}: the master is a "
-            "different store or was restored from a backup",
+            f"The slave's log ends at byte {head.next_offset}, beyond the master's at {master.end}: the master is a "
+            "different store or was restored from a backup.",
             code="SLAVE_AHEAD",
         )
     _expect_no_lost_end(head.next_offset, master)
@@ -436,6 +436,6 @@ def corrupt_record_errors(master: Master) -> Iterator[None]:
         offset = after.partition(".")[0].strip()
         raise StoreError(
             f"{CORRUPT_RECORD} {offset} has a wrong length or CRC. Its append was not copied; diagnose it with "
-            f"`commitlake validate --store {master.uri}`",
+            f"`commitlake validate --store {master.uri}`.",
             code="MASTER_DAMAGED",
         ) from failure

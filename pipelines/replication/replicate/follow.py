@@ -62,7 +62,7 @@ def expect_named(slave: StoreTables, master_uri: str | None) -> str:
     known = master_of(slave.snapshot()) if slave.exists() else None
     if known is None:
         raise BadInput(
-            f"--master is missing: {slave.uri} has no master yet, so give the URI of the store to replicate",
+            f"--master is missing: {slave.uri} has no master yet, so give the URI of the store to replicate.",
             code="MISSING_OPTION",
         )
     return known
@@ -119,9 +119,9 @@ def _expect_no_half_promotion(snapshot: Snapshot, other: Snapshot) -> None:
         # The store being promoted is the one that has actually replicated from the other.
         if follows(old, new.store.uri) and has_followed(new, old.store.uri):
             raise BadInput(
-                f"the stores at {snapshot.store.uri} and {other.store.uri} are both slaves because a promotion was "
+                f"The stores at {snapshot.store.uri} and {other.store.uri} are both slaves because a promotion was "
                 f"interrupted. Complete it with `commitlake promote --store {new.store.uri} --old-master {old.store.uri}`, "
-                "then replicate again",
+                "then replicate again.",
                 code="PROMOTION_INCOMPLETE",
             )
 

@@ -57,8 +57,8 @@ def plan_role(snapshot: Snapshot, master: Master, replica_id: str, known: Settin
     # A concurrent run may have made the same change.
     if _role_in(own) not in (_role_in(known), _role_in(wanted)):
         raise StoreError(
-            f"the store at {snapshot.store.uri} was promoted or follows another master since this run started. Nothing "
-            "was changed; check its role with `commitlake settings` before retrying",
+            f"The store at {snapshot.store.uri} was promoted or follows another master since this run started. Nothing "
+            "was changed; check its role with `commitlake settings` before retrying.",
             code="ROLE_CHANGED",
         )
     if own["brokerId"] > 0 and not _is_number(replica_id):
@@ -96,7 +96,7 @@ def _expect_no_expired_claims(snapshot: Snapshot, point: int, master: Master) ->
     pending = rows_from(snapshot, point).where(is_pending).agg(F.min(source).alias("first")).first()
     if pending is not None and pending["first"] is not None:
         raise BadInput(
-            f"the store at {snapshot.store.uri} cannot become a replica of {master.uri}: retention has deleted its copy of "
+            f"The store at {snapshot.store.uri} cannot become a replica of {master.uri}: retention has deleted its copy of "
             f"the message at byte {pending['first']}, which was not yet delivered or resolved when the two logs diverged "
             f"at byte {point}. {_new_slave()}",
             code="REPLICA_OUT_OF_RANGE",
@@ -141,7 +141,7 @@ def _difference(snapshot: Snapshot, point: int, master: Master) -> str | None:
     if apart is None:
         return None
     return (
-        f"the store at {snapshot.store.uri} has a log of its own: its record at byte {apart.physical_offset} differs from "
+        f"The store at {snapshot.store.uri} has a log of its own: its record at byte {apart.physical_offset} differs from "
         f"that of the master at {master.uri}. {_new_slave()}"
     )
 
@@ -186,7 +186,7 @@ def _expect_not_expired(snapshot: Snapshot, end: int, master: Master) -> None:
     """Raise BadInput if retention on the master has deleted the records that the slave needs next."""
     if end < master.head.min_offset and not _is_blank(snapshot, end, master):
         raise BadInput(
-            f"the slave's log ends at byte {end}, but the master's starts at {master.head.min_offset}: the records in "
+            f"The slave's log ends at byte {end}, but the master's starts at {master.head.min_offset}: the records in "
             f"between have expired. {_new_slave()}",
             code="REPLICA_OUT_OF_RANGE",
         )
@@ -223,9 +223,9 @@ def _point(snapshot: Snapshot, own_end: int, master: Master) -> int:
         )
     if max(masters).epoch < max(epochs).epoch:
         raise BadInput(
-            f"the master at {master.uri} has epoch {max(masters).epoch} and the store at {snapshot.store.uri} has epoch "
+            f"The master at {master.uri} has epoch {max(masters).epoch} and the store at {snapshot.store.uri} has epoch "
             f"{max(epochs).epoch}, so the store was promoted after that master. Replicate in the other direction: "
-            f"`commitlake replicate --store {master.uri} --master {snapshot.store.uri}`",
+            f"`commitlake replicate --store {master.uri} --master {snapshot.store.uri}`.",
             code="STALE_MASTER",
         )
     if _is_later(snapshot, master):
@@ -239,10 +239,10 @@ def _point(snapshot: Snapshot, own_end: int, master: Master) -> int:
         if _difference(snapshot, point, master) and (both := _shared_epoch(snapshot, point, master)):
             raise _both_promoted(snapshot, both, master, both)
         raise BadInput(
-            f"the slave's log ends at byte {own_end}, beyond the master's at {master.end}, without a promotion or "
+            f"The slave's log ends at byte {own_end}, beyond the master's at {master.end}, without a promotion or "
             f"truncation to explain it: {master.uri} is a different store or was restored from a backup. "
             "Nothing was changed; to keep "
-            f"the slave's records, promote it: `commitlake promote --store {snapshot.store.uri}`",
+            f"the slave's records, promote it: `commitlake promote --store {snapshot.store.uri}`.",
             code="SLAVE_AHEAD",
         )
     return min([point, *cuts])
@@ -258,7 +258,7 @@ def expect_compared(snapshot: Snapshot, point: int, master: Master) -> None:
     known = (each.uri for each in read_replicas(snapshot).values() if each.uri)
     if not follows(snapshot, master.uri) and not any(is_same_directory(uri, master.uri) for uri in known):
         raise BadInput(
-            f"the stores may be unrelated: the master at {master.uri} has no record to compare with this store's log "
+            f"The stores may be unrelated: the master at {master.uri} has no record to compare with this store's log "
             "before its epoch starts at "
             f"byte {point}, and the replicas table of {snapshot.store.uri} does not list that master. {_new_slave()}",
             code="LOG_DIVERGED",
@@ -270,7 +270,7 @@ def _both_promoted(snapshot: Snapshot, own: Epoch, master: Master, masters: Epoc
         f"{_both_logs(snapshot, master)} diverged because both stores were promoted: epoch {own.epoch} starts at byte "
         f"{own.start_offset} here and at byte {masters.start_offset} there. Nothing was changed. Give the store to keep "
         f"a higher epoch, for example `commitlake promote --store {master.uri} --epoch {own.epoch + 1}`, then replicate "
-        "it to the other one, whose extra records will move to cut_rows",
+        "it to the other one, whose extra records will move to cut_rows.",
         code="SPLIT_BRAIN",
     )
 
@@ -292,14 +292,14 @@ def _expect_same_segments(snapshot: Snapshot, master: Master) -> None:
     own, theirs = settings_now(snapshot).segment_bytes, settings_now(master.snapshot).segment_bytes
     if own != theirs:
         raise BadInput(
-            f"the slave's segments have {own} bytes (mappedFileSizeCommitLog), the master's {theirs}, so record offsets "
+            f"The slave's segments have {own} bytes (mappedFileSizeCommitLog), the master's {theirs}, so record offsets "
             f"would differ. {_new_slave()}",
             code="SEGMENT_SIZE_MISMATCH",
         )
 
 
 def _both_logs(snapshot: Snapshot, master: Master) -> str:
-    return f"the logs of {snapshot.store.uri} and of the master at {master.uri}"
+    return f"The logs of {snapshot.store.uri} and of the master at {master.uri}"
 
 
 def _format_epochs(epochs: Epochs) -> str:
@@ -307,4 +307,4 @@ def _format_epochs(epochs: Epochs) -> str:
 
 
 def _new_slave() -> str:
-    return "Nothing was changed; give a new directory for --store to create a fresh slave"
+    return "Nothing was changed; give a new directory for --store to create a fresh slave."

@@ -44,7 +44,7 @@ class Master:
         if is_slave(snapshot):
             raise BadInput(
                 f"--master is {store.uri}, which is a slave itself{_of(snapshot)}; give the URI of the master. If its "
-                f"promotion was interrupted, complete it with `commitlake promote --store {store.uri}`",
+                f"promotion was interrupted, complete it with `commitlake promote --store {store.uri}`.",
                 code="MASTER_IS_SLAVE",
             )
         # Pinned before the log, so that no consumer offset points beyond the copied records.
@@ -53,7 +53,7 @@ class Master:
             return cls(store, snapshot, read_log_offsets(snapshot), read_epochs(snapshot))
         except StoreError as failure:
             raise StoreError(
-                f"the master at {store.uri} must be repaired first: {failure}", code="MASTER_DAMAGED"
+                f"The master at {store.uri} must be repaired first: {failure}", code="MASTER_DAMAGED"
             ) from failure
 
     @property
@@ -112,23 +112,23 @@ def open_master(slave: StoreTables, uri: str) -> StoreTables:
     """
     if not uri.strip():
         raise BadInput(
-            "--master is empty; give the URI of the store to replicate, or omit it to use the current master",
+            "--master is empty; give the URI of the store to replicate, or omit it to use the current master.",
             code="INVALID_OPTION",
         )
     master = StoreTables(slave.spark, uri)
     if is_same_directory(slave.uri, master.uri):
         raise BadInput(
-            f"--master is {master.uri}, which is the slave's own directory; give the master's URI",
+            f"--master is {master.uri}, which is the slave's own directory; give the master's URI.",
             code="REPLICA_OVERLAPS_MASTER",
         )
     if is_inside(slave.uri, master.uri):
         raise BadInput(
-            f"--store is {slave.uri}, which is inside the master's directory {master.uri}; choose a directory outside it",
+            f"--store is {slave.uri}, which is inside the master's directory {master.uri}; choose a directory outside it.",
             code="REPLICA_OVERLAPS_MASTER",
         )
     if not master.exists():
         master.expect_no_backup()
         raise BadInput(
-            f"--master: there is no store at {master.uri}; nothing was written", code="STORE_NOT_FOUND"
+            f"--master: there is no store at {master.uri}; nothing was written.", code="STORE_NOT_FOUND"
         )
     return master

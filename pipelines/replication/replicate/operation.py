@@ -91,11 +91,11 @@ def promote(context: JobContext, *, epoch: int | None = None, old_master: str | 
     if is_mirror(context.store.snapshot()):
         if epoch is not None or old_master is not None:
             raise BadInput(
-                "--epoch and --old-master do not apply to a mirror of a broker", code="CONFLICTING_OPTIONS"
+                "--epoch and --old-master do not apply to a mirror of a broker.", code="CONFLICTING_OPTIONS"
             )
         return PromoteResult(max(read_epochs(context.store.snapshot())).epoch, *cut_over(context))
     if epoch is not None and epoch < 1:
-        raise BadInput(f"--epoch is {epoch}; expected 1 or more", code="INVALID_EPOCH")
+        raise BadInput(f"--epoch is {epoch}; expected 1 or more.", code="INVALID_EPOCH")
     old = None if old_master is None else _open_old_master(context, old_master)
     started = promote_slave(context, epoch, old)
     if old is not None:
@@ -107,13 +107,13 @@ def promote(context: JobContext, *, epoch: int | None = None, old_master: str | 
 def _open_old_master(context: JobContext, uri: str) -> StoreTables:
     if not uri.strip():
         raise BadInput(
-            "--old-master is empty; give the current master's URI, or omit it if that store is lost",
+            "--old-master is empty; give the current master's URI, or omit it if that store is lost.",
             code="INVALID_OPTION",
         )
     old = StoreTables(context.spark, uri)
     if not old.exists():
         raise BadInput(
-            f"--old-master: there is no store at {old.uri}; omit the option if that store is lost",
+            f"--old-master: there is no store at {old.uri}; omit the option if that store is lost.",
             code="STORE_NOT_FOUND",
         )
     return old

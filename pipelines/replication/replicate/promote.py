@@ -123,7 +123,7 @@ def _expect_room_after(epoch: int | None) -> None:
     if epoch is not None and epoch > MAX_USER_EPOCH:
         raise BadInput(
             f"--epoch is {epoch}; expected at most {MAX_USER_EPOCH}, to leave room for later promotions. Use a smaller "
-            "number or omit the option",
+            "number or omit the option.",
             code="INVALID_EPOCH",
         )
 
@@ -238,8 +238,8 @@ def _promoted_before(snapshot: Snapshot, epoch: int | None, old: StoreTables | N
             f"--master {snapshot.store.uri}`"
         )
     raise BadInput(
-        f"the store at {snapshot.store.uri} is already a master (brokerRole {settings_now(snapshot)['brokerRole']}, epoch "
-        f"{last.epoch}); {to_do}",
+        f"The store at {snapshot.store.uri} is already a master (brokerRole {settings_now(snapshot)['brokerRole']}, epoch "
+        f"{last.epoch}); {to_do}.",
         code="ALREADY_MASTER",
     )
 
@@ -248,13 +248,13 @@ def _expect_its_master(snapshot: Snapshot, old: StoreTables) -> None:
     known = master_of(snapshot)
     if is_same_directory(old.uri, snapshot.store.uri):
         raise BadInput(
-            f"--old-master is {old.uri}, which is the store to be promoted; give the URI of its master",
+            f"--old-master is {old.uri}, which is the store to be promoted; give the URI of its master.",
             code="WRONG_OLD_MASTER",
         )
     if known is not None and not is_same_directory(known, old.uri):
         raise BadInput(
             f"--old-master is {old.uri}, but the store at {snapshot.store.uri} follows {known}. "
-            "Give that URI as --old-master",
+            "Give that URI as --old-master.",
             code="WRONG_OLD_MASTER",
         )
     _expect_not_promoted_over(old.snapshot(), snapshot.store.uri)
@@ -286,7 +286,7 @@ def _expect_would_follow(old: Snapshot, new: Master) -> None:
     except BadInput as refusal:
         raise BadInput(
             f"--old-master is {old.store.uri}, but its log is unrelated to that of {new.uri}, so it never was its master. "
-            "Nothing was changed; give the actual master, or omit --old-master",
+            "Nothing was changed; give the actual master, or omit --old-master.",
             code="WRONG_OLD_MASTER",
         ) from refusal
 
@@ -308,10 +308,10 @@ def _expect_not_diverged(context: JobContext, snapshot: Snapshot, old: Snapshot)
         return
     if apart is not None:
         raise BadInput(
-            f"the old master at {old.store.uri} and the store at {snapshot.store.uri} have different records at byte "
+            f"The old master at {old.store.uri} and the store at {snapshot.store.uri} have different records at byte "
             f"{apart.physical_offset}: the master was restored or truncated and has accepted messages since. Nothing was "
             f"changed. `commitlake replicate --store {snapshot.store.uri}` reports the difference. To continue from the "
-            "slave's log, omit --old-master and put the master's extra messages again",
+            "slave's log, omit --old-master and put the master's extra messages again.",
             code="LOG_DIVERGED",
         )
 
@@ -324,9 +324,9 @@ def _expect_has_joined(snapshot: Snapshot, old: Master) -> None:
         is_part = False
     if not is_part:
         raise BadInput(
-            f"the store at {snapshot.store.uri} has not replicated from {old.uri} since becoming its slave, and has records "
+            f"The store at {snapshot.store.uri} has not replicated from {old.uri} since becoming its slave, and has records "
             f"that the master lacks. Nothing was changed; run `commitlake replicate --store {snapshot.store.uri} "
-            f"--master {old.uri}` first to truncate them",
+            f"--master {old.uri}` first to truncate them.",
             code="REPLICATION_REQUIRED",
         )
 
@@ -347,9 +347,9 @@ def _expect_not_promoted_over(snapshot: Snapshot, new_uri: str) -> None:
     """Raise BadInput if the old master is already a slave of another store."""
     if is_slave(snapshot) and not follows(snapshot, new_uri):
         raise BadInput(
-            f"another store was promoted first: the old master at {snapshot.store.uri} now follows "
+            f"Another store was promoted first: the old master at {snapshot.store.uri} now follows "
             f"{master_of(snapshot) or 'no master'}. Point this store at the new master with "
-            f"`commitlake replicate --store {new_uri} --master {master_of(snapshot) or 'URI'}`",
+            f"`commitlake replicate --store {new_uri} --master {master_of(snapshot) or 'URI'}`.",
             code="PROMOTED_ELSEWHERE",
         )
 
@@ -358,7 +358,7 @@ def _expect_later(epoch: int | None, old: Snapshot) -> None:
     last = max(read_epochs(old)).epoch
     if epoch is not None and epoch <= last:
         raise BadInput(
-            f"--epoch is {epoch}, but the old master's last epoch is {last}; use a greater number or omit the option",
+            f"--epoch is {epoch}, but the old master's last epoch is {last}; use a greater number or omit the option.",
             code="INVALID_EPOCH",
         )
 

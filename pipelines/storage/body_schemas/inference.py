@@ -77,7 +77,7 @@ def infer_schema(
         BadInput: If no sampled body is a JSON object with a field.
     """
     if not isinstance(sample, int) or not 1 <= sample <= MAX_SAMPLE:
-        raise BadInput(f"--sample is {sample!r}; expected 1 to {MAX_SAMPLE:,}", code="INVALID_OPTION")
+        raise BadInput(f"--sample is {sample!r}; expected 1 to {MAX_SAMPLE:,}.", code="INVALID_OPTION")
     given = given_options(time_zone=time_zone, epoch_unit=epoch_unit, charset=charset)
     normalized = BodyOptions().updated(given, BodyFormat.json)
     snapshot = context.store.snapshot()
@@ -121,7 +121,9 @@ def _newest(snapshot: Snapshot, topic: str, count: int) -> tuple[DataFrame, int]
     ((first_offset, found),) = newest.agg(F.min(offset), F.count("*")).collect()
     if not found:
         hint = "" if topic in read_topics(snapshot) else nearest(topic, read_topics(snapshot))
-        raise BadInput(f"topic {topic} has no messages to infer a schema from{hint}", code="NO_JSON_BODIES")
+        raise BadInput(
+            f"Topic {topic} has no messages to infer a schema from{hint or '.'}", code="NO_JSON_BODIES"
+        )
     bodies = with_payload(rows.where(offset >= first_offset), snapshot.store.settings["maxUnpackedBytes"])
     return bodies.select("topic", "physical_offset", "store_timestamp", "payload"), found
 

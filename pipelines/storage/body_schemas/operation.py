@@ -7,7 +7,7 @@ from typing import Any, TypedDict
 
 from pyspark.sql.types import StructType
 
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput, as_sentence
 from commitlake.pipelines.storage.body_schemas.avro_bodies import can_be_ambiguous
 from commitlake.pipelines.storage.body_schemas.compatibility import ambiguities, incompatibilities
 from commitlake.pipelines.storage.body_schemas.names import column_names, unique_view_name
@@ -86,13 +86,13 @@ def set_body_schema(
         BadInput: If the schema is invalid or incompatible with the previous version, or the store is a slave.
     """
     if violation := topic_name_violation(topic):
-        raise BadInput(violation, code="INVALID_OPTION")
+        raise BadInput(as_sentence(violation), code="INVALID_OPTION")
     if format not in list(BodyFormat):
         raise BadInput(
-            f"--format is {format!r}; expected one of {', '.join(BodyFormat)}", code="INVALID_OPTION"
+            f"--format is {format!r}; expected one of {', '.join(BodyFormat)}.", code="INVALID_OPTION"
         )
     if message is not None and format != BodyFormat.protobuf:
-        raise BadInput("--message requires --format protobuf", code="CONFLICTING_OPTIONS")
+        raise BadInput("--message requires --format protobuf.", code="CONFLICTING_OPTIONS")
     options = given_options(
         time_zone=time_zone,
         epoch_unit=epoch_unit,

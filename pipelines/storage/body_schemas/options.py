@@ -71,15 +71,15 @@ class BodyOptions:
         """
         options = replace(self, **{name: _normalized(name, value) for name, value in given.items()})
         if format != BodyFormat.json and (json_only := [name for name in given if name in _JSON_ONLY]):
-            raise BadInput(f"{flag(json_only[0])} requires --format json", code="CONFLICTING_OPTIONS")
+            raise BadInput(f"{flag(json_only[0])} requires --format json.", code="CONFLICTING_OPTIONS")
         if (options.framing, format) == (Framing.rocketmq, BodyFormat.protobuf):
             raise BadInput(
-                "--framing rocketmq requires --format json or avro; that registry has no Protobuf serializer",
+                "--framing rocketmq requires --format json or avro; that registry has no Protobuf serializer.",
                 code="CONFLICTING_OPTIONS",
             )
         if options.registry_id is not None:
             if options.framing is None:
-                raise BadInput("--registry-id requires --framing", code="CONFLICTING_OPTIONS")
+                raise BadInput("--registry-id requires --framing.", code="CONFLICTING_OPTIONS")
             if not 0 <= options.registry_id < 2 ** _ID_BITS[options.framing]:
                 raise _invalid("registry_id", options.registry_id, f"0 to 2^{_ID_BITS[options.framing]} - 1")
         return options
@@ -128,7 +128,7 @@ def _normalized(name: str, value: Any) -> Any:
                 raise _invalid(name, value, "an integer")
             return value
     raise BadInput(
-        f"the schema's options line has the unknown option {name!r}; expected {', '.join(asdict(BodyOptions()))}",
+        f"The schema's options line has the unknown option {name!r}; expected {', '.join(asdict(BodyOptions()))}.",
         code="INVALID_OPTION",
     )
 
@@ -144,4 +144,4 @@ def _zone(value: Any) -> str:
 
 
 def _invalid(name: str, value: Any, expected: str) -> BadInput:
-    return BadInput(f"{flag(name)} is {value!r}; expected {expected}", code="INVALID_OPTION")
+    return BadInput(f"{flag(name)} is {value!r}; expected {expected}.", code="INVALID_OPTION")

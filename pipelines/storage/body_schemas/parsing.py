@@ -11,7 +11,7 @@ from pyspark.sql import SparkSession
 from pyspark.sql import types as t
 
 from commitlake.pipelines.engine.spark_internals.jvm import java_causes
-from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.errors import BadInput, StoreError, with_period
 from commitlake.pipelines.storage.body_schemas.avro_bodies import from_avro_sql
 from commitlake.pipelines.storage.body_schemas.avro_schemas import normalize_avro_schema
 from commitlake.pipelines.storage.body_schemas.decoding import decode_sql
@@ -95,7 +95,7 @@ def _expect_known_zone(spark: SparkSession, zone: str) -> None:
         return
     if spark.sql(f"SELECT try_cast('2026-01-01 00:00:00 {zone}' AS TIMESTAMP_LTZ) IS NULL").collect()[0][0]:
         raise BadInput(
-            f"Spark does not know --time-zone {zone}; use a region such as Asia/Shanghai, or an offset such as +08:00",
+            f"Spark does not know --time-zone {zone}; use a region such as Asia/Shanghai, or an offset such as +08:00.",
             code="INVALID_OPTION",
         )
 
@@ -150,5 +150,5 @@ def _unusable(format: str, reason: str) -> InvalidSchemaError:
     if "spark.sql.analyzer.maxIterations" in reason:
         reason = "its arrays and maps are nested too deeply. Declare an inner one as STRING (JSON) or bytes (Protobuf)."
     return InvalidSchemaError(
-        f"Spark cannot use this {format} schema: {_SPARK_ADVICE.sub('', reason).strip()}"
+        f"Spark cannot use this {format} schema: {with_period(_SPARK_ADVICE.sub('', reason).strip())}"
     )

@@ -82,7 +82,7 @@ def plan_dispatch(snapshot: Snapshot, rebuild: bool = False) -> Plan[DispatchSte
     reached = confirmed(snapshot)
     if read_log_offsets(snapshot).bounds_append_seq > snapshot.transaction_version(COMMITLOG):
         # A truncation in progress may remove rows that this plan would dispatch.
-        raise CommitConflictError("the commit log changed while the dispatch was being planned")
+        raise CommitConflictError("The commit log changed while the dispatch was being planned.")
     last_append = reached.append_seq
     if rebuild:
         writes = [

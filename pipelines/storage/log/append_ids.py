@@ -35,7 +35,7 @@ def expect_batch_id(batch_id: str | None) -> None:
         problem = "the suffix :NUMBER-NUMBER is reserved for the appends of a batch. Choose another id"
     else:
         return
-    raise BadInput(f"--batch-id is {batch_id!r}; {problem}", code="INVALID_BATCH_ID")
+    raise BadInput(f"--batch-id is {batch_id!r}; {problem}.", code="INVALID_BATCH_ID")
 
 
 def is_put_by(batch_id: str) -> Column:

@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput, as_sentence
 from commitlake.pipelines.storage.metadata.topics import (
     difference,
     expect_few_retry_queues,
@@ -135,7 +135,7 @@ def with_group_created(groups: Groups, config: SubscriptionGroupConfig) -> Group
     old = groups.get(config.group, config)
     if old != config:
         raise BadInput(
-            f"group {config.group} exists with {difference(old, config)}; use update-group to change it",
+            f"Group {config.group} exists with {difference(old, config)}; use update-group to change it.",
             code="GROUP_EXISTS",
         )
     return {**groups, config.group: config}
@@ -144,7 +144,7 @@ def with_group_created(groups: Groups, config: SubscriptionGroupConfig) -> Group
 def with_group_updated(groups: Groups, name: str, changes: Mapping[str, Any]) -> Groups:
     if name not in groups:
         raise BadInput(
-            f"there is no group {name}{nearest(name, groups) or '; create it first'}", code="GROUP_NOT_FOUND"
+            f"There is no group {name}{nearest(name, groups) or '; create it first.'}", code="GROUP_NOT_FOUND"
         )
     new = replace(groups[name], **changes)
     _check_group(new)
@@ -153,7 +153,7 @@ def with_group_updated(groups: Groups, name: str, changes: Mapping[str, Any]) ->
 
 def with_group_deleted(groups: Groups, name: str) -> Groups:
     if name in FIRST_GROUPS:
-        raise BadInput(f"group {name} is a system group and cannot be deleted", code="INVALID_GROUP")
+        raise BadInput(f"Group {name} is a system group and cannot be deleted.", code="INVALID_GROUP")
     return {other: config for other, config in groups.items() if other != name}
 
 
@@ -181,7 +181,7 @@ def _check_group(config: SubscriptionGroupConfig) -> None:
             'expected JSON with "type" CUSTOMIZED or EXPONENTIAL'
         )
     if violation is not None:
-        raise BadInput(violation, code="INVALID_GROUP")
+        raise BadInput(as_sentence(violation), code="INVALID_GROUP")
 
 
 def _is_retry_policy(text: str) -> bool:

@@ -126,7 +126,7 @@ def update_topic(
     columns = _topic_columns(queues, read_queues, write_queues, perm, order, filter_type)
     if not columns and not attributes:
         raise BadInput(
-            f"nothing to update for topic {name}; give at least one option, such as --queues",
+            f"Nothing to update for topic {name}; give at least one option, such as --queues.",
             code="MISSING_OPTION",
         )
     return _change_topic(
@@ -246,7 +246,7 @@ def update_group(
     )
     if not columns:
         raise BadInput(
-            f"nothing to update for group {name}; give at least one option, such as --retry-max-times",
+            f"Nothing to update for group {name}; give at least one option, such as --retry-max-times.",
             code="MISSING_OPTION",
         )
     return _change_group(context, name, lambda snapshot: plan_update_group(snapshot, name, columns))
@@ -330,7 +330,9 @@ def _columns(defaults: TopicConfig | SubscriptionGroupConfig, **values: Any) -> 
     for column, value in given.items():
         expected = type(getattr(defaults, column))
         if type(value) is not expected:
-            raise BadInput(f"{column} is {value!r}; expected type {expected.__name__}", code="INVALID_OPTION")
+            raise BadInput(
+                f"{column} is {value!r}; expected type {expected.__name__}.", code="INVALID_OPTION"
+            )
     return given
 
 

@@ -6,7 +6,7 @@ delay-retry-transaction.md 4.3). A topic without a configuration is unrestricted
 
 from collections.abc import Iterable
 
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput, capitalized
 from commitlake.pipelines.storage.metadata.topics import PERM_READ, PERM_WRITE, TopicConfig, read_topics
 from commitlake.pipelines.storage.rocketmq.settings import Settings
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -28,7 +28,7 @@ def expect_readable(snapshot: Snapshot, topics: Iterable[str]) -> None:
     for topic in topics:
         violation = reading_violation(snapshot, topic)
         if violation is not None:
-            raise BadInput(f"{violation}. Nothing was read or written", code="NO_PERMISSION")
+            raise BadInput(f"{capitalized(violation)}. Nothing was read or written.", code="NO_PERMISSION")
 
 
 def store_writing_violation(settings: Settings) -> str | None:
@@ -41,7 +41,7 @@ def expect_store_writable(settings: Settings) -> None:
     """Raise BadInput if `brokerPermission` forbids writes."""
     violation = store_writing_violation(settings)
     if violation is not None:
-        raise BadInput(f"{violation}. Nothing was written", code="NO_PERMISSION")
+        raise BadInput(f"{capitalized(violation)}. Nothing was written.", code="NO_PERMISSION")
 
 
 def topic_writing_violation(snapshot: Snapshot, topic: str) -> str | None:

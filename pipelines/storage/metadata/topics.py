@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any
 
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput, as_sentence, capitalized
 from commitlake.pipelines.storage.rocketmq.names import (
     BENCHMARK_TOPIC,
     DEFAULT_TOPIC,
@@ -161,7 +161,8 @@ def permission(text: str) -> int:
     letters = text.upper().replace("-", "")
     if not letters or set(letters) - set("RWX") or len(set(letters)) != len(letters):
         raise BadInput(
-            f'permission is "{text}"; expected letters of RWX or a number from 0 to 7', code="INVALID_TOPIC"
+            f'The permission is "{text}"; expected letters of RWX or a number from 0 to 7.',
+            code="INVALID_TOPIC",
         )
     return sum({"R": PERM_READ, "W": PERM_WRITE, "X": PERM_INHERIT}[letter] for letter in letters)
 
@@ -190,25 +191,25 @@ def altered_attributes(old: Mapping[str, str] | None, changes: Iterable[str]) ->
         sign, (name, _, value) = change[0], change[1:].partition("=")
         if sign not in "+-" or (sign == "+") != ("=" in change):
             raise BadInput(
-                f'attribute "{change}" is malformed; expected +name=value or -name',
+                f'The attribute "{change}" is malformed; expected +name=value or -name.',
                 code="INVALID_TOPIC_ATTRIBUTE",
             )
         if name in seen:
             raise BadInput(
-                f"attribute {name} is changed twice; change it once", code="INVALID_TOPIC_ATTRIBUTE"
+                f"The attribute {name} is changed twice; change it once.", code="INVALID_TOPIC_ATTRIBUTE"
             )
         seen.add(name)
         _check_attribute(name, value if sign == "+" else None)
         if old is not None and name in FIXED_ATTRIBUTES and attributes.get(name) != value:
             raise BadInput(
-                f"attribute {name} is fixed at creation; delete and recreate the topic to change it",
+                f"The attribute {name} is fixed at creation; delete and recreate the topic to change it.",
                 code="INVALID_TOPIC_ATTRIBUTE",
             )
         if sign == "+":
             attributes[name] = value
         elif name not in attributes:
             raise BadInput(
-                f"attribute {name} is not set, so it cannot be removed", code="INVALID_TOPIC_ATTRIBUTE"
+                f"The attribute {name} is not set, so it cannot be removed.", code="INVALID_TOPIC_ATTRIBUTE"
             )
         else:
             del attributes[name]
@@ -219,20 +220,21 @@ def _check_attribute(name: str, value: str | None) -> None:
     if name not in ATTRIBUTE_VALUES and name not in ATTRIBUTE_LIMITS:
         known = ", ".join([*ATTRIBUTE_VALUES, *ATTRIBUTE_LIMITS])
         raise BadInput(
-            f'attribute "{name}" is unknown; expected one of {known}', code="INVALID_TOPIC_ATTRIBUTE"
+            f'The attribute "{name}" is unknown; expected one of {known}.', code="INVALID_TOPIC_ATTRIBUTE"
         )
     if value is None:
         return
     if name in ATTRIBUTE_VALUES and value not in ATTRIBUTE_VALUES[name]:
         raise BadInput(
-            f'attribute {name} is "{value}"; expected one of {", ".join(ATTRIBUTE_VALUES[name])}',
+            f'The attribute {name} is "{value}"; expected one of {", ".join(ATTRIBUTE_VALUES[name])}.',
             code="INVALID_TOPIC_ATTRIBUTE",
         )
     most = ATTRIBUTE_LIMITS.get(name)
     if most is not None and not (re.fullmatch(r"-?[0-9]+", value) and -1 <= int(value) <= most):
         bounds = "-1 or more" if most == LONG_MAX else f"from -1 to {most}"
         raise BadInput(
-            f'attribute {name} is "{value}"; expected an integer, {bounds}', code="INVALID_TOPIC_ATTRIBUTE"
+            f'The attribute {name} is "{value}"; expected an integer, {bounds}.',
+            code="INVALID_TOPIC_ATTRIBUTE",
         )
 
 
@@ -310,7 +312,7 @@ def with_topic_created(topics: Topics, config: TopicConfig, settings: Settings) 
     old = topics.get(config.topic, config)
     if old != config:
         raise BadInput(
-            f"topic {config.topic} exists with {difference(old, config)}; use update to change it",
+            f"Topic {config.topic} exists with {difference(old, config)}; use update to change it.",
             code="TOPIC_EXISTS",
         )
     return {**topics, config.topic: config}
@@ -321,7 +323,7 @@ def with_topic_updated(
 ) -> Topics:
     if name not in topics:
         raise BadInput(
-            f"there is no topic {name}{nearest(name, topics) or '; create it first'}", code="TOPIC_NOT_FOUND"
+            f"There is no topic {name}{nearest(name, topics) or '; create it first.'}", code="TOPIC_NOT_FOUND"
         )
     old = topics[name]
     new = replace(old, **changes, attributes=altered_attributes(old.attributes, attributes))
@@ -331,7 +333,7 @@ def with_topic_updated(
 
 def with_topic_deleted(topics: Topics, name: str, settings: Settings) -> Topics:
     if is_system_topic(name, settings):
-        raise BadInput(f"topic {name} {IS_SYSTEM_TOPIC}", code="INVALID_TOPIC")
+        raise BadInput(f"Topic {name} {IS_SYSTEM_TOPIC}.", code="INVALID_TOPIC")
     return {other: config for other, config in topics.items() if other != name}
 
 
@@ -351,7 +353,7 @@ def _check_topic(config: TopicConfig, settings: Settings) -> None:
             f"expected one of {', '.join(FILTER_TYPES)}"
         )
     if violation is not None:
-        raise BadInput(violation, code="INVALID_TOPIC")
+        raise BadInput(as_sentence(violation), code="INVALID_TOPIC")
 
 
 def queue_count_violation(what: str, queues: int, settings: Settings) -> str | None:
@@ -367,7 +369,7 @@ def expect_few_retry_queues(group: str, queues: int, settings: Settings) -> None
     violation = queue_count_violation(f"the retry topic of group {group}", queues, settings)
     if violation is not None:
         raise BadInput(
-            f"{violation}; reduce the number of queues with `topics update-group {group} --retry-queues N`",
+            f"{capitalized(violation)}; reduce the number of queues with `topics update-group {group} --retry-queues N`.",
             code="INVALID_GROUP",
         )
 

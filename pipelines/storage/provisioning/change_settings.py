@@ -62,13 +62,13 @@ def change_settings(
     """
     if not changes:
         raise BadInput(
-            "no setting was given; expected NAME=VALUE to set one, or NAME to unset one",
+            "No setting was given; expected NAME=VALUE to set one, or NAME to unset one.",
             code="INVALID_SETTING",
         )
     new_values = {name: setting_text(name, value) for name, value in changes.items() if value is not None}
     if new_values.get("mirrorOf"):
         raise BadInput(
-            "mirrorOf cannot be set directly. Create a mirror with `commitlake import_store --follow`",
+            "mirrorOf cannot be set directly. Create a mirror with `commitlake import_store --follow`.",
             code="SETTING_MANAGED_BY_REPLICATION",
         )
     planner = partial(plan_change, changes=dict.fromkeys(changes) | new_values)
@@ -93,7 +93,8 @@ def setting_text(name: str, value: object) -> str:
     """
     if not isinstance(value, str | int):
         raise BadInput(
-            f"setting {name} is {value!r}; expected a string, an integer or a boolean", code="INVALID_SETTING"
+            f"The setting {name} is {value!r}; expected a string, an integer or a boolean.",
+            code="INVALID_SETTING",
         )
     return str(value).lower() if isinstance(value, bool) else str(value)
 
@@ -117,14 +118,14 @@ def plan_change(snapshot: Snapshot, changes: Mapping[str, str | None]) -> Plan[S
     if managed:
         raise BadInput(
             f"{', '.join(managed)} cannot be changed directly. Use `commitlake replicate` to turn a store into a slave, or "
-            "`commitlake promote` to turn it into a master. Nothing was changed",
+            "`commitlake promote` to turn it into a master. Nothing was changed.",
             code="SETTING_MANAGED_BY_REPLICATION",
         )
     fixed = [name for name in changed if name in FIXED_BY_MESSAGES]
     if fixed and snapshot.transaction_version(COMMITLOG) >= 0:
         raise BadInput(
             f"{', '.join(fixed)} cannot be changed once the store has messages, because their offsets or due times depend "
-            "on it. Nothing was changed. Create a new store and put or import the messages there",
+            "on it. Nothing was changed. Create a new store and put or import the messages there.",
             code="SETTING_IMMUTABLE",
         )
     differences = {

@@ -75,8 +75,8 @@ def create_store(
     differences = store.settings.differences(requested)
     if differences:
         raise BadInput(
-            f"a store with different settings already exists at {store.uri}: {'; '.join(differences)}. Nothing was "
-            "changed. Pass the same settings, choose another location, or change them with `commitlake settings`",
+            f"A store with different settings already exists at {store.uri}: {'; '.join(differences)}. Nothing was "
+            "changed. Pass the same settings, choose another location, or change them with `commitlake settings`.",
             code="STORE_SETTINGS_DIFFER",
         )
     if not is_slave(store.snapshot()):  # a slave replicates its master's topics and groups
@@ -93,7 +93,7 @@ def _read_settings(context: JobContext, broker_conf: Path) -> dict[str, str]:
         )  # as Java's Properties does; comments are often in GBK
     except OSError as failure:
         raise BadInput(
-            f"{broker_conf} cannot be read ({failure.strerror}); expected a broker.conf",
+            f"{broker_conf} cannot be read ({failure.strerror}); expected a broker.conf.",
             code="INVALID_BROKER_CONF",
         ) from None
     settings, warnings = usable_settings(read_broker_conf(context.spark, text, str(broker_conf)))
@@ -124,8 +124,8 @@ def make_store(store: StoreTables, settings: Mapping[str, str] | None = None) ->
     store.expect_no_messages()
     if "`" in store.uri:
         raise BadInput(
-            f"the store path {store.uri} contains a backtick, and Delta cannot create tables in such a path. Choose "
-            "another path, or create the store elsewhere and move its directory",
+            f"The store path {store.uri} contains a backtick, and Delta cannot create tables in such a path. Choose "
+            "another path, or create the store elsewhere and move its directory.",
             code="INVALID_PATH",
         )
     recreate_tables(store, TABLES)
@@ -139,8 +139,8 @@ def _expect_java_time_zone(spark: SparkSession, zone: str) -> None:
         cloned(spark).conf.set("spark.sql.session.timeZone", zone)
     except IllegalArgumentException:
         raise BadInput(
-            f'setting timeZone is "{zone}", which this Java version does not know. Update Java, or use an equivalent '
-            "zone in a form such as Europe/Berlin, UTC or +02:00",
+            f'The setting timeZone is "{zone}", which this Java version does not know. Update Java, or use an equivalent '
+            "zone in a form such as Europe/Berlin, UTC or +02:00.",
             code="INVALID_SETTING",
         ) from None
 
@@ -210,8 +210,8 @@ def _make_tables(store: StoreTables, tables: Sequence[Table]) -> None:
         lost = ", ".join(table.name for table in deleted_tables(missing, recorded_generation(store)))
         if lost:
             raise StoreError(
-                f"the store at {store.uri} has lost its table {lost}, which cannot be rebuilt automatically. Run "
-                f"`commitlake validate --store {store.uri}` for recovery steps",
+                f"The store at {store.uri} has lost its table {lost}, which cannot be rebuilt automatically. Run "
+                f"`commitlake validate --store {store.uri}` for recovery steps.",
                 code="TABLE_LOST",
             )
         create_missing(store, [table for table in missing if table in tables])

@@ -5,8 +5,8 @@ from collections.abc import Mapping
 from pyspark.sql import SparkSession
 
 from commitlake.pipelines.engine.spark_internals.java_properties import java_properties
-from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.storage.rocketmq.settings import SETTINGS, Settings, true_or_false
+from commitlake.pipelines.errors import BadInput, with_period
+from commitlake.pipelines.storage.rocketmq.settings import SETTINGS, setting_violation, true_or_false
 
 
 def read_broker_conf(spark: SparkSession, text: str, file: str) -> dict[str, str]:
@@ -25,7 +25,8 @@ def read_broker_conf(spark: SparkSession, text: str, file: str) -> dict[str, str
         named = java_properties(spark, text.removeprefix("\ufeff"))
     except ValueError as failure:
         raise BadInput(
-            f"{file} is not a broker.conf that Java can read: {failure}", code="INVALID_BROKER_CONF"
+            f"{file} is not a broker.conf that Java can read: {with_period(failure)}",
+            code="INVALID_BROKER_CONF",
         ) from None
     return {name: value for name, value in named.items() if name not in ("", "haMasterAddress", "mirrorOf")}
 
@@ -37,10 +38,9 @@ def usable_settings(conf: Mapping[str, str]) -> tuple[dict[str, str], list[str]]
     """
     usable, warnings = {}, []
     for name, text in conf.items():
-        try:
-            Settings.of({name: text})
+        if (invalid := setting_violation(name, text)) is None:
             usable[name] = text
-        except BadInput as invalid:
+        else:
             if name in SETTINGS and SETTINGS[name].parse is true_or_false:
                 usable[name] = "false"
             warnings.append(

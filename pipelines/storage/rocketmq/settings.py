@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput, with_period
 from commitlake.pipelines.storage.rocketmq.setting_names import OLD_SPELLINGS, ROCKETMQ_NAMES, SECRET_NAMES
 from commitlake.pipelines.storage.rocketmq.setting_parsers import (
     INT_MAX,
@@ -268,29 +268,11 @@ class Settings:
     @classmethod
     def of(cls, given: Mapping[str, str]) -> "Settings":
         """Parse and validate settings. Raises one BadInput that lists every invalid name and value."""
-        violations = []
-        values = {}
-        for name, text in given.items():
-            if name not in KNOWN_NAMES:
-                nearest = nearest_name(name)
-                hint = f"; the nearest known name is {nearest}" if nearest else ""
-                violations.append(f'setting "{name}" is not known{hint}')
-            if not _is_text(text):
-                violations.append(f"setting {name} is {text!r}; expected text in UTF-8")
-                continue
-            acting = OLD_SPELLINGS.get(name, name)
-            if acting in SETTINGS and not (acting != name and acting in given):
-                try:
-                    values[acting] = SETTINGS[acting].parse(text)
-                except ValueError as expected:
-                    violations.append(f'setting {name} is "{text}"; expected {expected}')
-        if not violations and "storeHost" not in values:
-            try:
-                values["storeHost"] = _default_store_host(values)
-            except ValueError as expected:
-                violations.append(str(expected))
+        values, violations = _parse(given)
         if violations:
-            raise BadInput("; ".join(violations), code="INVALID_SETTING")
+            raise BadInput(
+                " ".join(with_period(f"The {violation}") for violation in violations), code="INVALID_SETTING"
+            )
         kept = {name: "(not kept)" if name in SECRET_NAMES else text for name, text in given.items()}
         return cls(kept, values)
 
@@ -377,6 +359,37 @@ class Settings:
         return str(self["storeHost"])
 
 
+def _parse(given: Mapping[str, str]) -> tuple[dict[str, Any], list[str]]:
+    """Return the typed values of the settings, and a phrase for each invalid name or value."""
+    violations = []
+    values: dict[str, Any] = {}
+    for name, text in given.items():
+        if name not in KNOWN_NAMES:
+            nearest = nearest_name(name)
+            hint = f"; the nearest known name is {nearest}" if nearest else ""
+            violations.append(f'setting "{name}" is not known{hint}')
+        if not _is_text(text):
+            violations.append(f"setting {name} is {text!r}; expected text in UTF-8")
+            continue
+        acting = OLD_SPELLINGS.get(name, name)
+        if acting in SETTINGS and not (acting != name and acting in given):
+            try:
+                values[acting] = SETTINGS[acting].parse(text)
+            except ValueError as expected:
+                violations.append(f'setting {name} is "{text}"; expected {expected}')
+    if not violations and "storeHost" not in values:
+        try:
+            values["storeHost"] = _default_store_host(values)
+        except ValueError as expected:
+            violations.append(str(expected))
+    return values, violations
+
+
+def setting_violation(name: str, text: str) -> str | None:
+    """Describe why a setting is invalid, or return None if it is valid."""
+    return "; ".join(_parse({name: text})[1]) or None
+
+
 def _default_store_host(values: Mapping[str, Any]) -> str:
     address = values.get("brokerIP1", SETTINGS["brokerIP1"].default)
     port = values.get("listenPort", SETTINGS["listenPort"].default)
@@ -384,7 +397,7 @@ def _default_store_host(values: Mapping[str, Any]) -> str:
         return host(f"[{address}]:{port}" if ":" in address else f"{address}:{port}")
     except ValueError:
         raise ValueError(
-            f'brokerIP1 is "{address}", but records store an IP address; set storeHost to ip:port'
+            f'setting brokerIP1 is "{address}", but records store an IP address; set storeHost to ip:port'
         ) from None
 
 

@@ -120,9 +120,10 @@ def _is_unmodified_import(snapshot: Snapshot) -> bool:
 def _raise_retries_exhausted(state: RetryCallState) -> NoReturn:
     assert state.outcome is not None, "called after an attempt"
     last = state.outcome.exception()
+    cause = str(last).removesuffix(".")
     raise CommitConflictError(
-        f"all {state.attempt_number} attempts to commit conflicted with another writer (last conflict: {last}). It is safe "
-        "to retry. If this recurs, run fewer concurrent jobs on this store"
+        f"All {state.attempt_number} attempts to commit conflicted with another writer (last conflict: {cause}). It is safe "
+        "to retry. If this recurs, run fewer concurrent jobs on this store."
     ) from last
 
 
@@ -175,8 +176,8 @@ def _write_once(store: StoreTables, write: Write) -> CommitInfo:
             raise _conflict(write) from failure
         if "[DELTA_REPLACE_WHERE_MISMATCH" in str(failure):
             raise StoreError(
-                f"an overwrite of {write.table.name} limited to {write.replace_where} contained rows outside that limit. "
-                "Nothing was committed. Please report this bug with the output of --debug",
+                f"An overwrite of {write.table.name} limited to {write.replace_where} contained rows outside that limit. "
+                "Nothing was committed. Please report this bug with the output of --debug.",
                 code="INTERNAL_ERROR",
             ) from failure
         raise
@@ -242,7 +243,7 @@ def expect_no_conflict(store: StoreTables, write: Write) -> None:
         raise StoreError(
             f"{name}: _delta_log/{lost} is missing, so {what} cannot be read. "
             f"Nothing was written, to avoid duplicates. Run `commitlake validate --store {store.uri} --repair`, then "
-            "retry",
+            "retry.",
             code="DELTA_COMMIT_MISSING",
         )
     if write.table is COMMITLOG:
@@ -250,13 +251,13 @@ def expect_no_conflict(store: StoreTables, write: Write) -> None:
     found = newest.transaction_version(app_id(write.table, write.key))
     if found != write.after:
         raise CommitConflictError(
-            f"another writer committed first: this write planned transaction version {write.transaction_version} of "
-            f"{write.table.name}, but the table is at {found}"
+            f"Another writer committed first: this write planned transaction version {write.transaction_version} of "
+            f"{write.table.name}, but the table is at {found}."
         )
     if write.key == ALL_GROUPS and newest.version != write.base_version:
-        raise CommitConflictError(f"a consumer group committed to {write.table.name} concurrently")
+        raise CommitConflictError(f"A consumer group committed to {write.table.name} concurrently.")
     if write.key and newest.transaction_version(app_id(write.table, ALL_GROUPS)) != write.all_groups_after:
-        raise CommitConflictError(f"an import committed to {write.table.name} concurrently")
+        raise CommitConflictError(f"An import committed to {write.table.name} concurrently.")
 
 
 def find_commit(store: StoreTables, write: Write, token: str) -> CommitInfo | None:
@@ -267,5 +268,5 @@ def find_commit(store: StoreTables, write: Write, token: str) -> CommitInfo | No
 
 def _conflict(write: Write) -> CommitConflictError:
     return CommitConflictError(
-        f"another writer committed transaction version {write.transaction_version} of {write.table.name}"
+        f"Another writer committed transaction version {write.transaction_version} of {write.table.name}."
     )

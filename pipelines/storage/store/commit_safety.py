@@ -14,7 +14,7 @@ from commitlake.pipelines.engine.spark_internals.delta_log_stores import (
     CONDITIONAL_LOG_STORE,
     SessionLogStore,
 )
-from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.errors import StoreError, capitalized
 from commitlake.pipelines.storage.store.format_version import UNVERSIONED_FORMAT
 from commitlake.pipelines.storage.store.s3 import AUTO_CONFIGURE
 from commitlake.pipelines.uris import S3_SCHEMES, scheme_of
@@ -93,5 +93,5 @@ def expect_safe_commits(spark: SparkSession, uri: str, format_version: int) -> N
         return
     problem = f"concurrent writers can silently lose acknowledged messages in {uri}: {reason}"
     if format_version > UNVERSIONED_FORMAT:
-        raise StoreError(f"{problem}. Nothing was committed. {REMEDY}", code="UNSAFE_COMMITS")
+        raise StoreError(f"{capitalized(problem)}. Nothing was committed. {REMEDY}.", code="UNSAFE_COMMITS")
     log.warning("warning: %s. %s", problem, REMEDY)

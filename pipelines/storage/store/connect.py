@@ -59,7 +59,7 @@ class ConnectTable:
             if str(self._spark.conf.get(f"spark.sql.files.{option}")).lower() == "true":
                 raise BadInput(
                     f"spark.sql.files.{option} is true, which could drop messages silently. Set it to false to read a "
-                    "store over Spark Connect",
+                    "store over Spark Connect.",
                     code="UNSAFE_SESSION_SETTING",
                 )
         reader = self._spark.read.format("delta")
@@ -74,7 +74,7 @@ class ConnectTable:
                 raise
             raise BadInput(
                 f"as_of needs version {version} of {self._path}, which is older than this session's time travel limit. "
-                f"Set {TIME_TRAVEL_LIMIT} to false; the read then fails only if VACUUM has deleted its files",
+                f"Set {TIME_TRAVEL_LIMIT} to false; the read then fails only if VACUUM has deleted its files.",
                 code="AS_OF_TOO_EARLY",
             ) from failure
         return rows

@@ -98,13 +98,13 @@ def with_promotion(epochs: Epochs, log_end: int, number: int | None) -> Epochs:
     if number is not None and number <= last.epoch:
         raise BadInput(
             f"--epoch is {number}; the store's last epoch is {last.epoch}, starting at byte {last.start_offset}. Pass a "
-            "greater number, or omit the option",
+            "greater number, or omit the option.",
             code="EPOCH_TOO_LOW",
         )
     if (last.epoch if number is None else number - 1) >= INT_MAX:
         raise BadInput(
-            f"the new epoch would be {(last.epoch + 1) if number is None else number}, above the maximum of {INT_MAX}. To "
-            "restart at epoch 1, run `commitlake export_store`, then `import_store` into a new store",
+            f"The new epoch would be {(last.epoch + 1) if number is None else number}, above the maximum of {INT_MAX}. To "
+            "restart at epoch 1, run `commitlake export_store`, then `import_store` into a new store.",
             code="EPOCH_OVERFLOW",
         )
     return [*epochs_before(epochs, log_end), Epoch(last.epoch + 1 if number is None else number, log_end)]

@@ -48,7 +48,7 @@ def require_format(store: StoreTables, version: int) -> bool:
             vars(store).pop("format_version", None)
             return True
     raise CommitConflictError(
-        f"all {ATTEMPTS} attempts to raise the store's format conflicted with another writer; it is safe to retry"
+        f"All {ATTEMPTS} attempts to raise the store's format conflicted with another writer; it is safe to retry."
     )
 
 

@@ -22,8 +22,8 @@ def supported_format(uri: str, recorded: str | None) -> int:
         return UNVERSIONED_FORMAT
     if not recorded.isdecimal() or int(recorded) > EXTENDED_FORMAT:
         raise StoreError(
-            f"the store at {uri} has format version {recorded}, but this release of commitlake supports versions up to "
-            f"{EXTENDED_FORMAT}. Upgrade commitlake to use this store",
+            f"The store at {uri} has format version {recorded}, but this release of commitlake supports versions up to "
+            f"{EXTENDED_FORMAT}. Upgrade commitlake to use this store.",
             code="STORE_FORMAT_UNSUPPORTED",
         )
     return int(recorded)

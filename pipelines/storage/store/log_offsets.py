@@ -96,21 +96,21 @@ def _expect_in_log(snapshot: Snapshot, bounds_append_seq: int) -> None:
             raise StoreError(
                 f"{pending_truncation_message(cut.physical_offset)}. Nothing was written. To finish the truncation, rerun "
                 "the job that started it: `commitlake replicate` or `promote`. If this error remains after that job "
-                "succeeds, run `commitlake validate --repair`",
+                "succeeds, run `commitlake validate --repair`.",
                 code="TRUNCATION_INCOMPLETE",
             )
         raise StoreError(
-            f"the saved queue offsets are ahead of the commit log: queue_bounds is as of append {bounds_append_seq}, but "
+            f"The saved queue offsets are ahead of the commit log: queue_bounds is as of append {bounds_append_seq}, but "
             f"the log's last append is {last}. The tables were copied at different times, or the log was restored to an "
             f"earlier state. Nothing was written. Run `commitlake validate --store {snapshot.store.uri} --repair` to "
-            "rebuild queue_bounds, then retry",
+            "rebuild queue_bounds, then retry.",
             code="QUEUE_BOUNDS_AHEAD",
         )
 
 
 def pending_truncation_message(offset: int) -> str:
     """Return the error text for a log truncation that was recorded in the `cuts` table but not yet carried out."""
-    return f"a truncation of the log at byte {offset} is pending; its job was interrupted or is still running"
+    return f"A truncation of the log at byte {offset} is pending; its job was interrupted or is still running"
 
 
 def expect_nothing_expired_since_bounds(snapshot: Snapshot) -> None:
@@ -133,11 +133,11 @@ def expect_nothing_expired_since_bounds(snapshot: Snapshot) -> None:
         has_expired = first >= ends - ends % segment_bytes + segment_bytes and not read_floors(snapshot)
     if has_expired:
         raise StoreError(
-            "the offset checkpoint table queue_bounds was restored to an earlier state, so new messages would reuse "
+            "The offset checkpoint table queue_bounds was restored to an earlier state, so new messages would reuse "
             f"offsets. It records a log end at byte {ends}, but the log has expired up to byte {first}. Nothing was "
             "written. In Spark SQL, find the version before the restore with `DESCRIBE HISTORY`, then run `RESTORE TABLE "
             f"{delta_table(snapshot.store.path(QUEUE_BOUNDS))} TO VERSION AS OF N`. If there is no such version, restore "
-            "the whole store from a backup taken after the messages expired",
+            "the whole store from a backup taken after the messages expired.",
             code="QUEUE_BOUNDS_STALE",
         )
 

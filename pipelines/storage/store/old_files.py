@@ -57,7 +57,7 @@ def delete_files(spark: SparkSession, directory: str, names: Iterable[str]) -> N
         # Most file systems report a failure only through the return value.
         if not files.delete(path, True) and files.exists(path):
             raise StoreError(
-                f"{directory}/{name} could not be deleted. Check its permissions, then retry",
+                f"{directory}/{name} could not be deleted. Check its permissions, then retry.",
                 code="DELETE_FAILED",
             )
 

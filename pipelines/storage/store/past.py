@@ -31,7 +31,7 @@ def epoch_ms(spark: SparkSession, option: str, value: str | int | datetime) -> i
         parsed = parse_time(value, name=option, now_ms=now_ms)
         if not FIRST_MS <= parsed <= LAST_MS:
             raise BadInput(
-                f"{option} is {text}; expected epoch milliseconds of the years 1970 to 9999",
+                f"{option} is {text}; expected epoch milliseconds of the years 1970 to 9999.",
                 code="INVALID_TIME",
             )
         return parsed
@@ -45,7 +45,7 @@ def epoch_ms(spark: SparkSession, option: str, value: str | int | datetime) -> i
     found = literal.selectExpr(expression).collect()[0][0]
     if found is None:
         raise BadInput(
-            f"{option} is {value!r}; expected a timestamp like 2026-11-21T07:20:58 or epoch milliseconds",
+            f"{option} is {value!r}; expected a timestamp like 2026-11-21T07:20:58 or epoch milliseconds.",
             code="INVALID_TIME",
         )
     return int(found)

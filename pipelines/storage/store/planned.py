@@ -15,7 +15,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.spark_internals.delta_commits import AddedRows, CommitInfo
 from commitlake.pipelines.engine.spark_internals.delta_log import DeltaSnapshot
 from commitlake.pipelines.engine.spark_internals.lost_rows import LostRows
-from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.errors import StoreError, capitalized
 from commitlake.pipelines.storage.store.plan import PlannedContents, Write
 from commitlake.pipelines.storage.store.snapshot import Snapshot, app_id
 from commitlake.pipelines.storage.store.sql_text import delta_table
@@ -88,8 +88,8 @@ def expect_as_planned(store: StoreTables, write: Write, ours: CommitInfo) -> Non
         raise _mismatch_error(AppendMismatch(write.transaction_version, write.planned, found))
     remedy = "run `commitlake dispatch --rebuild`" if write.table in DERIVED else "run this again"
     raise StoreError(
-        f"commit {write.transaction_version} of {name} holds {found.rows} rows; expected {write.planned.rows}. "
-        f"The commit log is unaffected: {remedy}",
+        f"Commit {write.transaction_version} of {name} holds {found.rows} rows; expected {write.planned.rows}. "
+        f"The commit log is unaffected: {remedy}.",
         code="COMMIT_MISMATCH",
     )
 
@@ -119,7 +119,7 @@ def expect_no_rows_lost_by(path: str, newest: DeltaSnapshot) -> None:
 
 def _raise_if_lost(lost: str | None) -> None:
     if lost is not None:
-        raise StoreError(f"{lost}. Nothing was written", code="LOG_ROWS_REMOVED")
+        raise StoreError(f"{capitalized(lost)}. Nothing was written.", code="LOG_ROWS_REMOVED")
 
 
 def _describe_loss(path: str, lost: LostRows | None) -> str | None:
@@ -172,8 +172,8 @@ def _scan_append(snapshot: Snapshot, append_seq: int) -> AddedRows:
 
 def _mismatch_error(damage: AppendMismatch) -> StoreError:
     return StoreError(
-        f"{damage}. Dispatch and further appends are blocked. Run `commitlake validate --repair` to quarantine its "
-        "rows, then rerun the job that wrote them",
+        f"{capitalized(str(damage))}. Dispatch and further appends are blocked. Run `commitlake validate --repair` "
+        "to quarantine its rows, then rerun the job that wrote them.",
         code="APPEND_MISMATCH",
     )
 

@@ -83,7 +83,7 @@ def expect_intact(snapshot: Snapshot, table: Table) -> None:
         raise StoreError(
             f"{table.name} does not have the rows that were dispatched to it, or no longer matches the commit log. To "
             f"rebuild it, run `commitlake dispatch --store {snapshot.store.uri}`, then retry. This can happen when a "
-            "table is recreated, restored, modified by another tool, or copied at a different time than the log",
+            "table is recreated, restored, modified by another tool, or copied at a different time than the log.",
             code="DERIVED_TABLE_INVALID",
         )
 

@@ -86,7 +86,7 @@ def expect_enough_copies(snapshot: Snapshot) -> None:
     if copies < need:
         raise StoreError(
             f"IN_SYNC_REPLICAS_NOT_ENOUGH: {copies} of the store's replicas are in sync, including the master; expected at "
-            f"least {need} (minInSyncReplicas). Nothing was written. Run `commitlake replicate` on the slaves, then retry",
+            f"least {need} (minInSyncReplicas). Nothing was written. Run `commitlake replicate` on the slaves, then retry.",
             code="IN_SYNC_REPLICAS_NOT_ENOUGH",
         )
 

@@ -96,13 +96,13 @@ def expect_master(snapshot: Snapshot) -> None:
     store, master = snapshot.store.uri, master_of(snapshot)
     if master is None:
         raise BadInput(
-            f"the store at {store} is a slave (brokerRole SLAVE) and has no master yet. It receives messages, topics and "
-            f"groups only through `commitlake replicate --store {store} --master URI`",
+            f"The store at {store} is a slave (brokerRole SLAVE) and has no master yet. It receives messages, topics and "
+            f"groups only through `commitlake replicate --store {store} --master URI`.",
             code="STORE_IS_SLAVE",
         )
     raise BadInput(
-        f"the store at {store} is a slave of {master} (brokerRole SLAVE) and receives messages, topics and groups only by "
-        f"replication. Run this with --store {master}",
+        f"The store at {store} is a slave of {master} (brokerRole SLAVE) and receives messages, topics and groups only by "
+        f"replication. Run this with `--store {master}`.",
         code="STORE_IS_SLAVE",
     )
 
@@ -112,8 +112,8 @@ def expect_not_mirror(snapshot: Snapshot) -> None:
     if is_mirror(snapshot):
         uri = snapshot.store.uri
         raise BadInput(
-            f"the store at {uri} mirrors the broker at {settings_now(snapshot)['mirrorOf']} and accepts no local appends. "
-            f"Stop the broker and run `commitlake promote --store {uri}` to cut over",
+            f"The store at {uri} mirrors the broker at {settings_now(snapshot)['mirrorOf']} and accepts no local appends. "
+            f"Stop the broker and run `commitlake promote --store {uri}` to cut over.",
             code="STORE_IS_MIRROR",
         )
 
@@ -123,8 +123,8 @@ def expect_role(snapshot: Snapshot, plan: Plan) -> None:
     if plan.follows_master is not None:
         if not follows(snapshot, plan.follows_master):
             raise BadInput(
-                f"the store at {snapshot.store.uri} does not follow {plan.follows_master or 'a master'} any more: it was "
-                "promoted or assigned to another master during this run. Nothing was written after that change",
+                f"The store at {snapshot.store.uri} does not follow {plan.follows_master or 'a master'} any more: it was "
+                "promoted or assigned to another master during this run. Nothing was written after that change.",
                 code="ROLE_CHANGED",
             )
     elif any(_needs_master(write) for write in plan.writes):

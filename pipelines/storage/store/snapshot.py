@@ -343,7 +343,7 @@ class Snapshot:
             found = self.store.delta(table).newest()
             if not found.exists and not table.optional:
                 remedy = remedy_for_missing(self.store.uri, (table,))
-                raise TableMissingError(f"the store at {self.store.uri} has no table {table.name}: {remedy}")
+                raise TableMissingError(f"The store at {self.store.uri} has no table {table.name}: {remedy}.")
             if table is STORE_SETTINGS:
                 supported_format(self.store.uri, found.table_property(FORMAT_PROPERTY))
             self._pinned[table.name] = found

@@ -74,7 +74,7 @@ class StoreTables:
             store.expect_no_backup()
             store.expect_no_messages()
         raise BadInput(
-            f"no store at {store.uri}: create it with `commitlake create_store --store {uri}`",
+            f"There is no store at {store.uri}: create it with `commitlake create_store --store {uri}`.",
             code="STORE_NOT_FOUND",
         )
 
@@ -111,21 +111,21 @@ class StoreTables:
         """
         if self.has_table(COMMITLOG) and self.snapshot().transaction_version(COMMITLOG) >= 0:
             raise StoreError(
-                f"the store at {self.uri} has messages but has lost its settings, the table store_settings. Restore that "
-                "table's directory from a backup; the settings cannot be reconstructed",
+                f"The store at {self.uri} has messages but has lost its settings, the table store_settings. Restore that "
+                "table's directory from a backup; the settings cannot be reconstructed.",
                 code="TABLE_LOST",
             )
 
     def _expect_history(self, timestamp_ms: int) -> None:
         if not self.has_table(STORE_SETTINGS):
-            raise BadInput(f"no store at {self.uri}; check the location", code="STORE_NOT_FOUND")
+            raise BadInput(f"There is no store at {self.uri}; check the location.", code="STORE_NOT_FOUND")
         path = self.path(STORE_SETTINGS)
         table = ConnectTable(self.spark, path) if is_connect(self.spark) else TableLog(self.spark, path)
         first_ms = table.first_commit_ms()
         if timestamp_ms < first_ms:
             raise BadInput(
-                f"the history of the store at {self.uri} starts at {format_time(first_ms)}, so it cannot be read as of "
-                f"{format_time(timestamp_ms)}",
+                f"The history of the store at {self.uri} starts at {format_time(first_ms)}, so it cannot be read as of "
+                f"{format_time(timestamp_ms)}.",
                 code="AS_OF_TOO_EARLY",
             )
 
@@ -133,7 +133,7 @@ class StoreTables:
         """Raise BadInput if the store was opened for time travel (`as_of`), which makes it read-only."""
         if self.as_of_ms is not None:
             raise BadInput(
-                f"a store opened with as_of is read-only. Open {self.uri} without as_of to write",
+                f"A store opened with as_of is read-only. Open {self.uri} without as_of to write.",
                 code="STORE_READ_ONLY",
             )
 
@@ -160,8 +160,8 @@ class StoreTables:
         manifest, files = hadoop_path(self.spark, self.path_of(BACKUP_FILE))
         if files.exists(manifest):
             raise BadInput(
-                f"the backup at {self.uri} is not complete and cannot be opened. Run `commitlake backup --to {self.uri}` "
-                "on the source store again",
+                f"The backup at {self.uri} is not complete and cannot be opened. Run `commitlake backup --to {self.uri}` "
+                "on the source store again.",
                 code="BACKUP_INCOMPLETE",
             )
 
@@ -236,7 +236,7 @@ def absolute(spark: SparkSession, uri: str) -> str:
         uri.encode()
     except UnicodeEncodeError:
         raise BadInput(
-            f"{uri!r} has bytes that are not UTF-8; expected the URI or path of a store", code="INVALID_PATH"
+            f"{uri!r} has bytes that are not UTF-8; expected the URI or path of a store.", code="INVALID_PATH"
         ) from None
     local = local_path(uri)
     if local is None:

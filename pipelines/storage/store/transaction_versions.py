@@ -13,8 +13,8 @@ def expect_no_retention(path: str, version: DeltaSnapshot) -> None:
     if version.table_property(TRANSACTION_RETENTION) is not None:
         raise StoreError(
             f"{path} has the property {TRANSACTION_RETENTION}, which expires the transaction versions that prevent "
-            f"duplicate writes. Remove it in Spark SQL: ALTER TABLE {delta_table(path)} UNSET TBLPROPERTIES "
-            f"('{TRANSACTION_RETENTION}')",
+            f"duplicate writes. Remove it in Spark SQL: `ALTER TABLE {delta_table(path)} UNSET TBLPROPERTIES "
+            f"('{TRANSACTION_RETENTION}')`.",
             code="TRANSACTION_RETENTION_SET",
         )
 
@@ -30,6 +30,6 @@ def expect_not_expired(table: Table, path: str, version: DeltaSnapshot) -> None:
             f"{path} has rows but no Delta transaction version, so new appends would reuse sequence numbers. The table "
             f"was written by another tool, or {TRANSACTION_RETENTION} expired the version. To restore the version, append "
             "an empty DataFrame with the options txnAppId=commitlog and txnVersion=N, where N is the highest append_seq "
-            "in the tables commitlog, queue_bounds, cuts and progress",
+            "in the tables commitlog, queue_bounds, cuts and progress.",
             code="TRANSACTION_VERSION_LOST",
         )

@@ -107,7 +107,8 @@ def with_plain_bodies(messages: DataFrame, max_bytes: int) -> DataFrame:
     """
     if missing := [name for name in ("body", "sys_flag") if name not in messages.columns]:
         raise BadInput(
-            f"the DataFrame has no column {' or '.join(missing)}; decompress needs body and sys_flag. Call it before select",
+            f"The DataFrame has no column {' or '.join(missing)}; decompress needs body and sys_flag. Call "
+            "it before select.",
             code="INPUT_MISSING_COLUMN",
         )
     where = F.col("physical_offset") if "physical_offset" in messages.columns else F.lit("unknown")

@@ -24,7 +24,7 @@ from commitlake.pipelines.engine.spark_internals.parser import (
     reads_of_query,
 )
 from commitlake.pipelines.engine.spark_internals.sessions import cloned, moved
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.errors import BadInput, with_period
 from commitlake.pipelines.storage.views.read import (
     RELATIONS,
     STANDALONE,
@@ -91,8 +91,8 @@ class QuerySession:
             )
         if (rows := self._topic_view(name.lower())) is None:
             raise BadInput(
-                f"there is no table or view {name} in a store; expected one of {', '.join(sorted(RELATIONS))}, or the "
-                "view of a topic that has a body schema (SHOW VIEWS lists those)",
+                f"There is no table or view {name} in a store; expected one of {', '.join(sorted(RELATIONS))}, or the "
+                "view of a topic that has a body schema (SHOW VIEWS lists those).",
                 code="SQL_UNKNOWN_TABLE",
             )
         return rows
@@ -116,7 +116,7 @@ def expect_query(spark: SparkSession, statement: str) -> set[str]:
         except NotReadOnlyError as more:
             raise BadInput(
                 f"sql takes one query without side effects (SELECT, WITH, VALUES, TABLE, SHOW TABLES or DESCRIBE); "
-                f"this is {more}",
+                f"this is {more}.",
                 code="SQL_NOT_READ_ONLY",
             ) from more
     return set(reads.relations)
@@ -129,13 +129,13 @@ def expect_predicate(spark: SparkSession, option: str, predicate: str) -> None:
             reads = reads_of_expression(spark, predicate)
         except NotReadOnlyError as more:
             raise BadInput(
-                f"{option} takes a condition on columns without side effects; this is {more}",
+                f"{option} takes a condition on columns without side effects; this is {more}.",
                 code="SQL_NOT_READ_ONLY",
             ) from more
     if reads.relations:
         raise BadInput(
             f"{option} takes a condition on columns; this reads {', '.join(sorted(reads.relations))} too. "
-            "Remove the subquery",
+            "Remove the subquery.",
             code="INVALID_SQL",
         )
 
@@ -150,7 +150,7 @@ def sql_errors() -> Iterator[None]:
     except Exception as failure:
         if is_too_deep(failure):
             raise BadInput(
-                "the SQL is nested too deeply for Spark's parser; use fewer levels", code="INVALID_SQL"
+                "The SQL is nested too deeply for Spark's parser; use fewer levels.", code="INVALID_SQL"
             ) from None
         # With prefetching, Spark wraps the error in the failure of an awaited future.
         error = next((each for each in spark_errors(failure) if isinstance(each, QUERY_ERRORS)), None)
@@ -164,4 +164,4 @@ def as_bad_input(failure: PySparkException) -> BadInput:
     # Spark separates the plan from the message by a semicolon and a line break.
     message = re.split(r";\n|\n\s*\n|\n==|\nJVM stacktrace", str(failure).strip(), maxsplit=1)[0]
     line = " ".join(part.strip() for part in message.splitlines()).rstrip("; ")
-    return BadInput(re.sub(r";?\s*(SQLSTATE: .*)$", r" (\1)", line), code="INVALID_SQL")
+    return BadInput(with_period(re.sub(r";?\s*(SQLSTATE: .*)$", r" (\1)", line)), code="INVALID_SQL")

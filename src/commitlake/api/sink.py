@@ -24,7 +24,7 @@ class StreamSink:
         self, store: StoreTables, put: Callable[..., PutResult], name: str | None, options: Mapping[str, Any]
     ) -> None:
         if "batch_id" in options:
-            raise BadInput("a sink derives its own batch ids; omit batch_id", code="INVALID_OPTION")
+            raise BadInput("A sink derives its own batch ids; omit batch_id.", code="INVALID_OPTION")
         inspect.signature(put).bind(None, **options)  # a misspelled option fails before the query starts
         self._store, self._put, self._options = store, put, options
         self._name = name or options.get("topic") or ""
@@ -33,8 +33,8 @@ class StreamSink:
         micro_batch = current_micro_batch(self._store.spark)
         if micro_batch is None:
             raise BadInput(
-                "the sink was called outside a streaming query's thread. Pass it to writeStream.foreachBatch, or call "
-                "it directly from that function. For a batch DataFrame, use put_messages",
+                "The sink was called outside a streaming query's thread. Pass it to writeStream.foreachBatch, or call "
+                "it directly from that function. For a batch DataFrame, use put_messages.",
                 code="INVALID_OPTION",
             )
         # Topic names may contain characters that batch ids cannot.
@@ -44,8 +44,8 @@ class StreamSink:
         last_epoch = context.getLocalProperty(last_put)
         if last_epoch == str(epoch):
             raise BadInput(
-                f"a sink named {self._name!r} has already put epoch {epoch} of this query, so these rows would be "
-                'skipped. Use one sink per DataFrame, each with its own name: store.sink(name="...")',
+                f"A sink named {self._name!r} has already put epoch {epoch} of this query, so these rows would be "
+                'skipped. Use one sink per DataFrame, each with its own name: `store.sink(name="...")`.',
                 code="BATCH_ID_REUSED",
             )
         if last_epoch is None and epoch > 0:

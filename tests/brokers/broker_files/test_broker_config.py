@@ -67,7 +67,7 @@ def test_backup_is_read_without_the_main_file(config: Path):
 def test_damaged_file_and_backup_are_rejected(config: Path):
     (config / "topics.json").write_text("{")
     (config / "topics.json.bak").write_text("[]")
-    with pytest.raises(BadInput, match=r"cannot read config/topics.json \(.*nor config/topics.json.bak"):
+    with pytest.raises(BadInput, match=r"Cannot read config/topics.json \(.*nor config/topics.json.bak"):
         read(config)
 
 
@@ -105,7 +105,7 @@ def test_short_timer_checkpoint_is_rejected(config: Path):
 )
 def test_impossible_values_are_rejected_with_the_file_name(config: Path, file: str, content: str):
     (config / file).write_text(content)
-    with pytest.raises(BadInput, match=rf"cannot read config/{file} \("):
+    with pytest.raises(BadInput, match=rf"Cannot read config/{file} \("):
         read(config)
 
 
@@ -137,12 +137,12 @@ def test_invalid_export_manifest_is_rejected(config: Path, content: str, complai
         (
             "topics.json",
             '{"topicConfigTable":{"T":{"readQueueNums":2147483647}}}',
-            "topic T (topics.json) has 2147483647",
+            "Topic T (topics.json) has 2147483647",
         ),
         (
             "topics.json",
             '{"topicConfigTable":{"T":{"writeQueueNums":1025}}}',
-            "topic T (topics.json) has 1025 queues",
+            "Topic T (topics.json) has 1025 queues",
         ),
         (
             "subscriptionGroup.json",

@@ -295,7 +295,7 @@ def test_non_store_directories_are_rejected(spark: SparkSession, tmp_path: Path)
             BrokerLog.read(spark, BrokerDirectory(str(path)), {})
         return str(failure.value)
 
-    assert "there is no directory" in told(tmp_path / "nowhere")
+    assert "There is no directory" in told(tmp_path / "nowhere")
     (tmp_path / "other").mkdir()
     (tmp_path / "other" / "file").write_text("x")
     assert "has no commitlog/; expected a broker's storePathRootDir, found file" in told(tmp_path / "other")

@@ -123,7 +123,7 @@ def test_concurrently_changed_export_is_rejected(
     late = Export(store, str(tmp_path / "export"), 0)
     assert commitlake("export_store", "--store", store.uri, "--to", tmp_path / "export").exit_status == 0
     whole = files_of(tmp_path / "export")
-    with pytest.raises(StoreError, match="another export has written to"):
+    with pytest.raises(StoreError, match="Another export has written to"):
         late.write(lambda _: None)
     assert files_of(tmp_path / "export") == whole
 

@@ -309,7 +309,7 @@ def test_row_export_honours_the_uri_and_has_one_writer(
         fcntl.lockf(lock, fcntl.LOCK_EX, 1, 0)
         refused = commitlake(*arguments)
     assert refused.exit_status == 1
-    assert "another export is writing" in refused.stderr
+    assert "Another export is writing" in refused.stderr
     written = commitlake(*arguments)
     assert (written.exit_status, written.result["messages"]) == (0, 1), written.stderr
     assert [path.name for path in tmp_path.glob("a*")] == ["a b"]

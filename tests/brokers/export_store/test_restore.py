@@ -188,7 +188,7 @@ def test_log_with_holes_is_not_exported_to_a_broker(
     two.job("validate", START_MS, "--cut-damaged")
     refused = two.run("export_store", START_MS, "--to", tmp_path / "export")
     assert refused.exit_status == 2
-    assert "the log has lost bytes 1000 to" in refused.stderr
+    assert "The log has lost bytes 1000 to" in refused.stderr
     assert not (tmp_path / "export" / "commitlog").exists()
     beyond = ("--begin", -(2**63) - 1, "--end", 2**63 - 1)
     rows = two.job("export_store", START_MS, "--to", tmp_path / "rows", "--format", "jsonl", *beyond)
@@ -201,7 +201,7 @@ def test_overtaken_export_reports_the_conflict(harness: Callable[..., StoreHarne
     late = Export(one.store, str(tmp_path / "export"), START_MS)
     one.put(START_MS, QUEUE)
     one.job("export_store", START_MS, "--to", tmp_path / "export")
-    with pytest.raises(StoreError, match=r"another export has written to .* concurrently"):
+    with pytest.raises(StoreError, match=r"Another export has written to .* concurrently"):
         late.write(lambda _: None)
 
 

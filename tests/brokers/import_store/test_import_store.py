@@ -356,7 +356,7 @@ def test_missing_broker_conf_is_reported(commitlake: Commitlake, broker: Path, t
         "import_store", "--store", tmp_path / "new", "--from", broker, "--broker-conf", tmp_path / "none"
     )
     assert run.exit_status == 2
-    assert "there is no file" in run.stderr
+    assert "There is no file" in run.stderr
 
 
 SCHEDULE = "SCHEDULE_TOPIC_XXXX"

@@ -94,7 +94,7 @@ def test_file_changed_after_the_survey_stops_the_import(
     ("what", "complaint"),
     [
         ("delete", "no longer exists"),
-        ("cut", "segment 00000000000000000000 ends at byte 300 of 1024: it became shorter while it was read"),
+        ("cut", "Segment 00000000000000000000 ends at byte 300 of 1024: it became shorter while it was read"),
     ],
 )
 def test_file_deleted_during_the_read_gives_a_clear_error(

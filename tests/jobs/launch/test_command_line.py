@@ -182,7 +182,7 @@ def test_misspelt_option_prints_a_result_line(given, tmp_path):
         "s3a://***@bucket/store",
     )
     lost = run_job(["dispatch", "--rebuid", "--result-path", str(tmp_path)])
-    assert (lost.exit_status, "the result could not be written" in lost.stderr) == (2, True)
+    assert (lost.exit_status, "The result could not be written" in lost.stderr) == (2, True)
 
 
 def test_file_content_cannot_emit_terminal_controls():

@@ -136,7 +136,7 @@ def test_killed_backup_is_unusable_until_repeated(
         for job in ("dispatch", "create_store"):
             refused = filled.commitlake(job, "--store", to)
             assert refused.exit_status == 2
-            assert f"the backup at {to} is not complete" in refused.stderr
+            assert f"The backup at {to} is not complete" in refused.stderr
     assert statuses(to) == "copying"
     cut = next((to / "commitlog").glob("*/*.parquet"), None) or next((to / "commitlog").glob("*.parquet"))
     cut.write_bytes(cut.read_bytes()[:10])  # a file that was cut short

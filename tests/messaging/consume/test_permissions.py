@@ -61,7 +61,7 @@ def test_unreadable_store_rejects_pulls_and_consumers(
     harness: Callable[..., StoreHarness], listeners: Listeners
 ) -> None:
     store = with_messages(harness(brokerPermission="2"), "ok")
-    said = "this store may not be read: its setting brokerPermission is 2"
+    said = "This store may not be read: its setting brokerPermission is 2"
     consume = ("--group", "g", "--topic", "T", "--listener", listeners.name("accept"))
     for more in ((), ("--model", "broadcasting", "--client-id", "c")):
         assert said in store.job("consume", START_MS, *consume, *more, exit_status=2).stderr

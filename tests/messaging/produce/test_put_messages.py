@@ -443,7 +443,7 @@ def test_invalid_arguments_give_a_clear_error(
         assert sentence in run.stderr
     missing = put(commitlake, store, tmp_path / "nothing")
     assert missing.exit_status == 2
-    assert "there is nothing at" in missing.stderr
+    assert "There is nothing at" in missing.stderr
     nowhere = commitlake("put_messages", "--store", tmp_path / "no-store", "--input", source)
     assert nowhere.exit_status == 2
     assert "no store at" in nowhere.stderr

@@ -40,7 +40,7 @@ def test_list_of_tags(expression: str, tags: set[str]) -> None:
 
 @pytest.mark.parametrize("expression", ["||", "||||"])
 def test_only_separators_is_rejected(expression: str) -> None:
-    with pytest.raises(FilterSyntaxError, match=r"expected tags with \|\| between them, or \* for all"):
+    with pytest.raises(FilterSyntaxError, match=r"Expected tags with \|\| between them, or \* for all"):
         TagFilter.parse(expression)
 
 

@@ -92,7 +92,7 @@ def test_unknown_topic_gets_a_suggestion(golden_a: StoreTables):
 
 
 def test_unknown_queue_is_rejected(golden_a: StoreTables):
-    with pytest.raises(BadInput, match="topic PayTopic has queues 0 to 3, not 4"):
+    with pytest.raises(BadInput, match="Topic PayTopic has queues 0 to 3, not 4"):
         pull(golden_a.snapshot(), "PayTopic", 4, 0, 1)
 
 

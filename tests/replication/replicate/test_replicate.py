@@ -325,7 +325,7 @@ def test_duplicate_replica_id_is_rejected_before_copying(
 
     monkeypatch.setattr(replication, "replica_id_of", beside_the_first)
     refused = replicate(two.uri, master.store.uri, exit_status=2)
-    assert f"the replica id 1 belongs to the store at {one.uri}" in refused.stderr
+    assert f"The replica id 1 belongs to the store at {one.uri}" in refused.stderr
     assert two.commitlog.count() == 0
     replicate(two.uri, master.store.uri, "--replica-id", "2")
     assert {row.replica_id: row.uri for row in master.store.replicas.collect()} == {

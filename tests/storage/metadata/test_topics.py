@@ -129,7 +129,7 @@ def test_attributes_are_added_changed_and_removed():
 def test_invalid_attributes_are_rejected(old, change, complaint):
     with pytest.raises(BadInput) as refused:
         altered_attributes(old, [change])
-    assert str(refused.value) == complaint
+    assert str(refused.value) == f"The {complaint}."
 
 
 def test_create_update_and_delete_a_topic(store):
@@ -170,25 +170,25 @@ def test_invalid_topics_are_rejected():
 
     own = "is a system topic; it cannot be created, updated or deleted"
     refused = {
-        "topic orders exists with read_queue_nums 8, not 16; use update to change it": create(
+        "Topic orders exists with read_queue_nums 8, not 16; use update to change it": create(
             "orders", 16, 8
         ),
-        "there is no topic order; did you mean orders?": update("order", perm=4),
-        f"topic TBW102 {own}": create("TBW102", 8, 8, 7),
-        f"topic SCHEDULE_TOPIC_XXXX {own}": update("SCHEDULE_TOPIC_XXXX", perm=4),
-        f"topic rmq_sys_wheel_timer {own}": lambda: with_topic_deleted(
+        "There is no topic order; did you mean orders?": update("order", perm=4),
+        f"Topic TBW102 {own}": create("TBW102", 8, 8, 7),
+        f"Topic SCHEDULE_TOPIC_XXXX {own}": update("SCHEDULE_TOPIC_XXXX", perm=4),
+        f"Topic rmq_sys_wheel_timer {own}": lambda: with_topic_deleted(
             topics, "rmq_sys_wheel_timer", settings
         ),
-        "topic orders has 0 write queues; expected 1 or more": update("orders", write_queue_nums=0),
-        "topic orders has permission 8; expected a number from 0 to 7": update("orders", perm=8),
-        'topic pay has filter type "TAGS"; expected one of SINGLE_TAG, MULTI_TAG': create(
+        "Topic orders has 0 write queues; expected 1 or more": update("orders", write_queue_nums=0),
+        "Topic orders has permission 8; expected a number from 0 to 7": update("orders", perm=8),
+        'Topic pay has filter type "TAGS"; expected one of SINGLE_TAG, MULTI_TAG': create(
             "pay", 8, 8, 6, "TAGS"
         ),
     }
     for sentence, attempt in refused.items():
         with pytest.raises(BadInput) as refusal:
             attempt()
-        assert str(refusal.value) == sentence
+        assert str(refusal.value) == (sentence if sentence.endswith("?") else f"{sentence}.")
 
 
 def test_create_update_and_delete_a_group(store):
@@ -213,26 +213,26 @@ def test_invalid_groups_are_rejected():
         return lambda: with_group_updated(groups, name, changes)
 
     refused = {
-        "group pay exists with retry_max_times 16, not 3; use update-group to change it": create(
+        "Group pay exists with retry_max_times 16, not 3; use update-group to change it": create(
             "pay", retry_max_times=3
         ),
-        "there is no group pays; did you mean pay?": update("pays", retry_max_times=3),
-        "group CID_RMQ_SYS_X starts with the reserved prefix CID_RMQ_SYS_; choose another name": create(
+        "There is no group pays; did you mean pay?": update("pays", retry_max_times=3),
+        "Group CID_RMQ_SYS_X starts with the reserved prefix CID_RMQ_SYS_; choose another name": create(
             "CID_RMQ_SYS_X"
         ),
-        "group DEFAULT_CONSUMER is a client's default name; choose another name": create("DEFAULT_CONSUMER"),
-        "group pay has retry_max_times -1; expected 0 or more": update("pay", retry_max_times=-1),
-        "group pay has retry policy 'often'; expected JSON with \"type\" CUSTOMIZED or EXPONENTIAL": update(
+        "Group DEFAULT_CONSUMER is a client's default name; choose another name": create("DEFAULT_CONSUMER"),
+        "Group pay has retry_max_times -1; expected 0 or more": update("pay", retry_max_times=-1),
+        "Group pay has retry policy 'often'; expected JSON with \"type\" CUSTOMIZED or EXPONENTIAL": update(
             "pay", group_retry_policy="often"
         ),
-        "group CID_RMQ_SYS_TRANS is a system group and cannot be deleted": lambda: with_group_deleted(
+        "Group CID_RMQ_SYS_TRANS is a system group and cannot be deleted": lambda: with_group_deleted(
             groups, "CID_RMQ_SYS_TRANS"
         ),
     }
     for sentence, attempt in refused.items():
         with pytest.raises(BadInput) as refusal:
             attempt()
-        assert str(refusal.value) == sentence
+        assert str(refusal.value) == (sentence if sentence.endswith("?") else f"{sentence}.")
 
 
 def test_concurrent_writers_both_create_their_topic(store):
@@ -260,7 +260,7 @@ def test_topic_has_a_bounded_number_of_queues(new_store):
     assert "U" not in read_topics(store.snapshot())
     assert "g" not in read_groups(store.snapshot())
     commit(store, lambda at: plan_create_group(at, SubscriptionGroupConfig("g", retry_queue_nums=20)))
-    with pytest.raises(BadInput, match="the retry topic of group g has 21 queues"):
+    with pytest.raises(BadInput, match="The retry topic of group g has 21 queues"):
         commit(store, lambda at: plan_update_group(at, "g", {"retry_queue_nums": 21}))
 
 

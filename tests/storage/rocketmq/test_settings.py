@@ -48,7 +48,7 @@ def test_time_zone_must_exist():
         "+05:30",
     ]
     assert refusal(timeZone="Europe/Berln") == (
-        'setting timeZone is "Europe/Berln"; expected a time zone like Europe/Berlin, UTC or +02:00; '
+        'The setting timeZone is "Europe/Berln"; expected a time zone like Europe/Berlin, UTC or +02:00; '
         "did you mean Europe/Berlin?"
     )
     assert "expected a time zone" in refusal(timeZone="+19:00")
@@ -97,7 +97,8 @@ def test_passwords_are_not_kept():
 )
 def test_unknown_name_gets_a_suggestion(misspelt, meant):
     assert (
-        refusal(**{misspelt: "1"}) == f'setting "{misspelt}" is not known; the nearest known name is {meant}'
+        refusal(**{misspelt: "1"})
+        == f'The setting "{misspelt}" is not known; the nearest known name is {meant}.'
     )
 
 
@@ -117,11 +118,11 @@ def test_unknown_name_gets_a_suggestion(misspelt, meant):
     ],
 )
 def test_invalid_value_is_rejected(name, text, expected):
-    assert refusal(**{name: text}) == f'setting {name} is "{text}"; expected {expected}'
+    assert refusal(**{name: text}) == f'The setting {name} is "{text}"; expected {expected}.'
 
 
 def test_bytes_that_are_not_text_are_rejected():
-    assert refusal(brokerName="\udcff") == "setting brokerName is '\\udcff'; expected text in UTF-8"
+    assert refusal(brokerName="\udcff") == "The setting brokerName is '\\udcff'; expected text in UTF-8."
 
 
 def test_all_errors_are_reported_together():
@@ -158,7 +159,9 @@ def test_delay_levels(text, levels):
 )
 def test_invalid_delay_levels_are_rejected_vector_9(text, level, token):
     expected = f'whole numbers with a unit s, m, h or d, one space between them; level {level} is "{token}"'
-    assert refusal(messageDelayLevel=text) == f'setting messageDelayLevel is "{text}"; expected {expected}'
+    assert (
+        refusal(messageDelayLevel=text) == f'The setting messageDelayLevel is "{text}"; expected {expected}.'
+    )
 
 
 @pytest.mark.parametrize(
@@ -178,7 +181,7 @@ def test_store_host(given, expected):
 
 def test_broker_host_name_requires_a_store_host():
     assert refusal(brokerIP1="a.name.example") == (
-        'brokerIP1 is "a.name.example", but records store an IP address; set storeHost to ip:port'
+        'The setting brokerIP1 is "a.name.example", but records store an IP address; set storeHost to ip:port.'
     )
 
 

@@ -112,12 +112,12 @@ def test_restored_log_is_rejected_until_its_rows_return(store: StoreTables) -> N
     assert read_log_offsets(store.snapshot()).next_offset == 300
     restore(store, COMMITLOG, versions[1])
     with pytest.raises(
-        StoreError, match=r"the log has lost rows: .* a RESTORE, .* VERSION AS OF (\d+)"
+        StoreError, match=r"The log has lost rows: .* a RESTORE, .* VERSION AS OF (\d+)"
     ) as refused:
         read_log_offsets(store.snapshot())
-    with pytest.raises(StoreError, match="the log has lost rows"):
+    with pytest.raises(StoreError, match="The log has lost rows"):
         commit(store, lambda _: Plan((beside,)), attempts=1)
-    with pytest.raises(StoreError, match="the log has lost rows"):  # which would record the earlier end
+    with pytest.raises(StoreError, match="The log has lost rows"):  # which would record the earlier end
         plan_bounds(store.snapshot(), store.settings)
     (before,) = re.findall(r"VERSION AS OF (\d+)", str(refused.value))
     restore(store, COMMITLOG, int(before))

@@ -49,7 +49,7 @@ def test_writer_reports_an_append_with_missing_rows(
     source = store_life.input(*[{"topic": "orders", "body": str(n), "queue_id": 0} for n in range(3)])
     written(monkeypatch, put.Put, "log_rows", loses_its_first_row)
     damaged = store_life.job("put_messages", START_MS, "--input", source, exit_status=1)
-    assert "append 0 of the log holds 2 rows" in damaged.stderr
+    assert "Append 0 of the log holds 2 rows" in damaged.stderr
     assert "expected 3 rows, the first at byte 0" in damaged.stderr
     assert "validate --repair" in damaged.stderr
 
@@ -69,7 +69,7 @@ def test_mismatched_append_blocks_the_log_until_truncated(
     # Nobody goes on from it.
     for job in (["put_messages", "--input", source], ["dispatch"]):
         refused = store_life.job(job[0], START_MS, *job[1:], exit_status=1)
-        assert "append 1 of the log holds 6 rows" in refused.stderr
+        assert "Append 1 of the log holds 6 rows" in refused.stderr
     assert store.consume_queue.count() == 0
 
     repaired = store_life.job("validate", START_MS, "--suite", "log", "--repair")
@@ -140,7 +140,7 @@ def test_mismatched_copies_are_truncated_and_rewritten(
     store_life.job("dispatch", START_MS)
     written(monkeypatch, copies, "log_rows_of", has_every_row_twice)
     damaged = store_life.job("deliver", START_MS + 9_000, exit_status=1)
-    assert "append 1 of the log holds 4 rows" in damaged.stderr
+    assert "Append 1 of the log holds 4 rows" in damaged.stderr
     store_life.job("validate", START_MS, "--suite", "log", "--repair")
     assert store_life.deliver(START_MS + 9_000)["delivered"] == 2
     assert store_life.deliver(START_MS + 9_000)["delivered"] == 0
@@ -166,7 +166,7 @@ def test_mismatched_import_is_truncated_and_resumes(
     written(monkeypatch, import_log, "read_rows", lambda rows: rows.limit(5))
     damaged = run("import_store", "--from", golden_broker("b"), exit_status=1)
     assert "of the log holds 5 rows" in damaged.stderr
-    assert "append 0 of the log" in run("import_store", "--from", golden_broker("b"), exit_status=1).stderr
+    assert "Append 0 of the log" in run("import_store", "--from", golden_broker("b"), exit_status=1).stderr
     run("validate", "--suite", "log", "--repair")
     imported = run("import_store", "--from", golden_broker("b")).result["messages"]
     assert imported == store.commitlog.count() > 5
@@ -180,5 +180,5 @@ def test_dispatch_reports_a_row_count_mismatch(
     store_life.put(START_MS, *[{"topic": "orders", "queue_id": 0}] * 3)
     written(monkeypatch, follow, "consume_queue_entries", loses_its_first_row)
     short = store_life.job("dispatch", START_MS, exit_status=1)
-    assert "commit 0 of consume_queue holds 2 rows; expected 3" in short.stderr
+    assert "Commit 0 of consume_queue holds 2 rows; expected 3" in short.stderr
     assert store_life.job("dispatch", START_MS, "--rebuild").result["queue_entries"] == 3

@@ -1,0 +1,77 @@
+"""Error messages are in sentence case and end with a period. The check reads the source, so it needs no Spark."""
+
+import ast
+import re
+
+import pytest
+
+from commitlake.pipelines.errors import as_sentence, with_period
+from tests.paths import PROJECT
+
+FOLDERS = ("pipelines", "jobs", "dags", "src/commitlake/api")
+# Functions whose argument at this position is a whole message.
+FORWARDERS = {"conflict": 0, "end_with": 1}
+# Names keep their case: camelCase, snake_case, dotted and hyphenated ones, and these commands, options and columns.
+NAME = re.compile(r"[a-z]+[A-Z_.-]\w|(arrival|namesrv|query|report|sql|stream|topics) ")
+VALUE = "{}"
+
+
+def error_classes(trees):
+    classes = [node for tree in trees for node in ast.walk(tree) if isinstance(node, ast.ClassDef)]
+    names = {"StoreError"}
+    while more := {node.name for node in classes if names & set(map(ast.unparse, node.bases))} - names:
+        names |= more
+    return names
+
+
+def template(node):
+    if isinstance(node, ast.JoinedStr):
+        return "".join(map(template, node.values))
+    return node.value if isinstance(node, ast.Constant) else VALUE
+
+
+def messages():
+    paths = [path for folder in FOLDERS for path in (PROJECT / folder).rglob("*.py")]
+    trees = {path.relative_to(PROJECT): ast.parse(path.read_text(encoding="utf-8")) for path in paths}
+    positions = dict.fromkeys(error_classes(trees.values()), 0) | FORWARDERS
+    for path, tree in trees.items():
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Call):
+                position = positions.get(getattr(node.func, "id", getattr(node.func, "attr", None)))
+                if position is not None and position < len(node.args):
+                    yield f"{path}:{node.lineno}", template(node.args[position])
+
+
+def is_sentence(text):
+    """An interpolated value at either end is not known statically, and passes."""
+    starts_well = not text[0].islower() or NAME.match(text) is not None
+    return starts_well and text.endswith((".", "?", VALUE))
+
+
+def test_error_messages_are_sentences():
+    found = list(messages())
+    assert len(found) > 400
+    assert [(place, text) for place, text in found if not is_sentence(text)] == []
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("There is no topic {}.", True),
+        ("--max is {}; expected at least 1.", True),
+        ("as_of is too early.", True),
+        ("there is no topic {}.", False),
+        ("The store is read-only", False),
+    ],
+)
+def test_sentence_check(text, expected):
+    assert is_sentence(text) is expected
+
+
+def test_period_is_not_doubled():
+    texts = (OSError("No space"), "No space.\n", "Did you mean T?")
+    assert [with_period(text) for text in texts] == ["No space.", "No space.", "Did you mean T?"]
+
+
+def test_phrase_keeps_the_case_of_names():
+    assert as_sentence("topic PayTopic has no queues") == "Topic PayTopic has no queues."
