@@ -1,4 +1,4 @@
-"""How far each queue of a RocketMQ cluster is archived.
+"""Track the next offset to archive for each queue of a RocketMQ cluster.
 
 Each archived row names its upstream queue and offset, so a position commits atomically with its append. The table
 `archive_positions` is a checkpoint. It bounds the scan of the log and keeps positions whose rows have expired.
