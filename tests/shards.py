@@ -14,29 +14,43 @@ CORE = (
 )
 # A nightly test takes about as long as this many slow ones.
 NIGHTLY_WEIGHT = 4
+# A file's tests run in one process, so more nightly tests than this would determine a shard's duration.
+NIGHTLY_PER_PART = 4
 
 
 def assign(weights, count):
-    """Map each file to a shard from 1 to `count`, heaviest first. Files stay whole, because their tests share fixtures."""
+    """Map each part to a shard from 1 to `count`, heaviest first."""
     loads, shards = dict.fromkeys(range(1, count + 1), 0), {}
-    for file in sorted(weights, key=lambda file: (-weights[file], file)):
-        shards[file] = min(loads, key=loads.get)
-        loads[shards[file]] += weights[file]
+    for part in sorted(weights, key=lambda part: (-weights[part], part)):
+        shards[part] = min(loads, key=loads.get)
+        loads[shards[part]] += weights[part]
     return shards
+
+
+def parts_of(items):
+    """Map each test to a part of its file. A file stays whole for its fixtures, unless it has many nightly tests."""
+    parts, nightly = {}, Counter()
+    for item in items:
+        file, number = item.nodeid.partition("::")[0], 0
+        if item.get_closest_marker("nightly"):
+            number = nightly[file] // NIGHTLY_PER_PART
+            nightly[file] += 1
+        parts[item] = (file, number)
+    return parts
 
 
 def select(items, wanted):
     """Return the tests of `wanted`, a comma-separated list of `core` and `N/COUNT`."""
-    files = {
-        item: item.nodeid.partition("::")[0]
+    parts = parts_of(
+        item
         for item in items
         if (marks := {mark.name for mark in item.iter_markers()}) & {"slow", "nightly"}
         and "install" not in marks
-    }
-    core = {item for item in files if item.nodeid.startswith(CORE) and not item.get_closest_marker("nightly")}
+    )
+    core = {item for item in parts if item.nodeid.startswith(CORE) and not item.get_closest_marker("nightly")}
     weights = Counter()
-    for item in files.keys() - core:
-        weights[files[item]] += NIGHTLY_WEIGHT if item.get_closest_marker("nightly") else 1
+    for item in parts.keys() - core:
+        weights[parts[item]] += NIGHTLY_WEIGHT if item.get_closest_marker("nightly") else 1
     chosen = set()
     for name in wanted.split(","):
         number, _, count = name.partition("/")
@@ -44,7 +58,7 @@ def select(items, wanted):
             chosen |= core
         elif number.isdigit() and count.isdigit() and 1 <= int(number) <= int(count):
             shards = assign(weights, int(count))
-            chosen |= {item for item in files.keys() - core if shards[files[item]] == int(number)}
+            chosen |= {item for item in parts.keys() - core if shards[parts[item]] == int(number)}
         else:
-            raise pytest.UsageError(f"--shard is {name!r}; expected core or N/COUNT, such as 3/12")
+            raise pytest.UsageError(f"--shard is {name!r}; expected core or N/COUNT, such as 3/24")
     return [item for item in items if item in chosen]

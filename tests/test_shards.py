@@ -38,6 +38,11 @@ def test_shards_are_balanced():
     assert assign({"a": 1, "b": 2, "c": 3}, 2) == {"c": 1, "b": 2, "a": 2}
 
 
+def test_many_nightly_tests_of_one_file_are_spread():
+    items = [Item(f"tests/test_long.py::test_{n}", "nightly") for n in range(8)]
+    assert [select(items, shard) for shard in ("1/2", "2/2")] == [items[:4], items[4:]]
+
+
 def test_unknown_shard_is_rejected():
     with pytest.raises(pytest.UsageError):
         select([], "4/3")

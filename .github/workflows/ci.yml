@@ -27,18 +27,30 @@ jobs:
           - lint types site test
           - test-install
           - test-shard SHARD=core
-          - test-shard SHARD=1/12
-          - test-shard SHARD=2/12
-          - test-shard SHARD=3/12
-          - test-shard SHARD=4/12
-          - test-shard SHARD=5/12
-          - test-shard SHARD=6/12
-          - test-shard SHARD=7/12
-          - test-shard SHARD=8/12
-          - test-shard SHARD=9/12
-          - test-shard SHARD=10/12
-          - test-shard SHARD=11/12
-          - test-shard SHARD=12/12
+          - test-shard SHARD=1/24
+          - test-shard SHARD=2/24
+          - test-shard SHARD=3/24
+          - test-shard SHARD=4/24
+          - test-shard SHARD=5/24
+          - test-shard SHARD=6/24
+          - test-shard SHARD=7/24
+          - test-shard SHARD=8/24
+          - test-shard SHARD=9/24
+          - test-shard SHARD=10/24
+          - test-shard SHARD=11/24
+          - test-shard SHARD=12/24
+          - test-shard SHARD=13/24
+          - test-shard SHARD=14/24
+          - test-shard SHARD=15/24
+          - test-shard SHARD=16/24
+          - test-shard SHARD=17/24
+          - test-shard SHARD=18/24
+          - test-shard SHARD=19/24
+          - test-shard SHARD=20/24
+          - test-shard SHARD=21/24
+          - test-shard SHARD=22/24
+          - test-shard SHARD=23/24
+          - test-shard SHARD=24/24
     steps:
       - run: apt-get update && apt-get install -y --no-install-recommends openjdk-17-jdk-headless maven
       - uses: actions/checkout@v4
