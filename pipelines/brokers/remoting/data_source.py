@@ -25,7 +25,13 @@ from commitlake.pipelines.brokers.remoting.client import Client
 from commitlake.pipelines.brokers.remoting.errors import RemotingError, patiently
 from commitlake.pipelines.brokers.remoting.frames import MAX_FRAME_BYTES
 from commitlake.pipelines.brokers.remoting.pulled_records import message_ids
-from commitlake.pipelines.brokers.remoting.pulling import PullRange, Window, offset_at_time, pull_range
+from commitlake.pipelines.brokers.remoting.pulling import (
+    PullRange,
+    Window,
+    identity_at,
+    offset_at_time,
+    pull_range,
+)
 from commitlake.pipelines.brokers.remoting.routes import RemoteQueue, Route
 from commitlake.pipelines.brokers.remoting.source_options import (
     FIRST,
@@ -113,8 +119,9 @@ class RocketmqBatchReader(DataSourceReader):
 class RocketmqStreamReader(DataSourceStreamReader):
     """Each micro-batch reads every queue up to its current end. Queues that appear later are read from their start.
 
-    An offset has the next offset of each queue in `queues`. If a query restarts while a broker is down or behind, that
-    broker's offsets are kept in `absent` until it returns. `slaves` lists the brokers that have no master.
+    An offset has the next offset of each queue in `queues`, and in `last` a checksum of the message before it, which
+    reveals a recreated queue. If a query restarts while a broker is down or behind, that broker's offsets are kept in
+    `absent` until it returns. `slaves` lists the brokers that have no master.
     """
 
     def __init__(self, options: SourceOptions) -> None:
@@ -122,6 +129,7 @@ class RocketmqStreamReader(DataSourceStreamReader):
         self._first_bounds: dict[RemoteQueue, PullRange] | None = None
         self._ends: Offsets = {}
         self._absent: Offsets = {}
+        self._last: dict[RemoteQueue, int] = {}
 
     def initialOffset(self) -> dict[str, Any]:
         if self._first_bounds is None:
@@ -144,13 +152,24 @@ class RocketmqStreamReader(DataSourceStreamReader):
                         client, list(filter(None, map(client.find_route, topics))), self._ends
                     )
                 )
+            for queue, each in bounds.items():
+                if each.end != self._ends.get(queue):
+                    self._last.pop(queue, None)
+                    if (checksum := _checksum_before(client, queue, each.address, each.end)) is not None:
+                        self._last[queue] = checksum
         self._ends |= {queue: each.end for queue, each in bounds.items()}
         slaves = sorted({queue.broker_name for queue, each in bounds.items() if not each.is_master})
-        return {"queues": nested(self._ends), "absent": nested(self._absent), "slaves": slaves}
+        return {
+            "queues": nested(self._ends),
+            "last": nested(self._last),
+            "absent": nested(self._absent),
+            "slaves": slaves,
+        }
 
     def partitions(self, start: dict[str, Any], end: dict[str, Any]) -> Sequence[InputPartition]:
         ends = unnested(end["queues"])
         starts = unnested(start["queues"])
+        read, current = (_checksums(each) for each in (start, end))
         for queue, kept in unnested(start.get("absent", {})).items():
             if queue not in starts or queue.broker_name in start.get("slaves", ()):
                 starts[queue] = max(kept, starts.get(queue, 0))
@@ -173,12 +192,11 @@ class RocketmqStreamReader(DataSourceStreamReader):
                 if queue in self._absent:
                     continue
                 offset = starts.get(queue)
-                if offset is not None and offset > end_offset and not start.get("initial"):
-                    self._options.accept_loss(
-                        f"{queue} ends at offset {end_offset}, but was already read up to {offset}. It was recreated "
-                        "or truncated"
-                    )
-                    offset = None
+                if offset is not None and not start.get("initial"):
+                    checksums = read.get((queue, offset)), current.get((queue, offset))
+                    if change := _describe_change(client, queue, offset, end_offset, *checksums):
+                        self._options.accept_loss(f"{queue} {change}. It was recreated or truncated")
+                        offset = None
                 if (offset or 0) < end_offset:
                     address = patiently(partial(client.address_of, queue))
                     partitions.append(
@@ -188,6 +206,40 @@ class RocketmqStreamReader(DataSourceStreamReader):
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         return _read(self._options, partition)
+
+
+def _describe_change(
+    client: Client, queue: RemoteQueue, offset: int, end_offset: int, read: int | None, found: int | None
+) -> str | None:
+    """Describe how a queue differs from the one that a stream has read up to `offset`, if it does.
+
+    `read` and `found` are the checksums of the message before `offset`, then and now, if they are known.
+    """
+    if offset > end_offset:
+        return f"ends at offset {end_offset}, but was already read up to {offset}"
+    if read is None:
+        return None
+    if offset < end_offset:
+        found = _checksum_before(client, queue, patiently(partial(client.address_of, queue)), offset)
+    return (
+        None
+        if found in (None, read)
+        else f"has another message at offset {offset - 1} than the one that was read"
+    )
+
+
+def _checksum_before(client: Client, queue: RemoteQueue, address: str, offset: int) -> int | None:
+    """Return a checksum of the id and store time of the message before an offset, or None if the broker has none."""
+    identity = patiently(lambda: identity_at(client, queue, address, offset - 1)) if offset else None
+    return (
+        None if identity is None else zlib.crc32(f"{identity.message_id} {identity.store_timestamp}".encode())
+    )
+
+
+def _checksums(stream_offset: dict[str, Any]) -> dict[tuple[RemoteQueue, int], int]:
+    """Return the checksums in a stream's offset, by queue and queue offset."""
+    offsets = unnested(stream_offset["queues"])
+    return {(queue, offsets[queue]): each for queue, each in unnested(stream_offset.get("last", {})).items()}
 
 
 def _queue_bounds(

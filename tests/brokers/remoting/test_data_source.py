@@ -149,6 +149,31 @@ def test_stream_fails_on_recreated_queue(options, cluster):
     assert raised.value.code == "ROCKETMQ_DATA_LOSS"
 
 
+@pytest.mark.parametrize(("messages", "restarts"), [(6, False), (6, True), (4, True)])
+def test_stream_detects_recreated_queue_that_reached_its_offset(options, cluster, messages, restarts):
+    strict, lenient = Stream(options), Stream(options | {"failOnDataLoss": "false"})
+    assert strict.next_batch() == lenient.next_batch()
+    new = [f"new{number}" for number in range(messages)]
+    cluster.a.queues["T", 0].clear()
+    cluster.a.add("T", 0, *new)
+    with pytest.raises(StoreError) as raised:
+        (Stream(options, strict.offset) if restarts else strict).next_batch()
+    assert raised.value.code == "ROCKETMQ_DATA_LOSS"
+    if restarts:
+        lenient = Stream(options | {"failOnDataLoss": "false"}, lenient.offset)
+    with pytest.warns(UserWarning, match="recreated"):
+        assert lenient.next_batch() == new
+    assert lenient.next_batch() == []
+
+
+def test_stream_continues_after_its_last_message_expired(options, cluster):
+    stream = Stream(options)
+    stream.next_batch()
+    cluster.a.min_offsets["T", 0] = 4
+    cluster.a.add("T", 0, "a4")
+    assert Stream(options, stream.offset).next_batch() == ["a4"]
+
+
 @pytest.mark.slow
 def test_batch_and_stream_in_spark(spark, cluster, tmp_path):
     cluster.create("T")
