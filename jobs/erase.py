@@ -7,6 +7,7 @@ import typer
 from commitlake.jobs.launch.command_line import EXIT_FAILED
 from commitlake.jobs.launch.job import job, main
 from commitlake.jobs.launch.run import Run
+from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.maintenance.erase import operation
 
 
@@ -27,6 +28,14 @@ def erase(
     topic: Annotated[
         str | None, typer.Option(help="Evaluate --where over this topic's typed view instead.")
     ] = None,
+    expired_where: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="'NAME: SQL'",
+            help="Predicate for data of expired messages that --where cannot read. NAME is a materialized table or "
+            "message_traces. Repeatable.",
+        ),
+    ] = None,
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Report what would be erased per topic, without writing.")
     ] = False,
@@ -39,7 +48,15 @@ def erase(
     ] = False,
 ) -> operation.EraseResult:
     """Irreversibly remove the content of the matching messages and of all their copies."""
-    result = operation.erase(run, where, reason, topic=topic, dry_run=dry_run, purge=purge)
+    result = operation.erase(
+        run,
+        where,
+        reason,
+        topic=topic,
+        expired_where=_by_name(expired_where or []),
+        dry_run=dry_run,
+        purge=purge,
+    )
     if result.still_readable:
         run.end_with(EXIT_FAILED, "A materialized table may still have the erased rows; see the warnings.")
     elif purge and result.waiting_for:
@@ -47,6 +64,20 @@ def erase(
             EXIT_FAILED, "The messages are erased, but some files could not be purged; see the warnings."
         )
     return result
+
+
+def _by_name(options: list[str]) -> dict[str, str]:
+    """Split each option at its first colon that a space follows, which no path or URI of a table contains."""
+    predicates: dict[str, str] = {}
+    for option in options:
+        name, _, where = (part.strip() for part in option.partition(": "))
+        if not where or name in predicates:
+            raise BadInput(
+                f"--expired-where is {option!r}; expected 'NAME: SQL' once per name, such as 'lake/orders: id = 42'.",
+                code="INVALID_OPTION",
+            )
+        predicates[name] = where
+    return predicates
 
 
 if __name__ == "__main__":

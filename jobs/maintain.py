@@ -34,7 +34,9 @@ def maintain(
     forget_replica: Annotated[
         str | None,
         typer.Option(
-            metavar="ID", help="Unregister a decommissioned slave so that it no longer blocks retention."
+            metavar="ID",
+            help="Unregister a decommissioned slave so that it no longer blocks retention and erasures. For a replica "
+            "that has not rejoined after a failover, give its URI.",
         ),
     ] = None,
     scheduled: Annotated[

@@ -13,6 +13,7 @@ from commitlake.schemas.erasures import ERASURES
 from commitlake.schemas.failures import FAILURES
 from commitlake.schemas.filter_classes import FILTER_CLASSES
 from commitlake.schemas.floors import FLOORS
+from commitlake.schemas.former_replicas import FORMER_REPLICAS
 from commitlake.schemas.holes import HOLES
 from commitlake.schemas.in_flight import IN_FLIGHT
 from commitlake.schemas.ingestions import INGESTIONS
@@ -65,6 +66,7 @@ TABLES = (
     BODY_SCHEMAS,
     MATERIALIZED_TABLES,
     ERASURES,
+    FORMER_REPLICAS,
 )
 TABLES_BY_NAME = {table.name: table for table in TABLES}
 
@@ -83,6 +85,7 @@ __all__ = [
     "FAILURES",
     "FILTER_CLASSES",
     "FLOORS",
+    "FORMER_REPLICAS",
     "HOLES",
     "INGESTIONS",
     "IN_FLIGHT",

@@ -106,7 +106,10 @@ class Simulation:
     def erase(self, step: Step) -> Result:
         """Erase every message so far that has one number. A later `maintain` completes the erasure."""
         number = self.options.random(f"erase:{step.cycle}").randrange(15)
-        result = self._command(step, "erase", f"--where=body_text LIKE '%:{number}:%'", "--reason=soak")
+        where = f"body_text LIKE '%:{number}:%'"
+        # The first cycle creates that target, after its erasure.
+        expired = [f"--expired-where={self.store}-upsert: {where}"] if step.cycle else []
+        result = self._command(step, "erase", f"--where={where}", *expired, "--reason=soak")
         return {**result, "number": number}
 
     def replicate(self, step: Step) -> Result:

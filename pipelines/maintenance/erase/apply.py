@@ -3,7 +3,7 @@
 1. `recorded`: redact the log, and record the copies that concurrent jobs appended meanwhile, until there are none. Then
    clean the other tables, and the materialized ones.
 2. `redacted`: once `purge_ms` has passed, repeat step 1, which catches anything written late, and delete the old files.
-3. `complete`: no file of this store holds the data, and on a master, no file of a registered slave does.
+3. `complete`: no file of this store holds the data, and on a master, no file of a slave or former replica does.
 """
 
 import uuid
@@ -47,6 +47,7 @@ from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.epochs import read_epochs
 from commitlake.pipelines.storage.store.format_upgrade import require_format
 from commitlake.pipelines.storage.store.format_version import EXTENDED_FORMAT
+from commitlake.pipelines.storage.store.former_replicas import other_directories, read_former_replicas
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.progress import followed_by
 from commitlake.pipelines.storage.store.replicas import read_slaves
@@ -218,9 +219,24 @@ def _purge(store: StoreTables, erased: ErasedRows, in_use_from_ms: int | None) -
     yield from delete_staged(store, erased.system_ms)
 
 
+def not_rejoined(uris: Sequence[str], master_uri: str) -> str:
+    """Explain that replicas from before a failover have to replicate from the new master, or be forgotten."""
+    return (
+        f"the former replicas at {', '.join(uris)} have not replicated from this store since the failover. For each, run "
+        f"`commitlake replicate --store URI --master {master_uri}` or, if it is lost or deleted, `commitlake maintain "
+        "--forget-replica URI`"
+    )
+
+
 def _wait_for_slaves(store: StoreTables, ripe: Sequence[Erasure], now_ms: int, purges: bool) -> Iterator[str]:
-    """Describe the registered slaves in which the erasures are not complete."""
-    for replica in read_slaves(store.snapshot()).values():
+    """Describe the slaves and former replicas in which the erasures are not complete."""
+    snapshot = store.snapshot()
+    slaves = read_slaves(snapshot).values()
+    if missing := other_directories(
+        read_former_replicas(snapshot), [store.uri, *(each.uri for each in slaves)]
+    ):
+        yield not_rejoined(missing, store.uri)
+    for replica in slaves:
         named = f"slave {replica.replica_id} at {replica.uri}"
         forget = f"If it is decommissioned, delete it and run `commitlake maintain --forget-replica {replica.replica_id}`"
         try:

@@ -8,9 +8,9 @@ from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.maintenance.erase.journal import Erasure, rows_of
+from commitlake.pipelines.maintenance.erase.leftovers import has_expired_messages
 from commitlake.pipelines.maintenance.erase.row_set import RowSet
 from commitlake.pipelines.maintenance.erase.scrubs import Scrub, failures_scrub, log_scrub, scrubs_beside_log
-from commitlake.pipelines.maintenance.erase.selection import has_expired_messages
 from commitlake.pipelines.storage.log.redactions import IDENTITY
 from commitlake.pipelines.storage.rocketmq.redaction import (
     ERASED_MARK,

@@ -78,6 +78,11 @@ def with_copies(log: DataFrame, seeds: RowSet, known_links: DataFrame | None = N
         found, followed = RowSet.of(merged), links
 
 
+def trace_links(messages: DataFrame) -> DataFrame:
+    """Return the links, in a column `link`, that lead to the traces of the messages with the given `unique_key`."""
+    return messages.select(_link("trace", F.col("unique_key")).alias("link"))
+
+
 def offsets_with_link(log: DataFrame, links: DataFrame) -> DataFrame:
     """Return the `physical_offset` of each row of `log` that has one of the `links`, possibly repeated."""
     return _with_link(log, links).select("physical_offset")

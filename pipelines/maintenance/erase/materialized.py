@@ -14,8 +14,10 @@ from commitlake.pipelines.maintenance.erase.rewrite import FILE_NAME
 from commitlake.pipelines.maintenance.erase.row_set import RowSet
 from commitlake.pipelines.reading.materialize.columns import DATE, OFFSET
 from commitlake.pipelines.reading.materialize.deletion import delete_messages
+from commitlake.pipelines.reading.materialize.refresh import pending_cut
 from commitlake.pipelines.reading.materialize.registry import own_registrations
 from commitlake.pipelines.reading.materialize.target import Target
+from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.uris import literal_path
 
@@ -48,8 +50,14 @@ def purge_targets(store: StoreTables, erased: ErasedRows, in_use_from_ms: int | 
         # Their rows of expired messages were current when the predicate ran, so only the listed ones count.
         if files_holding(spark, target.uri, in_use, partial(files_with_messages, erased.materialized, 0)):
             yield in_use_warning(named)
-        is_affected = not erased.listed.rows.where(F.col("topic") == topic).isEmpty()
-        if is_affected and (column := _column_with_dropped_values(target)):
+        listed = erased.listed.rows.where(F.col("topic") == topic)
+        if listed.isEmpty():
+            return
+        snapshot = store.snapshot()
+        cut = pending_cut(snapshot, read_log_offsets(snapshot), target)
+        if cut is not None and not listed.where(F.col("physical_offset") >= cut).isEmpty():
+            yield f"{named} still has rows of truncated messages. Run `commitlake materialize` for its store"
+        if column := _column_with_dropped_values(target):
             yield (
                 f"{named} is partitioned by {column}, so its Delta log names values that no row has any more. Delete "
                 "its directory, materialize it again, then repeat the erasure with --purge"

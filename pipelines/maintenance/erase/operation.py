@@ -9,7 +9,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.errors import BadInput, StoreError, describe_failure
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.maintenance.erase import journal
-from commitlake.pipelines.maintenance.erase.apply import ErasureProgress, advance_erasures
+from commitlake.pipelines.maintenance.erase.apply import ErasureProgress, advance_erasures, not_rejoined
 from commitlake.pipelines.maintenance.erase.journal import (
     COMPLETE,
     GRACE_MS,
@@ -17,20 +17,17 @@ from commitlake.pipelines.maintenance.erase.journal import (
     Erasure,
     read_erasures,
 )
+from commitlake.pipelines.maintenance.erase.leftovers import has_expired_messages
+from commitlake.pipelines.maintenance.erase.predicate import Predicate
 from commitlake.pipelines.maintenance.erase.reach import out_of_reach, unsearched
-from commitlake.pipelines.maintenance.erase.selection import (
-    Predicate,
-    Selection,
-    has_expired_messages,
-    select,
-    slaves_may_differ,
-)
+from commitlake.pipelines.maintenance.erase.selection import Selection, select, slaves_may_differ
 from commitlake.pipelines.storage.provisioning.create import make_tables
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.format_upgrade import require_format
 from commitlake.pipelines.storage.store.format_version import EXTENDED_FORMAT
+from commitlake.pipelines.storage.store.former_replicas import other_directories, read_former_replicas
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
-from commitlake.pipelines.storage.store.replicas import read_slaves
+from commitlake.pipelines.storage.store.replicas import has_followed, read_slaves
 from commitlake.pipelines.storage.store.result import PYTHON_ONLY, OperationResult
 from commitlake.pipelines.storage.store.role import expect_master
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -58,7 +55,7 @@ class EraseResult(OperationResult):
         bytes_rewritten: Their size.
         waiting_for: Why `purge` could not complete the erasure.
         still_readable: The materialized tables from which the rows could not be deleted, each with the cause.
-        out_of_reach: Places outside the store that may still hold the data.
+        out_of_reach: Places that the erasure does not cover and that may still hold the data.
     """
 
     matched: int
@@ -71,9 +68,9 @@ class EraseResult(OperationResult):
     state: str | None = None
     files_rewritten: int = 0
     bytes_rewritten: int = 0
-    waiting_for: tuple[str, ...] = field(default=(), metadata=PYTHON_ONLY)
+    waiting_for: tuple[str, ...] = ()
     still_readable: tuple[str, ...] = field(default=(), metadata=PYTHON_ONLY)
-    out_of_reach: tuple[str, ...] = field(default=(), metadata=PYTHON_ONLY)
+    out_of_reach: tuple[str, ...] = ()
 
 
 def erase(
@@ -82,6 +79,7 @@ def erase(
     reason: str,
     *,
     topic: str | None = None,
+    expired_where: Mapping[str, str] | None = None,
     dry_run: bool = False,
     purge: bool = False,
 ) -> EraseResult:
@@ -94,13 +92,16 @@ def erase(
         where: A SQL predicate over the view `messages`. It is not stored.
         reason: Recorded in the table `erasures`, such as a ticket number. It should not name the person.
         topic: Evaluate `where` over this topic's typed view instead.
+        expired_where: Predicates for the data of expired messages that `where` cannot read. Each key is a materialized
+            table or `message_traces`, and its predicate reads the columns there. They are not stored.
         dry_run: Report what would be erased, without writing.
         purge: Delete the old files now, for all incomplete erasures and on slaves too. Time travel to them is lost, and
             a stream that has not read them yet fails.
 
     Raises:
         BadInput: If the predicate is invalid, the reason is empty, or the store is a slave.
-        StoreError: If a slave that may hold further matches cannot be opened.
+        StoreError: If a replica that may hold further matches cannot be searched, or data of expired messages needs
+            `expired_where`. Nothing is erased then.
     """
     if not reason.strip():
         raise BadInput(
@@ -112,7 +113,7 @@ def erase(
     snapshot.version(PROGRESS)  # pinned first, so that it is never ahead of the log
     log_end = read_log_offsets(snapshot).next_offset
     predicate = Predicate.parse(snapshot, where, topic)
-    selection = select(snapshot, predicate, list(_slaves(context, snapshot)))
+    selection = select(snapshot, predicate, _searchable_slaves(context, snapshot), expired_where or {})
     result = _summary(context, snapshot, predicate, selection)
     if dry_run:
         context.info("dry run: nothing was erased")
@@ -168,6 +169,18 @@ def resume_erasures(
     for obstacle in progress.obstacles:
         context.warn(f"an erasure is not complete: {obstacle}")
     return progress
+
+
+def _searchable_slaves(context: JobContext, master: Snapshot) -> list[Snapshot]:
+    """Return the slaves. Raises StoreError if a replica from before a failover may still have a diverging log."""
+    slaves = list(_slaves(context, master))
+    rejoined = [each.store.uri for each in slaves if has_followed(each, master.store.uri)]
+    if missing := other_directories(read_former_replicas(master), [master.store.uri, *rejoined]):
+        raise StoreError(
+            f"Nothing was erased, because {not_rejoined(missing, master.store.uri)}.",
+            code="REPLICA_NOT_SEARCHED",
+        )
+    return slaves
 
 
 def _slaves(context: JobContext, master: Snapshot) -> Iterator[Snapshot]:

@@ -5,19 +5,11 @@ from collections.abc import Iterator
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.formatting import plural
-from commitlake.pipelines.maintenance.erase.selection import (
-    Predicate,
-    expired_rows,
-    has_expired_messages,
-    is_searchable,
-)
+from commitlake.pipelines.maintenance.erase.predicate import Predicate
 from commitlake.pipelines.reading.materialize.registry import all_registrations, own_registrations
-from commitlake.pipelines.storage.rocketmq.names import TRACE_TOPIC
 from commitlake.pipelines.storage.rocketmq.upstream import is_archived
 from commitlake.pipelines.storage.store.epochs import read_epochs
 from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
-from commitlake.pipelines.storage.store.log_offsets import read_log_offsets
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.schemas import CONSUMER_OFFSETS, INGESTIONS, PUBLISH_POSITIONS
 
@@ -39,6 +31,8 @@ def out_of_reach(snapshot: Snapshot, records: DataFrame) -> Iterator[str]:
         yield "the clusters that `publish` sent them to"
     if named := _names(offsets.where(F.col("queue_offset") < F.col("next_offset")).select("group")):
         yield f"whatever these consumer groups did with them: {named}"
+    if len(read_epochs(snapshot)) > 1:
+        yield "replicas from before a failover that are not in the table former_replicas"
     yield "backups and broker exports until their next run, row exports, reports and the sinks of streams"
 
 
@@ -50,23 +44,6 @@ def unsearched(snapshot: Snapshot, predicate: Predicate) -> Iterator[str]:
             "names a column that differs between a message's records, such as an offset or the store time. To include "
             "them, select by content only"
         )
-    if len(read_epochs(snapshot)) > 1:
-        yield (
-            "any former master, and any of its slaves, that has not replicated from this store since the failover. Run "
-            "`commitlake replicate` for each of them, then erase again"
-        )
-    queues = read_log_offsets(snapshot).next_queue_offsets
-    if has_expired_messages(snapshot) and any(topic == TRACE_TOPIC for topic, _ in queues):
-        yield (
-            "the traces of expired messages, unless --where matches the traces themselves. Erase them with --where "
-            f"\"topic = '{TRACE_TOPIC}' AND contains(body_text, 'KEY')\""
-        )
-    for target, rows in expired_rows(snapshot):
-        if not is_searchable(target) and (count := rows.count()):
-            yield (
-                f"{target.uri} has {plural(count, 'row')} of expired messages, which --where cannot read because of its "
-                "--select. Delete the person's rows there with SQL, then VACUUM it"
-            )
     for uri in sorted(
         all_registrations(snapshot).keys() - {each.uri for each in own_registrations(snapshot)}
     ):

@@ -1,125 +1,40 @@
 """Evaluate the predicate of an erasure over the log, the truncated records and the rejected input rows."""
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from functools import reduce
 
-from pyspark.errors import AnalysisException, ParseException
-from pyspark.sql import Column, DataFrame
+from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
-from pyspark.sql.types import StructType
 
-from commitlake.pipelines.errors import BadInput
-from commitlake.pipelines.maintenance.erase.lineage import described, with_copies
+from commitlake.pipelines.maintenance.erase.leftovers import LeftoverSearch, has_expired_messages
+from commitlake.pipelines.maintenance.erase.lineage import described, trace_links, with_copies
+from commitlake.pipelines.maintenance.erase.predicate import ROW_ID, Predicate, content_only
 from commitlake.pipelines.maintenance.erase.records import is_bookkeeping
 from commitlake.pipelines.maintenance.erase.row_set import RowSet
-from commitlake.pipelines.reading.materialize.columns import OFFSET
-from commitlake.pipelines.reading.materialize.registry import owned_targets
-from commitlake.pipelines.reading.materialize.target import Target
-from commitlake.pipelines.storage.body_schemas.decoding import typed_rows
-from commitlake.pipelines.storage.body_schemas.names import MESSAGE
-from commitlake.pipelines.storage.body_schemas.topic_views import TopicViews
-from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory
 from commitlake.pipelines.storage.dispatch.entries import message_index_entries
-from commitlake.pipelines.storage.log.redactions import IDENTITY, may_have_redactions
-from commitlake.pipelines.storage.rocketmq.names import (
-    DEAD_LETTER_PREFIX,
-    DISCARD_TOPIC,
-    HALF_TOPIC,
-    RETRY_PREFIX,
-    SCHEDULE_TOPIC,
-    TIMER_TOPIC,
-)
+from commitlake.pipelines.storage.log.redactions import IDENTITY
 from commitlake.pipelines.storage.rocketmq.record import property_pair, property_pairs
-from commitlake.pipelines.storage.rocketmq.redaction import ERASED_TEXT, has_content, is_expired_early
+from commitlake.pipelines.storage.rocketmq.redaction import ERASED_TEXT, has_content
 from commitlake.pipelines.storage.store.epochs import read_epochs
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets, read_unverified_log_offsets
 from commitlake.pipelines.storage.store.progress import followed_rows, last_derived_append
 from commitlake.pipelines.storage.store.replicas import has_followed
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.bodies import with_payload
-from commitlake.pipelines.storage.views.read import STANDALONE, ViewReader, as_messages
-from commitlake.pipelines.storage.views.read_only_sql import as_bad_input, expect_predicate, sql_errors
+from commitlake.pipelines.storage.views.read import ViewReader, as_messages
+from commitlake.pipelines.storage.views.read_only_sql import sql_errors
 from commitlake.schemas import COMMITLOG, CUT_ROWS, MESSAGE_INDEX, REJECTED_MESSAGES
 
 # A shorter key could equal an unrelated value in a rejected row, such as an amount.
 MIN_SEARCHED_KEY_CHARS = 6
 REJECTED_KEY = ("batch_id", "arrival")
 
-_WAITING_TOPICS = (SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC, DISCARD_TOPIC)
-# The columns of `messages` that are the same in every record of a message.
-_CONTENT_COLUMNS = (
-    "topic", "body", "body_text", "payload", "properties", "tags", "keys", "unique_key", "flag", "sys_flag",
-    "born_timestamp", "born_time", "born_host",
-)  # fmt: skip
-_ROW_ID = "commitlake_row_id"
 _INPUT_ROW = (
     "topic string, body string, body_base64 string, tags string, keys string, unique_key string, "
     "properties map<string,string>, properties_raw string"
 )
 _WORD_SEPARATORS = r"""[\s\p{Cntrl}"',;|=\\\[\]{}()]+"""
-
-
-@dataclass(frozen=True)
-class Predicate:
-    """A condition over the `messages` view or, with `history`, over a topic's typed view.
-
-    Attributes:
-        is_by_content: Whether it names only columns that are the same in every record of a message. Otherwise it says
-            nothing about a message that has no record in its own topic.
-    """
-
-    where: str
-    history: SchemaHistory | None
-    is_by_content: bool = False
-
-    @classmethod
-    def parse(cls, snapshot: Snapshot, where: str, topic: str | None) -> "Predicate":
-        """Raises BadInput if `where` has side effects or reads other tables, or if the topic has no body schema."""
-        expect_predicate(snapshot.store.spark, "--where", where)
-        predicate = cls(where, None if topic is None else TopicViews({STANDALONE: snapshot}).history(topic))
-        columns = ViewReader(snapshot).with_payload("messages").schema
-        # A new frame, because a filter can still read the columns that `drop` or `select` has removed.
-        content = snapshot.store.spark.createDataFrame(
-            [], StructType([each for each in columns if each.name in _CONTENT_COLUMNS])
-        )
-        try:
-            predicate.matches(content.withColumn(_ROW_ID, F.struct("topic")))
-        except BadInput:
-            return predicate
-        return replace(predicate, is_by_content=True)
-
-    def matches(self, messages: DataFrame) -> DataFrame:
-        """Return the fields of _ROW_ID for the matching rows. `messages` has the view's columns, `payload` and _ROW_ID."""
-        history = self.history
-        rows = messages.drop("payload") if history is None else typed_rows(messages, history, keep=[_ROW_ID])
-        try:
-            return rows.where(F.expr(self.where)).select(f"{_ROW_ID}.*")
-        except (AnalysisException, ParseException) as failure:
-            columns = ", ".join(name for name in rows.columns if name != _ROW_ID)
-            raise BadInput(
-                f"--where is not a valid predicate: {str(as_bad_input(failure)).removesuffix('.')} "
-                f"(columns: {columns}). Nothing was erased.",
-                code="INVALID_PREDICATE",
-            ) from failure
-
-    def matching_records(self, messages: DataFrame, *row_id: str) -> DataFrame:
-        """Return the columns `row_id` of the matching records, possibly repeated.
-
-        A message that waits in a system, retry or dead-letter topic also matches as a message of its own topic. It may
-        have no record there, because it is not due yet or the record has expired.
-        """
-        stored = messages.withColumn(_ROW_ID, F.struct(*row_id))
-        if not self.is_by_content:
-            return self.matches(stored)
-        topic, properties = F.col("topic"), F.col("properties")
-        is_waiting = topic.isin(*_WAITING_TOPICS)
-        target = F.when(is_waiting, properties["REAL_TOPIC"])
-        own_topic = F.when(~_is_of_a_group(target), target).otherwise(
-            F.coalesce(properties["RETRY_TOPIC"], properties["DLQ_ORIGIN_TOPIC"])
-        )
-        elsewhere = stored.where(is_waiting | _is_of_a_group(topic)).withColumn("topic", own_topic)
-        return self.matches(stored).union(self.matches(_content_only(elsewhere.where(topic.isNotNull()))))
 
 
 @dataclass(frozen=True)
@@ -142,14 +57,19 @@ class Selection:
     materialized: DataFrame | None
 
 
-def select(snapshot: Snapshot, predicate: Predicate, slaves: Sequence[Snapshot]) -> Selection:
+def select(
+    snapshot: Snapshot, predicate: Predicate, slaves: Sequence[Snapshot], expired_where: Mapping[str, str]
+) -> Selection:
     """Find what the predicate selects in a master and its slaves.
 
     A slave may keep messages longer than its master. If it was once a master, it has truncated and rejected rows of its own.
 
     Raises:
         BadInput: If the predicate is invalid or fails on a row.
+        StoreError: If data of expired messages needs a predicate in `expired_where`.
     """
+    stores = (snapshot, *slaves)
+    leftovers = LeftoverSearch.parse(stores, predicate, expired_where)
     snapshot.version(MESSAGE_INDEX)  # pinned first, so that it is never ahead of the log
     searched = [snapshot, *(each for each in slaves if _has_older_messages(each, snapshot))]
     log = reduce(DataFrame.unionByName, (each.read(COMMITLOG) for each in searched))
@@ -157,12 +77,12 @@ def select(snapshot: Snapshot, predicate: Predicate, slaves: Sequence[Snapshot])
         messages = reduce(
             DataFrame.unionByName, (ViewReader(each).with_payload("messages") for each in searched)
         )
+        materialized, traced = leftovers.run(messages)
         matches = RowSet.of(predicate.matching_records(messages, *IDENTITY).distinct())
         records = described(matches.among(log, IDENTITY).where(has_content() & ~is_bookkeeping()))
         seeds = RowSet.of(records.dropDuplicates(list(IDENTITY)))
-        found = with_copies(log, seeds)
+        found = with_copies(log, seeds, None if traced is None else trace_links(traced))
         found = RowSet.of(found.rows.where(~F.col("is_erased")))
-        stores = (snapshot, *slaves)
         cut = _union([_cut_rows(each, predicate) for each in stores if has_cut_rows(each)])
         rejected = [each.read(REJECTED_MESSAGES) for each in stores if not each.is_empty(REJECTED_MESSAGES)]
         return Selection(
@@ -170,19 +90,13 @@ def select(snapshot: Snapshot, predicate: Predicate, slaves: Sequence[Snapshot])
             found,
             cut,
             _union([_rejected(snapshot, rows, predicate, found) for rows in rejected]),
-            _union([rows for each in stores for rows in _materialized(each, predicate)]),
+            _union(materialized),
         )
 
 
 def slaves_may_differ(master: Snapshot) -> bool:
     """Return whether a slave may hold messages that its master does not, because of retention or a failover."""
     return has_expired_messages(master) or len(read_epochs(master)) > 1
-
-
-def has_expired_messages(snapshot: Snapshot) -> bool:
-    """Return whether retention has removed messages from the log, which a predicate therefore cannot see."""
-    head = read_unverified_log_offsets(snapshot)
-    return head.min_offset > 0 or any(head.min_queue_offsets.values())
 
 
 def _has_older_messages(slave: Snapshot, master: Snapshot) -> bool:
@@ -199,31 +113,6 @@ def _has_older_messages(slave: Snapshot, master: Snapshot) -> bool:
 def has_cut_rows(snapshot: Snapshot) -> bool:
     """Return whether the store may hold truncated records. The first format had no table for them."""
     return snapshot.store.delta(CUT_ROWS).newest().exists and not snapshot.is_empty(CUT_ROWS)
-
-
-def expired_rows(snapshot: Snapshot) -> Iterator[tuple[Target, DataFrame]]:
-    """Yield the store's materialized tables that may have rows of messages which its log has lost, with those rows."""
-    if not has_expired_messages(snapshot):
-        return
-    head = read_unverified_log_offsets(snapshot)
-    early = snapshot.read(COMMITLOG).where(is_expired_early()).select(F.col("physical_offset").alias(OFFSET))
-    for target in owned_targets(snapshot):
-        rows = target.rows.where(F.col(OFFSET) < head.min_offset)
-        if may_have_redactions(snapshot):
-            rows = rows.unionByName(target.rows.join(early, OFFSET, "left_semi"))
-        yield target, rows
-
-
-def is_searchable(target: Target) -> bool:
-    """Return whether a target has the columns of `messages`. After `--select`, a column may mean anything."""
-    return target.definition is not None and not target.definition.select
-
-
-def _materialized(snapshot: Snapshot, predicate: Predicate) -> Iterator[DataFrame]:
-    for target, rows in expired_rows(snapshot):
-        if is_searchable(target):
-            messages = with_payload(rows.select(f"{MESSAGE}.*"), snapshot.store.settings["maxUnpackedBytes"])
-            yield predicate.matching_records(messages, "topic", "physical_offset")
 
 
 def _cut_rows(snapshot: Snapshot, predicate: Predicate) -> DataFrame:
@@ -244,7 +133,7 @@ def _rejected(snapshot: Snapshot, rejected: DataFrame, predicate: Predicate, era
     messages = as_messages(_as_log_rows(rows, default_topic)).withColumns(
         {
             "payload": F.col("body"),
-            _ROW_ID: F.struct(F.col("append_id").alias("batch_id"), F.col("append_seq").alias("arrival")),
+            ROW_ID: F.struct(F.col("append_id").alias("batch_id"), F.col("append_seq").alias("arrival")),
         }
     )
     words = F.array_distinct(F.split(F.concat_ws(" ", "raw", "reason"), _WORD_SEPARATORS))
@@ -262,7 +151,7 @@ def _rejected(snapshot: Snapshot, rejected: DataFrame, predicate: Predicate, era
         erased.joinable(erased.rows.select("physical_offset")), "physical_offset", "left_anti"
     )
     naming = naming.localCheckpoint()
-    matches = predicate.matches(_content_only(messages).where(F.lit(predicate.is_by_content)))
+    matches = predicate.matches(content_only(messages).where(F.lit(predicate.is_by_content)))
     if naming.isEmpty():
         return matches
     shared = remaining.join(naming.select("key").distinct(), "key", "left_semi").select("key").distinct()
@@ -296,21 +185,6 @@ def _as_log_rows(rejected: DataFrame, default_topic: str | None) -> DataFrame:
             for each in COMMITLOG.columns
         )
     ).withColumn("sys_flag", F.lit(0))
-
-
-def _content_only(messages: DataFrame) -> DataFrame:
-    """Set the columns to null that differ between the records of one message, such as offsets and store times."""
-    return messages.withColumns(
-        {
-            each.name: F.lit(None).cast(each.dataType)
-            for each in messages.schema
-            if each.name not in (*_CONTENT_COLUMNS, _ROW_ID)
-        }
-    )
-
-
-def _is_of_a_group(topic: Column) -> Column:
-    return topic.startswith(RETRY_PREFIX) | topic.startswith(DEAD_LETTER_PREFIX)
 
 
 def _union(frames: Sequence[DataFrame]) -> DataFrame | None:

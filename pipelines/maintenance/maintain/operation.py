@@ -17,6 +17,11 @@ from commitlake.pipelines.maintenance.retention.topics import TopicExpiry, expir
 from commitlake.pipelines.storage.dispatch.runs import mergeable, plan_merge, runs_of
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.floors import read_floors
+from commitlake.pipelines.storage.store.former_replicas import (
+    other_directories,
+    read_former_replicas,
+)
+from commitlake.pipelines.storage.store.lock import is_same_directory
 from commitlake.pipelines.storage.store.replicas import plan_forget, read_slaves
 from commitlake.pipelines.storage.store.result import OMIT_IF_NONE, OperationResult
 from commitlake.pipelines.storage.store.role import expect_master
@@ -72,7 +77,8 @@ def maintain(
         force: Apply `fileReservedTime` at any hour, and accept a clock far in the future. If the setting is unset,
             72 hours apply, except in an imported store.
         dry_run: Report what would be deleted and compacted, without writing.
-        forget_replica: Id of a decommissioned slave to unregister, so that it no longer blocks retention.
+        forget_replica: Id of a decommissioned slave to unregister, so that it no longer blocks retention and
+            erasures. For a replica that has not rejoined after a failover, its URI.
         scheduled: Do no maintenance outside the `deleteWhen` hours, so that a scheduler can call this every hour.
 
     Raises:
@@ -124,14 +130,19 @@ def maintain(
 def _forget_replica(context: JobContext, replica_id: str, dry_run: bool) -> None:
     snapshot = context.store.snapshot()
     expect_master(snapshot)
-    slaves = read_slaves(snapshot)
-    if replica_id not in slaves:
+    slaves = {name: each.uri for name, each in read_slaves(snapshot).items()}
+    former = other_directories(read_former_replicas(snapshot), slaves.values())
+    uri = slaves.get(replica_id) or next(
+        (each for each in former if is_same_directory(each, replica_id)), None
+    )
+    if uri is None:
         raise BadInput(
-            f"--forget-replica: no slave has the id {replica_id}; registered slaves: {', '.join(sorted(slaves)) or 'none'}.",
+            f"--forget-replica: no slave has the id {replica_id}; registered slaves: {', '.join(sorted(slaves)) or 'none'}"
+            + (f"; former replicas: {', '.join(former)}." if former else "."),
             code="REPLICA_NOT_FOUND",
         )
     if not dry_run:
-        context.commit(partial(plan_forget, replica_id=replica_id))
+        context.commit(partial(plan_forget, uri=uri))
         context.info(f"unregistered slave {replica_id}; it registers again if it replicates")
 
 

@@ -9,6 +9,11 @@ from typing import Any
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.reading.query.replicas import AUTO, MASTER
+from commitlake.pipelines.storage.store.epochs import read_epochs
+from commitlake.pipelines.storage.store.former_replicas import (
+    former_replica_writes,
+    read_former_replicas,
+)
 from commitlake.pipelines.storage.store.lock import is_same_directory
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets, read_unverified_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, Write
@@ -144,6 +149,8 @@ def plan_replica_list(snapshot: Snapshot, master: Snapshot, now_ms: int) -> Plan
     role = str(settings_now(master)["brokerRole"])
     itself = Replica(MASTERS_ID, master.store.uri, role, confirmed, True, now_ms)
     writes = _write_changes(snapshot, read_replicas(snapshot), {**read_replicas(master), MASTERS_ID: itself})
+    if len(read_epochs(master)) > 1:
+        writes = (*former_replica_writes(snapshot, read_former_replicas(master)), *writes)
     return Plan(writes, follows_master=master.store.uri)
 
 

@@ -38,6 +38,11 @@ from commitlake.pipelines.storage.store.epochs import (
     read_epochs,
     with_promotion,
 )
+from commitlake.pipelines.storage.store.former_replicas import (
+    former_replica_writes,
+    other_directories,
+    read_former_replicas,
+)
 from commitlake.pipelines.storage.store.holes import holes_of_log
 from commitlake.pipelines.storage.store.lock import is_same_directory
 from commitlake.pipelines.storage.store.log_offsets import read_log_offsets, read_unverified_log_offsets
@@ -107,10 +112,13 @@ def promote_slave(context: JobContext, epoch: int | None, old: StoreTables | Non
     if old is not None:
         _expect_one_log(context, Master(store, snapshot, read_log_offsets(snapshot), epochs), old)
         _depose(context, old, settings_now(snapshot)["brokerId"] or 1)
+    remember_replicas = partial(_plan_former_replicas, old=old)
+    context.commit(remember_replicas)  # detaching discards the master's URI
     context.commit(_plan_detach)
     context.commit(partial(plan_verified_fence, master_uri=NO_MASTER))
     _finish_truncation(context)
     context.commit(partial(_plan_epoch, number=number, of=NO_MASTER))
+    context.commit(remember_replicas)  # a concurrent `replicate` may have changed both lists
     context.commit(_plan_no_replicas)
     context.commit(partial(_plan_master, role=role))
     context.commit(_plan_no_master)
@@ -370,6 +378,15 @@ def _plan_demotion(snapshot: Snapshot, new_uri: str, broker_id: int, now_ms: int
         return Plan()
     role = _settings(snapshot, {"brokerRole": SLAVE, "haMasterAddress": new_uri, "brokerId": str(broker_id)})
     return Plan((*demotion_writes(snapshot, now_ms), *role.writes))
+
+
+def _plan_former_replicas(snapshot: Snapshot, old: StoreTables | None) -> Plan:
+    """Plan remembering the old master and every replica that it or this store knows."""
+    uris = [master_of(snapshot) or NO_MASTER, NO_MASTER if old is None else old.uri]
+    for known in (snapshot, *([] if old is None else [old.snapshot()])):
+        uris += [*read_former_replicas(known), *(each.uri for each in read_replicas(known).values())]
+    others = other_directories((uri for uri in uris if uri != NO_MASTER), [snapshot.store.uri])
+    return Plan(former_replica_writes(snapshot, others))
 
 
 def _plan_detach(snapshot: Snapshot) -> Plan:

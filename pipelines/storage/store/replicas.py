@@ -8,6 +8,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.storage.store.former_replicas import (
+    former_replica_writes,
+    other_directories,
+    read_former_replicas,
+)
 from commitlake.pipelines.storage.store.lock import is_same_directory
 from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, Write
@@ -142,8 +147,9 @@ def acks_up_to(snapshot: Snapshot, offset: int) -> tuple[Write, ...]:
     return write_if_changed(snapshot, REPLICAS, known, within)
 
 
-def plan_forget(snapshot: Snapshot, replica_id: str) -> Plan:
-    """Plan to unregister a slave, so that puts no longer wait for it. The plan is empty for an unknown id."""
+def plan_forget(snapshot: Snapshot, uri: str) -> Plan:
+    """Plan to unregister the slave or former replica at `uri`, so that nothing waits for it. Empty if it is unknown."""
     known = read_replicas(snapshot)
-    kept = {name: each for name, each in known.items() if name != replica_id}
-    return Plan(write_if_changed(snapshot, REPLICAS, known, kept))
+    kept = {name: each for name, each in known.items() if not is_same_directory(each.uri, uri)}
+    former = former_replica_writes(snapshot, other_directories(read_former_replicas(snapshot), [uri]))
+    return Plan((*former, *write_if_changed(snapshot, REPLICAS, known, kept)))

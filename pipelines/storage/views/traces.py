@@ -33,8 +33,23 @@ def _raw_field(name: str) -> str:
 
 def traced_ids_sql(body_text: str) -> str:
     """Return SQL for the ids of the messages that the records in a trace body refer to, as an array."""
+    return _per_record(body_text, _raw_field("id"))
+
+
+def traced_messages_sql(body_text: str) -> str:
+    """Return SQL for an array with the `unique_key`, `topic`, `tags` and `keys` of each record in a trace body."""
+    fields = (
+        f"{_field('id')} AS unique_key, {_field('topic')} AS topic, {_field('tags')} AS tags, {_KEYS} AS keys"
+    )
+    return _per_record(body_text, f"struct({fields})")
+
+
+def _per_record(body_text: str, expression: str) -> str:
     parts = f"transform(split({body_text}, chr(2)), record -> split(record, chr(1)))"
-    return f"transform({parts}, parts -> {_raw_field('id')})"
+    return f"transform({parts}, parts -> {expression})"
+
+
+_KEYS = f"coalesce(array_remove(split({_field('keys')}, ' '), ''), array())"
 
 
 MESSAGE_TRACES = View(
@@ -48,7 +63,7 @@ SELECT
     {_field("group")} AS `group`,
     {_field("topic")} AS topic,
     {_field("tags")} AS tags,
-    coalesce(array_remove(split({_field("keys")}, ' '), ''), array()) AS keys,
+    {_KEYS} AS keys,
     {_field("success", "BOOLEAN")} AS success,
     {_field("cost", "BIGINT")} AS cost_ms,
     {_field("offset_id")} AS message_id,

@@ -7,6 +7,7 @@ import pytest
 
 from commitlake import BadInput, Store
 from commitlake.pipelines.maintenance.erase import apply, rewrite
+from commitlake.pipelines.maintenance.erase.journal import GRACE_MS
 from commitlake.pipelines.maintenance.erase.purge import delete_old_files
 from commitlake.pipelines.maintenance.maintain import compact_log
 from commitlake.pipelines.messaging.delay.deliver import plan_deliver
@@ -130,19 +131,42 @@ def test_purge_reaches_a_former_masters_truncated_rows(harness, tmp_path) -> Non
     old.put(START_MS, {**ALICE, "keys": "never replicated"}, {**BOB, "body": "cut"})
     old.job("dispatch", START_MS)
     old.job("consume", START_MS, "--group", "g", "--topic", "T", "--listener", REJECT)
+    target = tmp_path / "target"
+    old.job("materialize", START_MS, "--topic", "T", "--to", target)
     new.job("promote", START_MS)
     new.put(START_MS + 1, {**BOB, "body": "same offset"})
-    assert "any former master" in new.job("erase", START_MS + 1, *REQUEST, "--dry-run").stderr
+    refused = new.job("erase", START_MS + 1, *REQUEST, exit_status=1)
+    assert refused.result["error_code"] == "REPLICA_NOT_SEARCHED"
+    assert old.store.uri in refused.stderr
     old.job("replicate", START_MS + 1, "--master", new.store.uri)
     assert old.run("erase", START_MS, *REQUEST).result["error_code"] == "STORE_IS_SLAVE"
 
-    result = new.job("erase", START_MS + 2, *REQUEST, "--purge").result
-    assert (result["erased"], result["cut_rows"], result["state"]) == (1, 3, "complete")
+    result = new.job("erase", START_MS + 2, *REQUEST, "--purge", exit_status=1).result
+    assert (result["erased"], result["cut_rows"], result["state"]) == (1, 3, "redacted")
+    assert "rows of truncated messages" in result["waiting_for"][0]
+    old.job("materialize", START_MS + 2)
+    assert new.job("erase", START_MS + 2, *REQUEST, "--purge").result["state"] == "complete"
+    assert files_with(MARKER, target) == []
     for each in (old, new):
         assert files_with(MARKER, each.store.uri) == []
         assert sorted(row.body_text for row in each.store.messages.collect()) == ["bob", "same offset"]
     assert old.store.cut_rows.where("CAST(body AS STRING) IN ('bob', 'cut')").count() == 3
     assert old.job("replicate", START_MS + 3).result["truncated_from"] is None
+
+
+def test_erasure_waits_for_a_lost_master_until_it_is_forgotten(harness, tmp_path) -> None:
+    old = harness()
+    new = StoreHarness(old.commitlake, StoreTables(old.store.spark, str(tmp_path / "new")), tmp_path)
+    old.put(START_MS, BOB, ALICE)
+    old.job("erase", START_MS, *REQUEST)
+    new.job("replicate", START_MS, "--master", old.store.uri)
+    new.job("promote", START_MS)
+
+    waiting = new.job("maintain", START_MS + GRACE_MS)
+    assert "erasures_completed" not in waiting.result
+    assert f"former replicas at {old.store.uri}" in waiting.stderr
+    forgotten = new.job("maintain", START_MS + GRACE_MS, "--forget-replica", old.store.uri)
+    assert forgotten.result["erasures_completed"] == 1
 
 
 def test_typed_predicate_and_bad_requests(harness) -> None:

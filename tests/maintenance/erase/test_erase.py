@@ -221,6 +221,7 @@ def test_key_hashes_leave_the_delta_log(run) -> None:
 
 def test_inputs_and_groups_are_named(run) -> None:
     assert "input-1.jsonl" in run.erased.stderr
+    assert "input-1.jsonl" in run.erased.result["out_of_reach"][0]
     assert "consumer groups did with them: g" in run.erased.stderr
     assert f"{run.erased.result['erased']} erased or expired messages" in run.exported.stderr
 

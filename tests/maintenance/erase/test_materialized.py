@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from commitlake import Store
+from commitlake import Store, StoreError
 from commitlake.pipelines.maintenance.erase import materialized
 from tests.harness import START_MS
 from tests.maintenance.erase.scan import files_with
@@ -32,17 +32,29 @@ def test_rows_and_old_files_are_deleted(harness, monkeypatch, tmp_path) -> None:
     def refuse(*_):
         raise OSError("read-only")
 
+    refused = one.job("erase", LATER_MS, *REQUEST, exit_status=1)
+    assert refused.result["error_code"] == "EXPIRED_DATA_NOT_SEARCHED"
+    assert f"{named} has 2 rows" in refused.stderr
+    assert str(plain) not in refused.stderr
+    for option, code in (
+        (f"{named}", "INVALID_OPTION"),
+        (f"{named}-other: true", "TARGET_NOT_FOUND"),
+        (f"{named}: body_text = '{MARKER}'", "INVALID_PREDICATE"),
+    ):
+        assert one.run("erase", LATER_MS, *REQUEST, "--expired-where", option).result["error_code"] == code
+    assert store.erasures.isEmpty()
+
+    in_named = ("--expired-where", f"{named}: name = '{MARKER}'")
     with monkeypatch.context() as patched:
         patched.setattr(materialized, "delete_messages", refuse)
-        erased = one.job("erase", LATER_MS, *REQUEST[:-1], exit_status=1)
+        erased = one.job("erase", LATER_MS, *REQUEST[:-1], *in_named, exit_status=1)
     assert "could not be erased" in erased.stderr
     assert [erased.result[key] for key in ("erased", "expired", "state")] == [1, 1, "redacted"]
-    assert "has 2 rows of expired messages" in erased.stderr
     one.job("maintain", LATER_MS)
     for target, column in ((plain, "body_text"), (named, "name")):
         rows = store.spark.read.format("delta").load(str(target)).select(column).collect()
         assert [row[0] for row in rows] == ["bob", "bob"]
-    assert "is partitioned by name" in one.job("erase", LATER_MS, *REQUEST, exit_status=1).stderr
+    assert "is partitioned by name" in one.job("erase", LATER_MS, *REQUEST, *in_named, exit_status=1).stderr
     assert files_with(MARKER, plain) == files_with(MARKER, store.uri) == []
     assert all(name.startswith("_delta_log") for name in files_with(MARKER, named))
 
@@ -52,3 +64,22 @@ def test_rows_and_old_files_are_deleted(harness, monkeypatch, tmp_path) -> None:
     store.materialize()
     checked = one.job("validate", LATER_MS, "--suite", "erasures", "--suite", "targets")
     assert checked.result["broken"] == 0
+
+
+def test_expired_rows_of_a_reshaped_table_are_erased(harness, tmp_path) -> None:
+    one, to = harness(topicReservedTime="T:2", topicExpiryEnable="true"), str(tmp_path / "reshaped")
+    store, where = Store(one.store.spark, one.store.uri), REQUEST[1]
+    one.put(START_MS, *({"topic": "T", "queue_id": 0, "body": name} for name in (MARKER, "bob")))
+    store.materialize("T", to=to, select="body_text")
+    one.job("dispatch", START_MS)
+    assert one.job("maintain", LATER_MS, "--retention-hours", 1_000).result["messages_expired"] == 2
+    # The table now has the column `message`, but it is NULL in these rows.
+    store.materialize(to=to, select="", rebuild=True)
+
+    with pytest.raises(StoreError) as raised:
+        store.erase(where, "ticket 1", purge=True)
+    assert raised.value.code == "EXPIRED_DATA_NOT_SEARCHED"
+    result = store.erase(where, "ticket 1", expired_where={to: where}, purge=True)
+    assert (result.erased, result.expired, result.state) == (0, 1, "complete")
+    assert files_with(MARKER, to) == files_with(MARKER, store.uri) == []
+    assert [row.body_text for row in store.spark.read.format("delta").load(to).collect()] == ["bob"]

@@ -76,7 +76,8 @@ def test_old_messages_expire_and_pending_ones_stay(harness, monkeypatch, tmp_pat
 @pytest.mark.slow
 def test_erasure_covers_expired_messages(harness) -> None:
     one = harness(topicReservedTime="T:2", topicExpiryEnable="true")
-    rows = ({"topic": "T", "queue_id": 0, "body": "zqalice"}, {"topic": "U", "queue_id": 0, "body": "zqbob"})
+    named = (("T", "zqalice"), ("U", "zqbob"), ("T", "zqcarol"))
+    rows = ({"topic": topic, "queue_id": 0, "body": name, "keys": name} for topic, name in named)
     one.job("put_messages", START_MS, "--input", one.input(*rows), "--trace")
     one.job("dispatch", START_MS)
     failing = ("--topic", "T", "--listener", REJECT, "--max-reconsume-times", 0)
@@ -84,11 +85,19 @@ def test_erasure_covers_expired_messages(harness) -> None:
     # Leave the failure text without a record that holds its message.
     one.job("settings", START_MS, "set", "topicReservedTime=T:2;%DLQ%g:2")
     one.job("dispatch", START_MS)
-    assert one.job(*MAINTAIN).result["messages_expired"] == 2
+    assert one.job(*MAINTAIN).result["messages_expired"] == 4
     assert "failures" in {name.partition("/")[0] for name in files_with("zqalice", one.store.uri)}
 
-    erased = one.job("erase", NOW_MS, "--where", "body_text = 'zqalice'", "--reason", "r", "--purge")
-    assert (erased.result["erased"], erased.result["state"]) == (0, "complete")
-    assert "the traces of expired messages" in erased.stderr
+    # A trace has its message's keys, but not its body.
+    by_key = ("--where", "topic = 'T' AND array_contains(keys, 'zqcarol')", "--reason", "r", "--dry-run")
+    assert one.job("erase", NOW_MS, *by_key).result["by_topic"] == {"RMQ_SYS_TRACE_TOPIC": 1}
+    by_body = ("--where", "body_text = 'zqalice'", "--reason", "r", "--purge")
+    refused = one.job("erase", NOW_MS, *by_body, exit_status=1)
+    assert refused.result["error_code"] == "EXPIRED_DATA_NOT_SEARCHED"
+    assert "the traces of 2 messages" in refused.stderr
+    in_traces = ("--expired-where", "message_traces: array_contains(keys, 'zqalice')")
+    erased = one.job("erase", NOW_MS, *by_body, *in_traces).result
+    assert (erased["matched"], erased["erased"], erased["state"]) == (0, 1, "complete")
     assert files_with("zqalice", one.store.uri) == []
+    assert sorted(row["keys"] for row in one.store.message_traces.collect()) == [["zqbob"], ["zqcarol"]]
     assert [row.body_text for row in one.store.messages.where("topic = 'U'").collect()] == ["zqbob"]

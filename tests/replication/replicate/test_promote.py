@@ -12,6 +12,7 @@ from commitlake.pipelines.reading.query.replicas import election
 from commitlake.pipelines.storage.store import commit as committing
 from commitlake.pipelines.storage.store.commit import commit
 from commitlake.pipelines.storage.store.epochs import read_epochs
+from commitlake.pipelines.storage.store.former_replicas import read_former_replicas
 from commitlake.pipelines.storage.store.log_offsets import bounds_write, read_log_offsets
 from commitlake.pipelines.storage.store.plan import Plan, Write
 from commitlake.pipelines.storage.store.role import is_slave, settings_now
@@ -81,6 +82,8 @@ def test_old_master_rejoins_and_keeps_its_truncated_rows(
     assert log_of(other.store) == log_of(new.store)
     assert epochs(other.store) == epochs(new.store) == epochs(old.store)
     assert {row.replica_id for row in new.store.replicas.collect()} == {"1", "2"}
+    for each in (new, other):
+        assert {*read_former_replicas(each.store.snapshot())} == {old.store.uri, other.store.uri}
     # A slave knows the others of its set.
     assert {row.replica_id: row.uri for row in old.store.replicas.collect()}["0"] == new.store.uri
 

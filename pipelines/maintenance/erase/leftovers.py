@@ -1,0 +1,201 @@
+"""Search the data that outlives its message: rows of materialized tables, and traces.
+
+The erasure's predicate is not stored, so whatever it cannot read now would never be searched. Such a place needs a
+predicate of its own, or the erasure is refused.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from pyspark.errors import AnalysisException, ParseException
+from pyspark.sql import Column, DataFrame
+from pyspark.sql import functions as F
+from pyspark.sql.types import StructType
+
+from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.maintenance.erase.predicate import Predicate
+from commitlake.pipelines.reading.materialize.columns import OFFSET
+from commitlake.pipelines.reading.materialize.locations import resolve
+from commitlake.pipelines.reading.materialize.registry import own_registrations, owned_targets
+from commitlake.pipelines.reading.materialize.target import Target
+from commitlake.pipelines.storage.body_schemas.names import MESSAGE
+from commitlake.pipelines.storage.log.redactions import may_have_redactions
+from commitlake.pipelines.storage.rocketmq.names import TRACE_TOPIC
+from commitlake.pipelines.storage.rocketmq.redaction import is_expired_early
+from commitlake.pipelines.storage.store.holes import holes_of_log, touches_a_hole
+from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_offsets
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.views.bodies import with_payload
+from commitlake.pipelines.storage.views.read import ViewReader
+from commitlake.pipelines.storage.views.read_only_sql import as_bad_input, expect_predicate
+from commitlake.pipelines.storage.views.traces import MESSAGE_TRACES, traced_messages_sql
+from commitlake.schemas import COMMITLOG
+
+TRACES = MESSAGE_TRACES.name
+
+
+def has_expired_messages(snapshot: Snapshot) -> bool:
+    """Return whether retention has removed messages from the log, which a predicate therefore cannot see."""
+    head = read_unverified_log_offsets(snapshot)
+    return head.min_offset > 0 or any(head.min_queue_offsets.values())
+
+
+@dataclass(frozen=True)
+class LeftoverSearch:
+    """The search of one erasure.
+
+    Attributes:
+        stores: The master, then its slaves.
+        own_predicates: The predicates of `--expired-where`, by target URI or TRACES.
+    """
+
+    stores: Sequence[Snapshot]
+    predicate: Predicate
+    own_predicates: Mapping[str, str]
+
+    @classmethod
+    def parse(
+        cls, stores: Sequence[Snapshot], predicate: Predicate, expired_where: Mapping[str, str]
+    ) -> "LeftoverSearch":
+        """Raises BadInput if a key of `expired_where` names neither the traces nor a materialized table."""
+        known = [TRACES, *(row.uri for each in stores for row in own_registrations(each))]
+        resolved: dict[str, str] = {}
+        for name, where in expired_where.items():
+            uris = (resolve(each, name, use_catalog=False).uri for each in stores if name.strip())
+            place = name if name in known else next((uri for uri in uris if uri in known), None)
+            if place is None:
+                raise BadInput(
+                    f"--expired-where names {name!r}; expected one of {', '.join(known)}. Nothing was erased.",
+                    code="TARGET_NOT_FOUND",
+                )
+            expect_predicate(stores[0].store.spark, "--expired-where", where)
+            resolved[place] = f"({resolved[place]}\n) OR ({where}\n)" if place in resolved else where
+        return cls(stores, predicate, resolved)
+
+    def run(self, messages: DataFrame) -> tuple[list[DataFrame], DataFrame | None]:
+        """Search the materialized tables, and the traces of messages that are not among `messages`.
+
+        Returns:
+            Frames with the `topic` and `physical_offset` of the tables' matches, and the `unique_key` of the traced
+            matches or None.
+
+        Raises:
+            StoreError: If some rows can be searched by none of the predicates.
+        """
+        unsearched: list[str] = []
+        rows = [
+            found
+            for snapshot in self.stores
+            for target, expired in _expired_rows(snapshot)
+            for found in self._in_target(snapshot, target, expired, unsearched)
+        ]
+        traced = self._in_traces(messages, unsearched)
+        if unsearched:
+            raise StoreError(
+                f"--where cannot read some data of expired messages: {'; '.join(unsearched)}. Nothing was erased. For "
+                "each, add --expired-where with its name and a predicate over those columns, or `false` if it holds "
+                "nothing to erase.",
+                code="EXPIRED_DATA_NOT_SEARCHED",
+            )
+        return rows, traced
+
+    def _in_target(
+        self, snapshot: Snapshot, target: Target, expired: DataFrame, unsearched: list[str]
+    ) -> Iterator[DataFrame]:
+        # After --select, other columns may mean anything. A rebuild leaves the old rows without the columns that it adds.
+        opaque = expired
+        if _has_messages(snapshot, target):
+            is_whole = F.col(f"{MESSAGE}.physical_offset").eqNullSafe(F.col(OFFSET))
+            whole, opaque = expired.where(is_whole).select(f"{MESSAGE}.*"), expired.where(~is_whole)
+            messages = with_payload(whole, snapshot.store.settings["maxUnpackedBytes"])
+            yield self.predicate.matching_records(messages, "topic", "physical_offset")
+        if target.uri in self.own_predicates:
+            yield self._own_matches(target.uri, expired).select(
+                F.lit(target.topic).alias("topic"), F.col(OFFSET).alias("physical_offset")
+            )
+        elif self.predicate.may_match_in(target.topic or "") and (count := opaque.count()):
+            unsearched.append(_describe(target.uri, plural(count, "row"), expired))
+
+    def _in_traces(self, messages: DataFrame, unsearched: list[str]) -> DataFrame | None:
+        queues = read_unverified_log_offsets(self.stores[0]).next_queue_offsets
+        if all(topic != TRACE_TOPIC for topic, _ in queues):
+            return None
+        traced = _traced_without_record(messages).localCheckpoint()
+        condition, history = F.expr(self.predicate.where), self.predicate.history
+        matches, undecided = [], traced
+        if history is not None:
+            undecided = traced.where(F.col("topic").isNull() | (F.col("topic") == history[-1].topic))
+        elif _can_filter(traced, condition):
+            # Only a producer's trace names the topic and the tags.
+            matches, undecided = (
+                [traced.where(condition)],
+                traced.where(condition.isNull() & F.isnull("topic")),
+            )
+        if TRACES in self.own_predicates:
+            matches.append(self._own_matches(TRACES, traced))
+        elif count := undecided.count():
+            unsearched.append(_describe(TRACES, f"the traces of {plural(count, 'message')}", traced))
+        return matches[0].union(matches[-1]).select("unique_key") if matches else None
+
+    def _own_matches(self, place: str, rows: DataFrame) -> DataFrame:
+        try:
+            return rows.where(F.expr(self.own_predicates[place]))
+        except (AnalysisException, ParseException) as failure:
+            raise BadInput(
+                f"--expired-where is not a valid predicate for {place}: {str(as_bad_input(failure)).removesuffix('.')} "
+                f"(columns: {', '.join(rows.columns)}). Nothing was erased.",
+                code="INVALID_PREDICATE",
+            ) from failure
+
+
+def _expired_rows(snapshot: Snapshot) -> Iterator[tuple[Target, DataFrame]]:
+    """Yield the store's materialized tables that may have rows of messages which its log has lost, with those rows."""
+    if not (has_expired_messages(snapshot) or holes_of_log(snapshot)):
+        return
+    offset, log_start = F.col(OFFSET), read_unverified_log_offsets(snapshot).min_offset
+    is_gone = (offset < log_start) | touches_a_hole(snapshot, offset, offset + 1)
+    early = snapshot.read(COMMITLOG).where(is_expired_early()).select(F.col("physical_offset").alias(OFFSET))
+    for target in owned_targets(snapshot):
+        rows = target.rows.where(is_gone)
+        if may_have_redactions(snapshot):
+            rows = rows.unionByName(target.rows.join(early, OFFSET, "left_semi"))
+        yield target, rows
+
+
+def _has_messages(snapshot: Snapshot, target: Target) -> bool:
+    """Return whether a target has the column `message` with all its fields."""
+    found = next((field.dataType for field in target.rows.schema if field.name == MESSAGE), None)
+    return isinstance(found, StructType) and {*ViewReader(snapshot).frame("messages").columns} <= {
+        *found.names
+    }
+
+
+def _traced_without_record(messages: DataFrame) -> DataFrame:
+    """Return what the traces among `messages` say about each message that is not among them, in one row per message."""
+    records = messages.where(F.col("topic") == TRACE_TOPIC).select(
+        F.inline(F.expr(traced_messages_sql("CAST(payload AS STRING)")))
+    )
+    traced = (
+        records.where(F.col("unique_key").isNotNull())
+        .groupBy("unique_key")
+        .agg(
+            F.max("topic").alias("topic"),
+            F.max("tags").alias("tags"),
+            F.array_distinct(F.flatten(F.collect_set("keys"))).alias("keys"),
+        )
+    )
+    stored = messages.select(F.coalesce("unique_key", "message_id").alias("unique_key"))
+    return traced.join(stored, "unique_key", "left_anti")
+
+
+def _can_filter(rows: DataFrame, condition: Column) -> bool:
+    try:
+        rows.where(condition)
+    except AnalysisException:
+        return False
+    return True
+
+
+def _describe(place: str, amount: str, rows: DataFrame) -> str:
+    return f"{place} has {amount} (columns: {', '.join(rows.columns)})"
