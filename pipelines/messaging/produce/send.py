@@ -10,9 +10,14 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
 from commitlake.pipelines.errors import BadInput, with_period
 from commitlake.pipelines.messaging.produce.operation import put_messages
-from commitlake.pipelines.messaging.produce.put_input import InvalidRowsError
+from commitlake.pipelines.messaging.produce.put_input import InvalidRowsError, expect_accepts_puts
+from commitlake.pipelines.messaging.produce.put_topics import PutTopics
 from commitlake.pipelines.storage.log.park import target_queue
+from commitlake.pipelines.storage.metadata.groups import read_groups
+from commitlake.pipelines.storage.metadata.topics import read_topics
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id
+from commitlake.pipelines.storage.rocketmq.names import SEND_FORBIDDEN, topic_name_violation
+from commitlake.pipelines.storage.rocketmq.record import BLANK_BYTES
 from commitlake.pipelines.storage.rocketmq.times import FARTHEST_MS
 from commitlake.pipelines.storage.store.context import JobContext, resolve_time
 from commitlake.pipelines.storage.store.result import OperationResult
@@ -95,6 +100,7 @@ def send(
             "The body must be str or bytes, and the topic, tags, keys, sharding key and properties must be strings.",
             code="INVALID_OPTION",
         )
+    _expect_sendable(context, topic, body)
     unique_key = uuid.uuid4().hex.upper()
     values = {
         "topic string": topic,
@@ -112,9 +118,7 @@ def send(
     try:
         put = put_messages(context, message, dispatch=True, force_clock=force_clock)
     except InvalidRowsError as failure:
-        raise BadInput(
-            f"The message is invalid: {with_period(failure.reasons[0])}", code="INVALID_ROWS"
-        ) from None
+        raise _invalid(failure.reasons[0]) from None
     record = (
         context.store.snapshot().read(COMMITLOG).where(F.col("physical_offset") == F.lit(put.first_offset))
     )
@@ -132,6 +136,31 @@ def send(
     return SendResult(
         put.appended, unique_key=unique_key, topic=topic, send_status=put.send_status, **stored.asDict()
     )
+
+
+def _expect_sendable(context: JobContext, topic: str, body: str | bytes) -> None:
+    """Reject an invalid topic or oversized body on the driver. The put checks them too, but only with Spark jobs."""
+    if violation := topic_name_violation(topic):
+        raise _invalid(violation)
+    if topic in SEND_FORBIDDEN:
+        raise _invalid(f"topic {topic} is a system topic, which producers cannot send to")
+    # The remaining checks read the store, which starts the session.
+    snapshot, settings = context.store.snapshot(), context.store.settings
+    expect_accepts_puts(snapshot)
+    size_bytes = len(body.encode(errors="replace") if isinstance(body, str) else body)
+    limit_bytes, setting = min(
+        (settings.max_message_bytes, "maxMessageSize"),
+        (settings.segment_bytes - BLANK_BYTES, "mappedFileSizeCommitLog minus 8"),
+    )
+    if size_bytes > limit_bytes:
+        raise _invalid(f"body is {size_bytes} bytes; the limit is {limit_bytes} ({setting})")
+    topics = PutTopics(read_topics(snapshot), settings, read_groups(snapshot).keys())
+    if violation := topics.violations([topic]).get(topic):
+        raise _invalid(violation)
+
+
+def _invalid(reason: str) -> BadInput:
+    return BadInput(f"The message is invalid: {with_period(reason)}", code="INVALID_ROWS")
 
 
 def _delay_ms(delay: str | timedelta | None) -> int:
