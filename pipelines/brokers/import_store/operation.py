@@ -26,6 +26,7 @@ from commitlake.pipelines.brokers.import_store.deletions import plan_record_dele
 from commitlake.pipelines.brokers.import_store.gaps import plan_gap
 from commitlake.pipelines.brokers.import_store.role import MIRROR_OF, expect_not_promoted, plan_mirror_of
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.maintenance.erase.incoming import record_imported
 from commitlake.pipelines.storage.dispatch.operation import dispatch
 from commitlake.pipelines.storage.metadata.group_offsets import plan_advance_offsets
@@ -271,8 +272,9 @@ class BrokerImport:
             self._info("The broker's log has no segments, so only its config is imported.")
             return
         self._info(
-            f"The broker's log has {len(log.segments)} segments of {log.segment_bytes:,} bytes, from {log.start_offset} to "
-            f"{log.end.offset}. Recovery starts at segment {log.segments[log.recovered_from].start_offset}."
+            f"The broker's log has {plural(len(log.segments), 'segment')} of {log.segment_bytes:,} bytes, "
+            f"from {log.start_offset} to {log.end.offset}. "
+            f"Recovery starts at segment {log.segments[log.recovered_from].start_offset}."
         )
         if log.end.left_out is not None:
             self._info(
