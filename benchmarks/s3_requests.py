@@ -16,10 +16,10 @@ from functools import partial
 from pathlib import Path
 
 from commitlake.pipelines.engine.runtime.profiles import LOCAL_PROFILE
-from commitlake.pipelines.engine.runtime.resources import SAMPLE
 
 sys.path.insert(0, str(Path(__file__).parent.parent))
 from benchmarks.figures import keep
+from tests.paths import DATA
 from tests.s3.server import FaultProxy, minio
 
 
@@ -48,7 +48,7 @@ def main() -> None:
         profile.write_text(LOCAL_PROFILE.read_text() + settings)
         messages = [{"topic": "OrderTopic", "keys": f"key-{number}", "body": "b"} for number in range(10)]
         ten.write_text("".join(f"{json.dumps(message)}\n" for message in messages))
-        with tarfile.open(SAMPLE / "broker.tar.gz") as archive:
+        with tarfile.open(DATA / "store-a.tar.gz") as archive:
             archive.extractall(directory, filter="data")
 
         run = partial(count_requests, s3, profile, f"s3a://{s3.new_bucket()}/store")

@@ -1,44 +1,77 @@
-"""The `demo` command."""
+"""The `demo` command: three days of a small shop, which scripts/record_shop.py recorded on a real broker."""
 
+import io
 import shlex
+import sys
+from contextlib import nullcontext, redirect_stdout
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from commitlake.jobs.launch.cli import run
+from commitlake.jobs.launch.output import show
+from commitlake.jobs.launch.session import session
 from commitlake.jobs.launch.setup_command import setup_command
 from commitlake.pipelines.engine.runtime.sample import prepare_demo_directory
+from commitlake.pipelines.storage.store.store import absolute
 
-TOUR = (
-    ("Import a RocketMQ 5.3.3 broker's store into Delta tables, keeping its offsets.",
-     "import_store --store {dir}/store --from {dir}/broker/store"),
-    ("Append new messages, then update the consume queues and the key index.",
-     "run_cycle --store {dir}/store --input {dir}/messages.jsonl"),
-    ("Look up messages by key.",
-     "query --store {dir}/store by-key --topic OrderTopic --key order-9001"),
-    ("Read a queue, starting at its last imported message.",
-     "query --store {dir}/store pull --topic OrderTopic --queue-id 0 --offset 92 --max 4"),
-    ("Query all messages with SQL.",
-     'sql --store {dir}/store "SELECT topic, tags, count(*) AS messages, max(store_time) AS last FROM messages '
-     "WHERE topic NOT LIKE 'rmq%' GROUP BY ALL ORDER BY messages DESC LIMIT 8\""),
-    ("Write a self-contained HTML report.",
-     "report --store {dir}/store --out {dir}/report.html"),
-    ("Infer a schema from a topic's JSON bodies.",
-     "topics --store {dir}/store infer-schema OrderTopic --out {dir}/orders.ddl"),
-    ("Record it, which gives the topic a typed view.",
-     "topics --store {dir}/store body-schema OrderTopic --schema {dir}/orders.ddl"),
-    ("Query the bodies' fields as columns.",
-     'sql --store {dir}/store "SELECT o.order, amount, reason, message.tags, message.store_time '
-     'FROM topic_OrderTopic o WHERE o.order > 9000 ORDER BY message.physical_offset"'),
-)  # fmt: skip
+# Commands that depend on the time run just after the recording ends, so the story is the same on any date.
+TAKEOVER, FIXED, REPORTED = (f"2026-03-04T21:{minute}:00Z" for minute in ("00", "05", "10"))
 
-NEXT_STEPS = """
-The Delta tables are in {dir}/store, and the report is {dir}/report.html. Try next:
-  commitlake query --store {dir}/store topic-status --topic OrderTopic
-  commitlake sql --store {dir}/store "SELECT * FROM message_lineage LIMIT 5"
-  commitlake put_messages --store {dir}/store --input your.jsonl
-  commitlake --help
+# Each step is a sentence and its commands.
+STORY = (
+    (
+        "A shop ran on a RocketMQ broker for three days. Import the broker's files into Delta tables.",
+        "import_store --store {dir}/store --from {dir}/broker/store",
+        """sql --store {dir}/store "SELECT topic, tags, count(*) AS messages FROM messages
+    WHERE topic LIKE '%Topic' GROUP BY ALL ORDER BY topic, messages DESC, tags\"""",
+    ),
+    (
+        "Order 1017 was never paid. A message that was delayed by 30 minutes made the shop cancel it.",
+        """sql --store {dir}/store "SELECT topic, tags, born_time AS sent, store_time AS delivered FROM messages
+    WHERE array_contains(keys, 'order-1017') AND due_ms IS NULL ORDER BY physical_offset\"""",
+    ),
+    (
+        "The payment service crashed in a transaction, so consumers cannot see the payment for order 1090.",
+        'sql --store {dir}/store "SELECT keys, real_topic, producer_group, born_time AS sent FROM half_messages"',
+    ),
+    (
+        "commitlake takes over and puts a new order. Its check finds that order 1090 was charged, and commits the payment.",
+        f"""run_cycle --store {{dir}}/store --input {{dir}}/messages.jsonl \\
+    --checker shop=commitlake.sample.shop:check_payment --now {TAKEOVER}""",
+        """sql --store {dir}/store "SELECT keys, purpose, store_time FROM messages
+    WHERE topic = 'PaymentTopic' ORDER BY physical_offset DESC LIMIT 3\"""",
+    ),
+    (
+        "Order 1042 had no carrier to Peru. Shipping failed three times and left a dead letter. Redrive it.",
+        f"""redrive --store {{dir}}/store --where "topic = '%DLQ%shipping'" --group-only --now {FIXED}""",
+        """sql --store {dir}/store "SELECT store_time, topic, reconsume_times AS failures, purpose FROM messages
+    WHERE array_contains(keys, 'order-1042') AND tags = 'paid' AND due_ms IS NULL ORDER BY physical_offset\"""",
+    ),
+    (
+        "The group resumes at the broker's offsets, with a Python listener that has a carrier.",
+        "dispatch --store {dir}/store",
+        f"""consume --store {{dir}}/store --group shipping --topic OrderTopic --filter paid \\
+    --listener commitlake.sample.shop:ship --now {FIXED}""",
+    ),
+    (
+        "Write a report of throughput, consumer lag and failures.",
+        f"report --store {{dir}}/store --out {{dir}}/report.html --now {REPORTED}",
+    ),
+    (
+        "Turn the payments into a plain Delta table with typed columns, and sum the revenue with any engine.",
+        "topics --store {dir}/store body-schema PaymentTopic --schema {dir}/payments.ddl",
+        "materialize --store {dir}/store --topic PaymentTopic --to {dir}/payments",
+    ),
+)
+
+REVENUE = """SELECT date(paid_at) AS day, count(*) AS payments, sum(amount) AS revenue
+    FROM {payments} GROUP BY day ORDER BY day"""
+
+LAST_STEP = """
+# Follow these orders in a browser: search for the key order-1017, order-1042 or order-1090.
+$ commitlake report --store {dir}/store --watch
 """
 
 
@@ -51,16 +84,34 @@ def demo(
         ),
     ] = Path("demo"),
 ) -> dict[str, Any]:
-    """Import a sample broker store, append to it and query it."""
+    """Import a small shop's broker, and follow its orders through delays, transactions and retries."""
     prepare_demo_directory(directory)
     quoted = shlex.quote(str(directory))
-    for explanation, template in TOUR:
-        command = template.format(dir=quoted)
-        print(f"\n# {explanation}\n$ commitlake {command}", flush=True)
+    for sentence, *commands in STORY:
+        print(f"\n# {sentence}")
+        for command in commands:
+            _run_command(command, directory)
+    _show_revenue(directory / "payments")
+    print(LAST_STEP.format(dir=quoted))
+    return {"store": str(directory / "store"), "report": str(directory / "report.html")}
+
+
+def _run_command(template: str, directory: Path) -> None:
+    """Print a command and run it in this process, so that all steps share one Spark session."""
+    print(f"$ commitlake {template.format(dir=shlex.quote(str(directory)))}", flush=True)
+    arguments = [word.format(dir=directory) for word in shlex.split(template.replace("\\\n", ""))]
+    # A program that reads stdout gets each command's JSON result. On a terminal they would bury the tables.
+    with redirect_stdout(io.StringIO()) if sys.stdout.isatty() else nullcontext():
         try:
-            run(shlex.split(command))  # In this process, so that all steps share one Spark session.
+            run([*arguments, "--quiet"])
         except SystemExit as step_exit:
             if step_exit.code:
                 raise
-    print(NEXT_STEPS.format(dir=quoted))
-    return {"store": str(directory / "store"), "report": str(directory / "report.html")}
+
+
+def _show_revenue(table: Path) -> None:
+    """Query the materialized table with Spark itself, because `sql` reads only a store."""
+    print(f"spark-sql> {REVENUE.format(payments=f'delta.`{table}`')}", flush=True)
+    spark = session("commitlake demo")
+    payments = spark.read.format("delta").load(absolute(spark, str(table)))
+    show(spark.sql(REVENUE, payments=payments), "table")

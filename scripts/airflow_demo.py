@@ -25,6 +25,7 @@ PROJECT = Path(__file__).resolve().parent.parent
 AIRFLOW = str(PROJECT / "scripts" / "airflow.sh")
 HOME = Path(os.environ.get("AIRFLOW_HOME") or PROJECT / ".airflow")
 DEMO = PROJECT / "demo" / "airflow"
+SAMPLE = "src/commitlake/sample"
 STORE = "demo/airflow/store"
 DAGS = ("ingest", "dispatch", "deliver", "transactions", "consume", "maintain", "quality")
 # Long enough for a cold start of Airflow on a small machine, followed by a Spark job.
@@ -56,7 +57,7 @@ def main() -> None:
 def extract_sample_broker() -> None:
     shutil.rmtree(DEMO, ignore_errors=True)
     DEMO.mkdir(parents=True)
-    with tarfile.open(PROJECT / "tests" / "data" / "store-a.tar.gz") as broker:
+    with tarfile.open(PROJECT / SAMPLE / "broker.tar.gz") as broker:
         broker.extractall(DEMO / "broker", filter="data")
 
 
@@ -67,7 +68,7 @@ def tour(api: httpx.Client) -> bool:
     tracker.trigger("ingest", {"import_from": "demo/airflow/broker/store"})
     tracker.next_run("dispatch")
     say("\n# Ingest a message file, which triggers dispatch again.")
-    tracker.trigger("ingest", {"input": "tests/data/messages.jsonl"})
+    tracker.trigger("ingest", {"input": f"{SAMPLE}/messages.jsonl"})
     tracker.next_run("dispatch")
     say("\n# Wait for the next scheduled deliver run, which appends due messages and triggers dispatch.")
     unpause(api, "deliver")

@@ -86,16 +86,6 @@ def typed(
 
 
 @pytest.mark.nightly
-def test_demo_writes_a_store_and_a_report(spark: SparkSession, commitlake: Commitlake, here: Path) -> None:
-    run = commitlake("demo", "--dir", here / "demo")
-    assert run.exit_status == 0, run.stderr
-    assert "<html" in (here / "demo" / "report.html").read_text(encoding="utf-8")
-    assert (
-        StoreTables(spark, run.result["store"]).commitlog.count() == 958 + 10 + 7
-    )  # imported, put, delivered
-
-
-@pytest.mark.nightly
 def test_broker_import_and_export_commands_run(commitlake: Commitlake, here: Path) -> None:
     broker = here / "demo" / "broker" / "store"
     of_topic = {"topic": "OrderTopic", "body": b"{}"}

@@ -20,7 +20,7 @@ Commitlake = Callable[..., JobRun]
 
 @pytest.fixture
 def demo(golden_a: StoreTables, golden_broker: Callable[[str], Path], tmp_path: Path) -> Path:
-    """What `make demo` leaves: a broker's directory and the store made from it."""
+    """A broker's directory and the store imported from it, at the paths that the demo uses."""
     demo = tmp_path / "demo"
     shutil.copytree(golden_a.uri.removeprefix("file:"), demo / "store")
     shutil.copytree(golden_broker("a"), demo / "broker" / "store")

@@ -29,5 +29,5 @@ def test_airflow_demo_runs(tmp_path: Path) -> None:
     assert [run.split(":")[0] for run in runs] == [
         "ingest", "dispatch", "ingest", "dispatch", "deliver", "dispatch", "quality",
     ], shown  # fmt: skip
-    assert "'appended': 10" in shown
+    assert "'appended': 3" in shown
     assert (PROJECT / "demo" / "airflow" / "report.html").stat().st_size > 10_000

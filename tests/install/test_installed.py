@@ -15,6 +15,7 @@ from tests.install.conftest import Installation
 pytestmark = pytest.mark.install
 
 SAMPLE_MESSAGES, SAMPLE_PENDING = 958, 7
+DEMO_MESSAGES, DEMO_PENDING = 703, 2
 COMMANDS = """
 put_messages --input orders.jsonl --selector pipelines.orders:select --compress-over 4
 settings set filterSupportUpload=true
@@ -88,15 +89,16 @@ class TestOldest(EveryEngine):
 
     def test_demo_and_spark_submit_run_every_stage(self, oldest: Installation) -> None:
         demo = {line["job"]: line for line in oldest.run("commitlake", "demo")}
-        assert demo["import_store"]["messages"] == SAMPLE_MESSAGES
-        assert demo["run_cycle"]["put_messages"]["appended"] == 10
+        assert demo["import_store"]["messages"] == DEMO_MESSAGES
+        assert demo["run_cycle"]["put_messages"]["appended"] == 3
+        assert (demo["consume"]["consumed"], demo["materialize"]["written"]) == (1, 84)
         assert "OrderTopic" in (oldest.project / demo["demo"]["report"]).read_text()
         assert (oldest.root / "cache/commitlake/jars/delta-spark_2.13-4.0.0.jar").exists()
 
         write_commands(oldest, "demo/store", COMMANDS)
         check_results(
             oldest.run("commitlake", "submit", "--profile", "ticks", "shell", "--file", "commands.txt"),
-            delivered=1,
+            delivered=DEMO_PENDING + 1,
         )
 
     def test_log_store_is_compiled_later_if_the_build_had_no_jdk(

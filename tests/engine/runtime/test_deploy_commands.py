@@ -1,4 +1,4 @@
-"""`submit`, `package`, `install_dags` and `demo`, without starting Spark."""
+"""`submit`, `package` and `install_dags`, without starting Spark."""
 
 import os
 import shutil
@@ -15,7 +15,6 @@ from commitlake.pipelines.engine.runtime import dag_files
 from commitlake.pipelines.engine.runtime.bundle import required_packages, write_code, write_profile
 from commitlake.pipelines.engine.runtime.delta_jars import delta_jars
 from commitlake.pipelines.engine.runtime.profiles import parse_profile
-from commitlake.pipelines.engine.runtime.sample import prepare_demo_directory
 from tests.conftest import PROJECT, run_job
 
 
@@ -96,20 +95,6 @@ def test_users_dag_is_overwritten_only_with_force(tmp_path: Path) -> None:
     assert [path.read_text() for path in tmp_path.iterdir()] == ["mine"]
     assert run_job(["install_dags", "--to", ".", "--force"]).exit_status == 0
     assert Path("ingest.py").read_text() != "mine"
-
-
-def test_demo_rejects_a_directory_it_did_not_create() -> None:
-    Path("demo/store").mkdir(parents=True)
-    assert run_job(["demo"]).result["error_code"] == "DIRECTORY_NOT_EMPTY"
-    assert Path("demo/store").exists()
-
-
-def test_second_demo_replaces_only_its_store(tmp_path: Path) -> None:
-    prepare_demo_directory(tmp_path)
-    Path("store").mkdir()
-    Path("notes.txt").touch()
-    prepare_demo_directory(tmp_path)
-    assert sorted(path.name for path in tmp_path.glob("[!.]*")) == ["broker", "messages.jsonl", "notes.txt"]
 
 
 @pytest.mark.slow

@@ -1,0 +1,1 @@
+"""The sample data and the application code of `commitlake demo`."""

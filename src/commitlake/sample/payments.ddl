@@ -1,0 +1,1 @@
+order_id BIGINT, method STRING, amount DECIMAL(10, 2), paid_at TIMESTAMP

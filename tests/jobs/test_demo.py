@@ -1,0 +1,133 @@
+"""The demo, its sample data, and the examples in --help, which use the demo's files."""
+
+import json
+import re
+import shlex
+import subprocess
+import sys
+import tarfile
+
+import pytest
+
+from commitlake.jobs.launch.cli import COMMAND_GROUPS
+from commitlake.jobs.launch.examples import EXAMPLES
+from commitlake.pipelines.engine.runtime.resources import SAMPLE
+from commitlake.pipelines.engine.runtime.sample import prepare_demo_directory
+from tests.conftest import run_job
+from tests.paths import PROJECT
+from tests.transcripts import assert_printed
+
+# These need a cluster, a terminal or a process of their own.
+NOT_RUN = {"archive", "publish", "demo", "register", "shell", "ui", *COMMAND_GROUPS["Deploy"]}
+
+
+@pytest.fixture(scope="module")
+def directory(tmp_path_factory):
+    return tmp_path_factory.mktemp("project")
+
+
+@pytest.fixture(scope="module")
+def output(directory):
+    """The lines that the demo prints on stdout and stderr."""
+    command = [sys.executable, "-m", "commitlake", "demo"]
+    ran = subprocess.run(command, cwd=directory, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    (directory / "output.txt").write_text(ran.stdout, encoding="utf-8")
+    assert ran.returncode == 0, ran.stdout
+    return ran.stdout.splitlines()
+
+
+@pytest.fixture(scope="module")
+def results(output):
+    return {line["job"]: line for line in (json.loads(line) for line in output if line.startswith("{"))}
+
+
+@pytest.mark.nightly
+def test_demo_resolves_the_payment_and_ships_the_dead_letter(results, output):
+    cycle = results["run_cycle"]
+    assert results["import_store"]["messages"] == 703
+    assert (cycle["put_messages"]["appended"], cycle["deliver"]["delivered"]) == (3, 0)
+    assert (cycle["check_transactions"]["checked"], cycle["check_transactions"]["committed"]) == (1, 1)
+    assert results["redrive"]["redriven"] == 1
+    assert (results["consume"]["consumed"], results["consume"]["failed"]) == (1, 0)
+    assert "order 1042 goes to PE by air" in output
+    # Of 90 orders, three were never paid and three were declined.
+    assert (results["materialize"]["written"], results["materialize"]["body_errors"]) == (84, 0)
+
+
+@pytest.mark.nightly
+def test_demo_writes_a_store_and_a_report(results, directory):
+    assert (results["demo"]["store"], results["demo"]["report"]) == ("demo/store", "demo/report.html")
+    assert "OrderTopic" in (directory / "demo/report.html").read_text(encoding="utf-8")
+    assert (directory / "demo/store/commitlog/_delta_log").is_dir()
+
+
+@pytest.mark.nightly
+def test_demo_shows_no_warning_or_system_topic(output):
+    assert [line for line in output if re.search(r"(?i)^warning|rmq_sys|SCHEDULE_TOPIC", line)] == []
+
+
+@pytest.mark.nightly
+def test_readme_shows_the_output(output):
+    (shown,) = re.findall(r"(?ms)^```text\n(# .*?)^```", (PROJECT / "README.md").read_text(encoding="utf-8"))
+    assert_printed(shown, output)
+
+
+@pytest.mark.nightly
+def test_help_examples_run(spark, output, directory, monkeypatch):
+    monkeypatch.chdir(directory)
+    results, errors = {}, {}
+    for name, example in EXAMPLES.items():
+        if name not in NOT_RUN:
+            # The suite's JVM has another working directory.
+            words = [
+                str(directory / word) if word.startswith("demo/") else word for word in shlex.split(example)
+            ]
+            run = run_job(words)
+            results[name] = run.result
+            if run.exit_status:
+                errors[name] = run.stderr
+    assert errors == {}
+    effects = {
+        "end_transactions": "committed",
+        "send_back": "sent_back",
+        "cancel": "cancelled",
+        "redrive": "matched",
+    }
+    assert {name: results[name][key] for name, key in effects.items()} == dict.fromkeys(effects, 1)
+
+
+def test_sample_names_no_machine():
+    with tarfile.open(SAMPLE / "broker.tar.gz") as archive:
+        assert {(entry.uid, entry.uname) for entry in archive} == {(0, "")}
+        content = b"".join(archive.extractfile(entry).read() for entry in archive)
+    assert set(re.findall(rb"\b(?:\d{1,3}\.){3}\d{1,3}\b", content)) <= {b"127.0.0.1"}
+    assert re.findall(rb"/(?:tmp|home|root|Users)/", content) == []
+    # Message ids start with the address of the producer or broker.
+    assert set(re.findall(rb"(?:UNIQ_KEY|ORIGIN_MESSAGE_ID)\x01(.{8})", content)) == {b"7F000001"}
+
+
+def test_demo_rejects_a_directory_it_did_not_create(tmp_path):
+    (tmp_path / "store").mkdir()
+    assert run_job(["demo", "--dir", str(tmp_path)]).result["error_code"] == "DIRECTORY_NOT_EMPTY"
+    assert (tmp_path / "store").exists()
+
+
+def test_second_demo_replaces_only_its_tables(tmp_path):
+    prepare_demo_directory(tmp_path)
+    unpacked = set(tmp_path.iterdir())
+    for name in ("store", "payments", "notes"):
+        (tmp_path / name).mkdir()
+    prepare_demo_directory(tmp_path)
+    assert set(tmp_path.iterdir()) == unpacked | {tmp_path / "notes"}
+
+
+def test_demo_keeps_user_files_in_a_directory_of_an_earlier_release(tmp_path):
+    for name in (".commitlake-demo", "messages.jsonl", "orders.ddl"):
+        (tmp_path / name).touch()
+    for name in ("broker", "store", "payments"):
+        (tmp_path / name).mkdir()
+    assert run_job(["demo", "--dir", str(tmp_path)]).result["error_code"] == "DIRECTORY_NOT_EMPTY"
+    assert (tmp_path / "store").exists()
+    (tmp_path / "payments").rmdir()
+    prepare_demo_directory(tmp_path)
+    assert (tmp_path / "broker/store/commitlog").is_dir()
