@@ -1,5 +1,6 @@
 """The example at the end of each command's --help. They use the files that `commitlake demo` creates."""
 
+# In an order in which they can run one after another.
 EXAMPLES = {
     "create_store": "create_store --store demo/empty --set messageDelayLevel='1s 5s 10s 30s 1m'",
     "settings": "settings --store demo/store set fileReservedTime=168",
@@ -29,8 +30,6 @@ EXAMPLES = {
     "maintain": "maintain --store demo/store --dry-run",
     "erase": "erase --store demo/store --where \"array_contains(keys, 'order-1042')\" --reason 'ticket 4711' --dry-run",
     "backup": "backup --store demo/store --to demo/backup",
-    "replicate": "replicate --store demo/slave --master demo/store",
-    "promote": "promote --store demo/slave --old-master demo/store",
     "validate": "validate --store demo/store --suite log --suite lineage",
     "report": "report --store demo/store --out report.html",
     "doctor": "doctor --store demo/store",
@@ -42,6 +41,8 @@ EXAMPLES = {
     "tail": "tail --store demo/store --topic OrderTopic -n 5",
     "metrics": "metrics --store demo/store",
     "shell": "shell --store demo/store",
+    "replicate": "replicate --store demo/slave --master demo/store",
+    "promote": "promote --store demo/slave --old-master demo/store",
 }
 
 
