@@ -1,16 +1,19 @@
 """Targets together with retention, compaction, monitoring, validation, replication and backups."""
 
 import shutil
+from pathlib import Path
 
 import pytest
 from deltalake import DeltaTable
 
 from commitlake.pipelines.monitoring.report import targets
 from commitlake.pipelines.monitoring.report.queries import run_queries
+from commitlake.pipelines.reading.materialize import operation
 from commitlake.pipelines.reading.materialize.status import target_statuses
 from commitlake.pipelines.storage.store.sql_text import delta_table
 from commitlake.pipelines.storage.store.store import StoreTables
 from tests.harness import START_MS, StoreHarness
+from tests.maintenance.maintain.test_upkeep import aged
 from tests.reading.materialize.scenario import DAY_MS, TOPIC, Scenario
 from tests.replication.replicate.test_replicate import slave_of
 
@@ -142,3 +145,36 @@ def test_backup_does_not_write_the_stores_targets(harness, tmp_path):
     assert restored.error() == "TARGET_OF_ANOTHER_STORE"
     assert restored.materialize("--take-over")["written"] == 1
     assert orders.values("id") == [1, 2]
+
+
+def test_every_applies_rebuild_once_and_follows_new_messages(harness, monkeypatch):
+    orders = Scenario(harness(), "id INT")
+    orders.append({"id": 1})
+    refresh, rebuilds = operation.refresh, []
+
+    def refresh_then_append(context, uri, request):
+        counts = refresh(context, uri, request)
+        rebuilds.append(request.rebuild)
+        if len(rebuilds) == 1:
+            orders.append({"id": 2})
+        return counts
+
+    monkeypatch.setattr(operation, "refresh", refresh_then_append)
+    monkeypatch.setattr(
+        "commitlake.jobs.materialize.repeat", lambda _run, _every, _for, step: [step(), step()]
+    )
+    assert orders.materialize("--rebuild", "--every", 0.1)["written"] == 2
+    assert (rebuilds, orders.values("id")) == ([True, False], [1, 2])
+
+
+def test_maintain_vacuums_a_target(harness):
+    orders = Scenario(harness(), "id INT")
+    orders.append({"id": 1})
+    orders.materialize()
+    (written,) = map(Path, orders.data_files())
+    abandoned, in_progress = (written.with_name(f"{name}.parquet") for name in ("abandoned", "in-progress"))
+    for file in (abandoned, in_progress):
+        file.write_bytes(b"x" * 1000)
+    aged(orders.store, 10, written, abandoned, *Path(orders.to, "_delta_log").iterdir())
+    assert orders.api.maintain().bytes_freed == 1000
+    assert (orders.data_files(), orders.values("id")) == ({str(written), str(in_progress)}, [1])
