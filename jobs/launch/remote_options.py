@@ -1,7 +1,9 @@
 """The options that `archive` and `publish` share, and how they repeat and report failed queues."""
 
+import time
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import count
 from typing import Annotated, Any
 
 import typer
@@ -11,7 +13,13 @@ from commitlake.jobs.launch.run import Run
 from commitlake.jobs.launch.ticks import expect_interval, repeat
 from commitlake.pipelines.brokers.remoting.errors import PartialFailureError, RemotingError
 from commitlake.pipelines.errors import BadInput, StoreError
+from commitlake.pipelines.monitoring.execution.history import record_run
+from commitlake.pipelines.monitoring.execution.result_line import result_line
+from commitlake.pipelines.monitoring.execution.run import system_time_ms
 from commitlake.pipelines.storage.store.result import OperationResult
+
+# How often a lasting failure is recorded again. The alert CommitlakeJobFailing looks back one hour.
+RECORD_FAILURE_EVERY_MS = 600_000
 
 _access = partial(typer.Option, rich_help_panel="Cluster access")
 Namesrv = Annotated[
@@ -55,15 +63,18 @@ def run_rounds(
 ) -> dict[str, Any]:
     """Run `step` once or repeatedly. Return its last result, with the counts in `summed` totalled over all rounds.
 
-    A repeating command outlasts an outage of the cluster. It exits with status 1 if its last round failed.
+    A repeating command outlasts an outage of the cluster. It exits with status 1 if its last round failed. Failures and
+    recoveries are recorded in `job_runs` meanwhile, because the lag of an unreachable broker is unknown and cannot alert.
     """
     expect_interval(every, lasting)
     totals: dict[str, Any] = {}
     failure: StoreError | None = None
+    numbers, recorded_ms = count(1), 0
 
     def one_round() -> None:
-        nonlocal failure
+        nonlocal failure, recorded_ms
         previous, failure = failure, None
+        number, started_ms, started = next(numbers), system_time_ms(), time.monotonic()
         try:
             counts = step().as_dict()
         except PartialFailureError as partial_failure:
@@ -78,6 +89,14 @@ def run_rounds(
         totals.update(counts | {name: totals.get(name, 0) + counts.get(name, 0) for name in summed})
         if every is not None and failure is not None and str(failure) != str(previous):
             run.warn(str(failure))
+        if every is None and run.wrote:
+            return  # recorded when the job ends
+        is_overdue = failure is not None and started_ms - recorded_ms >= RECORD_FAILURE_EVERY_MS
+        if is_overdue or (failure is None) != (previous is None):
+            status, error = ("ok", {}) if failure is None else ("failed", {"error_code": failure.code})
+            line = result_line(run.job, status, run.store_uri, time.monotonic() - started, counts | error)
+            record_run(run, started_ms, line, number)
+            recorded_ms = started_ms
 
     one_round() if every is None else repeat(run, every, lasting, one_round)
     if failure is None:

@@ -17,12 +17,16 @@ from commitlake.schemas import JOB_RUNS
 log = logging.getLogger("commitlake")
 
 
-def record_run(run: BaseRun, started_ms: int, line: dict[str, Any]) -> None:
-    """Append a job's JSON result to `job_runs`. If that fails, only warn, because the job's own work is committed."""
+def record_run(run: BaseRun, started_ms: int, line: dict[str, Any], round_number: int | None = None) -> None:
+    """Append a job's JSON result to `job_runs`. If that fails, only warn, because the job's own work is committed.
+
+    `round_number` marks the result of one round of a job that keeps running.
+    """
+    run_id = run.run_id if round_number is None else f"{run.run_id}:{round_number}"
     try:
         # File names in the result need not be valid UTF-8.
         result = json.dumps(line, ensure_ascii=False).encode(errors="replace").decode()
-        row = (run.job, run.run_id, started_ms, line["seconds"], line["status"], result)
+        row = (run.job, run_id, started_ms, line["seconds"], line["status"], result)
         rows = frame_of(run.spark, [row], JOB_RUNS.columns).coalesce(1)
 
         def plan(snapshot: Snapshot) -> Plan:

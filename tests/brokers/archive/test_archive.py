@@ -205,3 +205,24 @@ def test_bad_input_writes_nothing(cluster, store, commitlake):
         run = commitlake("archive", "--store", store.uri, "--namesrv", cluster.address, *more)
         assert (run.exit_status, run.result["error_code"]) == (2, code)
     assert (current_format(store), store.archive_positions.count()) == (3, 0)
+
+
+def test_outage_is_recorded_although_nothing_was_written(cluster, open_store, commitlake, monkeypatch):
+    store = open_store()
+    cluster.create("T")
+    arguments = ("archive", "--store", store.uri, "--namesrv", cluster.address, "--topic", "T")
+    assert commitlake(*arguments).exit_status == 0
+    cluster.advertised["broker-b"] = None
+    assert commitlake(*arguments).exit_status == 1
+
+    def fail_twice_then_succeed_twice(_run, _every, _for, one_round):
+        for number in range(4):
+            if number == 2:
+                cluster.advertised.clear()
+            one_round()
+
+    monkeypatch.setattr("commitlake.jobs.launch.remote_options.repeat", fail_twice_then_succeed_twice)
+    assert commitlake(*arguments, "--every", 1).exit_status == 0
+    runs = store.job_runs.where("job = 'archive'").orderBy("started_ms").collect()
+    assert [run.status for run in runs] == ["ok", "failed", "failed", "ok"]
+    assert len({run.run_id for run in runs}) == 4
