@@ -9,6 +9,7 @@ Each queue is one partition. The source commits nothing to the cluster: a stream
 import warnings
 import zlib
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -69,6 +70,17 @@ SCHEMA = pa.schema(
 )
 
 
+@contextmanager
+def _codes_in_messages() -> Iterator[None]:
+    """Put an error's code into its message, because Spark passes on only the text of a worker's exception."""
+    try:
+        yield
+    except StoreError as error:
+        if not str(error).startswith(prefix := f"[{error.code}] "):
+            error.args = (f"{prefix}{error}",)
+        raise
+
+
 class RocketmqSource(DataSource):
     """Reads a running cluster's topics, as format `rocketmq`. The options are `namesrv` and `topic`, among others."""
 
@@ -79,9 +91,11 @@ class RocketmqSource(DataSource):
     def schema(self) -> StructType:
         return from_arrow_schema(SCHEMA)
 
+    @_codes_in_messages()
     def reader(self, schema: StructType) -> "RocketmqBatchReader":
         return RocketmqBatchReader(SourceOptions.parse(self.options, is_stream=False))
 
+    @_codes_in_messages()
     def streamReader(self, schema: StructType) -> "RocketmqStreamReader":
         return RocketmqStreamReader(SourceOptions.parse(self.options, is_stream=True))
 
@@ -100,10 +114,11 @@ class RocketmqBatchReader(DataSourceReader):
     def __init__(self, options: SourceOptions) -> None:
         self._options = options
 
+    @_codes_in_messages()
     def partitions(self) -> Sequence[InputPartition]:
         options = self._options
         with Client(options.access, options.group) as client:
-            bounds = _queue_bounds(client, [client.route(topic) for topic in options.topics], {})
+            bounds = _first_bounds(client, options)
             starts = _resolve(client, bounds, options.start, FIRST)
             ends = _resolve(client, bounds, options.end, LAST)
         return [
@@ -131,6 +146,7 @@ class RocketmqStreamReader(DataSourceStreamReader):
         self._absent: Offsets = {}
         self._last: dict[RemoteQueue, int] = {}
 
+    @_codes_in_messages()
     def initialOffset(self) -> dict[str, Any]:
         if self._first_bounds is None:
             self.latestOffset()
@@ -141,11 +157,12 @@ class RocketmqStreamReader(DataSourceStreamReader):
         oldest = {queue for queue, offset in starts.items() if offset == bounds[queue].start}
         return {"queues": nested({queue: starts[queue] for queue in starts.keys() - oldest}), "initial": True}
 
+    @_codes_in_messages()
     def latestOffset(self) -> dict[str, Any]:
         topics = self._options.topics
         with Client(self._options.access, self._options.group) as client:
             if self._first_bounds is None:
-                bounds = self._first_bounds = _queue_bounds(client, list(map(client.route, topics)), {})
+                bounds = self._first_bounds = _first_bounds(client, self._options)
             else:
                 bounds = patiently(
                     lambda: _queue_bounds(
@@ -166,6 +183,7 @@ class RocketmqStreamReader(DataSourceStreamReader):
             "slaves": slaves,
         }
 
+    @_codes_in_messages()
     def partitions(self, start: dict[str, Any], end: dict[str, Any]) -> Sequence[InputPartition]:
         ends = unnested(end["queues"])
         starts = unnested(start["queues"])
@@ -242,6 +260,22 @@ def _checksums(stream_offset: dict[str, Any]) -> dict[tuple[RemoteQueue, int], i
     return {(queue, offsets[queue]): each for queue, each in unnested(stream_offset.get("last", {})).items()}
 
 
+def _first_bounds(client: Client, options: SourceOptions) -> dict[RemoteQueue, PullRange]:
+    """Return the offsets of all queues, provided that the brokers in the option `brokers` are among them.
+
+    A name server forgets a stopped broker entirely, so only the user can tell that one is missing.
+    """
+    bounds = _queue_bounds(client, [client.route(topic) for topic in options.topics], {})
+    found = {queue.broker_name for queue in bounds}
+    if missing := sorted(options.brokers - found):
+        raise RemotingError(
+            f"The name servers list no queue of these topics on {', '.join(missing)}, only on "
+            f"{', '.join(sorted(found))}. Start the missing brokers, or correct the option brokers.",
+            code="ROCKETMQ_UNREACHABLE",
+        )
+    return bounds
+
+
 def _queue_bounds(
     client: Client, routes: Sequence[Route], known_ends: Offsets
 ) -> dict[RemoteQueue, PullRange]:
@@ -282,7 +316,7 @@ def _read(options: SourceOptions, partition: InputPartition) -> Iterator[pa.Reco
     if not isinstance(partition, QueuePartition):  # Spark passes None if there are no partitions
         return
     queue, offset, has_read = partition.wanted.queue, partition.wanted.start, not partition.from_oldest
-    with Client(options.access, options.group) as client:
+    with _codes_in_messages(), Client(options.access, options.group) as client:
         if partition.from_oldest:
             offset = max(
                 offset, patiently(lambda: client.pull_one(queue, partition.wanted.address, 0)).min_offset

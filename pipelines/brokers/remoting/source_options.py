@@ -24,7 +24,7 @@ Offsets = dict[RemoteQueue, int]
 Boundary = str | int | Offsets
 
 NAMES = (
-    *("namesrv", "topic", "path", "group", "failOnDataLoss"),
+    *("namesrv", "topic", "path", "brokers", "group", "failOnDataLoss"),
     *("startingOffsets", "startingTime", "endingOffsets", "endingTime"),
     *("namespace", "namespaceV2", "tls", "tlsCa", "tlsServerName"),
 )
@@ -38,6 +38,7 @@ class SourceOptions:
 
     access: Access
     topics: tuple[str, ...]
+    brokers: frozenset[str]
     group: str | None
     start: Boundary
     end: Boundary
@@ -55,9 +56,7 @@ class SourceOptions:
                 " ".join([f"There is no option {name}; expected one of {', '.join(NAMES)}.", *similar])
             )
         given = {names[name.lower()]: value for name, value in options.items()}
-        topics = [
-            each.strip() for each in given.get("topic", given.get("path", "")).split(",") if each.strip()
-        ]
+        topics = _names(given.get("topic", given.get("path", "")))
         if not topics or "namesrv" not in given:
             raise _invalid(
                 'Expected the options namesrv and topic, as in .option("namesrv", "HOST:PORT").load("TOPIC").'
@@ -79,6 +78,7 @@ class SourceOptions:
         return cls(
             resolve_access(endpoint),
             tuple(dict.fromkeys(topics)),
+            frozenset(_names(given.get("brokers", ""))),
             given.get("group"),
             start,
             _boundary(given, "ending", LAST, now_ms),
@@ -115,6 +115,10 @@ def unnested(topics: Mapping[str, Mapping[str, Mapping[str, int]]]) -> Offsets:
         for broker, queues in brokers.items()
         for queue_id, offset in queues.items()
     }
+
+
+def _names(text: str) -> list[str]:
+    return [each.strip() for each in text.split(",") if each.strip()]
 
 
 def _boundary(given: Mapping[str, str], side: str, default: str, now_ms: int) -> Boundary:

@@ -94,6 +94,15 @@ def test_expired_start_is_data_loss_only_if_requested(options, cluster):
         assert read(options | {"failOnDataLoss": "false"}) == ["a2", "a3", "b0"]
 
 
+def test_read_fails_without_an_expected_broker(options, cluster):
+    options |= {"brokers": "broker-a, broker-b"}
+    assert len(read(options)) == 5
+    cluster.advertised["broker-b"] = None
+    for start in (read, lambda options: Stream(options).next_batch()):
+        with pytest.raises(StoreError, match=r"^\[ROCKETMQ_UNREACHABLE\] The .* on broker-b"):
+            start(options)
+
+
 def test_read_resumes_after_dropped_connection(options, cluster):
     cluster.a.add("T", 0, *["m"] * 100)
     drops = [None]
