@@ -194,7 +194,11 @@ def errors_page() -> Iterator[str]:
         meanings.setdefault(code, text)
     yield table(
         ("Code", "Meaning", "Exception"),
-        ((f"`{code}`", meanings[code], ", ".join(sorted(classes[code]))) for code in sorted(classes)),
+        # A code that is chosen at run time appears only among the meanings.
+        (
+            (f"`{code}`", meanings[code], ", ".join(sorted(classes[code])) or "StoreError")
+            for code in sorted(meanings)
+        ),
     )
 
 
