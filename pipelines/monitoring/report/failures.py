@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 
 from commitlake.pipelines.formatting import plural
+from commitlake.pipelines.monitoring.report.links import message_link, search_link
 from commitlake.pipelines.monitoring.report.parts import ReportColumn, ReportTable, Section, table
 from commitlake.pipelines.monitoring.report.queries import ROWS_SHOWN, ReportRows, report_query
 
@@ -39,7 +40,8 @@ DEAD_LETTERS = report_query(
 NEWEST_DEAD_LETTERS = report_query(
     "newest-dead",
     f"""
-    SELECT store_timestamp, `group`, original_topic, message_id, error, substring(body_text, 1, 200) AS body
+    SELECT store_timestamp, `group`, original_topic, message_id, physical_offset, error,
+           substring(body_text, 1, 200) AS body
     FROM dead_letters
     WHERE NOT redriven
     ORDER BY physical_offset DESC
@@ -105,11 +107,11 @@ def failures(found: Mapping[str, ReportRows], now_ms: int) -> Section:
             ReportColumn("dead_letters", "Dead letters", "count"),
             ReportColumn("redriven", "Redriven", "count"),
         )
-        tables.append(_by_group("Dead letters", dead, *counts))
+        tables.append(_by_group("Dead letters", "dead_letters", dead, *counts))
     tables += [detail for detail in _reason_tables(found) if detail.rows]
     if retries.rows:
         counts = ReportColumn("retries", "Retries", "count"), ReportColumn("messages", "Messages", "count")
-        tables.append(_by_group("Retries", retries, *counts))
+        tables.append(_by_group("Retries", "retries", retries, *counts))
     if reasons.rows:
         tables.append(
             table(
@@ -150,7 +152,7 @@ def _reason_tables(found: Mapping[str, ReportRows]) -> tuple[ReportTable, ...]:
             ReportColumn("store_timestamp", "Stored, UTC", "moment"),
             ReportColumn("group", "Group"),
             ReportColumn("original_topic", "Topic"),
-            ReportColumn("message_id", "Message id"),
+            ReportColumn("message_id", "Message id", link=lambda row: message_link(row["physical_offset"])),
             ReportColumn("error", "Error", "code"),
             ReportColumn("body", "Start of body", "code"),
         ),
@@ -166,12 +168,16 @@ def _reason_tables(found: Mapping[str, ReportRows]) -> tuple[ReportTable, ...]:
     )
 
 
-def _by_group(title: str, found: ReportRows, *counts: ReportColumn) -> ReportTable:
+def _by_group(title: str, view: str, found: ReportRows, *counts: ReportColumn) -> ReportTable:
     return table(
         title,
         found,
-        ReportColumn("group", "Group"),
-        ReportColumn("original_topic", "Topic"),
+        ReportColumn("group", "Group", link=lambda row: search_link(view=view, group=row["group"])),
+        ReportColumn(
+            "original_topic",
+            "Topic",
+            link=lambda row: search_link(view=view, group=row["group"], topic=row["original_topic"]),
+        ),
         *counts,
         ReportColumn("most_failures", "Max failures", "count"),
         ReportColumn("last_ms", "Last, UTC", "moment"),

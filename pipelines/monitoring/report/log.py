@@ -8,6 +8,7 @@ from commitlake.pipelines.monitoring.report.parts import Chart, Section, Tile
 from commitlake.pipelines.monitoring.report.queries import ReportQuery, ReportRows, report_query
 from commitlake.pipelines.monitoring.report.readers import counted_topics
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, PLAIN, TRANSACTION_BITS
+from commitlake.pipelines.storage.rocketmq.names import FIRST_GROUPS, RESERVED_GROUP_PREFIX
 from commitlake.schemas.queue_bounds import LOG_BOUNDS_QUEUE, LOG_TOPIC
 
 # Runs before the other queries, because its time range determines the throughput buckets.
@@ -46,9 +47,10 @@ UNDISPATCHED = report_query(
     """,
 )
 
+# Leaves out the groups that every broker creates for itself.
 GROUPS = report_query(
     "all-groups",
-    """
+    f"""
     SELECT count(*) AS groups, count_if(has_read) AS groups_that_read
     FROM (
         SELECT `group`, bool_or(has_read) AS has_read
@@ -59,6 +61,7 @@ GROUPS = report_query(
         )
         GROUP BY `group`
     )
+    WHERE NOT startswith(`group`, '{RESERVED_GROUP_PREFIX}') AND (has_read OR `group` NOT IN {FIRST_GROUPS})
     """,
 )
 

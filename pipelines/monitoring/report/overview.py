@@ -43,7 +43,7 @@ def overview(snapshot: Snapshot, now_ms: int, pause: Callable[[], object] | None
     found = run_queries(snapshot, [log.LOG], pause)
     queries = [
         log.HEAD, log.UNDISPATCHED, log.GROUPS, log.throughput(found["log"]),
-        readers.TOPICS, readers.LAG,
+        readers.topics_query(snapshot.store.settings), readers.LAG,
         *waiting.queries(now_ms),
         failures.DEAD_LETTERS, failures.NEWEST_DEAD_LETTERS, failures.SEND_BACKS,
         failures.RETRIES, failures.REASONS, failures.REJECTED,

@@ -1,7 +1,7 @@
 """The data model that the HTML template renders."""
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from commitlake.pipelines.monitoring.report.queries import ROWS_SHOWN, ReportQuery, ReportRows
@@ -32,20 +32,29 @@ class Chart:
 
 @dataclass(frozen=True)
 class ReportColumn:
+    """A column of a table. `link` returns the address of a row's messages, which only a served report uses."""
+
     name: str
     label: str
     kind: CellFormat = "text"
+    link: Callable[[Mapping[str, Any]], str] | None = None
 
 
 @dataclass(frozen=True)
 class ReportTable:
-    """A sortable, filterable table in the HTML report. `note` tells the reader if rows were left out."""
+    """A sortable, filterable table in the HTML report.
+
+    Attributes:
+        note: Tells the reader if rows were left out.
+        is_folded: Whether it is hidden until the reader opens it.
+    """
 
     title: str
     columns: Sequence[ReportColumn]
     rows: Sequence[Mapping[str, Any]]
     query: str
     note: str = ""
+    is_folded: bool = False
 
 
 @dataclass(frozen=True)
@@ -76,3 +85,15 @@ def table(title: str, found: ReportRows, *columns: ReportColumn) -> ReportTable:
         else ""
     )
     return ReportTable(title, columns, found.rows, found.query.name, note)
+
+
+def with_rows_folded(
+    whole: ReportTable, title: str, is_folded: Callable[[Mapping[str, Any]], bool]
+) -> list[ReportTable]:
+    """Move some rows of a table to a second, folded one with this title. Empty tables are omitted."""
+    folded = [row for row in whole.rows if is_folded(row)]
+    parts = (
+        replace(whole, rows=[row for row in whole.rows if not is_folded(row)]),
+        replace(whole, title=f"{title} ({len(folded):,})", rows=folded, is_folded=True),
+    )
+    return [part for part in parts if part.rows]

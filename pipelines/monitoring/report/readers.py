@@ -1,28 +1,22 @@
 """Report sections on topics and consumer lag."""
 
 from collections.abc import Mapping
+from typing import Any
 
 from commitlake.pipelines.formatting import count, plural
 from commitlake.pipelines.monitoring.report.charts import by_name
-from commitlake.pipelines.monitoring.report.parts import Chart, ReportColumn, Section, table
-from commitlake.pipelines.monitoring.report.queries import ROWS_SHOWN, ReportRows, report_query
-
-TOPICS = report_query(
-    "topics",
-    f"""
-    SELECT topic,
-           count(*) AS queues,
-           coalesce(try_sum(max_offset - min_offset), 9223372036854775807) AS messages,
-           max(max_offset - min_offset) AS largest_queue,
-           unix_millis(max(last_updated)) AS last_message_ms,
-           count(*) OVER () AS topics,
-           count_if(max(max_offset - min_offset) > 0) OVER () AS topics_with_messages
-    FROM topic_status
-    GROUP BY topic
-    ORDER BY messages DESC, topic
-    LIMIT {ROWS_SHOWN}
-    """,
+from commitlake.pipelines.monitoring.report.links import search_link
+from commitlake.pipelines.monitoring.report.parts import Chart, ReportColumn, Section, table, with_rows_folded
+from commitlake.pipelines.monitoring.report.queries import ROWS_SHOWN, ReportQuery, ReportRows, report_query
+from commitlake.pipelines.storage.rocketmq.names import (
+    DEAD_LETTER_PREFIX,
+    RESERVED_GROUP_PREFIX,
+    RETRY_PREFIX,
+    SYSTEM_PREFIX,
+    system_topic_names,
 )
+from commitlake.pipelines.storage.rocketmq.settings import Settings
+from commitlake.pipelines.storage.store.sql_text import text_literal
 
 LAG = report_query(
     "lag",
@@ -44,15 +38,40 @@ LAG = report_query(
 )
 
 
+def topics_query(settings: Settings) -> ReportQuery:
+    """Build the query for the size of each topic. Some system topics are named after the broker and its cluster."""
+    names = ", ".join(map(text_literal, sorted(system_topic_names(settings))))
+    prefixes = "|".join((SYSTEM_PREFIX, RETRY_PREFIX, DEAD_LETTER_PREFIX))
+    return report_query(
+        "topics",
+        f"""
+        SELECT topic, is_system,
+               count(*) AS queues,
+               coalesce(try_sum(max_offset - min_offset), 9223372036854775807) AS messages,
+               max(max_offset - min_offset) AS largest_queue,
+               unix_millis(max(last_updated)) AS last_message_ms,
+               count_if(NOT is_system) OVER () AS topics,
+               count_if(NOT is_system AND max(max_offset - min_offset) > 0) OVER () AS topics_with_messages
+        FROM (
+            SELECT *, topic RLIKE '^({prefixes})' OR topic IN ({names}) AS is_system
+            FROM topic_status
+        )
+        GROUP BY topic, is_system
+        ORDER BY is_system, messages DESC, topic
+        LIMIT {ROWS_SHOWN}
+        """,
+    )
+
+
 def counted_topics(result: ReportRows) -> tuple[int, int]:
-    """Return the number of topics and of non-empty topics, including those beyond the row limit."""
+    """Return the number of topics and of non-empty topics, including those beyond the row limit but no system topics."""
     return (result.first["topics"], result.first["topics_with_messages"]) if result.rows else (0, 0)
 
 
 def topics(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     result = found["topics"]
     topics, topics_with_messages = counted_topics(result)
-    with_messages = [row for row in result.rows if row["messages"]]
+    with_messages = [row for row in result.rows if row["messages"] and not row["is_system"]]
     lead = f"{plural(topics, 'topic')}, {count(topics_with_messages)} with dispatched messages."
     titles = {"topic": "topic", "messages": "messages", "queues": "queues"}
     chart = Chart(
@@ -64,38 +83,51 @@ def topics(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     shown = table(
         "Topics",
         result,
-        ReportColumn("topic", "Topic"),
+        ReportColumn("topic", "Topic", link=_topic_link),
         ReportColumn("queues", "Queues", "count"),
         ReportColumn("messages", "Messages", "count"),
         ReportColumn("largest_queue", "Largest queue", "count"),
         ReportColumn("last_message_ms", "Last message, UTC", "moment"),
     )
+    tables = with_rows_folded(shown, "System topics", lambda row: row["is_system"])
     return Section(
-        "topics", "Topics and queues", lead, [result.query], (), (chart,) if with_messages else (), (shown,)
+        "topics", "Topics and queues", lead, [result.query], (), (chart,) if with_messages else (), tables
     )
 
 
 def groups(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     result = found["lag"]
-    if not result.rows:
-        return Section("groups", "Groups", "No group has read anything yet.", [result.query])
-    behind = [{**row, "reader": f"{row['group']} · {row['topic']}"} for row in result.rows if row["lag"]]
-    lag = result.total("lag")
+    own = [row for row in result.rows if not _is_system_reader(row)]
+    behind = [{**row, "reader": f"{row['group']} · {row['topic']}"} for row in own if row["lag"]]
+    lag = sum(row["lag"] for row in behind)
     lead = (
         f"Total lag is {plural(lag, 'message')}. Group {behind[0]['group']} is furthest behind, on {behind[0]['topic']}."
         if behind
         else "Every group is caught up."
+        if own
+        else "No group has read anything yet."
     )
     titles = {"group": "group", "topic": "topic", "lag": "lag"}
     chart = Chart("Consumer lag", by_name(behind, "reader", "lag", "messages", titles), "lag", lead)
     shown = table(
         "Lag",
         result,
-        ReportColumn("group", "Group"),
-        ReportColumn("topic", "Topic"),
+        ReportColumn("group", "Group", link=lambda row: search_link(topic=row["topic"], group=row["group"])),
+        ReportColumn("topic", "Topic", link=_topic_link),
         ReportColumn("queues", "Queues", "count"),
         ReportColumn("lag", "Lag", "count"),
         ReportColumn("largest_lag", "Max queue lag", "count"),
         ReportColumn("last_read_ms", "Last commit, UTC", "moment"),
     )
-    return Section("groups", "Groups", lead, [result.query], (), (chart,) if behind else (), (shown,))
+    tables = with_rows_folded(shown, "System groups and idle retry topics", _is_system_reader)
+    return Section("groups", "Groups", lead, [result.query], (), (chart,) if behind else (), tables)
+
+
+def _is_system_reader(row: Mapping[str, Any]) -> bool:
+    """Return whether a row of LAG is a broker's internal group, or a retry topic with nothing to read."""
+    is_idle_retry_topic = row["topic"].startswith(RETRY_PREFIX) and not row["lag"]
+    return is_idle_retry_topic or row["group"].startswith(RESERVED_GROUP_PREFIX)
+
+
+def _topic_link(row: Mapping[str, Any]) -> str:
+    return search_link(topic=row["topic"])

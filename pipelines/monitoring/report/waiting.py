@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 
 from commitlake.pipelines.formatting import duration, moment, plural
 from commitlake.pipelines.monitoring.report.charts import by_step
+from commitlake.pipelines.monitoring.report.links import search_link
 from commitlake.pipelines.monitoring.report.parts import Chart, ReportColumn, Section, table
 from commitlake.pipelines.monitoring.report.queries import ROWS_SHOWN, ReportQuery, ReportRows, report_query
 
@@ -24,15 +25,19 @@ MAX_BUCKET_ROWS = 2 * (len(HORIZONS) + 2)
 
 def queries(now_ms: int) -> list[ReportQuery]:
     """Build the queries that group delayed messages by due time and open transactions by age, as of `now_ms`."""
-    due = _steps([(name, f"due_ms <= {now_ms + most}") for name, most in ((OVERDUE, 0), *HORIZONS)], LATER)
+    due = _steps([(name, f"final_ms <= {now_ms + most}") for name, most in ((OVERDUE, 0), *HORIZONS)], LATER)
     age = _steps([(name, f"born_timestamp >= {now_ms - most}") for name, most in AGES], OLDER)
+    # `due_ms` ends only the current delay level. `due_time` is final, but null outside the calendar.
     # GROUPING SETS computes the histogram and the per-topic table in one scan.
     return [
         report_query(
             "scheduled",
             f"""
-            SELECT due, kind, topic, count(*) AS messages, min(due_ms) AS next_due_ms, max(due_ms) AS last_due_ms
-            FROM (SELECT {due} AS due, kind, real_topic AS topic, due_ms FROM scheduled_messages)
+            SELECT due, kind, topic, count(*) AS messages, min(final_ms) AS next_due_ms, max(final_ms) AS last_due_ms
+            FROM (
+                SELECT {due} AS due, kind, real_topic AS topic, final_ms
+                FROM (SELECT *, coalesce(unix_millis(due_time), due_ms) AS final_ms FROM scheduled_messages)
+            )
             GROUP BY GROUPING SETS ((due, kind), (topic, kind))
             ORDER BY due IS NULL, next_due_ms, topic
             LIMIT {ROWS_SHOWN + MAX_BUCKET_ROWS}
@@ -76,7 +81,9 @@ def delays(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     shown = table(
         "Scheduled, by topic",
         by_topic,
-        ReportColumn("topic", "Topic"),
+        ReportColumn(
+            "topic", "Topic", link=lambda row: search_link(view="scheduled_messages", topic=row["topic"])
+        ),
         ReportColumn("kind", "Kind"),
         ReportColumn("messages", "Messages", "count"),
         ReportColumn("next_due_ms", "Next due, UTC", "moment"),
@@ -105,7 +112,9 @@ def transactions(found: Mapping[str, ReportRows], now_ms: int) -> Section:
         "Pending, by producer group",
         pending,
         ReportColumn("producer_group", "Producer group"),
-        ReportColumn("topic", "Topic"),
+        ReportColumn(
+            "topic", "Topic", link=lambda row: search_link(view="half_messages", topic=row["topic"])
+        ),
         ReportColumn("messages", "Half messages", "count"),
         ReportColumn("max_checks", "Max checks", "count"),
         ReportColumn("oldest_ms", "Oldest, UTC", "moment"),

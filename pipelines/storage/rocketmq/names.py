@@ -105,7 +105,12 @@ def belongs_to_group(topic: str) -> bool:
 
 def is_system_topic(name: str, settings: Settings) -> bool:
     """Return whether the topic is reserved for the store, so that users cannot create, update or delete it."""
-    return name.startswith(SYSTEM_PREFIX) or name in FIXED_SYSTEM_TOPICS | {
+    return name.startswith(SYSTEM_PREFIX) or name in system_topic_names(settings)
+
+
+def system_topic_names(settings: Settings) -> frozenset[str]:
+    """Return the system topics that do not start with SYSTEM_PREFIX."""
+    return FIXED_SYSTEM_TOPICS | {
         settings["brokerName"],
         settings["brokerClusterName"],
         reply_topic(settings),

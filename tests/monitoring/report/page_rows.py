@@ -4,13 +4,14 @@ from typing import Any
 
 from commitlake.pipelines.monitoring.report import failures, log, readers, replicas, upkeep, waiting
 from commitlake.pipelines.monitoring.report.queries import ReportRows
+from commitlake.pipelines.storage.rocketmq.settings import Settings
 
 NOW = 1_795_251_600_000  # 2026-11-21 09:00:00 UTC
 # What a page must show as it is: what a broker takes for a topic is narrow, what a log holds may be anything.
 NASTY = "</script><script>alert(1)</script><img src=x onerror=alert(1)>\"'&{{ 7 * 7 }}"
 
-TOPICS_ARE_3 = {"topics": 3, "topics_with_messages": 0}
-TOPICS_ARE_40 = {"topics": 40, "topics_with_messages": 39}
+ONLY_SYSTEM = {"is_system": True, "topics": 0, "topics_with_messages": 0}
+TOPICS_ARE_40 = {"is_system": False, "topics": 40, "topics_with_messages": 39}
 
 EMPTY: dict[str, list[dict[str, Any]]] = {
     "log": [{"messages": 0, "bytes": None, "segments": 0, "first_ms": None, "last_ms": None}],
@@ -18,8 +19,7 @@ EMPTY: dict[str, list[dict[str, Any]]] = {
     "undispatched": [{"messages": 0, "bytes": None, "oldest_ms": None}],
     "all-groups": [{"groups": 8, "groups_that_read": 0}],
     "topics": [
-        {"topic": name, "queues": 1, "messages": 0, "largest_queue": 0, "last_message_ms": None}
-        | TOPICS_ARE_3
+        {"topic": name, "queues": 1, "messages": 0, "largest_queue": 0, "last_message_ms": None} | ONLY_SYSTEM
         for name in ("SELF_TEST_TOPIC", "TBW102", "TRANS_CHECK_MAX_TIME_TOPIC")
     ],
 }
@@ -39,10 +39,13 @@ FULL: dict[str, list[dict[str, Any]]] = {
             | TOPICS_ARE_40
             for n in range(38, 0, -1)
         ),
+        {"topic": "SCHEDULE_TOPIC_XXXX", "queues": 18, "messages": 900, "largest_queue": 900, "last_message_ms": NOW}
+        | TOPICS_ARE_40 | {"is_system": True},
     ],
     "lag": [
         {"group": NASTY, "topic": NASTY, "queues": 4, "lag": 120, "largest_lag": 40, "last_read_ms": NOW - 60_000},
         {"group": "shipping", "topic": "topic-5", "queues": 8, "lag": 0, "largest_lag": 0, "last_read_ms": NOW},
+        {"group": "CID_RMQ_SYS_TRANS", "topic": "HALF", "queues": 1, "lag": 7, "largest_lag": 7, "last_read_ms": NOW},
     ],
     "scheduled": [
         {"due": due, "topic": topic, "kind": kind, "messages": messages, "next_due_ms": next_due, "last_due_ms": last_due}
@@ -69,6 +72,7 @@ FULL: dict[str, list[dict[str, Any]]] = {
     ],
     "newest-dead": [
         {"store_timestamp": NOW, "group": "g", "original_topic": "T", "message_id": "A", "error": NASTY, "body": NASTY}
+        | {"physical_offset": 256}
     ],
     "send-backs": [{"group": "g", "error": NASTY, "outcome": "retry", "times": 9, "last_ms": NOW}],
     "reasons": [{"group": NASTY, "error": f"ValueError: {NASTY}", "times": 9, "last_ms": NOW}],
@@ -110,7 +114,8 @@ FULL: dict[str, list[dict[str, Any]]] = {
 def found(rows: dict[str, list[dict[str, Any]]]) -> dict[str, ReportRows]:
     """Wrap the rows as query results. A query without given rows is empty."""
     asked = [
-        log.LOG, log.HEAD, log.UNDISPATCHED, log.GROUPS, readers.TOPICS, readers.LAG, *waiting.queries(NOW),
+        log.LOG, log.HEAD, log.UNDISPATCHED, log.GROUPS, readers.topics_query(Settings.of({})), readers.LAG,
+        *waiting.queries(NOW),
         failures.DEAD_LETTERS, failures.RETRIES, failures.REASONS, failures.REJECTED,
         failures.NEWEST_DEAD_LETTERS, failures.SEND_BACKS,
         upkeep.SEGMENTS, upkeep.JOBS, upkeep.RUNS, upkeep.GIVEN_SETTINGS,

@@ -3,6 +3,7 @@
 import json
 import re
 from html.parser import HTMLParser
+from urllib.parse import quote_plus
 
 import pytest
 
@@ -110,8 +111,10 @@ def test_page_loads_no_external_resources(version):
         for name in ("src", "href", "srcset", "data", "action", "poster")
         if attributes.get(name) and not (tag == "a" and attributes[name].startswith("#"))
     ]
-    search_link = [] if version is None else [("a", "/search")]
-    assert loading == [("link", "data:,"), *search_link]
+    local = [
+        link for link in loading if version and link[0] == "a" and re.match("/(search|message)", link[1])
+    ]
+    assert loading == [("link", "data:,"), *local]
     styles = "".join(re.findall(r"<style>(.*?)</style>", page, re.DOTALL))
     assert styles
     assert "url(" not in styles
@@ -119,6 +122,30 @@ def test_page_loads_no_external_resources(version):
     policy = next(attributes["content"] for tag, attributes in read.tags if "http-equiv" in attributes)
     assert policy.startswith("default-src 'none'; script-src 'nonce-")
     assert ("connect-src 'none'" in policy) == (version is None)
+
+
+def test_served_report_links_to_messages():
+    links = {attributes["href"] for tag, attributes in Read(page_of(FULL, "1")).tags if tag == "a"}
+    nasty = quote_plus(NASTY)
+    assert links >= {
+        "/search",
+        f"/search?topic={nasty}",
+        "/search?topic=topic-5&group=shipping",
+        "/search?view=scheduled_messages&topic=topic-5",
+        f"/search?view=half_messages&topic={nasty}",
+        f"/search?view=dead_letters&group={nasty}&topic={nasty}",
+        f"/search?view=retries&group={nasty}",
+        "/message?offset=256",
+    }
+
+
+def test_system_topics_and_groups_are_folded_and_not_counted():
+    topics, groups = (each for each in sections(found(FULL), NOW) if each.anchor in ("topics", "groups"))
+    assert [table.is_folded for table in (*topics.tables, *groups.tables)] == [False, True, False, True]
+    assert [row["topic"] for row in topics.tables[1].rows] == ["SCHEDULE_TOPIC_XXXX"]
+    assert "SCHEDULE_TOPIC_XXXX" not in json.dumps(topics.charts[0].spec)
+    assert [row["group"] for row in groups.tables[1].rows] == ["CID_RMQ_SYS_TRANS"]
+    assert groups.lead.startswith("Total lag is 120 messages.")
 
 
 def test_every_figure_links_to_its_sql(full):
@@ -137,7 +164,7 @@ def test_every_figure_links_to_its_sql(full):
 def test_truncated_list_is_labelled():
     topics = [
         {"topic": f"t{n}", "queues": 1, "messages": 1, "largest_queue": 1, "last_message_ms": 1}
-        | {"topics": ROWS_SHOWN, "topics_with_messages": ROWS_SHOWN}
+        | {"is_system": False, "topics": ROWS_SHOWN, "topics_with_messages": ROWS_SHOWN}
         for n in range(ROWS_SHOWN)
     ]
     assert "Only the first 200" in Read(page_of({**FULL, "topics": topics})).text
