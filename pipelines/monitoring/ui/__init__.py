@@ -1,1 +1,1 @@
-"""Read-only message search in the browser, served by `report --watch`."""
+"""The read-only message browser, served by `commitlake ui`."""

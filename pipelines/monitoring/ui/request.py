@@ -2,22 +2,43 @@
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
-from typing import Self
+from dataclasses import asdict, dataclass, fields
+from typing import Any, Self
 
 from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.times import format_time, parse_time
 
+# The SQL views that a search can be limited to, with their labels.
+SEARCH_VIEWS = {
+    "scheduled_messages": "Scheduled messages",
+    "half_messages": "Open transactions",
+    "retries": "Retries",
+    "dead_letters": "Dead letters",
+}
+GROUP_VIEWS = ("retries", "dead_letters")
+
+# A date, with an optional time that has no fraction of a second, and an optional time zone.
+_COARSE_TIME = re.compile(
+    r"[0-9]{4}-[0-9]{2}-[0-9]{2}(?:[T #]([0-9]{2})(:[0-9]{2})?(:[0-9]{2})?(?:Z|[+-][0-9:]+)?)?(?: UTC)?"
+)
+# The length of such a time, by the number of its clock fields.
+_UNITS_MS = (86_400_000, 3_600_000, 60_000, 1_000)
+
 
 @dataclass(frozen=True)
 class SearchRequest:
-    """The conditions of a search, named like its query parameters. A message must meet all of them.
+    """The conditions of a search, named like its query parameters. One record of a message must meet all of them.
 
     Attributes:
         key: One of the message's keys, or its unique key.
-        id: The id that the store assigned, or the unique key that the producer generated.
+        id: The id that the store or an upstream broker assigned, or the unique key that the producer generated.
+        topic: The topic that the message was sent to, or a system topic that holds one of its records.
         begin, end: Inclusive bounds of the store time, in epoch milliseconds.
-        before: Only messages below this physical offset. It selects the next page of results.
+        before: The cursor of the next page: only messages whose newest matching record is below this physical offset.
+        text: Text that the body contains, in any case.
+        view: One of SEARCH_VIEWS.
+        group: The consumer group whose state is shown. With one of GROUP_VIEWS, only its retries or dead letters.
+        below: Only records below this physical offset. It continues a body search beyond its bound.
     """
 
     key: str | None = None
@@ -26,6 +47,10 @@ class SearchRequest:
     begin: int | None = None
     end: int | None = None
     before: int | None = None
+    text: str | None = None
+    view: str | None = None
+    group: str | None = None
+    below: int | None = None
 
     @classmethod
     def parse(cls, parameters: Mapping[str, str], now_ms: int, zone: str) -> Self:
@@ -33,30 +58,56 @@ class SearchRequest:
         names = [field.name for field in fields(cls)]
         if unknown := sorted({*parameters} - {*names}):
             raise BadInput(
-                f"Unknown search parameter {unknown[0]!r}; expected {', '.join(names)}.",
+                f"Unknown search parameter {unknown[0]!r}. Expected one of {', '.join(names)}.",
                 code="INVALID_OPTION",
             )
         given = {name: value.strip() for name, value in parameters.items() if value.strip()}
-        if not given.keys() & {"key", "id", "topic"}:
-            raise BadInput("A search needs a key, a message id or a topic.", code="MISSING_OPTION")
-        if "key" in given and "id" in given:
-            raise BadInput("Search by key or by message id, not both.", code="CONFLICTING_OPTIONS")
+        _expect_conditions(given)
         begin = _time("The start time", given.get("begin"), now_ms, zone)
         end = _time("The end time", given.get("end"), now_ms, zone)
+        if end is not None and (coarse := _COARSE_TIME.fullmatch(given["end"])):
+            end += _UNITS_MS[sum(part is not None for part in coarse.groups())] - 1
         if begin is not None and end is not None and begin > end:
             raise BadInput(
-                f"The start time {format_time(begin)} is after the end time {format_time(end)}.",
+                f"The start time {format_time(begin)} is after the end time {format_time(end)}. Swap them.",
                 code="INVALID_TIME",
             )
-        before = parse_offset("before", given["before"]) if "before" in given else None
-        return cls(given.get("key"), given.get("id"), given.get("topic"), begin, end, before)
+        offsets: dict[str, int] = {
+            name: parse_offset(name, given[name]) for name in ("before", "below") if name in given
+        }
+        values: dict[str, Any] = {**given, **offsets, "begin": begin, "end": end}
+        return cls(**values)
+
+    def parameters(self, **changes: int | None) -> dict[str, Any]:
+        """Return the query parameters for a link. Times are absolute, so that a range such as -10m does not move."""
+        times = {
+            name: format_time(ms) for name in ("begin", "end") if (ms := getattr(self, name)) is not None
+        }
+        return {name: value for name, value in (asdict(self) | times | changes).items() if value is not None}
+
+
+def _expect_conditions(given: Mapping[str, str]) -> None:
+    if not given.keys() & {"key", "id", "topic", "view"}:
+        needed = (
+            "To search bodies, also enter a topic."
+            if "text" in given
+            else "Enter a key, a message id or a topic."
+        )
+        raise BadInput(needed, code="MISSING_OPTION")
+    if "key" in given and "id" in given:
+        raise BadInput("Search by key or by message id, not both.", code="CONFLICTING_OPTIONS")
+    if "view" in given and given["view"] not in SEARCH_VIEWS:
+        raise BadInput(
+            f"The parameter view is {given['view']!r}. Expected one of {', '.join(SEARCH_VIEWS)}.",
+            code="INVALID_OPTION",
+        )
 
 
 def parse_offset(name: str, text: str) -> int:
     """Parse the query parameter `name` as a physical offset."""
     if not re.fullmatch(r"[0-9]{1,19}", text) or int(text) >= 2**63:
         raise BadInput(
-            f"The parameter {name} is {text!r}; expected a message's byte offset in the log.",
+            f"The parameter {name} is {text!r}. Expected a message's byte offset in the log.",
             code="INVALID_OPTION",
         )
     return int(text)

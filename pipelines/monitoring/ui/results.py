@@ -1,108 +1,178 @@
-"""Find one page of messages by key, id, or topic and time.
+"""Answer a search with one page of messages, each with its state.
 
-One query finds the newest matching offsets without reading bodies, and a second reads only those messages.
+A message can have many records. The newest matching records are grouped on the driver to count the messages, and only
+those on the page get their history and body read.
 """
 
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from pyspark.sql import DataFrame, Row
+from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.monitoring.ui.request import SearchRequest
-from commitlake.pipelines.reading.query.lookup import key_hash, messages_at_offsets
-from commitlake.pipelines.reading.query.queues import coverage_if_behind, expect_topic
-from commitlake.pipelines.storage.dispatch.entries import message_index_entries
-from commitlake.pipelines.storage.rocketmq.message_ids import is_message_id, offset_of_id
-from commitlake.pipelines.storage.rocketmq.redaction import has_content
-from commitlake.pipelines.storage.rocketmq.upstream import upstream_message_id
-from commitlake.pipelines.storage.store.progress import followed_rows
+from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.monitoring.ui.history import MessageHistory, group_by_message
+from commitlake.pipelines.monitoring.ui.matching import ScanLimit, matching_records, scan_limit
+from commitlake.pipelines.monitoring.ui.positions import ReadPositions
+from commitlake.pipelines.monitoring.ui.records import LogRecord
+from commitlake.pipelines.monitoring.ui.related import is_among, newest_records, read_histories
+from commitlake.pipelines.monitoring.ui.request import GROUP_VIEWS, SearchRequest
+from commitlake.pipelines.monitoring.ui.states import Status, group_statuses, message_status
+from commitlake.pipelines.reading.query.lookup import messages_at_offsets
+from commitlake.pipelines.reading.query.queues import expect_topic
+from commitlake.pipelines.storage.metadata.groups import read_groups
+from commitlake.pipelines.storage.metadata.topics import nearest
 from commitlake.pipelines.storage.store.snapshot import Snapshot
-from commitlake.pipelines.storage.views.bodies import is_compressed
-from commitlake.schemas import ARCHIVE_POSITIONS, COMMITLOG, MESSAGE_INDEX
 
 PAGE_SIZE = 50
-PREVIEW_CHARS = 120
+# A search with more matching records reports a lower bound instead of a total.
+MAX_COUNTED_RECORDS = 2_000
+PREVIEW_CHARS, CHARS_BEFORE_MATCH = 120, 30
+
+
+@dataclass(frozen=True)
+class MessageSummary:
+    """One row of results.
+
+    Attributes:
+        record: The message's newest record that matches the search.
+        preview: An excerpt of the body, or None if it is not uncompressed text.
+    """
+
+    record: LogRecord
+    status: Status
+    preview: str | None
+
+    @property
+    def physical_offset(self) -> int:
+        return self.record.physical_offset
 
 
 @dataclass(frozen=True)
 class ResultPage:
-    """Message summaries, newest first. `next_before` is the `before` parameter of the next page, if there is one."""
+    """A page of messages, ordered by their newest matching record.
 
-    messages: Sequence[Row]
-    next_before: int | None = None
+    Attributes:
+        total: The number of matching messages on all pages. A lower bound unless `is_total_exact`.
+        skipped: The number of messages on earlier pages, if it is known.
+        next_before: The `before` parameter of the next page, if there is one.
+        scan_limit: Where a body search stopped, if older records remain.
+    """
+
+    messages: Sequence[MessageSummary]
+    total: int
+    is_total_exact: bool
+    skipped: int | None
+    next_before: int | None
+    scan_limit: ScanLimit | None
 
 
 def find_messages(snapshot: Snapshot, request: SearchRequest) -> ResultPage:
-    """Return the newest matching messages, including undispatched ones. Raises BadInput for an unknown topic."""
+    """Search the log, including undispatched records. Raises BadInput for an unknown topic or group."""
+    positions = ReadPositions.read(snapshot)
     if request.topic is not None:
         expect_topic(snapshot, request.topic)
-    # The index may point into a truncated part of the log, so `matches` checks the key on the message too.
-    found: list[Row] = []
-    if request.id is not None:
-        found = _by_store_id(snapshot, request, request.id.upper())
-        if found and snapshot.is_empty(
-            ARCHIVE_POSITIONS
-        ):  # otherwise an upstream broker may have used the id too
-            return ResultPage(found)
-        is_hex = re.fullmatch(r"[0-9a-fA-F]{32,}", request.id)
-        keys = [request.id, request.id.upper()] if is_hex else [request.id]
-        candidates = _index_entries(snapshot, keys, request.topic)
-        matches = F.col("unique_key").isin(keys) | upstream_message_id().isin(keys)
-    elif request.key is not None:
-        candidates = _index_entries(snapshot, [request.key], request.topic)
-        matches = (F.col("unique_key") == request.key) | F.array_contains("keys", request.key)
-    else:
-        candidates, matches = snapshot.read(COMMITLOG).where(has_content()), F.lit(True)
-    newest = _restrict(candidates, request).select("physical_offset").orderBy(F.desc("physical_offset"))
-    offsets = [row.physical_offset for row in newest.limit(PAGE_SIZE + 1).collect()]
+    if request.group is not None and request.view not in GROUP_VIEWS:  # a deleted group can have dead letters
+        _expect_group(snapshot, positions, request.group)
+    rows, limit = matching_records(snapshot, request)
+    newest, is_exact = _newest_per_message(rows, request, positions)
+    total, has_older = len(newest), not is_exact
+    skipped: int | None = 0
+    if request.before is not None and is_exact:
+        newest = [record for record in newest if record.physical_offset < request.before]
+        skipped = total - len(newest)
+    elif request.before is not None:
+        older = rows.where(F.col("physical_offset") < request.before)
+        (newest, is_rest), skipped = _newest_per_message(older, request, positions), None
+        has_older = not is_rest
+
+    page = newest[:PAGE_SIZE]
+    next_before = page[-1].physical_offset if page and (has_older or len(newest) > PAGE_SIZE) else None
+    histories = read_histories(snapshot, positions, page)
+    # A history can link records that did not look related among the matches alone.
+    distinct = {id(histories[record.physical_offset]): record for record in reversed(page)}
+    total -= len(page) - len(distinct)
+    page = sorted(distinct.values(), key=lambda record: -record.physical_offset)
+    found = [(record, histories[record.physical_offset]) for record in page]
+    if request.before is not None and not is_exact:
+        found = _without_earlier_pages(rows, found, request.before)
+    return ResultPage(
+        _summaries(snapshot, request, positions, found), total, is_exact, skipped, next_before, limit
+    )
+
+
+def _newest_per_message(
+    rows: DataFrame, request: SearchRequest, positions: ReadPositions
+) -> tuple[list[LogRecord], bool]:
+    """Return the newest record of each message in `rows`, newest first, and whether all rows were considered."""
+    lists_topic = not (request.key or request.id or request.text or request.view)
+    # Sorting a whole topic is cheaper by its offsets alone.
+    if lists_topic and (limit := scan_limit(rows, MAX_COUNTED_RECORDS + 1)) is not None:
+        rows = rows.where(F.col("physical_offset") >= limit.physical_offset)
+    records = newest_records(rows, positions, MAX_COUNTED_RECORDS + 1)
+    newest = [message[-1] for message in group_by_message(records[:MAX_COUNTED_RECORDS])]
+    return sorted(newest, key=lambda record: -record.physical_offset), len(records) <= MAX_COUNTED_RECORDS
+
+
+def _without_earlier_pages(
+    rows: DataFrame, found: list[tuple[LogRecord, MessageHistory]], before: int
+) -> list[tuple[LogRecord, MessageHistory]]:
+    """Drop the messages that an earlier page has listed, because they also have a matching record above the cursor."""
+    newer = {
+        record.physical_offset
+        for _, history in found
+        for record in history.records
+        if record.physical_offset >= before
+    }
+    if not newer:
+        return found
+    listed = {
+        row[0] for row in rows.where(is_among("physical_offset", newer)).select("physical_offset").collect()
+    }
+    return [
+        (record, history)
+        for record, history in found
+        if listed.isdisjoint(each.physical_offset for each in history.records)
+    ]
+
+
+def _summaries(
+    snapshot: Snapshot,
+    request: SearchRequest,
+    positions: ReadPositions,
+    found: Sequence[tuple[LogRecord, MessageHistory]],
+) -> list[MessageSummary]:
+    shown = [(history.record_to_show(record), history) for record, history in found]
+    previews = _previews(snapshot, [record.physical_offset for record, _ in shown], request.text)
+    summaries = []
+    for record, history in shown:
+        in_group = None if request.group is None else group_statuses(history, positions).get(request.group)
+        status = in_group or message_status(history, positions)
+        summaries.append(MessageSummary(record, status, previews.get(record.physical_offset)))
+    return summaries
+
+
+def _previews(snapshot: Snapshot, offsets: Sequence[int], text: str | None) -> dict[int, str | None]:
+    """Read an excerpt of each body: its start, or the part around the text that was searched for."""
     if not offsets:
-        return ResultPage(found)
-    messages = _restrict(messages_at_offsets(snapshot, offsets[:PAGE_SIZE]), request).where(matches)
-    found += [row for row in _summaries(messages) if row not in found]
-    return ResultPage(found, offsets[PAGE_SIZE - 1] if len(offsets) > PAGE_SIZE else None)
-
-
-def _by_store_id(snapshot: Snapshot, request: SearchRequest, message_id: str) -> list[Row]:
-    """Look up an id that the store assigned, which contains the message's physical offset."""
-    if not is_message_id(message_id) or offset_of_id(message_id) < 0:
-        return []
-    found = messages_at_offsets(snapshot, [offset_of_id(message_id)])
-    return [row for row in _summaries(_restrict(found, request)) if row.message_id == message_id]
-
-
-def _index_entries(snapshot: Snapshot, keys: list[str], topic: str | None) -> DataFrame:
-    """Return topic, store time and physical offset of each message that has one of the keys, even if not indexed yet."""
-    entries = followed_rows(snapshot, MESSAGE_INDEX)
-    if topic is not None:  # the index is sorted by this hash
-        entries = entries.where(F.col("key_hash").isin([key_hash(topic, key) for key in keys]))
-    if (indexed_to := coverage_if_behind(snapshot, MESSAGE_INDEX)) is not None:
-        entries = entries.unionByName(message_index_entries(snapshot.read_after(COMMITLOG, indexed_to)))
-    return (
-        entries.where(F.col("key").isin(keys))
-        .select("topic", "store_timestamp", "physical_offset")
-        .distinct()
+        return {}
+    body, start = F.col("body_text"), F.lit(1)
+    if text is not None:
+        start = F.greatest(F.position(F.lower(F.lit(text)), F.lower(body)) - CHARS_BEFORE_MATCH, start)
+    excerpt = F.concat(
+        F.when(start > 1, "…").otherwise(""),
+        F.substring(body, start, PREVIEW_CHARS),
+        F.when(F.length(body) >= start + PREVIEW_CHARS, "…").otherwise(""),
     )
+    rows = messages_at_offsets(snapshot, offsets).select("physical_offset", excerpt).collect()
+    # Browsers drop NUL characters, which would make binary data look like text.
+    return {offset: None if preview is None or "\0" in preview else preview for offset, preview in rows}
 
 
-def _restrict(rows: DataFrame, request: SearchRequest) -> DataFrame:
-    """Filter messages or index entries by the request's topic, time range and page."""
-    if request.topic is not None:
-        rows = rows.where(F.col("topic") == request.topic)
-    if request.begin is not None:
-        rows = rows.where(F.col("store_timestamp") >= request.begin)
-    if request.end is not None:
-        rows = rows.where(F.col("store_timestamp") <= request.end)
-    if request.before is not None:
-        rows = rows.where(F.col("physical_offset") < request.before)
-    return rows
-
-
-def _summaries(messages: DataFrame) -> list[Row]:
-    rows = messages.select(
-        *("physical_offset", "message_id", "store_timestamp", "topic", "tags", "keys"),
-        F.substring("body_text", 1, PREVIEW_CHARS).alias("preview"),
-        is_compressed().alias("is_compressed"),
-    )
-    return sorted(rows.collect(), key=lambda row: -row.physical_offset)
+def _expect_group(snapshot: Snapshot, positions: ReadPositions, group: str) -> None:
+    known = {*read_groups(snapshot), *(name for readers in positions.offsets.values() for name in readers)}
+    if group not in known:
+        raise BadInput(
+            f"This store has no consumer group {group!r}{nearest(group, known) or '.'} The report lists its groups.",
+            code="GROUP_NOT_FOUND",
+        )

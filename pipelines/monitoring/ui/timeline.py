@@ -5,37 +5,31 @@ from dataclasses import dataclass
 
 from pyspark.sql import Row
 
+from commitlake.pipelines.formatting import moment
+from commitlake.pipelines.monitoring.ui.history import MessageHistory
+from commitlake.pipelines.monitoring.ui.records import DELAY_TOPICS, LogRecord
+from commitlake.pipelines.monitoring.ui.states import final_due_ms
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_BITS
-from commitlake.pipelines.storage.rocketmq.names import (
-    DEAD_LETTER_PREFIX,
-    DISCARD_TOPIC,
-    HALF_TOPIC,
-    OP_TOPIC,
-    RETRY_PREFIX,
-    SCHEDULE_TOPIC,
-    TIMER_TOPIC,
-)
+from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC, HALF_TOPIC, OP_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.storage.views.retries import OVERSIZED
-from commitlake.pipelines.times import format_time
-
-_DELAY_TOPICS = (SCHEDULE_TOPIC, TIMER_TOPIC)
 
 # Title and description by kind of record. The kinds from `deliver` on are the values of the log's `purpose` column.
 _RECORD_TEXTS = {
-    "put": ("Stored", "in {topic}"),
-    "schedule": ("Scheduled", "for {real_topic}, due {due}"),
-    "cancel": ("Cancellation requested", "for the delivery due {due}"),
-    "prepare": ("Transaction open", "for {real_topic}"),
-    "deliver": ("Delivered", "to {topic}"),
-    "hop": ("Rescheduled", "at the next delay level, due {due}"),
-    "roll": ("Retained", "by appending it again before its segment expired"),
-    "retry": ("Retry scheduled", "for {real_topic}, due {due}"),
-    "dead_letter": ("Dead-lettered", "to {topic}"),
-    "redrive": ("Redriven", "to {topic}"),
-    "check": ("Transaction checked", "because the producer had not ended it"),
-    "commit": ("Committed", "to {topic}"),
+    "put": ("Stored", "in {destination}"),
+    "schedule": ("Scheduled", "for {destination}"),
+    "cancel": ("Cancellation requested", "for the scheduled delivery"),
+    "prepare": ("Transaction open", "for {destination}, hidden from consumers"),
+    "deliver": ("Delivered", "to {destination}"),
+    "revive": ("Delivered", "again to {destination}, which had not acknowledged it"),
+    "hop": ("Rescheduled", "at the next delay level"),
+    "roll": ("Retained", "by appending it again while it was pending"),
+    "retry": ("Retry scheduled", "after attempt {attempts} failed in {destination}"),
+    "dead_letter": ("Dead-lettered", "because {destination} stopped retrying"),
+    "redrive": ("Redriven", "to {destination}"),
+    "check": ("Transaction checked", "by asking the producer, which had not ended it"),
+    "commit": ("Committed", "to {destination}"),
     "rollback": ("Rolled back", "and never delivered"),
-    "discard": ("Discarded", "to {topic}"),
+    "discard": ("Discarded", "because the transaction was never ended"),
 }
 # The failure outcomes that append no record to the log.
 _OUTCOME_TEXTS = {
@@ -49,7 +43,9 @@ class TimelineEvent:
     """One step in a message's history.
 
     Attributes:
-        physical_offset: The log record that this step appended. None for a consumer failure.
+        physical_offset: The log record that this step appended, if any.
+        due_ms: For a delayed record, when it is due in its topic.
+        is_failure: Whether a consumer failed at this step.
         error: For a consumer failure, the listener's exception or status.
     """
 
@@ -57,51 +53,69 @@ class TimelineEvent:
     title: str
     description: str
     physical_offset: int | None = None
+    due_ms: int | None = None
+    is_failure: bool = False
     error: str | None = None
 
 
-def timeline(records: Sequence[Row], failures: Sequence[Row]) -> list[TimelineEvent]:
-    """Merge one message's commit log records and `failures` rows into events, oldest first."""
+def timeline(
+    history: MessageHistory, delay_levels_ms: Sequence[int] = (), erasure: Row | None = None
+) -> list[TimelineEvent]:
+    """Merge a message's records, failures and row of `erasures` into events, oldest first."""
     events: list[tuple[tuple[int, int, int], TimelineEvent]] = []
-    previous = None
-    for record in sorted(records, key=lambda record: record.physical_offset):
+    previous: dict[str | None, LogRecord] = {}  # by group
+    for record in history.records:
         if record.topic == OP_TOPIC and record.purpose == "commit":
             continue  # a commit appends this marker in addition to the message
-        events.append(((record.store_timestamp, record.physical_offset, 0), _record_event(record, previous)))
-        previous = record
+        kind = record.purpose or _infer_kind(record, previous.get(record.group))
+        event = _record_event(record, kind, delay_levels_ms)
+        events.append(((event.time_ms, record.physical_offset, 0), event))
+        if not record.is_control:
+            previous[record.group] = record
     # Within one millisecond, a failure directly follows the record that failed.
-    events += [
-        ((failure.failed_ms, failure.source_offset, 1), _failure_event(failure)) for failure in failures
-    ]
-    return [event for _, event in sorted(events, key=lambda pair: pair[0])]
+    events += [((each.failed_ms, each.source_offset, 1), _failure_event(each)) for each in history.failures]
+    ordered = [event for _, event in sorted(events, key=lambda pair: pair[0])]
+    if erasure is not None:
+        ordered.append(TimelineEvent(erasure.requested_ms, "Erased", f"for the reason “{erasure.reason}”"))
+    return ordered
 
 
-def _record_event(record: Row, previous: Row | None) -> TimelineEvent:
-    title, template = _RECORD_TEXTS.get(record.purpose or _infer_kind(record, previous), _RECORD_TEXTS["put"])
+def _record_event(record: LogRecord, kind: str, delay_levels_ms: Sequence[int]) -> TimelineEvent:
+    title, template = _RECORD_TEXTS.get(kind, _RECORD_TEXTS["put"])
     description = template.format(
-        topic=record.topic,
-        real_topic=record.real_topic or record.topic,
-        due="immediately" if record.due_ms is None else format_time(record.due_ms),
+        destination=f"topic {record.target}" if record.group is None else f"group {record.group}",
+        attempts=max(record.reconsume_times, 1),
     )
-    return TimelineEvent(record.store_timestamp, title, description, record.physical_offset)
+    time_ms = record.store_timestamp
+    if record.upstream is not None:
+        description += f" on {record.upstream.broker_name}; archived {moment(time_ms)}"
+        time_ms = record.upstream.store_timestamp
+    due_ms = final_due_ms(record, delay_levels_ms) if record.topic in DELAY_TOPICS else None
+    return TimelineEvent(time_ms, title, description, record.physical_offset, due_ms, kind == "dead_letter")
 
 
-def _infer_kind(record: Row, previous: Row | None) -> str:
+def _infer_kind(record: LogRecord, previous: LogRecord | None) -> str:
     """Infer which event a log record represents, such as `put`, `retry` or `deliver`, mainly from its topic.
 
-    Needed if the record's `purpose` column is not set: in producers' originals, and in records imported from RocketMQ.
+    Needed if the record's `purpose` column is not set: in producers' originals, and in records from RocketMQ.
     """
-    if record.topic == TIMER_TOPIC and record.cancels:
+    previous_topic = None if previous is None else previous.topic
+    if record.is_cancellation:
         return "cancel"
-    if record.topic in _DELAY_TOPICS:
-        return "retry" if (record.real_topic or "").startswith(RETRY_PREFIX) else "schedule"
+    if record.ends:
+        return "rollback"
+    if record.topic in DELAY_TOPICS and record.group is not None:
+        return "retry"
+    if record.topic in DELAY_TOPICS:
+        is_rolled = record.topic == TIMER_TOPIC and "TIMER_ROLL_TIMES" in record.properties
+        return "roll" if is_rolled else "schedule"
     if record.topic == HALF_TOPIC:
-        return "check" if previous is not None and previous.topic == HALF_TOPIC else "prepare"
+        return "check" if previous_topic == HALF_TOPIC else "prepare"
     if record.topic == DISCARD_TOPIC:
         return "discard"
-    if record.topic.startswith(DEAD_LETTER_PREFIX):
+    if record.is_dead_letter:
         return "dead_letter"
-    if record.topic.startswith(RETRY_PREFIX) or (previous is not None and previous.topic in _DELAY_TOPICS):
+    if record.group is not None or previous_topic in DELAY_TOPICS:
         return "deliver"
     return "commit" if record.sys_flag & TRANSACTION_BITS == COMMITTED else "put"
 
@@ -110,4 +124,4 @@ def _failure_event(failure: Row) -> TimelineEvent:
     description = (
         f"in group {failure.group}, attempt {failure.attempt}{_OUTCOME_TEXTS.get(failure.outcome, '')}"
     )
-    return TimelineEvent(failure.failed_ms, "Failed", description, error=failure.error)
+    return TimelineEvent(failure.failed_ms, "Failed", description, is_failure=True, error=failure.error)

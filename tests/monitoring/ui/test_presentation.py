@@ -3,13 +3,15 @@
 import zlib
 
 import pytest
-from pyspark.sql import Row
 
 from commitlake import BadInput
-from commitlake.pipelines.monitoring.ui.details import MAX_TEXT_CHARS, display_body
+from commitlake.pipelines.monitoring.ui.bodies import MAX_TEXT_CHARS, display_body
+from commitlake.pipelines.monitoring.ui.history import MessageHistory
 from commitlake.pipelines.monitoring.ui.request import SearchRequest
 from commitlake.pipelines.monitoring.ui.timeline import timeline
+from commitlake.pipelines.times import format_time
 from tests.harness import DISCARDED, HALF, OP, SCHEDULE, START_MS
+from tests.monitoring.ui.sample_records import BROKER_MARKER, DELAYED, PREPARED, TIMED, local, records
 
 pytestmark = pytest.mark.quick
 
@@ -17,14 +19,34 @@ pytestmark = pytest.mark.quick
 def test_blank_fields_are_ignored_and_times_resolved():
     form = {"key": " k ", "id": "", "topic": " ", "begin": "-1m", "end": "2023-11-14 22:13:20", "before": "0"}
     assert SearchRequest.parse(form, START_MS, "UTC") == SearchRequest(
-        key="k", begin=START_MS - 60_000, end=START_MS, before=0
+        key="k", begin=START_MS - 60_000, end=START_MS + 999, before=0
     )
+
+
+@pytest.mark.parametrize(
+    ("end", "last"),
+    [
+        ("2026-11-21", "2026-11-21T23:59:59.999Z"),
+        ("2026-11-21 07:20", "2026-11-21T07:20:59.999Z"),
+        ("2026-11-21T07:20:58+01:00", "2026-11-21T06:20:58.999Z"),
+        ("2026-11-21#07:20:58", "2026-11-21T07:20:58.999Z"),
+        ("2026-11-21#07:20:58:100", "2026-11-21T07:20:58.100Z"),
+        ("2026-11-21T07:20:58.000Z", "2026-11-21T07:20:58.000Z"),
+        ("1795245658000", "2026-11-21T07:20:58.000Z"),
+    ],
+)
+def test_end_time_includes_its_whole_unit(end, last):
+    request = SearchRequest.parse({"topic": "T", "begin": end, "end": end}, START_MS, "UTC")
+    assert format_time(request.end) == last
+    assert SearchRequest.parse(request.parameters(), 0, "UTC") == request
 
 
 @pytest.mark.parametrize(
     ("form", "code"),
     [
         ({"key": "", "begin": "-1h"}, "MISSING_OPTION"),
+        ({"text": "Ada"}, "MISSING_OPTION"),
+        ({"view": "messages"}, "INVALID_OPTION"),
         ({"key": "k", "id": "i"}, "CONFLICTING_OPTIONS"),
         ({"topic": "T", "tag": "a"}, "INVALID_OPTION"),
         ({"topic": "T", "before": "9" * 19}, "INVALID_OPTION"),
@@ -40,10 +62,12 @@ def test_invalid_search_is_rejected(form, code):
 
 
 @pytest.mark.parametrize(
-    ("records", "titles"),
+    ("rows", "titles"),
     [
         ([{}, {}], ["Stored", "Stored"]),
         ([{"topic": SCHEDULE}, {}], ["Scheduled", "Delivered"]),
+        ([TIMED, TIMED | {"TIMER_ROLL_TIMES": 1}, {}], ["Scheduled", "Retained", "Delivered"]),
+        ([PREPARED, BROKER_MARKER], ["Transaction open", "Rolled back"]),
         ([{"topic": HALF}, {"sys_flag": 8}], ["Transaction open", "Committed"]),
         ([{"purpose": "commit"}, {"topic": OP, "purpose": "commit"}], ["Committed"]),
         ([{"topic": HALF}, {"topic": OP, "purpose": "rollback"}], ["Transaction open", "Rolled back"]),
@@ -53,12 +77,18 @@ def test_invalid_search_is_rejected(form, code):
         ),
     ],
 )
-def test_records_become_events(records, titles):
-    plain = {"topic": "T", "store_timestamp": START_MS, "sys_flag": 0} | dict.fromkeys(
-        ("purpose", "due_ms", "real_topic")
-    )
-    rows = [Row(physical_offset=offset, **plain | record) for offset, record in enumerate(records)]
-    assert [event.title for event in timeline(rows[::-1], [])] == titles
+def test_records_become_events(rows, titles):
+    assert [event.title for event in timeline(MessageHistory(records(*rows)))] == titles
+
+
+def test_schedule_event_has_the_final_due_time():
+    (event,) = timeline(local(DELAYED | {"TIMING-LIST": "1,1,"}), (3_600_000,))
+    assert event.due_ms == DELAYED["due_ms"] + 2 * 3_600_000
+
+
+def test_archived_event_has_its_upstream_time():
+    (event,) = timeline(local({"append_id": "archive 0A 1234 0 7 broker a"}))
+    assert (event.time_ms, "on broker a" in event.description) == (1234, True)
 
 
 @pytest.mark.parametrize(
@@ -70,6 +100,13 @@ def test_records_become_events(records, titles):
         (b"a\0", 0, "61 00"),
         (zlib.compress(b"text"), 1, "text"),
         (b"bad", 1, "62 61 64"),
+        (zlib.compress(b"\xff"), 1, "ff"),
+        (b'{"a": 1', 0, '{"a": 1'),
+        (
+            b'{"a":129.90,"a":[1e400,{ }],"b":"\\",[:"}',
+            0,
+            '{\n  "a": 129.90,\n  "a": [\n    1e400,\n    { }\n  ],\n  "b": "\\",[:"\n}',
+        ),
     ],
 )
 def test_body_is_text_or_hex(body, sys_flag, text):
@@ -80,3 +117,9 @@ def test_caption_reports_a_shortened_body():
     shown = display_body(b"x" * (MAX_TEXT_CHARS + 1), 0, 100)
     assert len(shown.text) == MAX_TEXT_CHARS
     assert f"{MAX_TEXT_CHARS:,}" in shown.caption
+    assert len(shown.content) == MAX_TEXT_CHARS + 1
+
+
+def test_deeply_nested_json_is_shown():
+    body = b"[" * 50_000 + b"]" * 50_000
+    assert "".join(display_body(body, 0, 100).text.split()) == body.decode()

@@ -1,0 +1,140 @@
+"""Translate a search into a DataFrame of the log records that match it."""
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial, reduce
+
+from pyspark.sql import Column, DataFrame
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.monitoring.ui.records import CANCELS, HOLDING_TOPICS, RECORD_COLUMNS
+from commitlake.pipelines.monitoring.ui.request import GROUP_VIEWS, SearchRequest
+from commitlake.pipelines.reading.query.lookup import rows_with_key
+from commitlake.pipelines.storage.rocketmq.message_ids import is_message_id, message_id, offset_of_id
+from commitlake.pipelines.storage.rocketmq.names import (
+    DEAD_LETTER_PREFIX,
+    RETRY_PREFIX,
+    TIMER_TOPIC,
+)
+from commitlake.pipelines.storage.rocketmq.properties import properties_map, property_value
+from commitlake.pipelines.storage.rocketmq.redaction import has_content, is_erased
+from commitlake.pipelines.storage.rocketmq.upstream import upstream_message_id
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.pipelines.storage.views.bodies import (
+    decompressed_body,
+    is_compressed,
+    may_be_compressed,
+    only_compressed,
+)
+from commitlake.pipelines.storage.views.read import ViewReader
+from commitlake.schemas import COMMITLOG
+
+# A body search has no index, so it reads at most this many of the newest records that meet the other conditions.
+MAX_SCANNED_BODIES = 100_000
+
+
+@dataclass(frozen=True)
+class ScanLimit:
+    """The oldest record that a body search read before it reached its bound of `records` records."""
+
+    records: int
+    physical_offset: int
+    store_timestamp: int
+
+
+def matching_records(snapshot: Snapshot, request: SearchRequest) -> tuple[DataFrame, ScanLimit | None]:
+    """Return the records that match, ignoring the page cursor, and where a body search stopped if it hit its bound."""
+    rows = _candidates(snapshot, request)
+    if request.begin is not None:
+        rows = rows.where(F.col("store_timestamp") >= request.begin)
+    if request.end is not None:
+        rows = rows.where(F.col("store_timestamp") <= request.end)
+    if request.below is not None:
+        rows = rows.where(F.col("physical_offset") < request.below)
+    if request.text is None:
+        return rows, None
+    rows = rows.where(has_content())
+    limit = scan_limit(rows, MAX_SCANNED_BODIES)
+    if limit is not None:
+        rows = rows.where(F.col("physical_offset") >= limit.physical_offset)
+    return _containing(snapshot, rows, request.text), limit
+
+
+def scan_limit(rows: DataFrame, records: int) -> ScanLimit | None:
+    """Find where the newest `records` rows end, without reading bodies. Returns None if there are no more than that."""
+    newest = rows.select("physical_offset", "store_timestamp").orderBy(F.desc("physical_offset"))
+    edge = newest.offset(records - 1).limit(2).collect()
+    return ScanLimit(records, *edge[0]) if len(edge) == 2 else None
+
+
+def _candidates(snapshot: Snapshot, request: SearchRequest) -> DataFrame:
+    """Apply the key, id, topic and view. The result has RECORD_COLUMNS and `body`."""
+    found = None
+    if request.id is not None:
+        found = _with_id(snapshot, request.id)
+    elif request.key is not None:
+        found = rows_with_key(snapshot, request.key, None)
+    if request.view is not None:
+        rows = _in_view(snapshot, request.view, request)
+        return (
+            rows
+            if found is None
+            else rows.join(found.select("physical_offset"), "physical_offset", "left_semi")
+        )
+    if found is not None:
+        if request.topic is None:
+            return found
+        return found.where(_belongs_to(request.topic, F.col("properties").getItem))
+    assert request.topic is not None, "a request has at least one condition"
+    belongs = _belongs_to(request.topic, partial(property_value, F.col("properties")))
+    return snapshot.read(COMMITLOG).where(belongs & (has_content() | is_erased()))
+
+
+def _with_id(snapshot: Snapshot, text: str) -> DataFrame:
+    """Find records by the store's id, an upstream broker's id or the unique key. All three look alike."""
+    is_hex = re.fullmatch(r"[0-9a-fA-F]{32,}", text)
+    found = []
+    for key in sorted({text, text.upper()} if is_hex else {text}):
+        has_id = (F.col("unique_key") == key) | (upstream_message_id() == key)
+        # The lookup handles a key of several words only with its own test.
+        found.append(rows_with_key(snapshot, key, None, None if " " in key else has_id).where(has_id))
+    if is_message_id(text):
+        # The raw log, unlike the `messages` view, has erased records.
+        is_named = (F.col("physical_offset") == offset_of_id(text)) & (message_id() == text.upper())
+        named = snapshot.read(COMMITLOG).where(is_named)
+        found.append(named.withColumn("properties", properties_map(F.col("properties"))))
+    return reduce(DataFrame.unionByName, (rows.select(*RECORD_COLUMNS, "body") for rows in found))
+
+
+def _in_view(snapshot: Snapshot, view: str, request: SearchRequest) -> DataFrame:
+    rows = ViewReader(snapshot).frame(view)
+    if request.topic is not None:
+        sent_to = F.col("original_topic" if view in GROUP_VIEWS else "real_topic")
+        rows = rows.where((sent_to == request.topic) | (F.col("topic") == request.topic))
+    if request.group is not None and view in GROUP_VIEWS:
+        rows = rows.where(F.col("group") == request.group)
+    return rows
+
+
+def _belongs_to(name: str, property_of: Callable[[str], Column]) -> Column:
+    """Match a topic's records, and the pending messages, retries and dead letters that system topics hold for it."""
+    topic = F.col("topic")
+    is_cancellation = (topic == TIMER_TOPIC) & property_of(CANCELS).isNotNull()
+    is_held = topic.isin(*HOLDING_TOPICS)
+    is_of_group = topic.startswith(RETRY_PREFIX) | topic.startswith(DEAD_LETTER_PREFIX)
+    is_pending = is_held & (property_of("REAL_TOPIC") == name) & ~is_cancellation
+    is_retry = (is_held | is_of_group) & (property_of("RETRY_TOPIC") == name)
+    return (topic == name) | is_pending | is_retry
+
+
+def _containing(snapshot: Snapshot, rows: DataFrame, text: str) -> DataFrame:
+    def contains(body: Column) -> Column:
+        return F.contains(F.lower(body.cast("string")), F.lower(F.lit(text)))
+
+    plain = rows.where(~is_compressed() & contains(F.col("body")))
+    if not may_be_compressed(snapshot):
+        return plain
+    # A separate branch keeps uncompressed bodies out of the Python UDF.
+    content = decompressed_body(F.col("body"), snapshot.store.settings["maxUnpackedBytes"])
+    return plain.unionByName(only_compressed(rows).where(contains(content)))

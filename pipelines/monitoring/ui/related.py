@@ -1,0 +1,204 @@
+"""Read the full histories of a few messages, given any of their records."""
+
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import replace
+
+from pyspark.sql import Column, DataFrame, Row
+from pyspark.sql import functions as F
+
+from commitlake.pipelines.engine.spark_internals.arrow import frame_of
+from commitlake.pipelines.messaging.consume.subscriptions import SQL92, TAG, Selection, Subscription
+from commitlake.pipelines.monitoring.ui.history import MessageHistory, group_by_message
+from commitlake.pipelines.monitoring.ui.positions import ReadPositions
+from commitlake.pipelines.monitoring.ui.records import CANCELS, RECORD_COLUMNS, LogRecord
+from commitlake.pipelines.reading.filter.tags import TagFilter
+from commitlake.pipelines.reading.query.lookup import rows_with_key, rows_with_keys
+from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, OP_TOPIC, TIMER_TOPIC
+from commitlake.pipelines.storage.rocketmq.properties import property_value
+from commitlake.pipelines.storage.rocketmq.redaction import is_erased
+from commitlake.pipelines.storage.rocketmq.upstream import is_archived
+from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
+from commitlake.pipelines.storage.store.snapshot import Snapshot
+from commitlake.schemas import ARCHIVE_POSITIONS, COMMITLOG, FAILURES
+
+# The most rows that one query collects. The newest are kept, because they decide a message's state.
+MAX_RELATED_ROWS = 10_000
+
+
+def read_histories(
+    snapshot: Snapshot, positions: ReadPositions, records: Sequence[LogRecord]
+) -> dict[int, MessageHistory]:
+    """Return the history of each record's message, by the record's physical offset. Records of one message share it."""
+    if not records:
+        return {}
+    known = [*records, *_cancelled_timers(snapshot, positions, records)]
+    known += _written_by_brokers(snapshot, positions, known)
+    known += newest_records(snapshot.read(COMMITLOG).where(_is_related(known)), positions, MAX_RELATED_ROWS)
+    known += _broker_markers(snapshot, positions, known)
+    failures = _failures(snapshot, {record.origin for record in known})
+    histories = []
+    for message in group_by_message(known):
+        origins = {record.origin for record in message}
+        histories.append(MessageHistory(message, [row for row in failures if row.origin_offset in origins]))
+    histories = _with_filters(snapshot, positions, histories)
+    by_offset = {record.physical_offset: history for history in histories for record in history.records}
+    return {record.physical_offset: by_offset[record.physical_offset] for record in records}
+
+
+def newest_records(
+    rows: DataFrame, positions: ReadPositions, limit: int = MAX_RELATED_ROWS
+) -> list[LogRecord]:
+    """Collect the newest rows of the log or of a view, newest first and without bodies."""
+    newest = rows.select(*RECORD_COLUMNS).orderBy(F.desc("physical_offset")).limit(limit)
+    return [LogRecord.of(row, positions.pop_groups) for row in newest.collect()]
+
+
+def is_among(column: str, numbers: Iterable[int | None]) -> Column:
+    """Match a column against integers. SQL text needs one call to the JVM, whereas `isin` needs one per value."""
+    listed = ", ".join(f"{number:d}" for number in sorted({each for each in numbers if each is not None}))
+    # The null test lets Delta skip the files in which the column is always null.
+    return F.expr(f"{column} IS NOT NULL AND {column} IN ({listed})") if listed else F.lit(False)
+
+
+def _cancelled_timers(
+    snapshot: Snapshot, positions: ReadPositions, records: Sequence[LogRecord]
+) -> list[LogRecord]:
+    """Find the timed messages that the cancellations among `records` name."""
+    cancellations = [record for record in records if record.is_cancellation]
+    if not cancellations:
+        return []
+    unique_key = property_value(F.col("properties"), "UNIQ_KEY")
+    name = F.concat(property_value(F.col("properties"), "REAL_TOPIC"), F.lit("+"), unique_key)
+    names = sorted({record.properties[CANCELS] for record in cancellations})
+    is_named = _in_timer_slots(cancellations) & (name.isin(names) | unique_key.isin(names))
+    return newest_records(snapshot.read(COMMITLOG).where(is_named), positions)
+
+
+def _written_by_brokers(
+    snapshot: Snapshot, positions: ReadPositions, records: Sequence[LogRecord]
+) -> list[LogRecord]:
+    """Find the imported and archived records that have the unique key of one of `records`."""
+    has_broker_rows = bool(positions.floors) or not snapshot.is_empty(ARCHIVE_POSITIONS)
+    keys = {
+        record.unique_key
+        for record in records
+        if record.unique_key is not None
+        and (record.is_from_broker or (has_broker_rows and record.origin_offset is not None))
+    }
+    if not keys:
+        return []
+    if len(keys) == 1:
+        rows = rows_with_key(snapshot, keys.pop(), None)
+    else:
+        wanted = frame_of(snapshot.store.spark, [(key,) for key in sorted(keys)], "key string")
+        rows = rows_with_keys(snapshot, wanted, None)
+    return newest_records(rows.where(_is_imported() | is_archived()), positions)
+
+
+def _is_related(records: Sequence[LogRecord]) -> Column:
+    """Match `records`, their originals, this store's re-appends of them, and the records that may settle them."""
+    origins = {record.origin for record in records}
+    related = is_among("physical_offset", origins) | is_among("origin_offset", origins)
+    if timers := [each for each in records if each.topic == TIMER_TOPIC and each.unique_key is not None]:
+        names = {name for each in timers for name in (each.unique_key, f"{each.target}+{each.unique_key}")}
+        related |= _in_timer_slots(timers) & property_value(F.col("properties"), CANCELS).isin(*names)
+    # A broker's records that have no unique key, or have lost it, have weaker links.
+    keyless = [record for record in records if record.is_from_broker and record.unique_key is None]
+    if erased := [record.born_timestamp for record in keyless if record.is_erased]:
+        related |= is_erased() & is_among("born_timestamp", erased)
+    if halves := [record.physical_offset for record in keyless if record.topic == HALF_TOPIC]:
+        related |= _is_imported() & is_among("prepared_transaction_offset", halves)
+    return related
+
+
+def _broker_markers(
+    snapshot: Snapshot, positions: ReadPositions, records: Sequence[LogRecord]
+) -> list[LogRecord]:
+    """Find a broker's markers for the transactions that have no commit. A marker lists queue offsets in its body."""
+    halves = [
+        record
+        for message in group_by_message(records)
+        if all(each.topic == HALF_TOPIC for each in message)
+        for record in message
+        if record.is_imported
+    ]
+    if not halves:
+        return []
+    listed = F.transform(F.split(F.col("body").cast("string"), ","), lambda word: word.try_cast("long"))
+    wanted = F.array(*(F.lit(record.queue_offset).cast("long") for record in halves))
+    is_later = F.col("physical_offset") > min(record.physical_offset for record in halves)
+    markers = (
+        snapshot.read(COMMITLOG)
+        .where((F.col("topic") == OP_TOPIC) & _is_imported() & is_later)
+        .select(*RECORD_COLUMNS, F.array_intersect(listed, wanted).alias("ends"))
+        .where(F.size("ends") > 0)
+    )
+    return [
+        LogRecord.of(row, positions.pop_groups, frozenset(row.ends))
+        for row in markers.limit(MAX_RELATED_ROWS).collect()
+    ]
+
+
+def _failures(snapshot: Snapshot, origins: Collection[int]) -> list[Row]:
+    if snapshot.is_empty(FAILURES):
+        return []
+    failures = snapshot.read(FAILURES).where(is_among("origin_offset", origins))
+    return failures.orderBy(F.desc("failed_ms")).limit(MAX_RELATED_ROWS).collect()
+
+
+def _with_filters(
+    snapshot: Snapshot, positions: ReadPositions, histories: Sequence[MessageHistory]
+) -> list[MessageHistory]:
+    """Add the tag and SQL92 filters that exclude each message. Class filters are user code, which a search never runs."""
+    checks = [
+        [
+            (record, subscription)
+            for record in history.copies
+            if record.group is None and record.has_content
+            for subscription in positions.subscriptions.get(record.topic, {}).values()
+        ]
+        for history in histories
+    ]
+    unselected = _unselected_by_sql92(snapshot, [check for each in checks for check in each])
+
+    def excludes(record: LogRecord, subscription: Subscription) -> bool:
+        if subscription.expression_type != TAG:
+            return (record.physical_offset, subscription) in unselected
+        tags = TagFilter.parse(subscription.expression)
+        return not tags.matches_all and record.properties.get("TAGS") not in tags.tags
+
+    return [
+        replace(
+            history,
+            excluding_filters={each.group: each.expression for record, each in own if excludes(record, each)},
+        )
+        for history, own in zip(histories, checks, strict=True)
+    ]
+
+
+def _unselected_by_sql92(
+    snapshot: Snapshot, checks: Sequence[tuple[LogRecord, Subscription]]
+) -> set[tuple[int, Subscription]]:
+    checks = [check for check in checks if check[1].expression_type == SQL92]
+    filters = list({subscription for _, subscription in checks})
+    if not filters:
+        return set()
+    is_checked = is_among("physical_offset", (record.physical_offset for record, _ in checks))
+    verdicts = F.array(*(Selection(subscription).of_row() for subscription in filters))
+    return {
+        (offset, subscription)
+        for offset, selected in snapshot.read(COMMITLOG)
+        .where(is_checked)
+        .select("physical_offset", verdicts)
+        .collect()
+        for subscription, is_selected in zip(filters, selected, strict=True)
+        if not is_selected
+    }
+
+
+def _in_timer_slots(records: Iterable[LogRecord]) -> Column:
+    return (F.col("topic") == TIMER_TOPIC) & is_among("due_ms", (record.due_ms for record in records))
+
+
+def _is_imported() -> Column:
+    return F.col("append_id").startswith(IMPORT_PREFIX)

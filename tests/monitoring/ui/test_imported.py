@@ -1,0 +1,43 @@
+"""The states of a real broker's messages agree with the SQL views."""
+
+import pytest
+
+from commitlake.pipelines.monitoring.ui.positions import ReadPositions
+from commitlake.pipelines.monitoring.ui.related import newest_records, read_histories
+from commitlake.pipelines.monitoring.ui.request import SearchRequest
+from commitlake.pipelines.monitoring.ui.results import find_messages
+from commitlake.pipelines.monitoring.ui.states import State, group_statuses, message_status
+from commitlake.pipelines.storage.views.read import ViewReader
+from commitlake.schemas import COMMITLOG
+
+pytestmark = pytest.mark.slow
+
+
+def test_states_agree_with_the_views(dispatched_broker):
+    snapshot = dispatched_broker("a").snapshot()
+    positions, views = ReadPositions.read(snapshot), ViewReader(snapshot)
+    histories = read_histories(snapshot, positions, newest_records(snapshot.read(COMMITLOG), positions))
+
+    def in_view(name: str) -> set[int]:
+        offsets = views.frame(name).select("physical_offset").collect()
+        return {histories[offset].records[0].physical_offset for (offset,) in offsets}
+
+    def having(test) -> set[int]:
+        return {
+            history.records[0].physical_offset
+            for history in histories.values()
+            if any(
+                map(test, (message_status(history, positions), *group_statuses(history, positions).values()))
+            )
+        }
+
+    assert having(lambda status: status.due_ms is not None) == in_view("scheduled_messages") != set()
+    assert having(lambda status: status.state == State.OPEN_TRANSACTION) == in_view("half_messages")
+    assert having(lambda status: status.state == State.DEAD_LETTERED) == in_view("dead_letters") != set()
+
+    found = find_messages(snapshot, SearchRequest(topic="TxTopic"))
+    halves = views.frame("messages").where(
+        "properties.REAL_TOPIC = 'TxTopic' AND properties.TRAN_MSG = 'true'"
+    )
+    assert found.total == halves.select("unique_key").distinct().count()
+    assert State.ROLLED_BACK in {message.status.state for message in found.messages}
