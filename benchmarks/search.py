@@ -1,4 +1,4 @@
-"""Measure the response times of message search in `report --watch`, over HTTP.
+"""Measure the response times of message search in `commitlake ui`, over HTTP.
 
     .venv/bin/python benchmarks/search.py [--messages 1000000] [--rounds 7]
 
@@ -36,6 +36,7 @@ def paths(number: int, dead_letter_offset: int) -> dict[str, str]:
         "search by key": f"search?key=order-{number % 100_000}",
         "search by id": f"search?id={hashlib.md5(str(number).encode()).hexdigest().upper()}",
         "search by topic and time": f"search?topic=topic-{number % 20:02d}&begin=-1h",
+        "search by body text": f"search?topic=topic-{number % 20:02d}&text=e",
         "message page with timeline": f"message?offset={dead_letter_offset}",
     }
 
@@ -68,7 +69,7 @@ def main() -> None:
         store.dispatch()
         ((dead_letter_offset,),) = store.commitlog.agg({"physical_offset": "max"}).collect()
         rounds = [paths(7_919 * n % options.messages, dead_letter_offset) for n in range(options.rounds)]
-        run = Run("report", store.uri, None, quiet=True)
+        run = Run("ui", store.uri, None, quiet=True)
         searches = ActiveSearches()
         with LivePage(0, search_routes(run, searches)) as live, spark_thread_pool(spark) as background:
             live.show(report(run).html)

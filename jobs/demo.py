@@ -71,7 +71,7 @@ REVENUE = """SELECT date(paid_at) AS day, count(*) AS payments, sum(amount) AS r
 
 LAST_STEP = """
 # Follow these orders in a browser: search for the key order-1017, order-1042 or order-1090.
-$ commitlake report --store {dir}/store --watch
+$ commitlake ui --store {dir}/store
 """
 
 

@@ -29,6 +29,7 @@ READERS = (
     "shell",
     "sql",
     "tail",
+    "ui",
 )
 # Read-only jobs whose output outside the store is missing after a failure.
 WRITE_ELSEWHERE = ("backup", "export_store", "register")

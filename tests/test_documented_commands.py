@@ -28,7 +28,7 @@ CODE = r"^    # (\w+)\.py\n((?:(?!    commitlake )(?:    .*)?\n)+)"
 # A block of Python; one that is a module begins with its file's name.
 BLOCK = r"^```python\n(?:# (\w+)\.py\n)?(.*?)^```$"
 # Slow or endless commands, which tests/monitoring/report/test_page_in_a_browser.py and tests/maintenance/validate cover.
-LEFT_OUT = re.compile(r"report .*--watch|validate .* --(full|repair|cut-damaged)")
+LEFT_OUT = re.compile(r"ui\b|report .*--watch|validate .* --(full|repair|cut-damaged)")
 
 
 @pytest.fixture(autouse=True)

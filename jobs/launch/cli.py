@@ -26,7 +26,7 @@ COMMAND_GROUPS = {
     "Scheduled jobs": ("run_cycle", "dispatch", "deliver", "check_transactions", "maintain"),
     "Consume": ("consume", "subscribe", "reset_offsets", "send_back", "redrive"),
     "Query": ("tail", "query", "sql", "materialize", "register", "shell"),
-    "Monitor": ("validate", "report", "metrics"),
+    "Monitor": ("ui", "report", "metrics", "validate"),
     "Live cluster": ("archive", "publish"),
     "Erase": ("erase",),
     "Migrate and replicate": ("import_store", "export_store", "backup", "replicate", "promote"),

@@ -32,6 +32,7 @@ EXAMPLES = {
     "backup": "backup --store demo/store --to demo/backup",
     "validate": "validate --store demo/store --suite log --suite lineage",
     "report": "report --store demo/store --out report.html",
+    "ui": "ui --store demo/store",
     "doctor": "doctor --store demo/store",
     "demo": "demo --dir demo",
     "submit": "submit --profile spark-conf/local.conf run_cycle --store demo/store",

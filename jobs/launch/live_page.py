@@ -1,27 +1,75 @@
-"""The loopback HTTP server of `report --watch`."""
+"""The loopback HTTP server of `ui` and `report --watch`."""
 
 import os
 import socket
 import threading
-from typing import Self
+import time
+from pathlib import Path
+from typing import Any, Self
 
 from flask import Blueprint, Flask, Response, request
 from werkzeug.serving import WSGIRequestHandler, make_server
 
+from commitlake.jobs.launch.run import Run
 from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.monitoring.execution.failures import first_line
+from commitlake.pipelines.monitoring.report.operation import render_report
+from commitlake.pipelines.monitoring.ui.activity import ActiveSearches
+from commitlake.pipelines.monitoring.ui.pages import render_page
+from commitlake.pipelines.monitoring.ui.routes import search_routes
+from commitlake.pipelines.reading.query.out_file import expect_out_file
+from commitlake.pipelines.reading.query.replicas import replica_to_query
 
 LOOPBACK = "127.0.0.1"
 # Requests for other host names are rejected to prevent DNS rebinding.
 ALLOWED_HOSTS = (LOOPBACK, "localhost")
+_RELOAD_SOON = {"Refresh": "2"}
+
+
+def serve(run: Run, port: int, every: float, replica: str | None, out: Path | None = None) -> dict[str, Any]:
+    """Serve message search and a report that refreshes every `every` seconds, until Ctrl-C.
+
+    Search is available as soon as the store is open. If a refresh fails, the previous report stays up.
+    """
+    counts = {"out": None if out is None else str(out), "bytes": 0, "pages": 0}
+    searches = ActiveSearches()
+    if out is not None:
+        expect_out_file(out)
+    try:
+        with LivePage(port, search_routes(run, searches, replica)) as live:
+            replica_to_query(run.store, replica, lambda _: None)  # starts Spark, and rejects a wrong store
+            live.open(render_page("building.html", store=run.store_uri))
+            run.info(
+                f"serving {live.address} and refreshing its report every {every:g} s; press Ctrl-C to stop"
+            )
+            while True:
+                started = time.monotonic()
+                try:
+                    page = render_report(run, out, replica, live.next_version, searches.wait_until_idle)
+                except Exception as failure:
+                    if live.shown == 0 or run.is_interruption(failure):
+                        raise
+                    run.warn(f"the report could not be refreshed: {first_line(failure)}")
+                else:
+                    live.show(page.html)
+                    counts |= {"bytes": page.bytes, "pages": live.shown}
+                time.sleep(every)
+                if run.fixed_now_ms is not None:  # --now sets the time of the first version only
+                    run.fixed_now_ms += int((time.monotonic() - started) * 1000)
+    except (Exception, KeyboardInterrupt) as failure:
+        if not run.is_interruption(failure):
+            raise
+        run.info("stopped")
+    return counts
 
 
 class LivePage:
     """Serves the report at `/` and its version at `/version`, which the page polls to know when to reload."""
 
     def __init__(self, port: int, routes: Blueprint | None = None) -> None:
-        """Bind the port, or raise BadInput. Additional `routes` become available with the first report."""
+        """Bind the port, or raise BadInput. Nothing is served until `open` or `show`."""
         self.shown = 0
-        self._page = ""
+        self._page: str | None = None
         # Bind here, because Werkzeug exits the process if it cannot.
         try:
             listener = socket.create_server((LOOPBACK, port))
@@ -46,6 +94,10 @@ class LivePage:
     def next_version(self) -> str:
         return str(self.shown + 1)
 
+    def open(self, placeholder: str) -> None:
+        """Start answering, with `placeholder` instead of the report until the first one is shown."""
+        self._page = placeholder
+
     def show(self, page: str) -> None:
         """Replace the served report."""
         self._page = page
@@ -61,7 +113,9 @@ class LivePage:
 
     def _app(self, routes: Blueprint | None) -> Flask:
         app = Flask(__name__, static_folder=None)
-        app.add_url_rule("/", "report", lambda: self._page)
+        app.add_url_rule(
+            "/", "report", lambda: Response(self._page, headers={} if self.shown else _RELOAD_SOON)
+        )
         app.add_url_rule("/version", "version", lambda: Response(str(self.shown), content_type="text/plain"))
         if routes is not None:
             app.register_blueprint(routes)
@@ -70,8 +124,8 @@ class LivePage:
         def admit() -> Response | None:
             if request.headers.get("Host", "").partition(":")[0] not in ALLOWED_HOSTS:
                 return Response("Not found", 404, mimetype="text/plain")
-            if request.blueprint is not None and not self.shown:  # the main thread is still starting Spark
-                return Response("commitlake is starting.", 503, {"Refresh": "2"}, mimetype="text/plain")
+            if self._page is None:  # the main thread is still starting Spark
+                return Response("commitlake is starting.", 503, _RELOAD_SOON, mimetype="text/plain")
             return None
 
         @app.after_request

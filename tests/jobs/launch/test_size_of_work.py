@@ -109,6 +109,7 @@ def test_small_store_makes_every_job_small(tmp_path: Path) -> None:
     [
         (["report", "--out", "page.html"], False),
         (["report", "--watch"], True),
+        (["ui"], True),
         (["run_cycle"], False),
         (["run_cycle", "--every", "5"], True),
         (["shell"], True),

@@ -82,6 +82,13 @@ def test_tables_sort_numerically_and_filter(page):
     assert page.said == []
 
 
+def test_system_topics_are_hidden_until_opened(page):
+    system = page.locator("#topics-2 td", has_text="SCHEDULE_TOPIC_XXXX")
+    expect(system).to_be_hidden()
+    page.get_by_text("System topics (1)").click()
+    expect(system).to_be_visible()
+
+
 def test_figure_links_to_its_sql(page):
     assert not page.locator("#sql-log").is_visible()
     page.locator("a.tile", has_text="Segments").click()
@@ -125,15 +132,15 @@ def test_light_and_dark_themes_differ(browser, file, tmp_path):
 
 
 @pytest.mark.nightly
-def test_live_page_reloads_and_stops_on_ctrl_c(browser, store):
+@pytest.mark.parametrize("serving", [["ui"], ["report", "--watch"]], ids=" ".join)
+def test_live_page_reloads_and_stops_on_ctrl_c(browser, store, serving):
     command = [
         sys.executable,
         "-c",
         "from commitlake.jobs.launch.cli import main; main()",
-        "report",
+        *serving,
         "--store",
         store.uri,
-        "--watch",
     ]
     environment = {**os.environ, "PYTHONPATH": str(PROJECT)}
     watching = subprocess.Popen(
@@ -146,14 +153,15 @@ def test_live_page_reloads_and_stops_on_ctrl_c(browser, store):
         shown = browser.new_page()
         said: list[str] = []
         shown.on("console", lambda message: said.append(message.text))
+        searched = shown.request.get(f"{address}search?key=none", timeout=120_000)
+        assert (searched.status, 'id="results"' in searched.text()) == (200, True)
         shown.goto(address)
-        shown.wait_for_selector("body.ready", timeout=60_000)
+        assert shown.locator("#building").is_visible()
+        shown.wait_for_selector("body.ready", timeout=180_000)
         first = shown.locator("body").get_attribute("data-version")
         # Not by a function: the page forbids code from outside.
         shown.wait_for_selector(f"body.ready:not([data-version='{first}'])", timeout=180_000)
         assert said == []
-        searched = shown.request.get(f"{address}search?key=none", timeout=120_000)
-        assert (searched.status, 'id="results"' in searched.text()) == (200, True)
         watching.send_signal(signal.SIGINT)
         out, _ = watching.communicate(timeout=60)
         shown.wait_for_selector("#live.stopped", timeout=30_000)

@@ -40,6 +40,7 @@ def sample_store(spark, store_template, tmp_path_factory) -> StoreTables:
         {"topic": "Orders", "delay_ms": 30 * 60_000},
         {"topic": "Orders", "delay_ms": 90 * 60_000},
         {"topic": "Orders", "delay_ms": 400 * HOUR},
+        {"topic": "Orders", "deliver_through": "1,18,18"},
         {"topic": "Pay", "transaction": True, "producer_group": "billing"},
     )
     harness.append(
@@ -96,17 +97,19 @@ def test_log_overview(told, sample_store):
     last = log.orderBy(log.physical_offset.desc()).first()
     assert tiles["Messages"] == f"{log.count():,}"
     assert tiles["Log end offset"] == f"{last.physical_offset + last.size_bytes:,}"
-    assert tiles["Not dispatched"] == "1"
+    assert (tiles["Not dispatched"], tiles["Topics"], tiles["Groups"]) == ("1", "3", "2")
     (chart, _) = section(told, "throughput").charts
     assert sum(bar["messages"] for bar in chart.spec["data"]["values"]) == log.count()
 
 
 @pytest.mark.slow
 def test_topics_groups_and_failures(told):
-    (topics,) = section(told, "topics").tables
+    topics, system = section(told, "topics").tables
+    assert {"%DLQ%shipping", "TBW102", "rmq_sys_wheel_timer"} <= {row["topic"] for row in system.rows}
+    assert {row["topic"] for row in topics.rows} == {"Orders", "Pay", NASTY}
     by_topic = {row["topic"]: row for row in topics.rows}
     assert (by_topic["Orders"]["messages"], by_topic[NASTY]["messages"]) == (6, 1)
-    (lag,) = section(told, "groups").tables
+    lag = section(told, "groups").tables[0]
     assert {row["topic"]: row["lag"] for row in lag.rows if row["group"] == "shipping"}["Orders"] == 0
     dead, newest, retries, reasons, rejected = section(told, "failures").tables
     assert [row["body"] for row in newest.rows] == ["compressed text"]
@@ -137,7 +140,7 @@ def test_dead_letters_show_their_reason(harness):
 def test_pending_messages_are_counted_by_due_time(told):
     (chart,) = section(told, "delays").charts
     due = {row["due"]: row["messages"] for row in chart.spec["data"]["values"]}
-    assert due == {"overdue": 1, "1 h": 1, "later": 1}
+    assert due == {"overdue": 1, "1 h": 1, "1 day": 1, "later": 1}
     (pending,) = section(told, "transactions").tables
     assert [(row["producer_group"], row["topic"], row["messages"]) for row in pending.rows] == [
         ("billing", "Pay", 1)
@@ -150,7 +153,7 @@ def test_displayed_sql_reproduces_the_figures(told, sample_store, commitlake):
     asked = section(told, "topics").queries[0]
     run = commitlake("sql", "--store", sample_store.uri, asked.sql, "--output", "json")
     assert [json.loads(line) for line in run.lines] == [
-        dict(row) for row in section(told, "topics").tables[0].rows
+        dict(row) for table in section(told, "topics").tables for row in table.rows
     ]
 
 
@@ -236,6 +239,10 @@ def test_page_is_written_atomically(tmp_path: Path, monkeypatch):
 @pytest.mark.quick
 def test_live_page_binds_to_loopback_and_is_refreshed():
     with LivePage(0) as live:
+        with pytest.raises(urllib.error.HTTPError, match="503"):
+            read(live.address)
+        live.open("building")
+        assert (read(live.address), read(f"{live.address}version")) == ("building", "0")
         live.show("one")
         assert read(live.address) == "one"
         live.show("two")
