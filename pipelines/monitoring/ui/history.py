@@ -1,10 +1,10 @@
 """Group log records into messages. Runs no Spark job.
 
 Each delivery, retry and commit appends a message again. This store's re-appends point to their original. A broker's do
-not, so they are linked by their unique key.
+not, so they are linked by their unique key and body checksum.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -12,6 +12,7 @@ from pyspark.sql import Row
 
 from commitlake.pipelines.monitoring.ui.records import LogRecord
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_BITS
+from commitlake.pipelines.storage.rocketmq.message_ids import is_message_id, offset_of_id
 
 
 @dataclass(frozen=True)
@@ -52,9 +53,8 @@ def group_by_message(records: Iterable[LogRecord]) -> list[list[LogRecord]]:
             link = parents[link]
         return link
 
-    for record in ordered:
-        for link in _links(record, has_origin=record.origin in by_offset):
-            parents[root(link)] = root(record.physical_offset)
+    for offset, link in _links(ordered):
+        parents[root(link)] = root(offset)
 
     messages: dict[Hashable, dict[int, LogRecord]] = defaultdict(dict)
     controllable = [record for record in ordered if record.due_ms is not None and not record.is_control]
@@ -65,18 +65,44 @@ def group_by_message(records: Iterable[LogRecord]) -> list[list[LogRecord]]:
     return [list(message.values()) for message in messages.values()]
 
 
-def _links(record: LogRecord, has_origin: bool) -> Iterator[Hashable]:
-    """Yield the values that a record shares with the other records of its message. An integer is a physical offset."""
-    yield record.origin
-    if record.is_control:
-        return
+def _links(ordered: Sequence[LogRecord]) -> Iterator[tuple[int, Hashable]]:
+    """Yield (physical offset, link) pairs. Records that share a link are one message, and an integer link is an offset."""
+    by_offset = {record.physical_offset: record for record in ordered}
+    sends = Counter[Hashable]()
+    for record in ordered:
+        yield record.physical_offset, record.origin
+        if record.is_control:
+            continue
+        if (named := _named_original(record, by_offset)) is not None:
+            yield record.physical_offset, named
+            continue
+        is_send = record.is_from_broker and record.group is None and "REAL_TOPIC" not in record.properties
+        for link in _content_links(record, has_origin=record.origin in by_offset):
+            # The members of a batch, and a producer's resends, can be identical. Each is a message of its own.
+            sends[link] += is_send
+            yield record.physical_offset, (link, max(sends[link], 1))
+
+
+def _named_original(record: LogRecord, by_offset: Mapping[int, LogRecord]) -> int | None:
+    """Return the offset of the record that an imported retry failed on, or of a keyless commit's half message."""
+    if not record.is_imported:
+        return None
+    if record.group is None:
+        is_commit = record.sys_flag & TRANSACTION_BITS == COMMITTED and record.has_content
+        return record.prepared_transaction_offset if is_commit and record.unique_key is None else None
+    origin_id = record.properties.get("ORIGIN_MESSAGE_ID", "")
+    failed = by_offset.get(offset_of_id(origin_id.strip())) if is_message_id(origin_id) else None
+    # The id may be another broker's, or a unique key.
+    is_same = failed and (failed.unique_key, failed.body_crc) == (record.unique_key, record.body_crc)
+    return failed.physical_offset if failed and is_same else None
+
+
+def _content_links(record: LogRecord, has_origin: bool) -> Iterator[Hashable]:
     # A missing origin may be a broker's record.
     if record.unique_key is not None and (record.is_from_broker or not has_origin):
-        # Producers can reuse a unique key, so it is not enough on its own.
-        yield record.unique_key, record.born_timestamp
+        # A batch shares one unique key, and producers can reuse one, so it is not enough on its own.
+        yield record.unique_key, record.body_crc, record.born_timestamp
         if record.is_from_broker:  # a client that sends a message back itself sets a new born timestamp
-            yield record.unique_key, record.home_topic, record.body_crc
+            yield record.unique_key, record.body_crc, record.home_topic
     elif record.is_from_broker and record.is_erased:
-        yield record.born_timestamp, record.home_topic, record.body_crc
-    elif record.is_imported and record.sys_flag & TRANSACTION_BITS == COMMITTED and record.group is None:
-        yield record.prepared_transaction_offset
+        yield record.born_timestamp, record.body_crc, record.home_topic

@@ -13,7 +13,7 @@ from commitlake.pipelines.monitoring.ui.positions import ReadPositions
 from commitlake.pipelines.monitoring.ui.records import CANCELS, RECORD_COLUMNS, LogRecord
 from commitlake.pipelines.reading.filter.tags import TagFilter
 from commitlake.pipelines.reading.query.lookup import rows_with_key, rows_with_keys
-from commitlake.pipelines.storage.rocketmq.names import HALF_TOPIC, OP_TOPIC, TIMER_TOPIC
+from commitlake.pipelines.storage.rocketmq.names import DISCARD_TOPIC, HALF_TOPIC, OP_TOPIC, TIMER_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.rocketmq.redaction import is_erased
 from commitlake.pipelines.storage.rocketmq.upstream import is_archived
@@ -118,9 +118,9 @@ def _broker_markers(
     halves = [
         record
         for message in group_by_message(records)
-        if all(each.topic == HALF_TOPIC for each in message)
+        if all(each.topic in (HALF_TOPIC, DISCARD_TOPIC) for each in message)
         for record in message
-        if record.is_imported
+        if record.is_imported and record.topic == HALF_TOPIC
     ]
     if not halves:
         return []

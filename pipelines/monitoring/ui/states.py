@@ -120,17 +120,22 @@ def final_due_ms(record: LogRecord, delay_levels_ms: Sequence[int]) -> int | Non
 def _undelivered_status(history: MessageHistory, positions: ReadPositions) -> Status | None:
     """Return the state of a message that has not reached its topic, or None if it has."""
     own = [record for record in history.copies if record.group is None]
+    has_arrived = any(record.topic not in HOLDING_TOPICS for record in own)
     for record in reversed(own):
-        if _is_pending(record, history, positions):
+        # A broker can go on checking a transaction that was committed through an earlier record.
+        if _is_pending(record, history, positions) and not (has_arrived and record.topic == HALF_TOPIC):
             if record.topic == HALF_TOPIC:
                 checks = _integer(record.properties.get("TRANSACTION_CHECK_TIMES", ""))
                 return Status(State.OPEN_TRANSACTION, f"after {plural(checks, 'check')}" if checks else "")
             return Status(State.SCHEDULED, due_ms=final_due_ms(record, positions.delay_levels_ms))
-    if any(record.topic not in HOLDING_TOPICS for record in own) or len(own) < len(history.copies) or not own:
+    if has_arrived or len(own) < len(history.copies) or not own:
         return None
     last = own[-1]
     if last.topic == DISCARD_TOPIC:
-        return Status(State.DISCARDED)
+        # A broker writes its markers late, so it can also discard a transaction that was rolled back.
+        return Status(
+            State.ROLLED_BACK if any(record.ends for record in history.records) else State.DISCARDED
+        )
     if last.due_ms is None:
         return None
     if last.topic == HALF_TOPIC:

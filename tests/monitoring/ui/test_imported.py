@@ -1,5 +1,7 @@
 """The states of a real broker's messages agree with the SQL views."""
 
+from collections import Counter
+
 import pytest
 
 from commitlake.pipelines.monitoring.ui.positions import ReadPositions
@@ -35,9 +37,14 @@ def test_states_agree_with_the_views(dispatched_broker):
     assert having(lambda status: status.state == State.OPEN_TRANSACTION) == in_view("half_messages")
     assert having(lambda status: status.state == State.DEAD_LETTERED) == in_view("dead_letters") != set()
 
-    found = find_messages(snapshot, SearchRequest(topic="TxTopic"))
-    halves = views.frame("messages").where(
-        "properties.REAL_TOPIC = 'TxTopic' AND properties.TRAN_MSG = 'true'"
-    )
-    assert found.total == halves.select("unique_key").distinct().count()
-    assert State.ROLLED_BACK in {message.status.state for message in found.messages}
+
+def test_records_of_a_broker_are_counted_as_messages(dispatched_broker):
+    store = dispatched_broker("a")
+    # Each batch of seven shares one unique key and born timestamp.
+    assert find_messages(store.snapshot(), SearchRequest(topic="BatchTopic")).total == 70
+    transactions = find_messages(store.snapshot(), SearchRequest(topic="TxTopic")).messages
+    assert Counter(message.status.state for message in transactions) == {
+        State.STORED: 12,
+        State.ROLLED_BACK: 6,
+        State.DISCARDED: 6,
+    }
