@@ -2,7 +2,8 @@
 
 Each row has a few *links*, and rows that share one are erased together. A re-append made by this store is linked by its
 `origin_offset`. A broker's has none, so imported and archived rows are linked by their unique key and the ids that they
-refer to.
+refer to. The members of a batch share their unique key and born timestamp, so those two alone link only where no batch
+can be involved.
 """
 
 from pyspark.sql import Column, DataFrame
@@ -14,10 +15,10 @@ from commitlake.pipelines.storage.log.redactions import IDENTITY
 from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, COMPRESSED, TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id, message_id_sql
 from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC, TRACE_TOPIC
-from commitlake.pipelines.storage.rocketmq.properties import property_value
+from commitlake.pipelines.storage.rocketmq.properties import NAME_END, PROPERTY_END, property_value
 from commitlake.pipelines.storage.rocketmq.queue_slots import slots_taken
 from commitlake.pipelines.storage.rocketmq.redaction import has_content, is_erased
-from commitlake.pipelines.storage.rocketmq.upstream import is_archived
+from commitlake.pipelines.storage.rocketmq.upstream import is_archived, upstream_message_id
 from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.storage.views.traces import traced_ids_sql
 
@@ -33,13 +34,16 @@ def described(log: DataFrame) -> DataFrame:
     """
     unique_key = _property("UNIQ_KEY")
     traced = _link("trace", F.coalesce(unique_key, F.when(has_content(), message_id())))
+    # A broker's retry of a batch member keeps only the batch's key, but names the member's id.
+    has_own_key = _origin_id().isNull() & ~_is_batch_member()
     stored = (
-        _key_link(),
+        F.when(has_own_key, _key_link("key")),
         F.when(_is_from_a_broker() | unique_key.isNull() | unique_key.rlike(_GENERATED_KEY), traced),
         # A later retry names either id as its ORIGIN_MESSAGE_ID.
-        F.when(_is_imported(), _link("id", message_id())),
-        F.when(_is_from_a_broker(), _link("id", unique_key)),
+        _link("id", F.when(_is_imported(), message_id()).otherwise(upstream_message_id())),
+        F.when(_is_from_a_broker(), _link("id", F.when(has_own_key, unique_key).otherwise(_origin_id()))),
     )
+    seeks = (*_shared_links(), traced, F.when(_is_compressed(), _key_link("key")), _key_link("compressed"))
     return log.select(
         *IDENTITY,
         "topic",
@@ -48,7 +52,7 @@ def described(log: DataFrame) -> DataFrame:
         F.coalesce("origin_offset", "physical_offset").alias("origin_offset"),
         slots_taken().alias("messages"),
         is_erased().alias("is_erased"),
-        F.array_compact(F.array(*_shared_links(), traced)).alias("seeks"),
+        F.array_compact(F.array(*seeks)).alias("seeks"),
         F.array_compact(F.array(*stored)).alias("links"),
         F.array_remove(F.split(F.concat_ws(" ", unique_key, _property("KEYS")), " "), "").alias("words"),
     )
@@ -94,11 +98,13 @@ def _with_link(log: DataFrame, links: DataFrame) -> DataFrame:
     may_be_linked = (
         F.col("origin_offset").isNotNull() | _is_from_a_broker() | topic.isin(TIMER_TOPIC, TRACE_TOPIC)
     )
+    # A broker may decompress a body when it copies it. A batch is never compressed.
+    own = (*_shared_links(), _key_link("key"), F.when(_is_compressed(), _key_link("compressed")))
     messages = log.where(may_be_linked).select(
-        "*", F.explode_outer(F.array_compact(F.array(*_shared_links()))).alias("link")
+        "*", F.explode_outer(F.array_compact(F.array(*own))).alias("link")
     )
     # A trace is erased with its message, but not the other way round. Its keys include the ids in a compressed body.
-    ids = F.when(F.expr(f"sys_flag & {COMPRESSED} = 0"), F.expr(traced_ids_sql("CAST(body AS STRING)")))
+    ids = F.when(~_is_compressed(), F.expr(traced_ids_sql("CAST(body AS STRING)")))
     traces = log.where(topic == TRACE_TOPIC).select(
         "*", F.explode(F.coalesce(ids, F.split(_property("KEYS"), " "))).alias("link")
     )
@@ -119,9 +125,10 @@ def _shared_links() -> list[Column]:
         _link("id", message_id()),
     )
     from_a_broker = (
-        _link("id", F.coalesce(_property("ORIGIN_MESSAGE_ID"), _property("DLQ_ORIGIN_MESSAGE_ID"))),
+        _link("id", _origin_id()),
+        _link("id", upstream_message_id()),
         # A client that sends a message back itself gives it a new born timestamp.
-        _link("body", unique_key, F.col("body_crc")),
+        _link("body", unique_key, F.concat_ws(" ", "body_crc", _property("KEYS"), _property("TAGS"))),
         F.when(unique_key.isNull() & has_content(), _link("keyless", content, F.col("born_timestamp"))),
         # Before RocketMQ 5.3.2, a cancellation named only the unique key.
         F.when(is_timer, _link("timer", due_ms, F.coalesce(cancels, unique_key))),
@@ -131,15 +138,28 @@ def _shared_links() -> list[Column]:
     return [
         _link("offset", F.coalesce("origin_offset", "physical_offset")),
         F.when(is_timer, _link("timer", due_ms, cancellable)),
-        _key_link(),
         *(F.when(_is_imported(), link) for link in imported),
         *(F.when(_is_from_a_broker(), link) for link in from_a_broker),
     ]
 
 
-def _key_link() -> Column:
-    """Link a broker's records of one message. The born timestamp tells apart messages that share a unique key."""
-    return F.when(_is_from_a_broker(), _link("key", _property("UNIQ_KEY"), F.col("born_timestamp")))
+def _key_link(kind: str) -> Column:
+    """Link a broker's records of one send. The born timestamp tells apart sends that share a unique key."""
+    return F.when(_is_from_a_broker(), _link(kind, _property("UNIQ_KEY"), F.col("born_timestamp")))
+
+
+def _origin_id() -> Column:
+    return F.coalesce(_property("ORIGIN_MESSAGE_ID"), _property("DLQ_ORIGIN_MESSAGE_ID"))
+
+
+def _is_batch_member() -> Column:
+    """Match the records to whose properties the broker has appended those of their batch, with a second unique key."""
+    entries = F.concat(F.lit(PROPERTY_END), "properties")
+    return F.regexp_count(entries, F.lit(f"{PROPERTY_END}UNIQ_KEY{NAME_END}")) > 1
+
+
+def _is_compressed() -> Column:
+    return F.col("sys_flag").bitwiseAND(COMPRESSED) != 0
 
 
 def _link(kind: str, *values: Column) -> Column:

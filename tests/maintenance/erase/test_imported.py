@@ -64,6 +64,35 @@ def test_mirror_round_does_not_restore_data(harness, tmp_path) -> None:
     assert [row.state for row in one.store.erasures.collect()] == ["complete"] * 5
 
 
+def test_other_members_of_a_batch_are_kept(harness, tmp_path) -> None:
+    one, broker = harness(**SETTINGS), tmp_path / "broker"
+    batch = [
+        Record("orders", name.encode(), (raw(UNIQ_KEY=name) + raw(UNIQ_KEY="batch")).encode(), queue_offset=n)
+        for n, name in enumerate((MARKER, "bob"))
+    ]
+
+    def retries(topic):
+        ids = [f"0A00000200002A9F{member.physical_offset:016X}" for member in place(batch, 4096)]
+        return [
+            replace(member, topic=topic, properties={"UNIQ_KEY": "batch", "ORIGIN_MESSAGE_ID": origin})
+            for member, origin in zip(batch, ids, strict=True)
+        ]
+
+    # A broker that decompresses a body for a retry changes its CRC.
+    compressed = Record("other", zlib.compress(MARKER.encode()), {"UNIQ_KEY": "single"}, sys_flag=1)
+    decompressed = replace(compressed, topic="%RETRY%h_other", body=MARKER.encode(), sys_flag=0)
+    records = [*batch, *retries("%RETRY%g"), compressed, decompressed]
+    write_broker(broker, records)
+    one.job("import_store", START_MS, "--from", broker, "--follow", "--every", 1, "--for", 0)
+    where = f"body_text = '{MARKER}' AND topic IN ('orders', 'other')"
+    assert one.job("erase", START_MS, "--where", where, "--reason", "ticket 1").result["erased"] == 4
+
+    write_broker(broker, [*records, *retries("%DLQ%g")])
+    one.job("import_store", START_MS, "--from", broker, "--follow", "--every", 1, "--for", 0)
+    kept = sorted((row.topic, row.body_text) for row in one.store.messages.collect())
+    assert kept == [("%DLQ%g", "bob"), ("%RETRY%g", "bob"), ("orders", "bob")]
+
+
 @needs_rocketmq
 def test_broker_opens_an_export_with_erasures(harness, commitlake, tmp_path) -> None:
     one, export = harness(**SETTINGS), tmp_path / "export"
