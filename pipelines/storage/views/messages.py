@@ -65,15 +65,16 @@ FROM (
 """,
 )
 
-# A broker's re-appends have no lineage columns. Their origin is inferred from the unique key, a commit's half message
-# offset (docs/rocketmq/delay-retry-transaction.md 5.4) or a retry's ORIGIN_MESSAGE_ID (4.2).
+# A broker's re-appends have no lineage columns. Their origin is inferred from the unique key and body, a commit's half
+# message offset (docs/rocketmq/delay-retry-transaction.md 5.4) or a retry's ORIGIN_MESSAGE_ID (4.2). The key alone is not
+# enough, because the members of a batch share one.
 _OF_THE_HALF = f"IF(sys_flag & {TRANSACTION_BITS} = {COMMITTED}, prepared_transaction_offset, NULL)"
 _OF_THE_FIRST = """
     IF(properties['ORIGIN_MESSAGE_ID'] RLIKE '^([0-9A-Fa-f]{{32}}|[0-9A-Fa-f]{{56}})$',
        try_cast(conv(right(properties['ORIGIN_MESSAGE_ID'], 16), 16, 10) AS BIGINT), NULL)
 """.strip()
 _INFERRED = f"""least(
-        min(physical_offset) OVER (PARTITION BY coalesce(unique_key, CAST(physical_offset AS STRING))),
+        min(physical_offset) OVER (PARTITION BY coalesce(unique_key, CAST(physical_offset AS STRING)), body_crc),
         IF({_OF_THE_HALF} < physical_offset, {_OF_THE_HALF}, NULL),
         IF({_OF_THE_FIRST} < physical_offset, {_OF_THE_FIRST}, NULL))"""
 

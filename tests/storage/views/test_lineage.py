@@ -79,3 +79,15 @@ def test_delivered_broker_message_originates_from_its_scheduled_row(
     before = {row.unique_key: row.physical_offset for row in reversed(rows)}
     assert found == {row.physical_offset: before[row.unique_key] for row in after}
     assert all(lineage[row.physical_offset][1] for row in after)
+
+
+def test_batch_members_have_their_own_origins(harness: Callable[..., StoreHarness]) -> None:
+    store = harness()
+    member = {"append_id": "import:broker", "properties": raw(UNIQ_KEY="batch")}
+    first, second, retry = (
+        row.physical_offset
+        for row in store.append(
+            *({**member, "body": body, "body_crc": body[0]} for body in (b"a", b"b", b"b"))
+        )
+    )
+    assert told(store.store) == {first: (first, False), second: (second, False), retry: (second, True)}
