@@ -24,6 +24,7 @@ from commitlake.pipelines.storage.rocketmq.names import (
     SEND_FORBIDDEN,
     SYSTEM_PREFIX,
 )
+from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.store.log_offsets import Queue
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
@@ -122,7 +123,15 @@ class Replay:
                 f"(columns: {', '.join(messages.columns)}).",
                 code="INVALID_PREDICATE",
             ) from failure
-        topic, properties, is_sent = F.col("topic"), F.col("properties"), F.lit(False)
+        topic, is_sent = F.col("topic"), F.lit(False)
+        # A second scan of the raw properties is much cheaper than parsing the view's map of every message.
+        published_by = property_value(F.col("properties"), PUBLISHED_BY)
+        echoes = snapshot.read(COMMITLOG).where(
+            is_echo(published_by, publisher_mark(snapshot, self.publish_id))
+        )
+        matched = matched.join(
+            echoes.select("physical_offset", F.lit(True).alias("is_echo")), "physical_offset", "left"
+        )
         if positions:
             last = frame_of(
                 snapshot.store.spark, positions, "topic string, queue_id int, sent_to long, sent_ms long"
@@ -146,7 +155,7 @@ class Replay:
             F.when(
                 topic.isin(*SEND_FORBIDDEN) | topic.startswith(SYSTEM_PREFIX) | ~has_queue_entry(), "internal"
             )
-            .when(is_echo(properties[PUBLISHED_BY], publisher_mark(snapshot, self.publish_id)), "echo")
+            .when(F.col("is_echo"), "echo")
             .when(is_sent, "already")
             .otherwise("pending")
         )
