@@ -227,7 +227,8 @@ def _pull_chunks(
                 )
             pulled.chunks[name], pulled.append_id = sizes, chunk["append_id"][-1].as_py()
             room -= int(sizes.sum())
-            yield pa.record_batch([[name], [None], [memoryview(chunk.serialize())]], _STAGED)
+            # As bytes, because pyarrow never releases a memoryview that it has converted.
+            yield pa.record_batch([[name], [None], [chunk.serialize().to_pybytes()]], _STAGED)
         if window.next_offset > pulled.next_offset:
             has_last = window.next_offset - 1 in window.records.queue_offset[-1:]
             pulled.last = last_identity(window.records) if has_last else None

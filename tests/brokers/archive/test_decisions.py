@@ -3,11 +3,18 @@
 from dataclasses import replace
 
 import numpy as np
+import pyarrow as pa
 import pytest
 
 from commitlake.pipelines.brokers.archive.appending import place_chunks
 from commitlake.pipelines.brokers.archive.operation import fair_shares
-from commitlake.pipelines.brokers.archive.staging import PulledRange, assign_tasks, decode_chunk
+from commitlake.pipelines.brokers.archive.staging import (
+    PulledRange,
+    PullRules,
+    _pull_tasks,
+    assign_tasks,
+    decode_chunk,
+)
 from commitlake.pipelines.brokers.archive.survey import ArchiveRequest, survey_cluster
 from commitlake.pipelines.brokers.remoting.access import resolve_access
 from commitlake.pipelines.brokers.remoting.pulled_records import parse_records
@@ -154,3 +161,13 @@ def test_record_is_sized_for_this_store(is_ipv6, sys_flag, size):
     (row,) = decode_chunk(parse_records(record), A, is_ipv6).to_pylist()
     assert (row["sys_flag"], row["size_bytes"], row["born_host"]) == (sys_flag, size, "[::1]:10911")
     assert row["append_id"] == f"archive {1:032X}00002A9F{1:016X} {STORED_MS} 0 7 broker-a"
+
+
+def test_pulled_chunks_are_released(cluster):
+    cluster.create("T")
+    cluster.a.add("T", 0, *[b"x" * 10_000] * 100)
+    rules = PullRules(resolve_access(cluster.address), None, False, 2**30, False, 2**20)
+    before = pa.total_allocated_bytes()
+    rows = _pull_tasks([pa.record_batch({"id": [0]})], [[PullRange(A, cluster.a.address, 0, 100)]], rules)
+    assert sum(batch.nbytes for batch in rows) > 1_000_000
+    assert pa.total_allocated_bytes() - before < 10_000
