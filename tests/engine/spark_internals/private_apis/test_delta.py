@@ -50,9 +50,11 @@ def test_table_log_commits_since(sample):
     ]
 
 
-def test_table_log_complete(sample):
-    """Uses LogStore.listFrom."""
+def test_table_log_complete(spark, sample, tmp_path):
+    """Uses LogStore.listFrom, which fails for a missing directory."""
     sample.log.complete(0)
+    with pytest.raises(Exception, match="FileNotFoundException"):
+        TableLog(spark, str(tmp_path / "missing")).complete(0)
 
 
 def test_table_log_commit_numbered(sample):
