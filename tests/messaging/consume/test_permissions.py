@@ -75,7 +75,7 @@ def test_unreadable_store_rejects_pulls_and_consumers(
         "NO_PERMISSION",
     )
     assert (pulled.result["response_code"], pulled.result["next_offset"]) == (16, 0)
-    assert pulled.result["remark"].startswith(said)
+    assert pulled.result["remark"].startswith("this store may not be read: its setting brokerPermission is 2")
 
 
 @pytest.mark.slow
