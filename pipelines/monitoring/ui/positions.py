@@ -1,4 +1,4 @@
-"""How far consumer groups and an imported broker have read, which decides the state of a message."""
+"""Read the offsets of consumer groups and of an imported broker, which determine the state of a message."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
