@@ -12,7 +12,7 @@ from pyspark.sql import functions as F
 from commitlake.pipelines.maintenance.erase.records import is_bookkeeping
 from commitlake.pipelines.maintenance.erase.row_set import RowSet
 from commitlake.pipelines.storage.log.redactions import IDENTITY
-from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, COMPRESSED, TRANSACTION_BITS
+from commitlake.pipelines.storage.rocketmq.flags import COMMITTED, TRANSACTION_BITS
 from commitlake.pipelines.storage.rocketmq.message_ids import message_id, message_id_sql
 from commitlake.pipelines.storage.rocketmq.names import TIMER_TOPIC, TRACE_TOPIC
 from commitlake.pipelines.storage.rocketmq.properties import NAME_END, PROPERTY_END, property_value
@@ -20,6 +20,7 @@ from commitlake.pipelines.storage.rocketmq.queue_slots import slots_taken
 from commitlake.pipelines.storage.rocketmq.redaction import has_content, is_erased
 from commitlake.pipelines.storage.rocketmq.upstream import is_archived, upstream_message_id
 from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
+from commitlake.pipelines.storage.views.bodies import is_compressed
 from commitlake.pipelines.storage.views.traces import traced_ids_sql
 
 # The unique keys that this store and RocketMQ's clients generate. Their hashes reveal nothing about a person.
@@ -43,7 +44,7 @@ def described(log: DataFrame) -> DataFrame:
         _link("id", F.when(_is_imported(), message_id()).otherwise(upstream_message_id())),
         F.when(_is_from_a_broker(), _link("id", F.when(has_own_key, unique_key).otherwise(_origin_id()))),
     )
-    seeks = (*_shared_links(), traced, F.when(_is_compressed(), _key_link("key")), _key_link("compressed"))
+    seeks = (*_shared_links(), traced, F.when(is_compressed(), _key_link("key")), _key_link("compressed"))
     return log.select(
         *IDENTITY,
         "topic",
@@ -99,12 +100,12 @@ def _with_link(log: DataFrame, links: DataFrame) -> DataFrame:
         F.col("origin_offset").isNotNull() | _is_from_a_broker() | topic.isin(TIMER_TOPIC, TRACE_TOPIC)
     )
     # A broker may decompress a body when it copies it. A batch is never compressed.
-    own = (*_shared_links(), _key_link("key"), F.when(_is_compressed(), _key_link("compressed")))
+    own = (*_shared_links(), _key_link("key"), F.when(is_compressed(), _key_link("compressed")))
     messages = log.where(may_be_linked).select(
         "*", F.explode_outer(F.array_compact(F.array(*own))).alias("link")
     )
     # A trace is erased with its message, but not the other way round. Its keys include the ids in a compressed body.
-    ids = F.when(~_is_compressed(), F.expr(traced_ids_sql("CAST(body AS STRING)")))
+    ids = F.when(~is_compressed(), F.expr(traced_ids_sql("CAST(body AS STRING)")))
     traces = log.where(topic == TRACE_TOPIC).select(
         "*", F.explode(F.coalesce(ids, F.split(_property("KEYS"), " "))).alias("link")
     )
@@ -156,10 +157,6 @@ def _is_batch_member() -> Column:
     """Match the records to whose properties the broker has appended those of their batch, with a second unique key."""
     entries = F.concat(F.lit(PROPERTY_END), "properties")
     return F.regexp_count(entries, F.lit(f"{PROPERTY_END}UNIQ_KEY{NAME_END}")) > 1
-
-
-def _is_compressed() -> Column:
-    return F.col("sys_flag").bitwiseAND(COMPRESSED) != 0
 
 
 def _link(kind: str, *values: Column) -> Column:
