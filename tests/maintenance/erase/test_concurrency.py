@@ -103,8 +103,8 @@ def test_purge_never_lets_deleted_files_be_committed(harness, monkeypatch) -> No
 def test_stream_continues_and_skips_erased_messages(harness, tmp_path) -> None:
     one, checkpoint = harness(), tmp_path / "checkpoint"
     store = Store(one.store.spark, one.store.uri)
-    stream = store.stream("T")
     one.put(START_MS, BOB)
+    stream = store.stream("T")
     assert drain(stream, checkpoint) == ["bob"]
     one.put(START_MS, ALICE, {**BOB, "body": "unread"})
     assert store.erase(where=REQUEST[1], reason="ticket 1").erased == 1
