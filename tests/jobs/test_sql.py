@@ -174,13 +174,13 @@ def test_statements_with_side_effects_are_rejected(commitlake, golden_a, tmp_pat
         "SELECT CASE topic WHEN 'a' THEN 1 END, topic LIKE ANY ('a%', 'b'), topic RLIKE '^a', INTERVAL 1 DAY FROM topics",
         "SELECT parse_json('{\"a\": 1}'):a::int, uuid() IS NOT NULL, xxhash64('a'), TRY_CAST('a' AS INT), current_date",
         "FROM topics |> WHERE perm > 1 |> AGGREGATE count(*) AS n GROUP BY perm |> ORDER BY n |> LIMIT 2",
-        "SELECT /*+ BROADCAST(topics) */ * FROM topics TABLESAMPLE (50 PERCENT)",
+        "SELECT /*+ BROADCAST(topics) */ * FROM topics TABLESAMPLE (50 PERCENT) REPEATABLE (1)",
         "TABLE topics",
         "VALUES (1, 'a')",
     ],
 )
 def test_read_only_statements_are_accepted(golden_a, statement):
-    QuerySession(golden_a.spark, golden_a.snapshot()).rows(statement).collect()
+    assert QuerySession(golden_a.spark, golden_a.snapshot()).rows(statement).collect()
 
 
 def test_query_leaves_nothing_in_the_callers_session(golden_a):
