@@ -8,14 +8,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from pyspark.errors import AnalysisException, ParseException
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 
 from commitlake.pipelines.brokers.publish.outgoing import PUBLISHED_BY, is_echo, outgoing_rows, publisher_mark
 from commitlake.pipelines.brokers.publish.publisher import Publisher
 from commitlake.pipelines.engine.spark_internals.arrow import frame_of
-from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.storage.dispatch.entries import has_queue_entry
 from commitlake.pipelines.storage.rocketmq.names import (
@@ -29,7 +27,7 @@ from commitlake.pipelines.storage.store.log_offsets import Queue
 from commitlake.pipelines.storage.store.plan import Plan
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import read_view
-from commitlake.pipelines.storage.views.read_only_sql import expect_predicate
+from commitlake.pipelines.storage.views.read_only_sql import expect_predicate, matching_rows
 from commitlake.pipelines.storage.views.retries import GROUP_SQL, POP_RETRY_TOPICS_SQL, original_topic_sql
 from commitlake.schemas import COMMITLOG, CONSUMER_OFFSETS, PUBLISH_POSITIONS, SUBSCRIPTION_GROUPS, TOPICS
 
@@ -115,14 +113,7 @@ class Replay:
         """Return the matching messages with their `target` topic and `state`: pending, already, internal or echo."""
         positions = [(*queue, *last) for queue, last in self._positions(snapshot).items()]
         messages = read_view(snapshot, "messages")
-        try:
-            matched = messages.where(F.expr(self.where))
-        except (AnalysisException, ParseException) as failure:
-            raise BadInput(
-                f"--where is not a valid predicate over the view messages: {str(failure).splitlines()[0]} "
-                f"(columns: {', '.join(messages.columns)}).",
-                code="INVALID_PREDICATE",
-            ) from failure
+        matched = matching_rows(messages, "--where", self.where, "the view messages")
         topic, is_sent = F.col("topic"), F.lit(False)
         # A second scan of the raw properties is much cheaper than parsing the view's map of every message.
         published_by = property_value(F.col("properties"), PUBLISHED_BY)

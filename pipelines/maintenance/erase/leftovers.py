@@ -7,7 +7,7 @@ predicate of its own, or the erasure is refused.
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from pyspark.errors import AnalysisException, ParseException
+from pyspark.errors import AnalysisException
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
@@ -28,7 +28,7 @@ from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_o
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.bodies import with_payload
 from commitlake.pipelines.storage.views.read import ViewReader
-from commitlake.pipelines.storage.views.read_only_sql import as_bad_input, expect_predicate
+from commitlake.pipelines.storage.views.read_only_sql import expect_predicate, matching_rows
 from commitlake.pipelines.storage.views.traces import MESSAGE_TRACES, traced_messages_sql
 from commitlake.schemas import COMMITLOG
 
@@ -139,14 +139,7 @@ class LeftoverSearch:
         return matches[0].union(matches[-1]).select("unique_key") if matches else None
 
     def _own_matches(self, place: str, rows: DataFrame) -> DataFrame:
-        try:
-            return rows.where(F.expr(self.own_predicates[place]))
-        except (AnalysisException, ParseException) as failure:
-            raise BadInput(
-                f"--expired-where is not a valid predicate for {place}: {str(as_bad_input(failure)).removesuffix('.')} "
-                f"(columns: {', '.join(rows.columns)}). Nothing was erased.",
-                code="INVALID_PREDICATE",
-            ) from failure
+        return matching_rows(rows, "--expired-where", self.own_predicates[place], place)
 
 
 def _expired_rows(snapshot: Snapshot) -> Iterator[tuple[Target, DataFrame]]:

@@ -2,7 +2,6 @@
 
 from dataclasses import dataclass, replace
 
-from pyspark.errors import AnalysisException, ParseException
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
@@ -21,7 +20,7 @@ from commitlake.pipelines.storage.rocketmq.names import (
 )
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import STANDALONE, ViewReader
-from commitlake.pipelines.storage.views.read_only_sql import as_bad_input, expect_predicate
+from commitlake.pipelines.storage.views.read_only_sql import expect_predicate, matching_rows
 
 _WAITING_TOPICS = (SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC, DISCARD_TOPIC)
 # The columns of `messages` that are the same in every record of a message.
@@ -29,7 +28,7 @@ _CONTENT_COLUMNS = (
     "topic", "body", "body_text", "payload", "properties", "tags", "keys", "unique_key", "flag", "sys_flag",
     "born_timestamp", "born_time", "born_host",
 )  # fmt: skip
-ROW_ID = "commitlake_row_id"
+ROW_ID = "_commitlake_row_id"
 
 
 @dataclass(frozen=True)
@@ -73,15 +72,8 @@ class Predicate:
         """Return the fields of ROW_ID for the matching rows. `messages` has the view's columns, `payload` and ROW_ID."""
         history = self.history
         rows = messages.drop("payload") if history is None else typed_rows(messages, history, keep=[ROW_ID])
-        try:
-            return rows.where(F.expr(self.where)).select(f"{ROW_ID}.*")
-        except (AnalysisException, ParseException) as failure:
-            columns = ", ".join(name for name in rows.columns if name != ROW_ID)
-            raise BadInput(
-                f"--where is not a valid predicate: {str(as_bad_input(failure)).removesuffix('.')} "
-                f"(columns: {columns}). Nothing was erased.",
-                code="INVALID_PREDICATE",
-            ) from failure
+        view = "messages" if history is None else history[-1].view_name
+        return matching_rows(rows, "--where", self.where, f"the view {view}").select(f"{ROW_ID}.*")
 
     def matching_records(self, messages: DataFrame, *row_id: str) -> DataFrame:
         """Return the columns `row_id` of the matching records, possibly repeated.

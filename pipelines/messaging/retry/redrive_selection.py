@@ -1,10 +1,8 @@
 """Select the messages of a redrive, find their target topics, and detect those that must not be published again."""
 
-from pyspark.errors import AnalysisException, ParseException
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 
-from commitlake.pipelines.errors import BadInput
 from commitlake.pipelines.messaging.retry.failures import oversized_failures
 from commitlake.pipelines.messaging.retry.redrive import REDRIVE
 from commitlake.pipelines.storage.log.claims import unclaimed
@@ -23,7 +21,7 @@ from commitlake.pipelines.storage.rocketmq.properties import property_value
 from commitlake.pipelines.storage.store.floors import IMPORT_PREFIX
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import read_view
-from commitlake.pipelines.storage.views.read_only_sql import expect_predicate
+from commitlake.pipelines.storage.views.read_only_sql import expect_predicate, matching_rows
 from commitlake.pipelines.storage.views.retries import (
     GROUP_SQL,
     OVERSIZED_COLUMNS,
@@ -51,14 +49,7 @@ def select_messages(
     spark = snapshot.store.spark
     expect_predicate(spark, "--where", where)
     messages = read_view(snapshot, "messages")
-    try:
-        matched = messages.where(F.expr(where))
-    except (AnalysisException, ParseException) as failure:
-        raise BadInput(
-            f"--where is not a valid predicate over the view messages: {str(failure).splitlines()[0]} "
-            f"(columns: {', '.join(messages.columns)}).",
-            code="INVALID_PREDICATE",
-        ) from failure
+    matched = matching_rows(messages, "--where", where, "the view messages")
     has_oversized = not snapshot.is_empty(FAILURES) and not oversized_failures(snapshot).isEmpty()
     if has_oversized:
         matched = _with_oversized(snapshot, messages, matched, where, group_only)

@@ -15,6 +15,7 @@ from pyspark.errors import (
     SparkRuntimeException,
 )
 from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import functions as F
 
 from commitlake.pipelines.engine.spark_internals.jvm import spark_errors
 from commitlake.pipelines.engine.spark_internals.parser import (
@@ -138,6 +139,19 @@ def expect_predicate(spark: SparkSession, option: str, predicate: str) -> None:
             "Remove the subquery.",
             code="INVALID_SQL",
         )
+
+
+def matching_rows(rows: DataFrame, option: str, predicate: str, source: str) -> DataFrame:
+    """Filter rows by a user's predicate. Raises BadInput, with the columns of `source`, if it does not fit them."""
+    try:
+        return rows.where(F.expr(predicate))
+    except AnalysisException as failure:
+        columns = ", ".join(name for name in rows.columns if not name.startswith("_commitlake_"))
+        raise BadInput(
+            f"{option} is not a valid predicate over {source}: {str(as_bad_input(failure)).removesuffix('.')} "
+            f"(columns: {columns}).",
+            code="INVALID_PREDICATE",
+        ) from failure
 
 
 @contextmanager
