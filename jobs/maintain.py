@@ -24,8 +24,8 @@ def maintain(
         bool,
         typer.Option(
             "--force",
-            help="Apply fileReservedTime outside the deleteWhen hours, and accept a --now over 31 days ahead. "
-            "If it is unset, 72 hours apply, except in an imported store.",
+            help="Apply retention outside the deleteWhen hours, and accept a --now over 31 days ahead. If "
+            "fileReservedTime is unset, 72 hours apply, except in an imported store or with topicExpiryEnable.",
         ),
     ] = False,
     dry_run: Annotated[

@@ -13,7 +13,7 @@ from commitlake.pipelines.maintenance.maintain.upkeep import checkpoint, compact
 from commitlake.pipelines.maintenance.retention.expire import expire, would_expire
 from commitlake.pipelines.maintenance.retention.losses import GroupLosses, added_losses
 from commitlake.pipelines.maintenance.retention.policy import HOUR_MS, is_delete_hour
-from commitlake.pipelines.maintenance.retention.topics import TopicExpiry, expire_topics
+from commitlake.pipelines.maintenance.retention.topics import TopicExpiry, expire_topics, explain_topic_expiry
 from commitlake.pipelines.storage.dispatch.runs import mergeable, plan_merge, runs_of
 from commitlake.pipelines.storage.store.context import JobContext
 from commitlake.pipelines.storage.store.floors import read_floors
@@ -75,7 +75,7 @@ def maintain(
         retention_hours: Delete segments older than this now. Default: apply `fileReservedTime`, if it is set, during
             the `deleteWhen` hours.
         force: Apply `fileReservedTime` at any hour, and accept a clock far in the future. If the setting is unset,
-            72 hours apply, except in an imported store.
+            72 hours apply, except in an imported store or with `topicExpiryEnable`.
         dry_run: Report what would be deleted and compacted, without writing.
         forget_replica: Id of a decommissioned slave to unregister, so that it no longer blocks retention and
             erasures. For a replica that has not rejoined after a failover, its URI.
@@ -100,6 +100,7 @@ def maintain(
     hours = hours_kept(context, retention_hours, force)
     expired = would_expire(context, hours) if dry_run else expire(context, hours)
     is_time = force or retention_hours is not None or is_delete_hour(store.settings, context.now_ms)
+    explain_topic_expiry(context, is_time)
     early = expire_topics(context, dry_run, expired.log_start) if is_time else TopicExpiry()
     compacted, freed = compact_log(context, dry_run), 0
     tables = [table for table in TABLES if is_delta_table(context.spark, store.path(table))]
@@ -163,14 +164,17 @@ def hours_kept(context: JobContext, retention_hours: int | None, force: bool) ->
     """Return the retention period in hours, or None if this run deletes no segments.
 
     Unlike a broker, which defaults to 72 hours, a store keeps everything until retention is requested. `force` requests
-    that default, except in an imported store, whose broker may have had a longer retention.
+    that default, except in an imported store, whose broker may have had a longer retention, and with
+    `topicExpiryEnable`, where it requests the expiry of single topics.
     """
     settings = context.store.settings
     if retention_hours is not None:
         return retention_hours
-    if "fileReservedTime" not in settings.given and (not force or read_floors(context.store.snapshot())):
+    if "fileReservedTime" not in settings.given and (
+        not force or settings["topicExpiryEnable"] or read_floors(context.store.snapshot())
+    ):
         context.info(
-            "retention is off because fileReservedTime is not set; use --retention-hours N to delete old segments"
+            "segment retention is off because fileReservedTime is not set; use --retention-hours N to delete old segments"
         )
         return None
     if "fileReservedTime" not in settings.given:

@@ -53,6 +53,23 @@ class TopicExpiry:
     losses: GroupLosses = field(default_factory=dict)
 
 
+def explain_topic_expiry(context: JobContext, is_time: bool) -> None:
+    """Report why topics that are set to expire will keep their messages in this run."""
+    settings = context.store.settings
+    if not (topics := expiring_topic_hours(settings)):
+        return
+    stored = {topic for topic, _ in read_log_offsets(context.store.snapshot()).next_queue_offsets}
+    if unknown := sorted(topics.keys() - stored):
+        context.warn(
+            f"topicReservedTime names {', '.join(unknown)}, but no such topic has had a message; check the spelling"
+        )
+    if not is_time:
+        context.info(
+            f"topic expiry skipped: deleteWhen is {settings['deleteWhen']} o'clock ({settings['timeZone']}); use --force "
+            "to apply it now, and --force --dry-run to preview it"
+        )
+
+
 def expire_topics(context: JobContext, dry_run: bool, log_start: int = 0) -> TopicExpiry:
     """Expire the dispatched, replicated and materialized messages that are older than their topic's `topicReservedTime`.
 

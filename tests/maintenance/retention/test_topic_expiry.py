@@ -101,3 +101,23 @@ def test_erasure_covers_expired_messages(harness) -> None:
     assert files_with("zqalice", one.store.uri) == []
     assert sorted(row["keys"] for row in one.store.message_traces.collect()) == [["zqbob"], ["zqcarol"]]
     assert [row.body_text for row in one.store.messages.where("topic = 'U'").collect()] == ["zqbob"]
+
+
+@pytest.mark.slow
+def test_force_previews_topic_expiry_and_keeps_segments(harness) -> None:
+    one = harness(
+        topicReservedTime="T:2;Typo:2",
+        topicExpiryEnable="true",
+        deleteWhen="13",
+        mappedFileSizeCommitLog="4096",
+    )
+    one.put(START_MS, {"topic": "T", "body": "old"}, *[{"topic": "U", "body": "x" * 3_000}] * 3)
+    one.job("dispatch", START_MS)
+    later_ms = START_MS + 96 * HOUR_MS
+
+    skipped = one.job("maintain", later_ms, "--dry-run")
+    assert "messages_expired" not in skipped.result
+    assert "topic expiry skipped" in skipped.stderr
+    assert "topicReservedTime names Typo," in skipped.stderr
+    forced = one.job("maintain", later_ms, "--dry-run", "--force").result
+    assert (forced["messages_expired"], forced["segments_expired"]) == (1, 0)
