@@ -3,6 +3,7 @@
 import atexit
 import logging
 
+from pyspark.logger import PySparkLogger
 from pyspark.sql import SparkSession
 
 from commitlake.jobs.launch.archive_building import build_if_missing
@@ -15,6 +16,7 @@ from commitlake.pipelines.engine.runtime.profiles import (
     parse_profile,
     read_settings,
 )
+from commitlake.pipelines.engine.runtime.query_logs import QUERY_LOGGERS
 from commitlake.pipelines.engine.runtime.resources import PROFILES
 from commitlake.pipelines.engine.runtime.session import start_session, starts_jvm
 from commitlake.pipelines.engine.spark_internals.fast_paths import claim_process, fast_paths_enabled
@@ -72,8 +74,8 @@ def tuned_session(
     spark.sparkContext.setLogLevel("ERROR")
     logging.getLogger("py4j").setLevel(logging.ERROR)
     # PySpark logs every SQL error with a JVM stack trace, but the command reports errors itself.
-    for name in ("SQLQueryContextLogger", "DataFrameQueryContextLogger"):
-        logging.getLogger(name).disabled = True
+    for name in QUERY_LOGGERS:
+        PySparkLogger.getLogger(name).disabled = True
     return spark
 
 

@@ -7,8 +7,7 @@ predicate of its own, or the erasure is refused.
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from pyspark.errors import AnalysisException
-from pyspark.sql import Column, DataFrame
+from pyspark.sql import DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
@@ -28,7 +27,11 @@ from commitlake.pipelines.storage.store.log_offsets import read_unverified_log_o
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.bodies import with_payload
 from commitlake.pipelines.storage.views.read import ViewReader
-from commitlake.pipelines.storage.views.read_only_sql import expect_predicate, matching_rows
+from commitlake.pipelines.storage.views.read_only_sql import (
+    expect_predicate,
+    is_predicate_over,
+    matching_rows,
+)
 from commitlake.pipelines.storage.views.traces import MESSAGE_TRACES, traced_messages_sql
 from commitlake.schemas import COMMITLOG
 
@@ -126,7 +129,7 @@ class LeftoverSearch:
         matches, undecided = [], traced
         if history is not None:
             undecided = traced.where(F.col("topic").isNull() | (F.col("topic") == history[-1].topic))
-        elif _can_filter(traced, condition):
+        elif is_predicate_over(traced, self.predicate.where):
             # Only a producer's trace names the topic and the tags.
             matches, undecided = (
                 [traced.where(condition)],
@@ -180,14 +183,6 @@ def _traced_without_record(messages: DataFrame) -> DataFrame:
     )
     stored = messages.select(F.coalesce("unique_key", "message_id").alias("unique_key"))
     return traced.join(stored, "unique_key", "left_anti")
-
-
-def _can_filter(rows: DataFrame, condition: Column) -> bool:
-    try:
-        rows.where(condition)
-    except AnalysisException:
-        return False
-    return True
 
 
 def _describe(place: str, amount: str, rows: DataFrame) -> str:

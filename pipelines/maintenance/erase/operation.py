@@ -51,7 +51,7 @@ class EraseResult(OperationResult):
             message has expired.
         state: `complete` if no file of the store or its slaves holds the data, or `redacted` while old files do. It also
             covers earlier erasures that were incomplete. None in a dry run, or if there was nothing to do.
-        files_rewritten: Data files of this store that were replaced.
+        files_rewritten: Data files of this store that were replaced. 0 in a dry run.
         bytes_rewritten: Their size.
         waiting_for: Why `purge` could not complete the erasure.
         still_readable: The materialized tables from which the rows could not be deleted, each with the cause.
@@ -100,8 +100,8 @@ def erase(
 
     Raises:
         BadInput: If the predicate is invalid, the reason is empty, or the store is a slave.
-        StoreError: If a replica that may hold further matches cannot be searched, or data of expired messages needs
-            `expired_where`. Nothing is erased then.
+        StoreError: If a replica that may hold further matches cannot be searched, data of expired messages needs
+            `expired_where`, or `where` is NULL for a body that cannot be decoded. Nothing is erased then.
     """
     if not reason.strip():
         raise BadInput(

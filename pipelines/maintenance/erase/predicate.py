@@ -1,13 +1,16 @@
 """The condition by which an erasure selects messages."""
 
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
 from pyspark.sql.types import StructType
 
-from commitlake.pipelines.errors import BadInput
+from commitlake.pipelines.errors import StoreError
+from commitlake.pipelines.formatting import plural
 from commitlake.pipelines.storage.body_schemas.decoding import typed_rows
+from commitlake.pipelines.storage.body_schemas.names import BODY_ERROR, MESSAGE
 from commitlake.pipelines.storage.body_schemas.topic_views import TopicViews
 from commitlake.pipelines.storage.body_schemas.versions import SchemaHistory
 from commitlake.pipelines.storage.rocketmq.names import (
@@ -20,7 +23,11 @@ from commitlake.pipelines.storage.rocketmq.names import (
 )
 from commitlake.pipelines.storage.store.snapshot import Snapshot
 from commitlake.pipelines.storage.views.read import STANDALONE, ViewReader
-from commitlake.pipelines.storage.views.read_only_sql import expect_predicate, matching_rows
+from commitlake.pipelines.storage.views.read_only_sql import (
+    expect_predicate,
+    is_predicate_over,
+    matching_rows,
+)
 
 _WAITING_TOPICS = (SCHEDULE_TOPIC, TIMER_TOPIC, HALF_TOPIC, DISCARD_TOPIC)
 # The columns of `messages` that are the same in every record of a message.
@@ -38,27 +45,42 @@ class Predicate:
     Attributes:
         is_by_content: Whether it names only columns that are the same in every record of a message. Otherwise it says
             nothing about a message that has no record in its own topic.
+        reads_text: Whether it names `body_text`, which is NULL for a body that is not UTF-8.
+        reads_fields: Whether it names a typed field, which is NULL for a body that does not fit the schema.
     """
 
     where: str
     history: SchemaHistory | None
     is_by_content: bool = False
+    reads_text: bool = False
+    reads_fields: bool = False
 
     @classmethod
     def parse(cls, snapshot: Snapshot, where: str, topic: str | None) -> "Predicate":
-        """Raises BadInput if `where` has side effects or reads other tables, or if the topic has no body schema."""
-        expect_predicate(snapshot.store.spark, "--where", where)
+        """Raises BadInput if `where` is invalid, has side effects or reads other tables, or if the topic has no schema."""
+        spark = snapshot.store.spark
+        expect_predicate(spark, "--where", where)
         predicate = cls(where, None if topic is None else TopicViews({STANDALONE: snapshot}).history(topic))
         columns = ViewReader(snapshot).with_payload("messages").schema
-        # A new frame, because a filter can still read the columns that `drop` or `select` has removed.
-        content = snapshot.store.spark.createDataFrame(
-            [], StructType([each for each in columns if each.name in _CONTENT_COLUMNS])
+
+        def view_of(names: Collection[str]) -> DataFrame:
+            # A new frame, because a filter can still read the columns that `drop` or `select` has removed.
+            empty = spark.createDataFrame([], StructType([each for each in columns if each.name in names]))
+            return predicate._view(empty.withColumn(ROW_ID, F.struct("topic")))
+
+        whole = view_of(columns.names)
+        name = "messages" if predicate.history is None else predicate.history[-1].view_name
+        hint = " (add --topic to read the fields of a body)" if topic is None else ""
+        matching_rows(whole, "--where", where, f"the view {name}{hint}")
+        reads_fields = topic is not None and not is_predicate_over(
+            spark.createDataFrame([], whole.select(MESSAGE, BODY_ERROR).schema), where
         )
-        try:
-            predicate.matches(content.withColumn(ROW_ID, F.struct("topic")))
-        except BadInput:
-            return predicate
-        return replace(predicate, is_by_content=True)
+        return replace(
+            predicate,
+            is_by_content=is_predicate_over(view_of(_CONTENT_COLUMNS), where),
+            reads_text=not is_predicate_over(view_of({*columns.names} - {"body_text"}), where),
+            reads_fields=reads_fields,
+        )
 
     def may_match_in(self, topic: str) -> bool:
         """Return whether a record in the topic can match. A typed predicate reads one topic and its re-appended messages."""
@@ -69,11 +91,40 @@ class Predicate:
         )
 
     def matches(self, messages: DataFrame) -> DataFrame:
-        """Return the fields of ROW_ID for the matching rows. `messages` has the view's columns, `payload` and ROW_ID."""
-        history = self.history
-        rows = messages.drop("payload") if history is None else typed_rows(messages, history, keep=[ROW_ID])
-        view = "messages" if history is None else history[-1].view_name
-        return matching_rows(rows, "--where", self.where, f"the view {view}").select(f"{ROW_ID}.*")
+        """Return the fields of ROW_ID for the matching rows. `messages` has the view's columns, `payload` and ROW_ID.
+
+        Raises:
+            StoreError: If the outcome for a message is unknown, because its body cannot be decoded.
+        """
+        rows = self._view(messages)
+        matching = matching_rows(rows, "--where", self.where, "the stored messages")
+        if self.reads_text or self.reads_fields:
+            self._expect_decided(rows)
+        return matching.select(f"{ROW_ID}.*")
+
+    def _view(self, messages: DataFrame) -> DataFrame:
+        """Return the rows that the predicate reads. Bodies are decompressed, so that a search of their bytes works."""
+        rows = messages.withColumn("body", F.coalesce("payload", "body"))
+        return rows.drop("payload") if self.history is None else typed_rows(rows, self.history, keep=[ROW_ID])
+
+    def _expect_decided(self, rows: DataFrame) -> None:
+        prefix = "" if self.history is None else f"{MESSAGE}."
+        causes = [
+            *([f"{BODY_ERROR} IS NOT NULL"] if self.reads_fields else []),
+            *([f"{prefix}body_text IS NULL"] if self.reads_text else []),
+        ]
+        undecodable = " OR ".join(causes)
+        # A timer's cancellation has a placeholder for a body.
+        has_body = f"length({prefix}body) > 0 AND {prefix}properties['TIMER_DEL_UNIQKEY'] IS NULL"
+        undecided = rows.where(undecodable).where(has_body).where(F.expr(self.where).isNull())
+        if count := undecided.count():
+            raise StoreError(
+                f"--where cannot be evaluated for at least {plural(count, 'message')} whose body cannot be decoded "
+                f"({undecodable}). Nothing was erased. To search the bytes of such bodies, write the predicate as "
+                f"`coalesce(CONDITION, contains({prefix}body, binary('TEXT')))`, or to keep them as "
+                "`coalesce(CONDITION, false)`.",
+                code="BODIES_NOT_SEARCHED",
+            )
 
     def matching_records(self, messages: DataFrame, *row_id: str) -> DataFrame:
         """Return the columns `row_id` of the matching records, possibly repeated.

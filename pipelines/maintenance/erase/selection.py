@@ -66,7 +66,7 @@ def select(
 
     Raises:
         BadInput: If the predicate is invalid or fails on a row.
-        StoreError: If data of expired messages needs a predicate in `expired_where`.
+        StoreError: If data of expired messages needs a predicate in `expired_where`, or a body cannot be searched.
     """
     stores = (snapshot, *slaves)
     leftovers = LeftoverSearch.parse(stores, predicate, expired_where)

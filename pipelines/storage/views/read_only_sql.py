@@ -17,6 +17,7 @@ from pyspark.errors import (
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
+from commitlake.pipelines.engine.runtime.query_logs import unlogged_sql_errors
 from commitlake.pipelines.engine.spark_internals.jvm import spark_errors
 from commitlake.pipelines.engine.spark_internals.parser import (
     NotReadOnlyError,
@@ -144,7 +145,8 @@ def expect_predicate(spark: SparkSession, option: str, predicate: str) -> None:
 def matching_rows(rows: DataFrame, option: str, predicate: str, source: str) -> DataFrame:
     """Filter rows by a user's predicate. Raises BadInput, with the columns of `source`, if it does not fit them."""
     try:
-        return rows.where(F.expr(predicate))
+        with unlogged_sql_errors():
+            return rows.where(F.expr(predicate))
     except AnalysisException as failure:
         columns = ", ".join(name for name in rows.columns if not name.startswith("_commitlake_"))
         raise BadInput(
@@ -154,11 +156,21 @@ def matching_rows(rows: DataFrame, option: str, predicate: str, source: str) -> 
         ) from failure
 
 
+def is_predicate_over(rows: DataFrame, predicate: str) -> bool:
+    """Return whether a predicate is valid for the columns of `rows`."""
+    try:
+        matching_rows(rows, "--where", predicate, "the rows")
+    except BadInput:
+        return False
+    return True
+
+
 @contextmanager
 def sql_errors() -> Iterator[None]:
     """Convert Spark's errors about invalid SQL or invalid values into BadInput."""
     try:
-        yield
+        with unlogged_sql_errors():
+            yield
     except QUERY_ERRORS as failure:
         raise as_bad_input(failure) from failure
     except Exception as failure:

@@ -1,0 +1,66 @@
+"""An erasure does not pass over bodies that its predicate cannot read."""
+
+import base64
+import logging
+import zlib
+
+import pytest
+from pyspark.logger import PySparkLogger
+
+from commitlake import BadInput, Store, StoreError
+from commitlake.pipelines.engine.runtime.query_logs import QUERY_LOGGERS
+from tests.harness import START_MS
+
+pytestmark = pytest.mark.slow
+
+
+def binary(topic: str, body: bytes, **fields) -> dict:
+    return {"topic": topic, "body_base64": base64.b64encode(body).decode(), **fields}
+
+
+def test_undecodable_bodies_need_a_decision(harness) -> None:
+    one = harness()
+    store = Store(one.store.spark, one.store.uri)
+    one.put(
+        START_MS,
+        {"topic": "T", "body": '{"name": "alice", "amount": 1}', "tags": "a"},
+        {"topic": "T", "body": '{"name": "alice", "amount": "many"}'},
+        {"topic": "T", "body": '{"name": "bob", "amount": "many"}'},
+        {"topic": "T", "body": '{"amount": 2}'},
+        {"topic": "T", "cancel_unique_key": "other", "deliver_at_ms": START_MS + 60_000},
+        binary("Gbk", "alice 你好".encode("gbk")),
+        binary("Gbk", zlib.compress("alice 你好".encode("gbk") * 9), sys_flag=1),
+    )
+    store.set_body_schema("T", "name STRING, amount INT")
+
+    def matched(where: str, topic: str | None = None) -> int:
+        return store.erase(where, "ticket 1", topic=topic, dry_run=True).matched
+
+    for where, topic in (("name = 'alice'", "T"), ("body_text LIKE '%alice%'", None)):
+        with pytest.raises(StoreError, match="at least 2 messages") as raised:
+            store.erase(where, "ticket 1", topic=topic)
+        assert raised.value.code == "BODIES_NOT_SEARCHED"
+    assert store.format_version == 3
+
+    assert matched("coalesce(name = 'alice', contains(message.body, binary('alice')))", "T") == 2
+    assert matched("name = 'alice' AND body_error IS NULL", "T") == 1
+    assert matched("message.tags = 'a'", "T") == 1
+    assert matched("topic = 'T' AND body_text LIKE '%alice%'") == 2
+    assert matched("coalesce(body_text LIKE '%alice%', contains(body, binary('alice')))") == 4
+
+
+def test_invalid_predicate_is_not_logged(store, monkeypatch) -> None:
+    records = []
+    handler = logging.Handler()
+    handler.emit = records.append
+    for name in QUERY_LOGGERS:
+        logger = PySparkLogger.getLogger(name)
+        monkeypatch.setattr(logger, "disabled", False)
+        monkeypatch.setattr(logger, "handlers", [handler])
+
+    with pytest.raises(BadInput, match="topic"):
+        Store(store.spark, store.uri).erase("array_contains(kyes, 'alice')", "ticket 1")
+    assert records == []
+    with pytest.raises(Exception, match="kyes"):
+        store.spark.sql("SELECT kyes")
+    assert len(records) == 1
