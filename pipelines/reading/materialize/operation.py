@@ -172,6 +172,12 @@ def _materialize(context: JobContext, to: str, request: RefreshRequest) -> Mater
         definition = Definition(request.topic).with_options(**request.options)  # type: ignore[arg-type]
         change_target(context.spark, location.uri, lambda change: _create(context, change, definition))
         target = Target(context.spark, location.uri)
+    elif target.definition is None and location.uri not in (known := all_registrations(store.snapshot())):
+        raise BadInput(
+            f"There is no materialized table at {location.uri}; the store's targets are: {', '.join(known) or 'none'}. "
+            "To create one, add --topic.",
+            code="TARGET_NOT_FOUND",
+        )
     topic = requested_definition(target, store.uri, request).topic
     # Registered before it has rows, so that retention and erasure cannot overlook it.
     registration = Registration(location.uri, topic, location.table_name, store.uri)

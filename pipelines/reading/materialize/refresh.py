@@ -77,7 +77,8 @@ def refresh(context: JobContext, uri: str, request: RefreshRequest) -> RefreshCo
         )
     if counts.body_errors:
         context.warn(
-            f"{plural(counts.body_errors, 'body', 'bodies')} for {uri} could not be decoded; `body_error` has the reason"
+            f"{plural(counts.body_errors, 'body', 'bodies')} for {uri} could not be decoded, so their rows are "
+            "incomplete or missing. To see why, query the topic's typed view WHERE body_error IS NOT NULL"
         )
     if counts.skipped:
         context.warn(

@@ -18,7 +18,7 @@ from commitlake.pipelines.reading.materialize.definition import Definition
 from commitlake.pipelines.reading.materialize.rows import named_columns
 from commitlake.pipelines.reading.materialize.target import FILE, TargetChange, files_named, with_file_names
 from commitlake.pipelines.storage.store.sql_text import quoted_name
-from commitlake.pipelines.storage.views.read_only_sql import expect_predicate, sql_errors
+from commitlake.pipelines.storage.views.read_only_sql import expect_predicate, matching_rows, sql_errors
 
 IS_DELETION, IS_SKIPPED = "_commitlake_is_deletion", "_commitlake_is_skipped"
 _SEQUENCE, _RANK, _STORED = "_commitlake_sequence", "_commitlake_rank", "_commitlake_stored"
@@ -51,8 +51,7 @@ def as_changes(rows: DataFrame, definition: Definition, log_start: int) -> DataF
     is_deletion = F.lit(False)
     if definition.delete_where:
         expect_predicate(rows.sparkSession, "--delete-where", definition.delete_where)
-        with sql_errors():
-            rows.where(definition.delete_where)  # rejects a condition that is not boolean
+        matching_rows(rows, "--delete-where", definition.delete_where, "the target")  # validates it
         is_deletion = F.coalesce(F.expr(definition.delete_where), is_deletion)
     with sql_errors():
         return rows.withColumns(

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from deltalake import DeltaTable
 
+from commitlake import BadInput
 from commitlake.pipelines.storage.rocketmq.flags import COMPRESSED
 from commitlake.pipelines.storage.store.sql_text import delta_table
 from tests.harness import START_MS
@@ -109,7 +110,7 @@ def test_invalid_options_create_nothing(harness):
         (("--select", "NULL AS nothing"), "INVALID_TARGET_COLUMN"),
         (("--partition-by", "tags"), "INVALID_TARGET_COLUMN"),
         (("--upsert-key", "nothing"), "INVALID_TARGET_COLUMN"),
-        (("--upsert-key", "id", "--delete-where", "id"), "INVALID_SQL"),
+        (("--upsert-key", "id", "--delete-where", "id"), "INVALID_PREDICATE"),
         (("--topic", "Odrers"), "TOPIC_NOT_FOUND"),
         (("--to", f"{orders.store.uri}/orders"), "TARGET_OVERLAPS"),
         (("--to", "nowhere.orders"), "DATABASE_NOT_FOUND"),
@@ -155,6 +156,8 @@ def test_catalog_table(harness, tmp_path):
         orders.append({"id": 2})
         assert orders.api.materialize().written == 1
         assert orders.api.materialize(to="shop.orders").written == 0
+        with pytest.raises(BadInput, match=r"the store's targets are: .*/orders\."):
+            orders.api.materialize(to="shop.ordres")
         assert sorted(row.next for row in spark.table("shop.orders").collect()) == [2, 3]
         assert (tmp_path / "shop db" / "orders" / "_delta_log").is_dir()
         assert orders.api.materialize(to="shop.orders", unregister=True).targets == 1
