@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 
 
 def binary(topic: str, body: bytes, **fields) -> dict:
-    return {"topic": topic, "body_base64": base64.b64encode(body).decode(), **fields}
+    return {"topic": topic, "body": None, "body_base64": base64.b64encode(body).decode(), **fields}
 
 
 def test_undecodable_bodies_need_a_decision(harness) -> None:

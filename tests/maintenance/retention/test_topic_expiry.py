@@ -115,7 +115,7 @@ def test_force_previews_topic_expiry_and_keeps_segments(harness) -> None:
     one.job("dispatch", START_MS)
     later_ms = START_MS + 96 * HOUR_MS
 
-    skipped = one.job("maintain", later_ms, "--dry-run")
+    skipped = one.commitlake("maintain", "--store", one.store.uri, "--now", later_ms, "--dry-run")
     assert "messages_expired" not in skipped.result
     assert "topic expiry skipped" in skipped.stderr
     assert "topicReservedTime names Typo," in skipped.stderr
