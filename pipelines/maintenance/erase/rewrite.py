@@ -19,6 +19,7 @@ from commitlake.pipelines.engine.spark_internals.sessions import cloned
 from commitlake.pipelines.errors import CommitConflictError, StoreError
 from commitlake.pipelines.maintenance.erase.scrubs import Scrub
 from commitlake.pipelines.maintenance.recovery.cut import APPEND_ONLY, with_deletes_allowed
+from commitlake.pipelines.storage.dispatch.layout import in_format_for
 from commitlake.pipelines.storage.log.sorted_files import SORTED_TAG, sorted_file_session
 from commitlake.pipelines.storage.store.commit import ATTEMPTS
 from commitlake.pipelines.storage.store.lock import under_lock
@@ -27,7 +28,7 @@ from commitlake.pipelines.storage.store.old_files import FENCE_PROPERTY, REDACTI
 from commitlake.pipelines.storage.store.snapshot import app_id
 from commitlake.pipelines.storage.store.store import StoreTables
 from commitlake.pipelines.storage.store.threads import spark_thread_pool
-from commitlake.schemas import COMMITLOG
+from commitlake.schemas import COMMITLOG, DERIVED
 
 # Files written per core between commits, which bounds the work lost to an interruption or a conflict.
 FILES_PER_CORE = 8
@@ -129,6 +130,8 @@ def _write_cleaned(
     """Write the cleaned rows of one file in a single task, which keeps the table's layout."""
     stored = transaction.read(session, [file])
     rows = scrub.cleaned(scrub.with_hits(stored)).select(*stored.columns).coalesce(1)
+    if scrub.table in DERIVED:
+        rows = in_format_for(file.stats.get("numRecords", 0), rows)
     written = transaction.write(rows.sortWithinPartitions(*scrub.order) if scrub.order else rows)
     if scrub.table is not COMMITLOG:
         return [each for each in written if each.stats.get("numRecords") != 0]
