@@ -2,9 +2,10 @@
 
     .venv/bin/python benchmarks/materialize.py [--messages 2000000] [--new 10000] [--rounds 3] [--view-rounds 1]
 
-One topic holds JSON orders of about 150 bytes. The upsert target keeps one row per order, and each refresh updates orders
-that are spread over all its files. Times include planning, in a JVM that has done the same work on a small store. Run it
-with 2000000 and 20000000 messages to see how a refresh scales.
+One topic holds JSON orders of about 150 bytes. The upsert target keeps one row per order. Its first refresh updates orders
+that are spread over all its files, and the later ones update the same orders, which are then in a file of their own. Times
+include planning, in a JVM that has done the same work on a small store. Run it with 2000000 and 20000000 messages to see
+how a refresh scales. `--only append` or `--only upsert` measures one target.
 """
 
 import argparse
@@ -82,15 +83,6 @@ def measure(
 
         return seconds_of(run)
 
-    show("first materialization", refresh(target, total), hand_made_table=seconds_of(write_by_hand))
-    times = [
-        [aggregate(lambda path=path: spark.read.format("delta").load(path)) for path in (target, by_hand)]
-        for _ in range(2 + 2 * options.rounds)
-    ]
-    of_target, of_hand = map(statistics.median, zip(*times[2:], strict=True))
-    of_view = statistics.median(aggregate(lambda: store.topic(TOPIC)) for _ in range(options.view_rounds))
-    show("aggregate over two fields of a target", of_target, hand_made_table=of_hand, typed_view=of_view)
-
     new = min(options.new, total)
 
     def refresh_after_put(to: str, batch_id: str) -> float:
@@ -98,11 +90,22 @@ def measure(
         store.put_messages(orders(spark, 0, new * step, step, batch_id), batch_id=batch_id)
         return refresh(to, new)
 
-    appends = [refresh_after_put(target, f"append-{number}") for number in range(options.rounds)]
-    show(f"refresh with {new:,} new messages", statistics.median(appends))
-    show("first materialization with upserts", refresh(current, total, **UPSERT))
-    upserts = [refresh_after_put(current, f"upsert-{number}") for number in range(options.rounds)]
-    show(f"refresh with {new:,} upserts", statistics.median(upserts))
+    if options.only != "upsert":
+        show("first materialization", refresh(target, total), hand_made_table=seconds_of(write_by_hand))
+        times = [
+            [aggregate(lambda path=path: spark.read.format("delta").load(path)) for path in (target, by_hand)]
+            for _ in range(2 + 2 * options.rounds)
+        ]
+        of_target, of_hand = map(statistics.median, zip(*times[2:], strict=True))
+        of_view = statistics.median(aggregate(lambda: store.topic(TOPIC)) for _ in range(options.view_rounds))
+        show("aggregate over two fields of a target", of_target, hand_made_table=of_hand, typed_view=of_view)
+        appends = [refresh_after_put(target, f"append-{number}") for number in range(options.rounds)]
+        show(f"refresh with {new:,} new messages", statistics.median(appends))
+    if options.only != "append":
+        show("first materialization with upserts", refresh(current, total, **UPSERT))
+        show(f"refresh with {new:,} scattered upserts", refresh_after_put(current, "scattered"))
+        upserts = [refresh_after_put(current, f"upsert-{number}") for number in range(options.rounds)]
+        show("refresh with the same keys again", statistics.median(upserts))
 
 
 def main() -> None:
@@ -111,6 +114,7 @@ def main() -> None:
     parser.add_argument("--new", type=int, default=10_000)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--view-rounds", type=int, default=1)
+    parser.add_argument("--only", choices=("append", "upsert"))
     options = parser.parse_args()
     spark = session("materialize benchmark")
     if options.messages > WARM_UP_MESSAGES:
