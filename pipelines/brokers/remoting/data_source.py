@@ -158,7 +158,7 @@ class RocketmqStreamReader(DataSourceStreamReader):
         return {"queues": nested({queue: starts[queue] for queue in starts.keys() - oldest}), "initial": True}
 
     @_codes_in_messages()
-    def latestOffset(self) -> dict[str, Any]:
+    def latestOffset(self) -> dict[str, Any]:  # type: ignore[override]  # the form that Spark 4.0 to 4.2 accept
         topics = self._options.topics
         with Client(self._options.access, self._options.group) as client:
             if self._first_bounds is None:
