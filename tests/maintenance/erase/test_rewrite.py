@@ -19,9 +19,9 @@ def test_large_derived_files_keep_their_encoding(harness, monkeypatch) -> None:
     def files(table) -> set[str]:
         return set(DeltaTable(one.store.path(table)).file_uris())
 
-    before = {table: files(table) for table in (CONSUME_QUEUE, MESSAGE_INDEX)}
+    before = [(table, files(table)) for table in (CONSUME_QUEUE, MESSAGE_INDEX)]
     one.job("erase", START_MS, "--where", "array_contains(keys, 'k3')", "--reason", "ticket 1")
-    for table, old in before.items():
+    for table, old in before:
         written = files(table) - old
         assert written
         for path in written:
