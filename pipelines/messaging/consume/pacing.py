@@ -8,6 +8,7 @@ A batch is delivered in one of two ways:
   stopping early leaves gaps. It is used only after the listener has proved fast enough for the shuffle to matter.
 """
 
+import math
 from dataclasses import dataclass
 
 COMMIT_SECONDS = 10.0
@@ -18,12 +19,12 @@ FAST_SECONDS = 0.000_2
 
 # Batch sizes in queue entries. The driver holds about 30 bytes per selected message of a batch.
 FIRST_ENTRIES, MIN_ENTRIES, MAX_ENTRIES = 20_000, 100, 2_000_000
-# A sorted batch does not reveal the cost of the scan, so the direct batch after it is limited to this size.
-FIRST_DIRECT_ENTRIES = 500_000
 # A DataFrame listener may have a high fixed cost per call, which smaller batches would only multiply.
 MIN_DATAFRAME_ENTRIES = 5_000
 # The most data that a sorted batch shuffles.
 MAX_SORTED_BYTES = 256 * 1024**2
+# A sorted batch does not reveal the cost of the scan, so the direct batch after it reads at most this much.
+FIRST_DIRECT_BYTES = 512 * 1024**2
 
 
 @dataclass(frozen=True)
@@ -33,18 +34,18 @@ class Pace:
     Attributes:
         entries_per_second: Queue entries passed per second, including filtered ones. None before the first batch.
         is_direct: Whether to deliver the next batch without a shuffle.
-        max_entries: The limit on the next batch's size.
+        max_bytes: The limit on the total size of the next batch's records.
     """
 
     entries_per_second: float | None = None
     is_direct: bool = False
-    max_entries: int = MAX_ENTRIES
+    max_bytes: float = MAX_SORTED_BYTES
 
     def entries(self, seconds: float, minimum: int) -> int:
         """Return how many queue entries to fetch so that the next batch takes about `seconds` to deliver."""
         if self.entries_per_second is None:
             return FIRST_ENTRIES
-        return round(min(max(self.entries_per_second * seconds, minimum), self.max_entries))
+        return round(min(max(self.entries_per_second * seconds, minimum), MAX_ENTRIES))
 
     def after(self, entries: int, seconds: float, call_seconds: float | None) -> "Pace":
         """Return the pace for the next batch, given that the last one covered `entries` queue entries in `seconds`.
@@ -53,6 +54,7 @@ class Pace:
             call_seconds: Listener time per message. For a fast listener, the next batch skips the shuffle that sorts
                 it by queue. Pass None to keep that shuffle regardless.
         """
-        is_direct = call_seconds is not None and call_seconds <= FAST_SECONDS
-        max_entries = FIRST_DIRECT_ENTRIES if is_direct and not self.is_direct else MAX_ENTRIES
-        return Pace(entries / max(seconds, 0.001), is_direct, max_entries)
+        rate = entries / max(seconds, 0.001)
+        if call_seconds is None or call_seconds > FAST_SECONDS:
+            return Pace(rate)
+        return Pace(rate, is_direct=True, max_bytes=math.inf if self.is_direct else FIRST_DIRECT_BYTES)

@@ -124,8 +124,8 @@ class QueueReader:
         if not (ranges := self._ranges(entries)):
             return None
         batch = self._fetch(ranges)
-        if not (self._pace.is_direct or is_dataframe) and batch.size_bytes > pacing.MAX_SORTED_BYTES:
-            entries = sum(each.messages for each in ranges) * pacing.MAX_SORTED_BYTES // batch.size_bytes
+        if not is_dataframe and batch.size_bytes > self._pace.max_bytes:
+            entries = int(sum(each.messages for each in ranges) * self._pace.max_bytes / batch.size_bytes)
             batch = self._fetch(self._ranges(max(entries, 1)))
         if messages is None and size_bytes is None:
             return batch

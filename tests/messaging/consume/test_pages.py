@@ -14,9 +14,10 @@ from commitlake.pipelines.messaging.consume.fetch import (
     next_ranges,
 )
 from commitlake.pipelines.messaging.consume.pacing import (
-    FIRST_DIRECT_ENTRIES,
+    FIRST_DIRECT_BYTES,
     FIRST_ENTRIES,
     MAX_ENTRIES,
+    MAX_SORTED_BYTES,
     Pace,
 )
 from commitlake.pipelines.messaging.consume.subscriptions import Selection, Subscription
@@ -72,9 +73,17 @@ def test_batch_size_follows_the_observed_rate() -> None:
         False,
     )
     fast = Pace().after(20_000, 0.0, 1e-6)
-    assert (fast.entries(10, 100), fast.is_direct) == (FIRST_DIRECT_ENTRIES, True)
+    assert (fast.entries(10, 100), fast.is_direct) == (MAX_ENTRIES, True)
     assert fast.after(500_000, 1.0, 1e-6).entries(10, 100) == MAX_ENTRIES
     assert not fast.after(500_000, 1.0, None).is_direct
+
+
+@pytest.mark.quick
+def test_batches_are_limited_in_bytes_until_a_direct_one_has_timed_the_scan() -> None:
+    fast = Pace().after(20_000, 0.0, 1e-6)
+    assert (Pace().max_bytes, fast.max_bytes) == (MAX_SORTED_BYTES, FIRST_DIRECT_BYTES)
+    assert fast.after(500_000, 1.0, 1e-6).max_bytes == float("inf")
+    assert fast.after(500_000, 1.0, 0.05).max_bytes == MAX_SORTED_BYTES
 
 
 def page(spark: SparkSession) -> FetchBatch:
