@@ -29,7 +29,7 @@ COMMITLAKE = [sys.executable, "-c", "from commitlake.jobs.launch.cli import main
 # What a command cannot do without: a session, and one Delta table read.
 PLAIN = """
 from commitlake.jobs.launch.session import session
-print(session("plain", {small}, {small}, False).read.format("delta").load({table!r}).count())
+print(session("plain", {small}, {small}).read.format("delta").load({table!r}).count())
 """
 # The commands that --checkout also runs from the checkout.
 COMPARED = ("query", "send")

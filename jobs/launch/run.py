@@ -62,7 +62,6 @@ class Run(BaseRun):
             f"commitlake {self.job}",
             is_small=self.workload.is_small,
             is_short=self.workload.is_short,
-            runs_users_code=self.workload.runs_users_code,
             **self.session_settings,
         )
         if is_main:

@@ -25,9 +25,6 @@ from commitlake.pipelines.engine.spark_internals.jvm import cache_jvm_lookups, i
 SMALL_PROFILE = PROFILES / "small.conf"
 # Use only the C1 compiler. That cuts the default code cache to a fifth, which fills within minutes, so restore its size.
 SHORT_RUN = "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m"
-# On the first table read, Spark spends about 0.7 s in a Python process that discovers data source packages. It skips
-# this if the driver's Python command does not exist.
-_SKIP_DATA_SOURCE_DISCOVERY = {"PYSPARK_DRIVER_PYTHON": "no-python-data-sources"}
 
 
 def session(
@@ -54,7 +51,7 @@ def tuned_session(
         app_name: The name of a new Spark application.
         is_small: Planning and task overhead will outweigh row processing, so apply small.conf.
         is_short: The session will end before the optimizing JIT compiler pays off.
-        runs_users_code: User code may read a Python data source.
+        runs_users_code: Accepted for compatibility; it has no effect.
         more: Spark settings to apply in every case.
 
     Raises:
@@ -62,7 +59,7 @@ def tuned_session(
     """
     settings = merge_settings(_startup_settings(is_small, is_short), more)
     archive = class_archive(settings) if starts_jvm() else None
-    spark = start_session(app_name, settings, None if runs_users_code else _SKIP_DATA_SOURCE_DISCOVERY)
+    spark = start_session(app_name, settings)
     if archive is not None:
         atexit.register(build_if_missing, archive)  # not earlier, or it would compete with this command
     # Lets rocketmq_store skip files. A custom profile may not set it.

@@ -41,8 +41,6 @@ LOOKUP_JOBS = frozenset(
 INCREMENTAL_JOBS = frozenset(
     ("check_transactions", "deliver", "dispatch", "end_transactions", "put_messages", "run_cycle", "send")
 )
-# Jobs that may run user code even if no option names any, such as a stored filter. It may read a Python data source.
-RUN_USERS_CODE = frozenset(("check_transactions", "consume", "run_cycle", "validate"))
 
 # Tells a URI from MODULE:NAME and from SQL text.
 _URI = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:/\S*\Z")
@@ -55,12 +53,10 @@ class Workload:
     Attributes:
         is_small: Planning and task overhead outweigh the per-row work.
         is_short: The process ends before the C2 compiler pays off.
-        runs_users_code: The job may run user code. If not, Spark can skip its search for Python data sources.
     """
 
     is_small: bool = False
     is_short: bool = False
-    runs_users_code: bool = True
 
     @classmethod
     def of(cls, job: str, store_uri: str, options: Mapping[str, Any]) -> "Workload":
@@ -69,10 +65,7 @@ class Workload:
         # The shell, --watch, --every and --follow keep the session running.
         # In a command with --watch or --follow, --every is only their interval and may have a default.
         is_lasting = job == "shell" or bool(options.get("watch", options.get("follow", options.get("every"))))
-        is_short = not is_lasting and (small or is_moderate(job, store_uri, options))
-        # Any value with a colon, except a URI, may be MODULE:NAME.
-        names_code = any(":" in one and not _URI.match(one) for one in text_values(options.values()))
-        return cls(small, is_short, is_lasting or job in RUN_USERS_CODE or names_code)
+        return cls(small, not is_lasting and (small or is_moderate(job, store_uri, options)))
 
 
 def is_small(job: str, store_uri: str, options: Mapping[str, Any]) -> bool:

@@ -57,9 +57,7 @@ def starts_jvm() -> bool:
     return not is_running() and "PYSPARK_GATEWAY_PORT" not in os.environ
 
 
-def start_session(
-    app_name: str, settings: Mapping[str, str], jvm_environment: Mapping[str, str] | None = None
-) -> SparkSession:
+def start_session(app_name: str, settings: Mapping[str, str]) -> SparkSession:
     """Get or create a session with these settings, translating common start-up failures into StoreError."""
     builder = SparkSession.builder.config(map=dict(settings))
     if is_running():
@@ -67,7 +65,6 @@ def start_session(
     variables: dict[str, str | None] = {
         # Workers need the packages of this environment.
         "PYSPARK_PYTHON": os.environ.get("PYSPARK_PYTHON", sys.executable),
-        **(jvm_environment or {}),
     }
     if starts_jvm():
         # Another installation's scripts and jars do not work with this PySpark.

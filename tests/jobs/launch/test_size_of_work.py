@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from commitlake.jobs.launch.cli import run as run_command
-from commitlake.jobs.launch.size_of_work import MODERATE_BYTES, SMALL_BYTES, Workload, is_moderate, is_small
+from commitlake.jobs.launch.size_of_work import MODERATE_BYTES, SMALL_BYTES, is_moderate, is_small
 from commitlake.pipelines.errors import BadInput
 
 
@@ -74,27 +74,6 @@ def test_query_of_a_moderate_store_uses_the_quick_compiler(store: Path) -> None:
     assert not is_moderate("export_store", str(store), {})
     large(store / "commitlog/segment=0/part.parquet", MODERATE_BYTES + 1)
     assert not is_moderate("sql", str(store), {"statement": "SELECT 1"})
-
-
-@pytest.mark.parametrize(
-    ("job", "options", "may"),
-    [
-        ("dispatch", {}, False),
-        ("import_store", {"from_": "/broker"}, False),
-        ("put_messages", {"input_": "/in.jsonl", "selector": "hash", "batch_id": None}, False),
-        ("put_messages", {"input": "hdfs://host:9000/in"}, False),
-        ("put_messages", {"selector": "my.own_module:choose"}, True),
-        ("put_messages", {"hook": "2024-größen:Hook"}, True),
-        ("put_messages", {"local-transaction": "हिन्दी:f"}, True),
-        ("consume", {}, True),
-        ("shell", {}, True),
-        ("report", {"watch": 60}, True),
-    ],
-)
-def test_python_data_sources_are_discovered_only_for_user_code(
-    tmp_path: Path, job: str, options: dict[str, Any], may: bool
-) -> None:
-    assert Workload.of(job, str(tmp_path), options).runs_users_code == may
 
 
 def test_small_store_makes_every_job_small(tmp_path: Path) -> None:
