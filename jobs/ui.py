@@ -21,7 +21,8 @@ def ui(
     """Search messages and watch the store in a browser. Read-only, on localhost, until Ctrl-C."""
     from commitlake.jobs.launch.live_page import serve  # Flask is slow to import
 
-    return {"pages": serve(run, port, every, replica)["pages"]}
+    serve(run, port, every, replica)
+    return {}
 
 
 if __name__ == "__main__":

@@ -4,6 +4,7 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial, reduce
+from operator import or_
 
 from pyspark.sql import Column, DataFrame
 from pyspark.sql import functions as F
@@ -128,9 +129,16 @@ def _belongs_to(name: str, property_of: Callable[[str], Column]) -> Column:
     return (topic == name) | is_pending | is_retry
 
 
+def spellings(text: str) -> list[str]:
+    """Return the texts to search for. A message's page indents JSON, so text copied from it also gets a compact form."""
+    compact = re.sub(r'("(?:[^"\\]|\\.)*"?)|\s+', r"\1", text) if '":' in text else text
+    return list(dict.fromkeys((text, compact)))
+
+
 def _containing(snapshot: Snapshot, rows: DataFrame, text: str) -> DataFrame:
     def contains(body: Column) -> Column:
-        return F.contains(F.lower(body.cast("string")), F.lower(F.lit(text)))
+        lowered = F.lower(body.cast("string"))
+        return reduce(or_, (F.contains(lowered, F.lower(F.lit(each))) for each in spellings(text)))
 
     plain = rows.where(~is_compressed() & contains(F.col("body")))
     if not may_be_compressed(snapshot):

@@ -202,7 +202,7 @@ def _group_status(group: str, history: MessageHistory, positions: ReadPositions)
     if not readable:
         return Status(State.STORED, "its retry is not in the log")
     if not own and group in history.excluding_filters:
-        return Status(State.FILTERED, history.excluding_filters[group])
+        return Status(State.FILTERED, f"because the group selects only “{history.excluding_filters[group]}”")
     return _queue_status(group, readable[-1], positions)
 
 

@@ -24,7 +24,7 @@ _RECORD_TEXTS = {
     "hop": ("Rescheduled", "at the next delay level"),
     "roll": ("Retained", "by appending it again while it was pending"),
     "retry": ("Retry scheduled", "after attempt {attempts} failed in {destination}"),
-    "dead_letter": ("Dead-lettered", "because {destination} stopped retrying"),
+    "dead_letter": ("Dead-lettered", "after attempt {attempts} failed and {destination} stopped retrying"),
     "redrive": ("Redriven", "to {destination}"),
     "check": ("Transaction checked", "by asking the producer, which had not ended it"),
     "commit": ("Committed", "to {destination}"),

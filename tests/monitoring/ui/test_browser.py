@@ -30,7 +30,7 @@ UNIQUE_KEY = "C0A8010A3F2C18B4AAC25D1E7A6B0001"
 MARKUP = "\"><i>{{7*7}}</i>'--%&订单"
 TICKS = PAGE_SIZE + 5
 UPSTREAM_ID = "0A00000100002A9F0000000000000ABC"
-PACKED = b"hay " * 100 + b"Needle"
+PACKED = b"hay " * 100 + b'{"tool":"Needle"}'
 ACCEPT = ("--listener", "tests.monitoring.report.accepting:accept", "--from", "first")
 PHONE, DESKTOP = {"width": 375, "height": 800}, {"width": 1280, "height": 800}
 
@@ -256,6 +256,7 @@ def test_pages_list_every_message_once(page, monkeypatch, fields, counted_record
 
 def test_body_search_ignores_case_and_compression(page):
     assert search(page, topic="Orders", text="ada BYRNE") == [("Orders", "Redriven")]
+    assert len(search(page, topic="Notes", text='"tool": "needle"')) == 1
     assert len(search(page, topic="Notes", text="needle")) == 1
     follow(page, "#results a")
     with page.expect_download() as download:

@@ -7,6 +7,7 @@ import pytest
 from commitlake import BadInput
 from commitlake.pipelines.monitoring.ui.bodies import MAX_TEXT_CHARS, display_body
 from commitlake.pipelines.monitoring.ui.history import MessageHistory
+from commitlake.pipelines.monitoring.ui.matching import spellings
 from commitlake.pipelines.monitoring.ui.request import SearchRequest
 from commitlake.pipelines.monitoring.ui.timeline import timeline
 from commitlake.pipelines.times import format_time
@@ -123,3 +124,17 @@ def test_caption_reports_a_shortened_body():
 def test_deeply_nested_json_is_shown():
     body = b"[" * 50_000 + b"]" * 50_000
     assert "".join(display_body(body, 0, 100).text.split()) == body.decode()
+
+
+@pytest.mark.parametrize(
+    ("text", "compact"),
+    [
+        ('"country": "PE"', ['"country":"PE"']),
+        ('"name": "Ada  Byrne",   "items": [ {', ['"name":"Ada  Byrne","items":[{']),
+        ('"note": "a \\" b c', ['"note":"a \\" b c']),
+        ('"country":"PE"', []),
+        ("paid: in full", []),
+    ],
+)
+def test_text_copied_from_indented_json_is_also_searched_in_compact_form(text, compact):
+    assert spellings(text) == [text, *compact]

@@ -155,7 +155,11 @@ def test_due_time_includes_the_remaining_delay_levels(levels, later_ms):
             Status(State.REDRIVEN, "to Manual"),
         ),
         (local({}, DEAD, REDRIVEN, DEAD), having_read(2), Status(State.DEAD_LETTERED, "after 2 attempts")),
-        (replace(local({}), excluding_filters={"g": "paid"}), having_read(1), Status(State.FILTERED, "paid")),
+        (
+            replace(local({}), excluding_filters={"g": "paid"}),
+            having_read(1),
+            Status(State.FILTERED, "because the group selects only “paid”"),
+        ),
         (
             local({}),
             replace(having_read(0), blocked={("g", "T", 0, 0): Row(tries=2, due_ms=DUE_MS)}),
