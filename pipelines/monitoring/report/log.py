@@ -115,7 +115,7 @@ def glance(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     if waiting:
         oldest = f"{size(undispatched['bytes'])}, the oldest from {duration(now_ms - undispatched['oldest_ms'])} ago"
     tiles = (
-        Tile("Messages", count(log["messages"]), "in the commit log", "log"),
+        Tile("Messages", count(log["messages"]), "log records, with system topics", "log"),
         Tile("Size", size(log["bytes"] or 0), "in RocketMQ's record format", "log"),
         Tile("Segments", count(log["segments"]), "with messages", "log"),
         Tile("Log end offset", count(found["head"].first["next_offset"] or 0), "bytes", "head"),

@@ -73,6 +73,8 @@ def topics(found: Mapping[str, ReportRows], now_ms: int) -> Section:
     topics, topics_with_messages = counted_topics(result)
     with_messages = [row for row in result.rows if row["messages"] and not row["is_system"]]
     lead = f"{plural(topics, 'topic')}, {count(topics_with_messages)} with dispatched messages."
+    if with_messages:
+        lead += " The counts leave out messages that are still scheduled or were never committed."
     titles = {"topic": "topic", "messages": "messages", "queues": "queues"}
     chart = Chart(
         "Largest topics",
