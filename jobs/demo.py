@@ -3,6 +3,7 @@
 import io
 import shlex
 import sys
+import textwrap
 from contextlib import nullcontext, redirect_stdout
 from pathlib import Path
 from typing import Annotated, Any
@@ -28,16 +29,19 @@ STORY = (
     WHERE topic LIKE '%Topic' GROUP BY ALL ORDER BY topic, messages DESC, tags\"""",
     ),
     (
-        "Order 1017 was never paid. A message that was delayed by 30 minutes made the shop cancel it.",
+        "Order 1017 was never paid. A message that was delayed by 30 minutes made the shop cancel it.\n"
+        "A waiting message has a row of its own, with a due_ms. physical_offset is a row's position in the log.",
         """sql --store {dir}/store "SELECT topic, tags, born_time AS sent, store_time AS delivered FROM messages
     WHERE array_contains(keys, 'order-1017') AND due_ms IS NULL ORDER BY physical_offset\"""",
     ),
     (
-        "The payment service crashed in a transaction, so consumers cannot see the payment for order 1090.",
+        "The payment service crashed in a transaction, so consumers cannot see the payment for order 1090.\n"
+        "RocketMQ calls it a half message.",
         'sql --store {dir}/store "SELECT keys, real_topic, producer_group, born_time AS sent FROM half_messages"',
     ),
     (
-        "commitlake takes over and puts a new order. Its check finds that order 1090 was charged, and commits the payment.",
+        "commitlake takes over. It asks the shop about order 1090, learns that it was charged, and commits the payment.\n"
+        "It also appends a new order, 1091, and notes that this ends the import. --now keeps the story's clock.",
         f"""run_cycle --store {{dir}}/store --input {{dir}}/messages.jsonl \\
     --checker shop=commitlake.sample.shop:check_payment --now {TAKEOVER}""",
         """sql --store {dir}/store "SELECT keys, purpose, store_time FROM messages
@@ -50,7 +54,7 @@ STORY = (
     WHERE array_contains(keys, 'order-1042') AND tags = 'paid' AND due_ms IS NULL ORDER BY physical_offset\"""",
     ),
     (
-        "The group resumes at the broker's offsets, with a Python listener that has a carrier.",
+        "dispatch shows new messages to consumers. Shipping resumes at the broker's offsets, and now has a carrier.",
         "dispatch --store {dir}/store",
         f"""consume --store {{dir}}/store --group shipping --topic OrderTopic --filter paid \\
     --listener commitlake.sample.shop:ship --now {FIXED}""",
@@ -70,7 +74,8 @@ REVENUE = """SELECT date(paid_at) AS day, count(*) AS payments, sum(amount) AS r
     FROM {payments} GROUP BY day ORDER BY day"""
 
 LAST_STEP = """
-# Follow these orders in a browser: search for the key order-1017, order-1042 or order-1090.
+# The story stops here, so the browser's report shows order 1091's payment and two timeouts as overdue.
+# Your turn: run this command, choose "Find a message", and search for order-1017, order-1042 or order-1090.
 $ commitlake ui --store {dir}/store
 """
 
@@ -88,7 +93,7 @@ def demo(
     prepare_demo_directory(directory)
     quoted = shlex.quote(str(directory))
     for sentence, *commands in STORY:
-        print(f"\n# {sentence}")
+        print(f"\n{textwrap.indent(sentence, '# ')}")
         for command in commands:
             _run_command(command, directory)
     _show_revenue(directory / "payments")
