@@ -64,7 +64,7 @@ def parse_time(value: int | str | datetime, *, name: str, now_ms: int, zone: str
         parsed = datetime.fromisoformat(text.removesuffix(" UTC"))
     except ValueError:
         raise BadInput(
-            f"{name} is {text!r}; expected a time such as 2026-11-21T07:20:58Z, now, -10m, "
+            f"{name} is {text!r}; expected a valid date or time, such as 2026-11-21, 2026-11-21T07:20:58Z, now, -10m, "
             "2026-11-21#07:20:58:000 or epoch milliseconds.",
             code="INVALID_TIME",
         ) from None

@@ -12,7 +12,7 @@ from commitlake.pipelines.errors import BadInput
 
 _QUOTED_TEXT = {"quote": r'[^"]*+(?:""[^"]*+)*+', "backslash": r'[^"\\]*+(?:\\.[^"\\]*+)*+'}
 _BACKSLASH_ESCAPE = re.compile(r'\\(["\\])')
-_QUOTING_ADVICE = 'write a quote inside a field as "", or pass --csv-escape backslash if the file uses \\"'
+_QUOTING_ADVICE = 'write a quote inside a field as "", or set --csv-escape to backslash if the file uses \\"'
 
 
 class CsvRecord(NamedTuple):
