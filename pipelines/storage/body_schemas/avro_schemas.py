@@ -51,6 +51,20 @@ def _without_java_classes(node: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in node.items() if name not in ("java-class", "java-key-class")}
 
 
+def without_time_of_day(schema: str) -> str:
+    """Drop the time-of-day annotations, so that such fields are plain numbers on every Spark version.
+
+    Spark 4.2 would map them to its TIME type, which is disabled by default.
+    """
+
+    def plain(node: dict[str, Any]) -> dict[str, Any]:
+        if node.get("logicalType") in ("time-millis", "time-micros"):
+            del node["logicalType"]
+        return node
+
+    return json.dumps(json.loads(schema, object_hook=plain), separators=(",", ":"))
+
+
 def reinterpretations(old: str, new: str) -> Iterator[str]:
     """Describe the changes after which a body is valid in both schemas, but has other values in the new one."""
     return _reinterpretations(_expanded(json.loads(old)), _expanded(json.loads(new)), "")
