@@ -63,7 +63,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     length = Counter[Path]()
     for item in items:
         length[item.path] += SLOW_WEIGHT if item.get_closest_marker("slow") else 1
-    items.sort(key=lambda item: (item.path.parent.name != "private_apis", -length[item.path]))
+    # A test that needs a timeout of its own outlasts any other file.
+    longest = {item.path for item in items if item.get_closest_marker("timeout")}
+    items.sort(
+        key=lambda item: (
+            item.path.parent.name != "private_apis",
+            item.path not in longest,
+            -length[item.path],
+        )
+    )
 
 
 @pytest.hookimpl(wrapper=True)
