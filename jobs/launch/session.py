@@ -28,7 +28,7 @@ SHORT_RUN = "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=240m"
 
 
 def session(
-    app_name: str, is_small: bool = False, is_short: bool = False, runs_users_code: bool = True, **more: str
+    app_name: str, is_small: bool = False, is_short: bool = False, runs_users_code: object = True, **more: str
 ) -> SparkSession:
     """Return a command's SparkSession. If this call starts Spark, it also patches py4j and PySpark for speed.
 
@@ -43,7 +43,7 @@ def session(
 
 
 def tuned_session(
-    app_name: str, is_small: bool = False, is_short: bool = False, runs_users_code: bool = True, **more: str
+    app_name: str, is_small: bool = False, is_short: bool = False, runs_users_code: object = True, **more: str
 ) -> SparkSession:
     """Return the running session, or start one from the spark-submit configuration or the active profile.
 
