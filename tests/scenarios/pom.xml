@@ -16,10 +16,9 @@
     </dependency>
     <!-- Of these it loads a class or two. -->
     <dependency>
-      <groupId>junit</groupId>
-      <artifactId>junit</artifactId>
-      <version>4.13.2</version>
-      <exclusions><exclusion><groupId>*</groupId><artifactId>*</artifactId></exclusion></exclusions>
+      <groupId>org.junit.jupiter</groupId>
+      <artifactId>junit-jupiter-api</artifactId>
+      <version>5.13.3</version>
     </dependency>
     <dependency>
       <groupId>org.mockito</groupId>
