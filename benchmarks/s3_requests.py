@@ -56,9 +56,10 @@ def main() -> None:
         run("run_cycle")
         busy, _ = run("run_cycle", "--input", ten)
         report("ten-message cycle", busy)
-        idle, _ = run("run_cycle")
+        idle, result = run("run_cycle")
         report("idle cycle", idle)
-        repeated, result = run("run_cycle", "--every", 2, "--for", 40)
+        # The first round is a whole idle cycle, whose duration depends on the machine. Only later rounds are counted.
+        repeated, result = run("run_cycle", "--every", 2, "--for", 2 * result["seconds"] + 20)
         report("idle round of --every", repeated - idle, result["ticks"] - 1)
 
 
