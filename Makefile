@@ -65,7 +65,7 @@ test-all: prepare-slow ## Run the default and integration tests together, sharin
 test-nightly: prepare-slow ## Run the longest scenarios, including crashes and clusters
 	$(PYTEST) -m "nightly and not install" -v
 
-test-shard: prepare-slow ## Run part of the slow and nightly tests: SHARD=core, 3/24 or core,3/24
+test-shard: prepare-slow ## Run part of the slow and nightly tests: SHARD=core, 3/36 or core,3/36
 	$(PYTEST_PARALLEL) -m "not install" --shard "$(SHARD)" --durations=15
 
 test-install: setup-dev ## Install and run the package on the oldest and newest supported engine

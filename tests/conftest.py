@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
+from itertools import chain
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -46,14 +47,26 @@ os.environ[JAVA_OPTIONS] = "-XX:TieredStopAtLevel=1 -XX:ReservedCodeCacheSize=24
 PLATFORM_SKIPS = ("the option is Linux's",)
 
 
-# A slow test takes as long as so many others.
-SLOW_WEIGHT = 15
-
-
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--shard", help="slow and nightly tests to run: core, N/COUNT, or a comma-separated list"
     )
+    parser.addoption(
+        "--record-seconds",
+        action="store_true",
+        help="with --shard, update the durations that balance the shards",
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("--record-seconds") and not config.getoption("--shard"):
+        raise pytest.UsageError("--record-seconds needs --shard")
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    if config.getoption("--record-seconds") and not hasattr(config, "workerinput"):
+        reports = chain.from_iterable(terminalreporter.stats.values())
+        shards.record_seconds(report for report in reports if isinstance(report, pytest.TestReport))
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -62,16 +75,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         items[:] = shards.select(items, wanted)
     length = Counter[Path]()
     for item in items:
-        length[item.path] += SLOW_WEIGHT if item.get_closest_marker("slow") else 1
-    # A test that needs a timeout of its own outlasts any other file.
-    longest = {item.path for item in items if item.get_closest_marker("timeout")}
-    items.sort(
-        key=lambda item: (
-            item.path.parent.name != "private_apis",
-            item.path not in longest,
-            -length[item.path],
-        )
-    )
+        length[item.path] += shards.expected_seconds(item)
+    items.sort(key=lambda item: (item.path.parent.name != "private_apis", -length[item.path]))
 
 
 @pytest.hookimpl(wrapper=True)

@@ -1,6 +1,10 @@
-"""Split the slow and nightly tests into a core set, which every CI run executes, and shards."""
+"""Split the slow and nightly tests into a core set, which every CI run executes, and shards of equal duration."""
 
-from collections import Counter
+import json
+from collections import defaultdict
+from functools import cache
+from math import ceil
+from pathlib import Path
 
 import pytest
 
@@ -12,10 +16,45 @@ CORE = (
     "tests/brokers/broker_files/test_golden_stores.py",
     "tests/brokers/remoting/test_round_trip.py",
 )
-# A nightly test takes about as long as this many slow ones.
-NIGHTLY_WEIGHT = 4
-# A file's tests run in one process, so more nightly tests than this would determine a shard's duration.
-NIGHTLY_PER_PART = 4
+# The mean duration of each file's slow and nightly tests, with their fixtures. `--record-seconds` updates it.
+SECONDS_FILE = Path(__file__).with_name("shard_seconds.json")
+UNRECORDED_SECONDS = 60
+DEFAULT_TEST_SECONDS = 1
+# A file's tests run in one process, so a longer file would determine its shard's duration. Each part repeats the fixtures.
+PART_SECONDS = 600
+
+
+@cache
+def recorded_seconds():
+    return json.loads(SECONDS_FILE.read_text())
+
+
+def record_seconds(reports):
+    """Update the means of the files that ran, from the set-up, call and teardown reports of their tests."""
+    files = defaultdict(list)
+    for report in reports:
+        files[file_of(report)].append(report)
+    means = {
+        file: ceil(sum(report.duration for report in ran) / len({report.nodeid for report in ran}))
+        for file, ran in files.items()
+    }
+    merged = json.loads(SECONDS_FILE.read_text()) | means
+    SECONDS_FILE.write_text(json.dumps(merged, indent=2, sort_keys=True) + "\n")
+
+
+def file_of(test):
+    return test.nodeid.partition("::")[0]
+
+
+def is_long(item):
+    marks = {mark.name for mark in item.iter_markers()}
+    return bool(marks & {"slow", "nightly"}) and "install" not in marks
+
+
+def expected_seconds(item):
+    if not is_long(item):
+        return DEFAULT_TEST_SECONDS
+    return recorded_seconds().get(file_of(item), UNRECORDED_SECONDS)
 
 
 def assign(weights, count):
@@ -28,29 +67,23 @@ def assign(weights, count):
 
 
 def parts_of(items):
-    """Map each test to a part of its file. A file stays whole for its fixtures, unless it has many nightly tests."""
-    parts, nightly = {}, Counter()
+    """Group the tests by file, and cut a long file into equal parts. Returns the tests by file and part number."""
+    files, parts = defaultdict(list), defaultdict(list)
     for item in items:
-        file, number = item.nodeid.partition("::")[0], 0
-        if item.get_closest_marker("nightly"):
-            number = nightly[file] // NIGHTLY_PER_PART
-            nightly[file] += 1
-        parts[item] = (file, number)
+        files[file_of(item)].append(item)
+    for file, tests in files.items():
+        count = ceil(sum(map(expected_seconds, tests)) / PART_SECONDS)
+        for index, item in enumerate(tests):
+            parts[file, index * count // len(tests)].append(item)
     return parts
 
 
 def select(items, wanted):
     """Return the tests of `wanted`, a comma-separated list of `core` and `N/COUNT`."""
-    parts = parts_of(
-        item
-        for item in items
-        if (marks := {mark.name for mark in item.iter_markers()}) & {"slow", "nightly"}
-        and "install" not in marks
-    )
-    core = {item for item in parts if item.nodeid.startswith(CORE) and not item.get_closest_marker("nightly")}
-    weights = Counter()
-    for item in parts.keys() - core:
-        weights[parts[item]] += NIGHTLY_WEIGHT if item.get_closest_marker("nightly") else 1
+    long = [item for item in items if is_long(item)]
+    core = {item for item in long if item.nodeid.startswith(CORE) and not item.get_closest_marker("nightly")}
+    parts = parts_of(item for item in long if item not in core)
+    weights = {part: sum(map(expected_seconds, tests)) for part, tests in parts.items()}
     chosen = set()
     for name in wanted.split(","):
         number, _, count = name.partition("/")
@@ -58,7 +91,7 @@ def select(items, wanted):
             chosen |= core
         elif number.isdigit() and count.isdigit() and 1 <= int(number) <= int(count):
             shards = assign(weights, int(count))
-            chosen |= {item for item in parts.keys() - core if shards[parts[item]] == int(number)}
+            chosen |= {item for part, tests in parts.items() if shards[part] == int(number) for item in tests}
         else:
-            raise pytest.UsageError(f"--shard is {name!r}; expected core or N/COUNT, such as 3/24")
+            raise pytest.UsageError(f"--shard is {name!r}; expected core or N/COUNT, such as 3/36")
     return [item for item in items if item in chosen]

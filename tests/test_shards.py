@@ -1,10 +1,13 @@
 """The core set and the shards together run every slow and nightly test exactly once."""
 
+import json
 import re
 from dataclasses import dataclass
+from types import SimpleNamespace
 
 import pytest
 
+from tests import shards
 from tests.conftest import PROJECT
 from tests.shards import CORE, assign, select
 
@@ -38,9 +41,30 @@ def test_shards_are_balanced():
     assert assign({"a": 1, "b": 2, "c": 3}, 2) == {"c": 1, "b": 2, "a": 2}
 
 
-def test_many_nightly_tests_of_one_file_are_spread():
-    items = [Item(f"tests/test_long.py::test_{n}", "nightly") for n in range(8)]
+def test_long_file_is_cut_into_equal_parts(monkeypatch):
+    monkeypatch.setattr(shards, "recorded_seconds", lambda: {"tests/test_long.py": 100})
+    items = [Item(f"tests/test_long.py::test_{n}", "slow") for n in range(8)]
     assert [select(items, shard) for shard in ("1/2", "2/2")] == [items[:4], items[4:]]
+
+
+def test_one_long_test_outweighs_many_short_ones(monkeypatch):
+    monkeypatch.setattr(shards, "recorded_seconds", lambda: {"tests/test_soak.py": 900})
+    soak = Item("tests/test_soak.py::test_soak", "slow")
+    others = [Item(f"tests/test_{n}.py::test_it", "slow") for n in range(20)]
+    assert [select([*others, soak], shard) for shard in ("1/2", "2/2")] == [[soak], others]
+
+
+def test_recording_updates_only_the_files_that_ran(monkeypatch, tmp_path):
+    file = tmp_path / "seconds.json"
+    file.write_text('{"a.py": 1, "b.py": 2}')
+    monkeypatch.setattr(shards, "SECONDS_FILE", file)
+    phases = [("a.py::one", 10), ("a.py::one", 4), ("a.py::two", 6)]
+    shards.record_seconds(SimpleNamespace(nodeid=nodeid, duration=seconds) for nodeid, seconds in phases)
+    assert json.loads(file.read_text()) == {"a.py": 10, "b.py": 2}
+
+
+def test_recorded_files_exist():
+    assert [file for file in shards.recorded_seconds() if not (PROJECT / file).exists()] == []
 
 
 def test_unknown_shard_is_rejected():

@@ -27,30 +27,42 @@ jobs:
           - lint types site test
           - test-install
           - test-shard SHARD=core
-          - test-shard SHARD=1/24
-          - test-shard SHARD=2/24
-          - test-shard SHARD=3/24
-          - test-shard SHARD=4/24
-          - test-shard SHARD=5/24
-          - test-shard SHARD=6/24
-          - test-shard SHARD=7/24
-          - test-shard SHARD=8/24
-          - test-shard SHARD=9/24
-          - test-shard SHARD=10/24
-          - test-shard SHARD=11/24
-          - test-shard SHARD=12/24
-          - test-shard SHARD=13/24
-          - test-shard SHARD=14/24
-          - test-shard SHARD=15/24
-          - test-shard SHARD=16/24
-          - test-shard SHARD=17/24
-          - test-shard SHARD=18/24
-          - test-shard SHARD=19/24
-          - test-shard SHARD=20/24
-          - test-shard SHARD=21/24
-          - test-shard SHARD=22/24
-          - test-shard SHARD=23/24
-          - test-shard SHARD=24/24
+          - test-shard SHARD=1/36
+          - test-shard SHARD=2/36
+          - test-shard SHARD=3/36
+          - test-shard SHARD=4/36
+          - test-shard SHARD=5/36
+          - test-shard SHARD=6/36
+          - test-shard SHARD=7/36
+          - test-shard SHARD=8/36
+          - test-shard SHARD=9/36
+          - test-shard SHARD=10/36
+          - test-shard SHARD=11/36
+          - test-shard SHARD=12/36
+          - test-shard SHARD=13/36
+          - test-shard SHARD=14/36
+          - test-shard SHARD=15/36
+          - test-shard SHARD=16/36
+          - test-shard SHARD=17/36
+          - test-shard SHARD=18/36
+          - test-shard SHARD=19/36
+          - test-shard SHARD=20/36
+          - test-shard SHARD=21/36
+          - test-shard SHARD=22/36
+          - test-shard SHARD=23/36
+          - test-shard SHARD=24/36
+          - test-shard SHARD=25/36
+          - test-shard SHARD=26/36
+          - test-shard SHARD=27/36
+          - test-shard SHARD=28/36
+          - test-shard SHARD=29/36
+          - test-shard SHARD=30/36
+          - test-shard SHARD=31/36
+          - test-shard SHARD=32/36
+          - test-shard SHARD=33/36
+          - test-shard SHARD=34/36
+          - test-shard SHARD=35/36
+          - test-shard SHARD=36/36
     steps:
       - run: apt-get update && apt-get install -y --no-install-recommends openjdk-17-jdk-headless maven
       - uses: actions/checkout@v4
