@@ -9,7 +9,6 @@ from tests.soak.test_soak import check_short_soak
 
 
 @pytest.mark.nightly
-@pytest.mark.timeout(1800)
 def test_short_soak(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     with minio(tmp_path_factory.mktemp("minio")) as s3:
         conf = {f"spark.hadoop.{name}": value for name, value in s3.hadoop_settings.items()}

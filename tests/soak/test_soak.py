@@ -125,6 +125,5 @@ def check_short_soak(store: str, directory: Path, conf: dict[str, str]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(1800)
 def test_short_soak(tmp_path: Path) -> None:
     check_short_soak(str(tmp_path / "store"), tmp_path, {})
