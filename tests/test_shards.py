@@ -48,7 +48,8 @@ def test_long_file_is_cut_into_equal_parts(monkeypatch):
 
 
 def test_one_long_test_outweighs_many_short_ones(monkeypatch):
-    monkeypatch.setattr(shards, "recorded_seconds", lambda: {"tests/test_soak.py": 900})
+    seconds = {"tests/test_soak.py": 900} | {f"tests/test_{n}.py": 10 for n in range(20)}
+    monkeypatch.setattr(shards, "recorded_seconds", lambda: seconds)
     soak = Item("tests/test_soak.py::test_soak", "slow")
     others = [Item(f"tests/test_{n}.py::test_it", "slow") for n in range(20)]
     assert [select([*others, soak], shard) for shard in ("1/2", "2/2")] == [[soak], others]
