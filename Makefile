@@ -91,7 +91,7 @@ prepare-slow: setup-dev airflow package minio
 soak: setup ## Run the soak test; pass options in ARGS
 	$(VENV)/python -m tests.soak $(ARGS)
 
-bench: setup ## Run the benchmarks and chart the results (about an hour)
+bench: setup ## Run the benchmarks and chart the results (one to three hours)
 	@$(VENV)/python benchmarks/bench.py
 
 docs: setup-dev ## Regenerate the reference pages

@@ -30,7 +30,7 @@ FOLDER = PROJECT / "benchmarks"
 HISTORY = PROJECT / "build" / "bench.jsonl"
 PAGE = PROJECT / "build" / "bench.html"
 
-# Sizes for an hour on two cores. Run alone, each benchmark has larger ones.
+# Sizes for one to three hours on two cores. Run alone, each benchmark has larger ones.
 SIZES: Mapping[str, str] = {
     "commands": "--rounds 3 --checkout",
     "small_jobs": "--rounds 5",
