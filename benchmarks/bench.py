@@ -33,7 +33,7 @@ PAGE = PROJECT / "build" / "bench.html"
 # Sizes for one to three hours on two cores. Run alone, each benchmark has larger ones.
 SIZES: Mapping[str, str] = {
     "commands": "--rounds 3 --checkout",
-    "small_jobs": "--rounds 5",
+    "small_jobs": "--aged 300x1,5000x200",
     "started": "--messages 2000000 --rounds 1",
     "rocketmq": "--messages 2000000 --rounds 3",
     "put_messages": "--messages 1000000 --rounds 3 --warm-ups 8",

@@ -18,7 +18,7 @@ FOLDER = PROJECT / "benchmarks"
 SMALL = {
     "bytes_kept": "--messages 2000",
     "commands": "--rounds 1 --only plain,sql,deliver",
-    "small_jobs": "--rounds 1",
+    "small_jobs": "--rounds 1 --warm-ups 0 --aged 3x2",
     "consume": "--messages 2000 --rounds 1",
     "deliver": "--messages 2000",
     "ingest": "--files 3 --rounds 1 --warm-ups 0",
