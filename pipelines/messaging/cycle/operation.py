@@ -135,7 +135,7 @@ def run_cycle(
             )
             context.info(
                 f"put: {put.appended:,} messages appended, {put.already:,} already stored, {put.rejected:,} rejected; "
-                f"log end offset {put.next_offset:,}"
+                f"the log ends at byte {put.next_offset:,}"
             )
         # Check each half message at most once per cycle. With a short transactionCheckInterval, every round would
         # otherwise check it again, and `until_quiet` would continue until the message is discarded.
@@ -167,7 +167,7 @@ def _run_round(
         dispatched = _combined(dispatched, dispatch(context))
     context.info(
         f"dispatch: {dispatched.queue_entries:,} queue entries and {dispatched.index_entries:,} keys, "
-        f"up to offset {dispatched.dispatched_to:,}"
+        f"up to byte {dispatched.dispatched_to:,} of the log"
     )
     return CycleResult(dispatch=dispatched, deliver=delivered, rounds=1, **results)
 
